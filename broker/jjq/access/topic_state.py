@@ -67,28 +67,28 @@ class TopicState:
         needs_format = self._row_format is None or self._row_format.version != row.schema_version
         if row.schema is not None and needs_format:
             self._row_format = RowFormat(row.schema, row.schema_version, self.config.key, self.config.sequence_by)
-        bounded = self.config.ephemeral and self.config.when_full != "drop_oldest"
-        self.most_at_once = self.config.max_records if bounded else None  # the record limit of one push
+        is_bounded = self.config.ephemeral and self.config.when_full != "drop_oldest"
+        self.most_at_once = self.config.max_records if is_bounded else None  # the record limit of one push
         # The size limit of the fast path in `push`, or -1 if the topic needs further checks.
-        plain = row.schema is None and self.config.timestamps == "broker" and not self.config.ephemeral
+        is_plain = row.schema is None and self.config.timestamps == "broker" and not self.config.ephemeral
         self._record_bytes = min(self.config.max_record_bytes, self.config.max_batch_bytes)
-        self._plain_bytes = self._record_bytes if plain else -1
+        self._plain_bytes = self._record_bytes if is_plain else -1
 
     def refresh(self) -> None:
         """Reloads the settings and schema. Raises TopicDeleted."""
         source = self._source
         row = self._row
         try:
-            current = source.row()
-            if current.name != row.name and not self._is_pinned:
-                check_named(current.id, current.name, row.name)
+            current_row = source.row()
+            if current_row.name != row.name and not self._is_pinned:
+                check_named(current_row.id, current_row.name, row.name)
         except TopicDeleted:
             if self._switches != "to consume" or not self._switch(source):
                 raise
         else:
-            if current.name != row.name:  # the handle keeps the name by which it was opened
-                current = replace(current, name=row.name)
-            self._set_row(current)
+            if current_row.name != row.name:  # the handle keeps the name by which it was opened
+                current_row = replace(current_row, name=row.name)
+            self._set_row(current_row)
 
     def catch_up(self) -> None:
         """Refreshes the handle if partitions were added. Raises TopicDeleted."""
@@ -141,10 +141,13 @@ class TopicState:
 
         Without `new_columns`, it does so only if the type of a known column has changed.
         """
-        if any(piece.segment is not None and piece.segment.schema_version > self.schema_version for piece in slices):
+        if any(
+            log_slice.segment is not None and log_slice.segment.schema_version > self.schema_version
+            for log_slice in slices
+        ):
             row = self._source.row()
-            known = list(self.schema or ())
-            if new_columns or list(row.schema or ())[: len(known)] != known:
+            known_fields = list(self.schema or ())
+            if new_columns or list(row.schema or ())[: len(known_fields)] != known_fields:
                 self._set_row(replace(row, name=self.name))  # a planned read finishes after a swap
 
     @property
@@ -203,23 +206,23 @@ class TopicState:
 
     def check_partitions(self, partitions: object) -> list[int]:
         numbers = list_of(partitions, int, "partitions must be a list of numbers")
-        chosen = [self.check_partition(number) for number in numbers]
-        if len(set(chosen)) != len(chosen):
+        checked_numbers = [self.check_partition(number) for number in numbers]
+        if len(set(checked_numbers)) != len(checked_numbers):
             raise InvalidArgument("a partition is named twice")
-        return chosen
+        return checked_numbers
 
     @staticmethod
     def check_size(size: int, limit: int, what: str, **details: Any) -> None:
         if size > limit:
             setting = "--max-request-bytes" if what == "the batch" else "--max-record-bytes"
-            also = f"; a broker's {setting} must allow it too"
+            broker_advice = f"; a broker's {setting} must allow it too"
             raise RecordTooLarge(
                 f"{what} has {size:,} bytes, but the limit is {limit:,}",
                 hint=Hint(
-                    f"store large objects with push_file, or raise the limit with alter_topic{also}",
-                    cli=f"raise the limit with `jjq topic alter`{also}",
-                    http=f"raise the limit with PATCH /api/topics/TOPIC{also}",
-                    spark=f"raise the limit with `jjq topic alter`{also}",
+                    f"store large objects with push_file, or raise the limit with alter_topic{broker_advice}",
+                    cli=f"raise the limit with `jjq topic alter`{broker_advice}",
+                    http=f"raise the limit with PATCH /api/topics/TOPIC{broker_advice}",
+                    spark=f"raise the limit with `jjq topic alter`{broker_advice}",
                 ),
                 **details,
             )
@@ -227,22 +230,22 @@ class TopicState:
     def check_records(self, columns: Sequence[Any], limit: int, check: Callable[..., None] | None = None) -> None:
         """Raises RecordTooLarge when a row of Arrow columns takes more than `limit` bytes. `check` replaces `check_size`."""
         rows = pa.Table.from_arrays(list(columns), names=[str(i) for i in range(len(columns))])
-        found = first_larger(rows, limit)
-        if found is not None:
-            index, size = found
-            what = "the record" if rows.num_rows == 1 else f"record {index}"
+        oversized_row = first_larger(rows, limit)
+        if oversized_row is not None:
+            index, size = oversized_row
+            subject = "the record" if rows.num_rows == 1 else f"record {index}"
             check_size = check or self.check_size
-            check_size(size, limit, what, record=index)
+            check_size(size, limit, subject, record=index)
 
     def choose(self, partition: int | None, key: bytes | None) -> tuple[int, int]:
         """A record's partition, and the partition count used to choose it (0 if the caller chose)."""
         if partition is not None:
             self.check_partition(partition, for_write=True)
             if key is not None and self.config.key:
-                expected = partition_of(key, self.partitions)
-                if expected != partition:
+                key_partition = partition_of(key, self.partitions)
+                if key_partition != partition:
                     raise InvalidArgument(
-                        f"topic {self.name!r} is keyed, and the key {short_repr(key)} belongs in partition {expected}, "
+                        f"topic {self.name!r} is keyed, and the key {short_repr(key)} belongs in partition {key_partition}, "
                         f"not {partition}; leave the partition out"
                     )
             return partition, 0
@@ -301,8 +304,8 @@ class TopicState:
                 self.check_producer_timestamps()  # always raises here
             return None
         now = self._source.now_us()
-        given = timestamps or [None] * rows
-        return [now if stamp is None else check(stamp) for stamp in given]
+        row_stamps = timestamps or [None] * rows
+        return [now if stamp is None else check(stamp) for stamp in row_stamps]
 
     def select(self, columns: Sequence[str] | None) -> pa.Schema:
         """The schema of the chosen columns of the topic, in the order given."""
@@ -311,16 +314,16 @@ class TopicState:
             return schema
         columns = list_of(columns, str, "columns must be a list of names")
         known_names = set(schema.names)
-        unknown = [name for name in columns if name not in known_names]
-        if unknown:
-            metadata = [name for name in unknown if name in METADATA_TYPES]
+        unknown_names = [name for name in columns if name not in known_names]
+        if unknown_names:
+            metadata = [name for name in unknown_names if name in METADATA_TYPES]
             hint = Hint(
                 f"use read(metadata={metadata}) for metadata",
                 cli="use --output json for metadata",
                 http="use the metadata parameter for metadata",
             )
             raise InvalidArgument(
-                f"topic {self.name!r} has {describe_unknown_columns(unknown, schema.names)}; its columns are {', '.join(schema.names)}",
+                f"topic {self.name!r} has {describe_unknown_columns(unknown_names, schema.names)}; its columns are {', '.join(schema.names)}",
                 hint=hint if metadata else None,
             )
         if len(set(columns)) != len(columns):
@@ -337,8 +340,8 @@ class TopicState:
     @staticmethod
     def check_metadata(names: Sequence[str]) -> tuple[str, ...]:
         names = list_of(names, str, "metadata must be a list of names")
-        unknown = [name for name in names if name not in tuple(METADATA_TYPES)]
-        if unknown or len(set(names)) != len(names):
+        unknown_names = [name for name in names if name not in tuple(METADATA_TYPES)]
+        if unknown_names or len(set(names)) != len(names):
             raise InvalidArgument(
                 f"metadata {short_repr(list(names))} must be some of {', '.join(METADATA_TYPES)}, each once"
             )

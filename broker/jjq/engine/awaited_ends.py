@@ -15,7 +15,7 @@ _LINGER_S = 10.0
 _Partitions = tuple[tuple[str, int], ...]
 
 
-class _Followed:
+class _PartitionWatch:
     """The handles of some partitions, and a listener that keeps them followed."""
 
     def __init__(self, context: Context, partitions: _Partitions) -> None:
@@ -46,21 +46,21 @@ class AwaitedEnds:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._followed: dict[_Partitions, _Followed] = {}
+        self._watches: dict[_Partitions, _PartitionWatch] = {}
 
     def wait(self, ends: Sequence[tuple[str, int, int]], seconds: float) -> bool:
         self.release_unused()
         partitions = tuple((topic_id, partition) for topic_id, partition, _ in ends)
-        followed = self._followed.get(partitions) or _Followed(self._context, partitions)
-        followed = self._followed.setdefault(partitions, followed)
-        followed.used_at = time.monotonic() + seconds
-        followed.listener.arm()
-        wanted = [Wanted(followed.topics[topic_id], partition, end, rows=0) for topic_id, partition, end in ends]
+        watch = self._watches.get(partitions) or _PartitionWatch(self._context, partitions)
+        watch = self._watches.setdefault(partitions, watch)
+        watch.used_at = time.monotonic() + seconds
+        watch.listener.arm()
+        positions = [Wanted(watch.topics[topic_id], partition, end, rows=0) for topic_id, partition, end in ends]
         with WaitingRead(self._context, seconds) as waiting:
-            return _have_moved(waiting.parts(wanted, 1, followed.has_moved))
+            return _have_moved(waiting.parts(positions, 1, watch.has_moved))
 
     def release_unused(self) -> None:
-        for partitions, followed in self._followed.copy().items():
-            if followed.used_at < time.monotonic() - _LINGER_S:
-                self._followed.pop(partitions, None)
-                followed.listener.close()
+        for partitions, watch in self._watches.copy().items():
+            if watch.used_at < time.monotonic() - _LINGER_S:
+                self._watches.pop(partitions, None)
+                watch.listener.close()

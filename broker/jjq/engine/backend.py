@@ -109,9 +109,9 @@ class Engine(Backend):
         return list(all_topics(self.context).values())
 
     def offsets(self, names: list[str] | None, matching: Callable[[str], bool] | None) -> dict[str, TopicOffsets]:
-        omits = is_hidden if names is None else is_replaced
+        is_omitted = is_hidden if names is None else is_replaced
         return self.context.storage.topics.offsets(
-            names, lambda name: not omits(name) and (matching is None or matching(name))
+            names, lambda name: not is_omitted(name) and (matching is None or matching(name))
         )
 
     def alter_topic(
@@ -161,9 +161,9 @@ class Engine(Backend):
         return open_topic(self.context, reverts.revert(self.context, open_topic, store, name, force, authorize))
 
     def erase_replaced(self, name: str) -> bool:
-        if not (erased := hidden_topics.erase(self.context, name)):
+        if not (was_erased := hidden_topics.erase(self.context, name)):
             topics.find(self.context, name)  # reports a mistyped name
-        return erased
+        return was_erased
 
     def redact(self, name: str, where: str, columns: list[str] | None, only_count: bool) -> Iterator[RedactionStep]:
         from jjq.engine.redaction.restarts import redaction_steps
@@ -227,8 +227,8 @@ class Engine(Backend):
         return described_writers(self.context.catalog.driver)
 
     def last_run(self, writer_id: str) -> str | None:
-        last = writer_lookup(self.context.catalog.driver, writer_id).last
-        return None if last is None else str(last.run)
+        last_batch = writer_lookup(self.context.catalog.driver, writer_id).last
+        return None if last_batch is None else str(last_batch.run)
 
     def writer_positions(self) -> EnginePositions:
         self.context.check_open()
@@ -306,7 +306,7 @@ class Engine(Backend):
         return EnginePubSub(self.context, **settings)
 
     def publish(self, name: str, data: bytes | str) -> int:
-        count = sum(each.matches(name) for each in self.context.coordinator.subscriptions())
+        count = sum(subscription.matches(name) for subscription in self.context.coordinator.subscriptions())
 
         def open_or_create(name: str) -> Topic:  # an ephemeral topic is deleted when its last holder leaves
             return self.topic_on_first_use(name, lambda dry_run: dry_run.push(data), ephemeral=True)
@@ -315,15 +315,17 @@ class Engine(Backend):
         return count
 
     def pubsub_channels(self, pattern: str) -> list[str]:
-        names = {name for each in self.context.coordinator.subscriptions() for name in each.names}
+        names = {name for subscription in self.context.coordinator.subscriptions() for name in subscription.names}
         return sorted(filter(glob(pattern).match, names))
 
     def pubsub_numsub(self, names: list[str]) -> dict[str, int]:
-        live = self.context.coordinator.subscriptions()
-        return {name: sum(name in each.names for each in live) for name in names}
+        subscriptions = self.context.coordinator.subscriptions()
+        return {name: sum(name in subscription.names for subscription in subscriptions) for name in names}
 
     def pubsub_numpat(self) -> int:
-        return len({pattern for each in self.context.coordinator.subscriptions() for pattern in each.patterns})
+        return len(
+            {pattern for subscription in self.context.coordinator.subscriptions() for pattern in subscription.patterns}
+        )
 
     def now_us(self) -> int:
         return self.context.now_us()

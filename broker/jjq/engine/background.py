@@ -57,10 +57,10 @@ class BackgroundWork:
         if isinstance(scheduler, MaintenanceScheduler):
             scheduler.is_delegated = lambda: not self.runs_here(MAINTENANCE)
             # Maintenance also works in other threads, so its own CPU time would be too low.
-            scheduler.measured = lambda: self._measured(MAINTENANCE, time.monotonic)
+            scheduler.measured = lambda: self._measure_duty(MAINTENANCE, time.monotonic)
         if self._runs_pipes:
             self._runner = Runner(self._context, self._owns)
-            self._runner.measured = lambda pipe: self._measured(_duty_of(pipe), time.thread_time)
+            self._runner.measured = lambda pipe: self._measure_duty(_duty_of(pipe), time.thread_time)
             self._thread = threading.Thread(target=self._runner.follow, name="jjq-pipes", daemon=True)
             self._thread.start()
         return self
@@ -95,9 +95,9 @@ class BackgroundWork:
                     self._seconds[step.duty] += uncounted_s
                     step.counted_s += uncounted_s
                     step.counted_until = now
-            taken = dict(self._seconds)
+            seconds_by_duty = dict(self._seconds)
             self._seconds.clear()
-        return taken
+        return seconds_by_duty
 
     def has_failed(self) -> bool:
         """Whether an unexpected error has ended maintenance. The runner of the pipes survives its errors."""
@@ -108,10 +108,10 @@ class BackgroundWork:
         return self.runs_here(_duty_of(pipe)) and self.share().includes(f"{pipe.source_id} 0")
 
     @contextlib.contextmanager
-    def _measured(self, duty: str, clock: Callable[[], float]) -> Iterator[None]:
+    def _measure_duty(self, duty: str, clock: Callable[[], float]) -> Iterator[None]:
         """Adds the time of the block to a duty, unless it fails, as it does during an outage."""
         step = _Step(duty, time.monotonic())
-        began = clock()
+        started_at = clock()
         with self._mutex:
             self._steps.add(step)
         try:
@@ -120,4 +120,4 @@ class BackgroundWork:
             with self._mutex:
                 self._steps.remove(step)
         with self._mutex:
-            self._seconds[duty] += max(0.0, clock() - began - step.counted_s)
+            self._seconds[duty] += max(0.0, clock() - started_at - step.counted_s)

@@ -34,10 +34,10 @@ class BaseReplaced(Exception):
 
 def bases_of(topic: Topic) -> dict[int, TableSnapshot]:
     """By partition. The topic's handle is refreshed if one has a newer schema."""
-    found = context_of(topic).catalog.snapshots.bases(topic.id)
-    if any(each.schema_version > topic.schema_version for each in found):
+    bases = context_of(topic).catalog.snapshots.bases(topic.id)
+    if any(base.schema_version > topic.schema_version for base in bases):
         topic.refresh()
-    return {each.partition: each for each in found}
+    return {base.partition: base for base in bases}
 
 
 def may_have_bases(topic: Topic) -> bool:
@@ -46,7 +46,7 @@ def may_have_bases(topic: Topic) -> bool:
 
 
 @contextlib.contextmanager
-def _opened(topic: Topic, base: TableSnapshot) -> Iterator[SnapshotFile]:
+def _open_base(topic: Topic, base: TableSnapshot) -> Iterator[SnapshotFile]:
     """Raises BaseReplaced or DamagedSegment if the file cannot be read."""
     context = context_of(topic)
     try:
@@ -60,27 +60,27 @@ def rows_of(
     topic: Topic, base: TableSnapshot, offset: int, user: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[pa.RecordBatch]:
     """The rows from an offset on. `_offset` is added to `metadata`. Raises BaseReplaced or DamagedSegment."""
-    with _opened(topic, base) as file:
+    with _open_base(topic, base) as file:
         metadata = tuple(dict.fromkeys((*metadata, "_offset")))
-        yield from _served(topic, file.rows([(offset, base.end)], user, metadata, is_consumer=True))
+        yield from _drop_hashed_deletes(topic, file.rows([(offset, base.end)], user, metadata, is_consumer=True))
 
 
-def _served(topic: Topic, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def _drop_hashed_deletes(topic: Topic, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     """With `sequence_by`, a base's deletes have only a hash of their key, which is of no use to a consumer."""
-    return (latest.without_deletes(topic, each) for each in batches) if topic.config.sequence_by else batches
+    return (latest.without_deletes(topic, batch) for batch in batches) if topic.config.sequence_by else batches
 
 
-def _ask(topic: Topic, partitions: Sequence[int], question: Callable[[SnapshotFile], Result]) -> dict[int, Result]:
-    """Calls `question` with the base of each of the partitions that has one. Requests to object storage overlap."""
+def _query_bases(topic: Topic, partitions: Sequence[int], query: Callable[[SnapshotFile], Result]) -> dict[int, Result]:
+    """Calls `query` with the base of each of the partitions that has one. Requests to object storage overlap."""
 
-    def ask(base: TableSnapshot) -> tuple[int, Result]:
-        with _opened(topic, base) as file:
-            return base.partition, question(file)
+    def query_base(base: TableSnapshot) -> tuple[int, Result]:
+        with _open_base(topic, base) as file:
+            return base.partition, query(file)
 
     while partitions and may_have_bases(topic):
         bases = list(filter(None, map(bases_of(topic).get, partitions)))
         with contextlib.suppress(BaseReplaced):
-            return dict(overlapped(ask, bases) if any(each.key for each in bases) else map(ask, bases))
+            return dict(overlapped(query_base, bases) if any(base.key for base in bases) else map(query_base, bases))
     return {}
 
 
@@ -90,14 +90,14 @@ def seek_in_bases(topic: Topic, times: Mapping[int, int]) -> dict[int, tuple[int
 
     def seek(file: SnapshotFile) -> tuple[int, int] | None:
         ts_us = times[file.snapshot.partition]
-        spans = [(start, end) for start, end, highest in file.batch_times() if highest >= ts_us]
-        for rows in _served(topic, file.rows(spans, user, ("_timestamp", "_offset"))):
+        ranges = [(start, end) for start, end, max_ts in file.batch_times() if max_ts >= ts_us]
+        for rows in _drop_hashed_deletes(topic, file.rows(ranges, user, ("_timestamp", "_offset"))):
             stamps = rows["_timestamp"].view(pa.int64())
-            if (at := pc.index(pc.greater_equal(stamps, ts_us), True).as_py()) >= 0:
-                return rows["_offset"][at].as_py(), stamps[at].as_py()
+            if (index := pc.index(pc.greater_equal(stamps, ts_us), True).as_py()) >= 0:
+                return rows["_offset"][index].as_py(), stamps[index].as_py()
         return None
 
-    return {partition: found for partition, found in _ask(topic, list(times), seek).items() if found}
+    return {partition: record for partition, record in _query_bases(topic, list(times), seek).items() if record}
 
 
 def first_records(topic: Topic, partitions: Sequence[int], ts_us: int) -> dict[int, tuple[int, int]]:
@@ -108,9 +108,11 @@ def first_records(topic: Topic, partitions: Sequence[int], ts_us: int) -> dict[i
 
 def highest_times(topic: Topic) -> dict[int, int]:
     """The highest timestamp of each partition that has records."""
-    times = [(each.partition, each.max_timestamp) for each in topic.segments() if each.max_timestamp is not None]
-    in_bases = _ask(topic, range(topic.partitions), SnapshotFile.batch_times)
-    return dict(sorted(times + [(partition, each[2]) for partition, own in in_bases.items() for each in own]))
+    times = [(info.partition, info.max_timestamp) for info in topic.segments() if info.max_timestamp is not None]
+    base_times = _query_bases(topic, range(topic.partitions), SnapshotFile.batch_times)
+    return dict(
+        sorted(times + [(partition, batch[2]) for partition, batches in base_times.items() for batch in batches])
+    )
 
 
 def unread_rows(context: Context, positions: Sequence[tuple[str, TableSnapshot, int]]) -> list[int]:
@@ -121,9 +123,9 @@ def unread_rows(context: Context, positions: Sequence[tuple[str, TableSnapshot, 
         if base.start < offset < base.end:
             with contextlib.suppress(Unusable):  # the consumer's read reports any damage
                 file = SnapshotFile(context, name, base)
-                later = {start: rows for start, rows, _ in file.outline(()) if start >= offset}
-                begun = file.rows([(offset, min(later, default=base.end))], _NO_COLUMNS, ("_offset",))
-                return sum(map(len, begun)) + sum(later.values())
+                later_counts = {start: rows for start, rows, _ in file.outline(()) if start >= offset}
+                partial_batch = file.rows([(offset, min(later_counts, default=base.end))], _NO_COLUMNS, ("_offset",))
+                return sum(map(len, partial_batch)) + sum(later_counts.values())
         return max(0, min(base.rows, base.end - offset))
 
     is_remote = any(base.key and base.start < offset for _, base, offset in positions)

@@ -52,8 +52,8 @@ def commit(context: Context, request: CommitRequest) -> Commit:
     """See `Store.commit`."""
     if not request.read_at:
         return staging.commit(context, request)
-    if (repeated := repeats.find_repeat(context, request)) is not None:
-        return repeated
+    if (earlier_commit := repeats.find_repeat(context, request)) is not None:
+        return earlier_commit
     try:
         loads = {point.topic: point.topic_id for point in request.read_at if isinstance(point, OverwritePoint)}
         is_repeat = any(loads.get(file.topic, file.topic_id) != file.topic_id for file in request.staged)
@@ -62,8 +62,8 @@ def commit(context: Context, request: CommitRequest) -> Commit:
         return _commit_if_unchanged(context, request)
     except (CommitConflict, StaleChange, StagedFileMissing) as error:
         # The changes may be those of another attempt at this commit.
-        if (repeated := repeats.find_repeat(context, request)) is not None:
-            return repeated
+        if (earlier_commit := repeats.find_repeat(context, request)) is not None:
+            return earlier_commit
         if request.staged and context.sink.are_committed(request.staged):
             raise committed_before(request.staged[0].uuid, request.staged[0].uuid) from None
         if "spans" not in error.details:  # otherwise the writer compares those, and may commit the files again
@@ -72,29 +72,29 @@ def commit(context: Context, request: CommitRequest) -> Commit:
 
 
 def _commit_if_unchanged(context: Context, request: CommitRequest) -> Commit:
-    given = [_Condition(context, point, request.staged) for point in request.read_at]
-    conditions = [each for each in given if each.files]
-    empty_loads = [each for each in given if each.is_empty_load]
-    scope = next(filter(None, [each.scope() for each in conditions]), None)
+    all_conditions = [_Condition(context, point, request.staged) for point in request.read_at]
+    conditions = [condition for condition in all_conditions if condition.files]
+    empty_loads = [condition for condition in all_conditions if condition.is_empty_load]
+    scope = next(filter(None, [condition.scope() for condition in conditions]), None)
     # An empty load gets a version too, so that a revert does not undo the overwrite before it.
     changes = dict(condition.change(request.change) for condition in (*conditions, *empty_loads))
 
     def record(tx: Statements, positions: Positions) -> None:
-        for each in conditions:
-            each.record(tx, positions)
+        for condition in conditions:
+            condition.record(tx, positions)
 
     def attempt(*, is_last: bool) -> Commit:
         def check_locked() -> None:
-            for each in conditions:
-                each.check_unchanged(only_if_quick=not is_last)
+            for condition in conditions:
+                condition.check_unchanged(only_if_quick=not is_last)
 
-        for each in (*conditions, *empty_loads):
-            each.check_unchanged()
+        for condition in (*conditions, *empty_loads):
+            condition.check_unchanged()
         check = check_locked if conditions else None
         return staging.commit(context, request, record if scope else None, scope, check, changes)
 
-    for each in conditions:
-        each.check_sequence()
+    for condition in conditions:
+        condition.check_sequence()
     for _ in range(_ATTEMPTS - 1):
         with contextlib.suppress(_TooMuchToCompare):
             return attempt(is_last=False)
@@ -118,13 +118,13 @@ class _Condition:
         self.is_empty_load = not (topic.key or self.files)
         if any(file.topic == point.topic and file.topic_id != topic.id for file in staged):
             raise TopicDeleted(f"topic {point.topic!r} was replaced after it was read; read it again")
-        self._compared_to = {file.partition: point.places[file.partition][0] for file in self.files}
-        self._staged: dict[int, pa.Table] = {}
+        self._validated_ends = {file.partition: point.places[file.partition][0] for file in self.files}
+        self._staged_tables: dict[int, pa.Table] = {}
         self._has_objects = bool(self.files) and context.catalog.objects.has_any(topic.id)
-        self._digests = {p: self._staged_digests(p) for p in self._compared_to if self._has_objects}
+        self._digests = {p: self._staged_digests(p) for p in self._validated_ends if self._has_objects}
 
     def _staged_digests(self, partition: int) -> list[str | None]:
-        return [digest for chunk in self._changes(partition)["_headers"].chunks for digest in digests_in(chunk)]
+        return [digest for chunk in self._staged_changes(partition)["_headers"].chunks for digest in digests_in(chunk)]
 
     def scope(self) -> str | None:
         """The scope of what `record` changes, or None if it changes nothing."""
@@ -134,64 +134,66 @@ class _Condition:
 
     def record(self, tx: Statements, positions: Positions) -> None:
         """Notes an overwrite, and lets large objects outlive the records whose headers the commit has copied."""
-        written = positions[self.files[0].topic]
+        written_ranges = positions[self.files[0].topic]
         topic_id = self._topic.id
         if isinstance(self._point, OverwritePoint):
-            overwrites.record(tx, self._point, written)
+            overwrites.record(tx, self._point, written_ranges)
         for partition, digests in self._digests.items():
             if any(digests):
-                start = written[partition][0]
+                start = written_ranges[partition][0]
                 copy_references(tx, topic_id, topic_id, partition, start, digests, self._context.now_us())
 
-    def change(self, given: Change | None) -> tuple[str, Change]:
+    def change(self, requested_change: Change | None) -> tuple[str, Change]:
         """The topic's ID, and the label of its version."""
         default = Change("overwrite" if isinstance(self._point, OverwritePoint) else "update")
-        return self._topic.id, (given or default) if self._topic.key else Change(LOAD)
+        return self._topic.id, (requested_change or default) if self._topic.key else Change(LOAD)
 
-    def _changes(self, partition: int) -> pa.Table:
+    def _staged_changes(self, partition: int) -> pa.Table:
         """The staged keys and sequence values of a partition. The first call reads those of all partitions."""
-        if not self._staged:
+        if not self._staged_tables:
             names = list(filter(None, ("_key", self._topic.config.sequence_by))) + ["_headers"] * self._has_objects
             metadata = self._context.metadata(self._topic.id)
             metadata.note(self._topic.row)  # or each thread would query the schema
             read = functools.partial(read_staged, self._context.sink, metadata, names)
-            parts: dict[int, list[pa.Table]] = {}
+            tables: dict[int, list[pa.Table]] = {}
             for file, rows in zip(self.files, overlapped(read, self.files, 32), strict=True):
-                parts.setdefault(file.partition, []).append(rows)
-            self._staged = {p: pa.concat_tables(own, promote_options="permissive") for p, own in parts.items()}
-        return self._staged[partition]
+                tables.setdefault(file.partition, []).append(rows)
+            self._staged_tables = {
+                p: pa.concat_tables(chunks, promote_options="permissive") for p, chunks in tables.items()
+            }
+        return self._staged_tables[partition]
 
     def check_unchanged(self, *, only_if_quick: bool = False) -> None:
         """Compares the records since the last call with the staged keys. Raises CommitConflict."""
         if isinstance(self._point, OverwritePoint):
             overwrites.check_compared(self._context.catalog.driver, self._point)
         try:
-            if not (slices := self._new_records()):
+            if not (slices := self._plan_new_records()):
                 return
-            if only_if_quick and not (self._staged and _are_quick_to_read(slices)):
+            if only_if_quick and not (self._staged_tables and _are_quick_to_read(slices)):
                 raise _TooMuchToCompare
-            found = self._topic.reader.read(slices, pa.schema([]), ("_partition", "_key"), SEALED_BATCH_BYTES)
-            for partition, rows in _by_partition(found):
-                fewer, more = sorted((rows["_key"], self._changes(partition)["_key"]), key=len)
-                if (i := pc.index(pc.is_in(more, fewer), True).as_py()) >= 0:
-                    raise Precondition.KEYS_UNCHANGED.failed(self._topic.name, key=_shown(more[i]))
+            batches = self._topic.reader.read(slices, pa.schema([]), ("_partition", "_key"), SEALED_BATCH_BYTES)
+            for partition, rows in _group_by_partition(batches):
+                fewer_keys, more_keys = sorted((rows["_key"], self._staged_changes(partition)["_key"]), key=len)
+                if (i := pc.index(pc.is_in(more_keys, fewer_keys), True).as_py()) >= 0:
+                    raise Precondition.KEYS_UNCHANGED.failed(self._topic.name, key=_format_value(more_keys[i]))
         except DataLoss as error:
             raise Precondition.HISTORY_KEPT.failed(self._topic.name) from error
-        self._compared_to.update({each.partition: each.end for each in slices})
+        self._validated_ends.update({log_slice.partition: log_slice.end for log_slice in slices})
 
-    def _new_records(self) -> list[Slice]:
+    def _plan_new_records(self) -> list[Slice]:
         if last_emptied(self._context.topic_row(self._topic.id)) != self._point.emptied_at:
             raise Precondition.NOT_EMPTIED.failed(self._topic.name)
         reader = log_reader(self._topic)
         ranges = []
-        for now in reader.source.offsets(sorted(self._compared_to)):
-            start = self._compared_to[now.partition]
-            if now.lineage != self._point.places[now.partition][1] or now.end < start:
+        for offsets in reader.source.offsets(sorted(self._validated_ends)):
+            start = self._validated_ends[offsets.partition]
+            if offsets.lineage != self._point.places[offsets.partition][1] or offsets.end < start:
                 raise Precondition.SAME_LINEAGE.failed(self._topic.name)
-            if start < now.end and self._topic.key:
-                ranges.append(OffsetRange(now.partition, start, now.end))
-        intact = reader.plan_intact(ranges)
-        return [piece for each in ranges for piece in intact.get(each.partition) or reader.plan(*each)]
+            if start < offsets.end and self._topic.key:
+                ranges.append(OffsetRange(offsets.partition, start, offsets.end))
+        plans = reader.plan_intact(ranges)
+        return [log_slice for bounds in ranges for log_slice in plans.get(bounds.partition) or reader.plan(*bounds)]
 
     def check_sequence(self) -> None:
         """Raises StaleChange if a staged change would lose to its key's current row or delete."""
@@ -200,36 +202,40 @@ class _Condition:
         request = TableRead(
             self._table_parts(), self._topic.select([column, DELETED]), ("_partition", "_key"), unfiltered=True
         )
-        for partition, current in _by_partition(self._topic.read_table(request)):
-            staged = self._changes(partition)
-            rivals = pc.index_in(staged["_key"], current["_key"])
-            if rivals.null_count and pc.any(current[DELETED]).as_py():  # a snapshot keeps only a hash of a deleted key
-                hashes = [pa.array(map(erased, each.to_pylist()), pa.binary()) for each in staged["_key"].chunks]
-                rivals = rivals.fill_null(pc.index_in(pa.chunked_array(hashes), current["_key"]))
-            values = current[column].take(rivals)
-            if (i := pc.index(pc.less(staged[column], values), True).as_py()) >= 0:
+        for partition, current_rows in _group_by_partition(self._topic.read_table(request)):
+            changes = self._staged_changes(partition)
+            rivals = pc.index_in(changes["_key"], current_rows["_key"])
+            # A snapshot keeps only a hash of a deleted key.
+            if rivals.null_count and pc.any(current_rows[DELETED]).as_py():
+                hashes = [pa.array(map(erased, chunk.to_pylist()), pa.binary()) for chunk in changes["_key"].chunks]
+                rivals = rivals.fill_null(pc.index_in(pa.chunked_array(hashes), current_rows["_key"]))
+            values = current_rows[column].take(rivals)
+            if (i := pc.index(pc.less(changes[column], values), True).as_py()) >= 0:
                 self.check_unchanged()  # a conflict is the better explanation
                 raise StaleChange(
-                    f"the change of key {_shown(staged['_key'][i])} in topic {self._topic.name!r} would have no effect, "
-                    f"because its {column} is {_shown(staged[column][i])} and the key's last row or delete has "
-                    f"{_shown(values[i])}; nothing was written. Set {column} to at least that value",
+                    f"the change of key {_format_value(changes['_key'][i])} in topic {self._topic.name!r} would have no effect, "
+                    f"because its {column} is {_format_value(changes[column][i])} and the key's last row or delete has "
+                    f"{_format_value(values[i])}; nothing was written. Set {column} to at least that value",
                     topic=self._topic.name,
                 )
 
     def _table_parts(self) -> list[TablePart]:
         """The parts of the current table that have the staged keys."""
-        parts = [TablePart(p, emptied_at(self._topic.row, p), NOW, None, ()) for p in sorted(self._compared_to)]
+        parts = [TablePart(p, emptied_at(self._topic.row, p), NOW, None, ()) for p in sorted(self._validated_ends)]
         if sum(file.rows for file in self.files) > _LOOKUP_KEYS:
-            return [each._replace(spans=((each.start, MAX_OFFSET),)) for each in parts]
-        return [each._replace(keys=tuple(self._changes(each.partition)["_key"].unique().to_pylist())) for each in parts]
+            return [part._replace(spans=((part.start, MAX_OFFSET),)) for part in parts]
+        return [
+            part._replace(keys=tuple(self._staged_changes(part.partition)["_key"].unique().to_pylist()))
+            for part in parts
+        ]
 
 
 def _are_quick_to_read(slices: Sequence[Slice]) -> bool:
-    in_bucket = any(each.segment is not None and each.segment.key for each in slices)
-    return not in_bucket and sum(each.bytes for each in slices) <= _LOCKED_BYTES
+    in_bucket = any(log_slice.segment is not None and log_slice.segment.key for log_slice in slices)
+    return not in_bucket and sum(log_slice.bytes for log_slice in slices) <= _LOCKED_BYTES
 
 
-def _by_partition(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, pa.Table]]:
+def _group_by_partition(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, pa.Table]]:
     """Regroups rows that come in partition order into large tables, because each comparison visits all staged keys."""
 
     def runs() -> Iterator[tuple[tuple[int, int], pa.RecordBatch]]:
@@ -238,10 +244,10 @@ def _by_partition(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, pa.T
             size += batch.nbytes
             yield from (((p, size // _CHUNK_BYTES), rows) for p, rows in partition_runs(batch))
 
-    for (partition, _), group in itertools.groupby(runs(), lambda each: each[0]):
+    for (partition, _), group in itertools.groupby(runs(), lambda run: run[0]):
         yield partition, pa.Table.from_batches([rows for _, rows in group])
 
 
-def _shown(value: pa.Scalar) -> str:
-    plain = (value if value.type == pa.binary() else value.cast(pa.string())).as_py()
-    return short_repr(plain.decode(errors="backslashreplace") if isinstance(plain, bytes) else plain)
+def _format_value(value: pa.Scalar) -> str:
+    text = (value if value.type == pa.binary() else value.cast(pa.string())).as_py()
+    return short_repr(text.decode(errors="backslashreplace") if isinstance(text, bytes) else text)

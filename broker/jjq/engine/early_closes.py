@@ -21,16 +21,16 @@ def close_early(context: Context, lock: TopicLock, topic: TopicRow) -> TopicRow:
     if topic.config.get("retention_segments") is None:
         lock.close_active("altered")
         return topic
-    before = {(row.partition, row.end_offset) for row in context.catalog.partitions(topic.id)}
+    ends_before = {(row.partition, row.end_offset) for row in context.catalog.partitions(topic.id)}
     lock.close_active("altered")
-    after = {(row.partition, row.end_offset) for row in context.catalog.partitions(topic.id)}
-    if closed := after - before:
+    ends_after = {(row.partition, row.end_offset) for row in context.catalog.partitions(topic.id)}
+    if new_ends := ends_after - ends_before:
         source = context.reader(topic.id, topic.name).source
-        covered = source.cover([OffsetRange(partition, 0, end) for partition, end in sorted(after)])
-        remaining = {(offsets.partition, segment.end) for offsets, segments in covered for segment in segments}
+        coverages = source.cover([OffsetRange(partition, 0, end) for partition, end in sorted(ends_after)])
+        retained_ends = {(offsets.partition, segment.end) for offsets, segments in coverages for segment in segments}
         topic = context.topic_row(topic.id)
-        ends = closed | remaining.intersection(map(tuple, topic.config.get(CLOSED_EARLY, ())))
-        topic = replace(topic, config=topic.config | {CLOSED_EARLY: sorted(map(list, ends))})
+        early_ends = new_ends | retained_ends.intersection(map(tuple, topic.config.get(CLOSED_EARLY, ())))
+        topic = replace(topic, config=topic.config | {CLOSED_EARLY: sorted(map(list, early_ends))})
         lock.save(topic)
     return topic
 
@@ -47,13 +47,21 @@ def still_expired(context: Context, topic: TopicRow, due: Sequence[Expired], now
     config = TopicConfig.from_dict(topic.config)
     if not (config.retention_segments or config.retention_bytes) or CLOSED_EARLY not in topic.config:
         return due
-    found = []
+    prefixes = []
     source = context.reader(topic.id, topic.name).source
     listings = source.listing([prefix.partition for prefix in due])
     topic = context.topic_row(topic.id)  # read last, so that it covers the listed segments
     for prefix, (segments, active_id) in zip(due, listings, strict=True):
-        closed = [segment for segment in segments if segment.uuid != active_id]
-        active_bytes = next((segment.length for segment in segments[len(closed) :] if segment.rows), None)
-        if gone := expired(closed, active_bytes, config, now, weighting(topic, prefix.partition)):
-            found.append(Expired(topic.id, prefix.partition, len(gone), gone[0].end, min(prefix.end, gone[-1].end)))
-    return found
+        closed_segments = [segment for segment in segments if segment.uuid != active_id]
+        active_bytes = next((segment.length for segment in segments[len(closed_segments) :] if segment.rows), None)
+        if expired_segments := expired(closed_segments, active_bytes, config, now, weighting(topic, prefix.partition)):
+            prefixes.append(
+                Expired(
+                    topic.id,
+                    prefix.partition,
+                    len(expired_segments),
+                    expired_segments[0].end,
+                    min(prefix.end, expired_segments[-1].end),
+                )
+            )
+    return prefixes

@@ -22,53 +22,53 @@ def read_matching(part: Part, column: str, matches: Matcher, max_bytes: int) -> 
     if nothing precedes it.
     """
 
-    def search(planned: list[Slice]) -> tuple[list[pa.RecordBatch], int]:
+    def search(plan: list[Slice]) -> tuple[list[pa.RecordBatch], int]:
         reader = part.reader
         start = part.wanted.offset
-        slices = reader.of_types(planned, matches)
-        end = planned[-1].end if planned else start
+        slices = reader.of_types(plan, matches)
+        end = plan[-1].end if plan else start
         user = part.schema(slices)
-        seen = start
-        spans: list[tuple[int, int]] = []
+        searched_end = start
+        match_ranges: list[tuple[int, int]] = []
         try:
             for batch in reader.read(slices, pa.schema([user.field(column)]), ("_offset",), max_bytes):
-                _add_spans(spans, batch.column(1).filter(matches(batch.column(0))).to_pylist())
-                seen = batch.column(1)[-1].as_py() + 1
+                _extend_ranges(match_ranges, batch.column(1).filter(matches(batch.column(0))).to_pylist())
+                searched_end = batch.column(1)[-1].as_py() + 1
         except JjqError:
-            if seen == start:
+            if searched_end == start:
                 raise
-            end = seen
-        found: list[pa.RecordBatch] = []
-        near = [each for whole in slices for each in _intersect(whole, spans)]
+            end = searched_end
+        batches: list[pa.RecordBatch] = []
+        nearby_slices = [overlap for log_slice in slices for overlap in _intersect(log_slice, match_ranges)]
         size = 0
         try:
-            for batch in reader.read(near, user, METADATA, max_bytes):
-                found.append(batch.filter(matches(batch.column(user.get_field_index(column)))))
-                seen = batch.column(len(user) + METADATA.index("_offset"))[-1].as_py() + 1
-                if (size := size + found[-1].nbytes) > max_bytes:
-                    return found, seen
+            for batch in reader.read(nearby_slices, user, METADATA, max_bytes):
+                batches.append(batch.filter(matches(batch.column(user.get_field_index(column)))))
+                searched_end = batch.column(len(user) + METADATA.index("_offset"))[-1].as_py() + 1
+                if (size := size + batches[-1].nbytes) > max_bytes:
+                    return batches, searched_end
         except JjqError:
-            if not found:
+            if not batches:
                 raise
-            end = seen
-        return found, end
+            end = searched_end
+        return batches, end
 
     return part.or_loss(search)
 
 
-def _add_spans(spans: list[tuple[int, int]], offsets: Sequence[int]) -> None:
+def _extend_ranges(ranges: list[tuple[int, int]], offsets: Sequence[int]) -> None:
     """Add ascending offsets to ranges, merging those that are close."""
     for offset in offsets:
-        if spans and offset - spans[-1][1] < _NEAR_ROWS:
-            spans[-1] = spans[-1][0], offset + 1
+        if ranges and offset - ranges[-1][1] < _NEAR_ROWS:
+            ranges[-1] = ranges[-1][0], offset + 1
         else:
-            spans.append((offset, offset + 1))
+            ranges.append((offset, offset + 1))
 
 
-def _intersect(each: Slice, spans: Sequence[tuple[int, int]]) -> list[Slice]:
+def _intersect(log_slice: Slice, ranges: Sequence[tuple[int, int]]) -> list[Slice]:
     """Intersect a slice with ranges."""
     return [
-        each.part(max(each.start, first), min(each.end, last))
-        for first, last in spans
-        if first < each.end and last > each.start
+        log_slice.part(max(log_slice.start, start), min(log_slice.end, end))
+        for start, end in ranges
+        if start < log_slice.end and end > log_slice.start
     ]

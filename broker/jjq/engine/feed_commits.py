@@ -31,15 +31,15 @@ class FeedCommits:
         self._reader = context.reader(topic.id, topic.name)
         self._lineages = self._driver.rows("topic_lineage_starts", topic_id=topic.id)
 
-    def _ends(self, row: Row) -> list[int]:
+    def _valid_ends(self, row: Row) -> list[int]:
         """Leaves out the offsets that were reused after the version lost its last records."""
-        ends = row.ends + [0] * (self._topic.partitions - len(row.ends))
+        end_offsets = row.ends + [0] * (self._topic.partitions - len(row.ends))
         for partition, lineage, start in self._lineages:
             if partition < len(row.lineages) and lineage > row.lineages[partition]:
-                ends[partition] = min(ends[partition], start)
-        return ends
+                end_offsets[partition] = min(end_offsets[partition], start)
+        return end_offsets
 
-    def _follows(self, previous: Row | None, row: Row) -> bool:
+    def _directly_follows(self, previous: Row | None, row: Row) -> bool:
         """Whether no version with records was dropped between the two."""
         if may_have_lost_versions(previous.lineages[0] if previous else 0, row.lineages[0]):
             return True  # the numbers have jumped
@@ -54,23 +54,29 @@ class FeedCommits:
         if record:
             record_current(self._context, topic, for_feed=True, ends=None if isinstance(after, int) else after)
         if isinstance(after, int):
-            first = next(iter(feed_versions.up_to(driver, topic, after)), None)
+            start_row = next(iter(feed_versions.up_to(driver, topic, after)), None)
         else:
-            first = feed_versions.last_where(driver, topic, lambda row: feed_versions.is_within(self._ends(row), after))
-        rows = feed_versions.after(driver, topic, first.number if first else -1, count) if count else []
+            start_row = feed_versions.last_where(
+                driver, topic, lambda row: feed_versions.is_within(self._valid_ends(row), after)
+            )
+        rows = feed_versions.after(driver, topic, start_row.number if start_row else -1, count) if count else []
         times = []
-        thinned = -1
+        thinned_until = -1
         if with_times and rows and commit_times.has_commit_times(topic.config):
-            times = self._commit_times(first.recorded_at - _EARLY_US if first else 0, self._ends(rows[-1]))
-            thinned = self._thinned_until()
-        later = [
-            self._version(row, self._follows(previous, row) and (previous or row).recorded_at > thinned)
-            for previous, row in zip([first, *rows], rows, strict=False)
+            times = self._commit_times(
+                start_row.recorded_at - _EARLY_US if start_row else 0, self._valid_ends(rows[-1])
+            )
+            thinned_until = self._thinned_until()
+        later_versions = [
+            self._feed_version(
+                row, self._directly_follows(previous, row) and (previous or row).recorded_at > thinned_until
+            )
+            for previous, row in zip([start_row, *rows], rows, strict=False)
         ]
-        return FeedPage(first and self._version(first, True), later, times)
+        return FeedPage(start_row and self._feed_version(start_row, True), later_versions, times)
 
-    def _version(self, row: Row, is_exact: bool) -> FeedVersion:
-        return FeedVersion(row.number, row.recorded_at, row.operation == "push", is_exact, self._ends(row))
+    def _feed_version(self, row: Row, is_exact: bool) -> FeedVersion:
+        return FeedVersion(row.number, row.recorded_at, row.operation == "push", is_exact, self._valid_ends(row))
 
     def _thinned_until(self) -> int:
         if commit_times.seeks_by_commit(self._topic.config):
@@ -81,10 +87,10 @@ class FeedCommits:
         count = _TIMES_AT_ONCE
         while True:
             rows = self._driver.rows("commit_times_since", topic_id=self._topic.id, ts=since, count=count)
-            found = [(int(p), offset, at) for at, offsets in rows for p, offset in json.loads(offsets).items()]
-            wanted = [entry for entry in found if entry[0] < len(ends) and entry[1] < ends[entry[0]]]
-            if len(rows) < count or wanted[-1:] != found[-1:]:
-                return wanted
+            commits = [(int(p), offset, time) for time, offsets in rows for p, offset in json.loads(offsets).items()]
+            needed_commits = [commit for commit in commits if commit[0] < len(ends) and commit[1] < ends[commit[0]]]
+            if len(rows) < count or needed_commits[-1:] != commits[-1:]:
+                return needed_commits
             count *= 4
 
     def ends_before(self, ts: int) -> tuple[list[int], bool]:
@@ -92,8 +98,8 @@ class FeedCommits:
         partitions = range(self._topic.partitions)
         if ts <= visible_from(self._topic):
             return [0] * len(partitions), True
-        lows = [0] * len(partitions)
-        highs = [MAX_OFFSET] * len(partitions)
+        min_ends = [0] * len(partitions)
+        max_ends = [MAX_OFFSET] * len(partitions)
         is_exact = True
         if has_times := commit_times.has_commit_times(self._topic.config):
             self._reader.await_time(partitions, ts)
@@ -102,48 +108,52 @@ class FeedCommits:
             self._reader.source.await_writes(partitions, ts)
             if ts > self._context.now_us():
                 return [bounds.end for bounds in self._reader.source.offsets(partitions)], True
-            lows, highs, is_exact = self._bounds(ts)
-            if lows != highs:  # the version may have pushes that are not visible yet
+            min_ends, max_ends, is_exact = self._end_bounds(ts)
+            if min_ends != max_ends:  # the version may have pushes that are not visible yet
                 self._reader.source.await_writes(partitions, ts)
-        ends = [bounds.end for bounds in self._reader.source.offsets(partitions)]
-        lows = list(map(min, lows, ends))
-        highs = list(map(min, highs, ends))
+        current_ends = [bounds.end for bounds in self._reader.source.offsets(partitions)]
+        min_ends = list(map(min, min_ends, current_ends))
+        max_ends = list(map(min, max_ends, current_ends))
         # Broker timestamps are the times of pushes. Producer timestamps only divide the pushes of one version.
-        unknown = [p for p in partitions if lows[p] < highs[p]]
-        sought = self._reader.seek_times(unknown, ts, by_commit=has_times, as_of=True) if unknown else []
-        for partition, offset in zip(unknown, sought, strict=True):
+        undecided_partitions = [p for p in partitions if min_ends[p] < max_ends[p]]
+        seek_offsets = (
+            self._reader.seek_times(undecided_partitions, ts, by_commit=has_times, as_of=True)
+            if undecided_partitions
+            else []
+        )
+        for partition, offset in zip(undecided_partitions, seek_offsets, strict=True):
             if offset is not None:
-                highs[partition] = max(lows[partition], min(offset, highs[partition]))
+                max_ends[partition] = max(min_ends[partition], min(offset, max_ends[partition]))
         # A push before the cut may have arrived after `ts` with an older timestamp.
-        return highs, is_exact and (has_times or highs == lows)
+        return max_ends, is_exact and (has_times or max_ends == min_ends)
 
-    def _bounds(self, ts: int) -> tuple[list[int], list[int], bool]:
+    def _end_bounds(self, ts: int) -> tuple[list[int], list[int], bool]:
         """The ends that the versions allow at a past time, and whether they leave no room for a later, late change."""
         driver = self._driver
         topic = self._topic
-        before = feed_versions.last_where(driver, topic, lambda row: row.recorded_at < ts)
-        lows = self._ends(before) if before else [0] * topic.partitions
-        unchanged_until = before.current_until if before else min(topic.created_at, topic.named_at)
+        last_row = feed_versions.last_where(driver, topic, lambda row: row.recorded_at < ts)
+        min_ends = self._valid_ends(last_row) if last_row else [0] * topic.partitions
+        unchanged_until = last_row.current_until if last_row else min(topic.created_at, topic.named_at)
         if ts <= unchanged_until:
-            return lows, lows, True
-        number = before.number if before else -1
-        later = feed_versions.after(driver, topic, number, 1)
-        is_open = not later
+            return min_ends, min_ends, True
+        number = last_row.number if last_row else -1
+        next_rows = feed_versions.after(driver, topic, number, 1)
+        is_open = not next_rows
         if is_open:
             # The catalog must show that all later records came after this time, whatever their timestamps.
             is_recorded = record_current(self._context, topic, for_feed=True)
-            later = feed_versions.after(driver, topic, number, 1)
-            if not later:
+            next_rows = feed_versions.after(driver, topic, number, 1)
+            if not next_rows:
                 if not is_recorded:
-                    return lows, [MAX_OFFSET] * len(lows), False
-                is_noted = self._set_current_until(number, ts)
-                return lows, lows, is_noted
-        if later[0].recorded_at < ts:  # a concurrent listing had read the clock already
-            return self._bounds(ts)
-        is_known = self._follows(before, later[0])
-        if is_known and later[0].operation not in ("push", "unknown"):
-            return lows, lows, True
-        return lows, self._ends(later[0]), is_known and not is_open
+                    return min_ends, [MAX_OFFSET] * len(min_ends), False
+                is_saved = self._set_current_until(number, ts)
+                return min_ends, min_ends, is_saved
+        if next_rows[0].recorded_at < ts:  # a concurrent listing had read the clock already
+            return self._end_bounds(ts)
+        is_known = self._directly_follows(last_row, next_rows[0])
+        if is_known and next_rows[0].operation not in ("push", "unknown"):
+            return min_ends, min_ends, True
+        return min_ends, self._valid_ends(next_rows[0]), is_known and not is_open
 
     def _set_current_until(self, number: int, ts: int) -> bool:
         values = {"origin": self._topic.origin, "number": number, "ts": ts}

@@ -32,15 +32,19 @@ def state_before(context: Context, topic: TopicState, ts_us: int) -> PastState:
     topic.refresh()
     reader = context.reader(topic.id, topic.name)
     partitions = range(topic.partitions)
-    thinned = None
+    thinned_until_us = None
     if by_commit := has_commit_times(topic.row.config):
         reader.await_time(partitions, ts_us)
-    ends = [each.end for each in reader.source.offsets(partitions)]
+    end_offsets = [offsets.end for offsets in reader.source.offsets(partitions)]
     if by_commit:
-        later = reader.seek_times(partitions, ts_us, as_of=True)
-        ends = [end if first is None else min(first, end) for first, end in zip(later, ends, strict=True)]
-        thinned = None if seeks_by_commit(topic.row.config) else thinned_until(context.catalog.driver, topic.id)
-    return PastState(ends, last_removal(context.catalog.driver, topic.id), thinned)
+        seek_offsets = reader.seek_times(partitions, ts_us, as_of=True)
+        end_offsets = [
+            end if first is None else min(first, end) for first, end in zip(seek_offsets, end_offsets, strict=True)
+        ]
+        thinned_until_us = (
+            None if seeks_by_commit(topic.row.config) else thinned_until(context.catalog.driver, topic.id)
+        )
+    return PastState(end_offsets, last_removal(context.catalog.driver, topic.id), thinned_until_us)
 
 
 def check_end(context: Context, topic: TopicState, ts_us: int) -> None:
@@ -52,10 +56,10 @@ def check_end(context: Context, topic: TopicState, ts_us: int) -> None:
         return
     reader = context.reader(topic.id, topic.name)
     partitions = range(topic.partitions)
-    found = list(zip(reader.source.offsets(partitions), reader.seek_times(partitions, ts_us), strict=True))
-    if any(offsets.start != (offsets.end if end is None else end) for offsets, end in found):
+    seeks = list(zip(reader.source.offsets(partitions), reader.seek_times(partitions, ts_us), strict=True))
+    if any(offsets.start != (offsets.end if end is None else end) for offsets, end in seeks):
         return
-    starts = {offsets.partition: offsets.start for offsets, _ in found}
+    starts = {offsets.partition: offsets.start for offsets, _ in seeks}
     if topic.row.swap.backdated and count_older_rows(cast(TableSource, topic), iso(ts_us), starts):
         return
     check_replaced(topic, [At(ts_us)])
@@ -67,21 +71,21 @@ def list_versions(context: Context, topic: TopicRow, count: int | None, newest: 
         record_current(context, topic)  # the caller warns of a failure
     rows = versions.find(context.catalog.driver, topic.origin, count, newest)
     ids = {row.state.topic_id for row in rows}
-    kept = [topic]
+    retained_topics = [topic]
     if ids - {topic.id}:
         name = visible_name(topic.name)
-        kept += filter(None, (context.catalog.topic(name), *hidden_topics.replaced(context, name)))
-    holders = {row.id: row for row in kept}
-    completeness = functools.cache(lambda topic_id: _completeness(context, holders[topic_id]))
+        retained_topics += filter(None, (context.catalog.topic(name), *hidden_topics.replaced(context, name)))
+    topics_by_id = {row.id: row for row in retained_topics}
+    completeness = functools.cache(lambda topic_id: _completeness_test(context, topics_by_id[topic_id]))
 
     def is_readable(state: versions.State, recorded_at: int) -> bool:
         # A read may use the version's own topic or any copy of it.
-        found = [own for holder in holders.values() if (own := _state_in(holder, state, recorded_at))]
-        return bool(found) and all(completeness(own.topic_id)(own, recorded_at) for own in found)
+        states = [own_state for holder in topics_by_id.values() if (own_state := _state_in(holder, state, recorded_at))]
+        return bool(states) and all(completeness(own_state.topic_id)(own_state, recorded_at) for own_state in states)
 
     return [
-        Version(number, at, *summary, is_readable(state, at), state.topic_id, state.places)
-        for number, at, summary, state, _ in rows
+        Version(number, recorded_at, *summary, is_readable(state, recorded_at), state.topic_id, state.places)
+        for number, recorded_at, summary, state, _ in rows
     ]
 
 
@@ -92,11 +96,11 @@ def _state_in(topic: TopicRow, state: versions.State, recorded_at: int) -> versi
     original = topic.swap.original(state.topic_id)
     if original is None or recorded_at < original.emptied_at:
         return None
-    places = original.places_in_copy(state.places, state.starts)
-    if places is None:
+    positions = original.places_in_copy(state.places, state.starts)
+    if positions is None:
         return None
-    ends = [end for end, _ in places]
-    lineages = [lineage for _, lineage in places]
+    ends = [end for end, _ in positions]
+    lineages = [lineage for _, lineage in positions]
     return state._replace(topic_id=topic.id, starts=sum(first_starts(topic)), ends=ends, lineages=lineages)
 
 
@@ -117,30 +121,32 @@ def _record_current(context: Context, topic: TopicRow, for_feed: bool, ends: Map
     """Gives a version to the pushes and trims since the last one. Returns False if another version came first."""
     context.check_open(write=True)
     catalog = context.catalog
-    last = versions.latest(catalog.driver, topic.origin)
+    last_version = versions.latest(catalog.driver, topic.origin)
     row = catalog.topic(visible_name(topic.name))
     if row is None or row.origin != topic.origin:
         return True
     offsets = context.reader(row.id, row.name).source.offsets(range(row.partitions))
-    found = versions.State.of(row, offsets)
+    state = versions.State.of(row, offsets)
     time = None
     if (
-        last is not None
-        and last.state.topic_id == row.id == topic.id
-        and len(ends) == len(last.state.ends) == len(offsets)
-        and all(max(at.start, last.state.ends[p]) <= ends[p] <= at.end for p, at in enumerate(offsets))
+        last_version is not None
+        and last_version.state.topic_id == row.id == topic.id
+        and len(ends) == len(last_version.state.ends) == len(offsets)
+        and all(
+            max(bounds.start, last_version.state.ends[p]) <= ends[p] <= bounds.end for p, bounds in enumerate(offsets)
+        )
     ):
-        found = found._replace(ends=[ends[at.partition] for at in offsets])
-        time = _time_before(context, row, {p: ends[p] for p, at in enumerate(offsets) if ends[p] < at.end})
-    if last is not None and last.state.includes(found):
-        if last.is_for_feed and not for_feed:  # the caller may restore it later
-            values = {"origin": topic.origin, "number": last.number}
+        state = state._replace(ends=[ends[bounds.partition] for bounds in offsets])
+        time = _time_before(context, row, {p: ends[p] for p, bounds in enumerate(offsets) if ends[p] < bounds.end})
+    if last_version is not None and last_version.state.includes(state):
+        if last_version.is_for_feed and not for_feed:  # the caller may restore it later
+            values = {"origin": topic.origin, "number": last_version.number}
             catalog.retry(lambda: catalog.driver.run("keep_version_listed", durable=True, **values))
         return True
 
     def record() -> bool:
         with context.storage.topics.lock_versions(row.id), catalog.driver.write(durable=True) as tx:
-            return versions.record_found(tx, row, last, found, context.now_us(), for_feed=for_feed, time=time)
+            return versions.record_found(tx, row, last_version, state, context.now_us(), for_feed=for_feed, time=time)
 
     return catalog.retry(record)
 
@@ -153,25 +159,25 @@ def _time_before(context: Context, topic: TopicRow, offsets: dict[int, int]) -> 
     return None
 
 
-def _completeness(context: Context, topic: TopicRow) -> Callable[[versions.State, int], bool]:
+def _completeness_test(context: Context, topic: TopicRow) -> Callable[[versions.State, int], bool]:
     """Returns a test of whether the topic has all records of a state from a given time. It makes no requests."""
     try:
-        now = context.reader(topic.id, topic.name).source.offsets(range(context.catalog.partition_count(topic.id)))
+        offsets = context.reader(topic.id, topic.name).source.offsets(range(context.catalog.partition_count(topic.id)))
     except (TopicDeleted, DamagedSegment):
         return lambda *_: False
-    lost = dict(context.catalog.driver.rows("first_lost_offsets", topic_id=topic.id))
-    intact = [replace(bounds, end=lost.get(bounds.partition, bounds.end)) for bounds in now]
+    first_lost_offsets = dict(context.catalog.driver.rows("first_lost_offsets", topic_id=topic.id))
+    intact_offsets = [replace(bounds, end=first_lost_offsets.get(bounds.partition, bounds.end)) for bounds in offsets]
     lineages = collections.defaultdict(list)
-    if any(bounds.lineage for bounds in now):
+    if any(bounds.lineage for bounds in offsets):
         for partition, number, start in context.catalog.driver.rows("topic_lineage_starts", topic_id=topic.id):
             lineages[partition].append((number, start))
 
-    def reused(partition: int, end: int, lineage: int) -> int | None:
+    def find_reused_offset(partition: int, end: int, lineage: int) -> int | None:
         return min((start for number, start in lineages[partition] if number > lineage and start < end), default=None)
 
     def is_complete(state: versions.State, recorded_at: int) -> bool:
         if recorded_at < last_emptied(topic) and any(state.ends):  # no offset moves if all rows were in the base
             return False
-        return find_gap(topic, intact, state.places, state.starts, reused)[1] is None
+        return find_gap(topic, intact_offsets, state.places, state.starts, find_reused_offset)[1] is None
 
     return is_complete

@@ -140,7 +140,7 @@ class Part:
         topic.catch_up()
         if has_moved := topic.id != self.reader.topic_id:
             self.reader = log_reader(topic)
-            self._renew()
+            self._drop_cached_state()
         return has_moved
 
     def check(self) -> Loss | None:
@@ -149,19 +149,21 @@ class Part:
         if not self.offsets.start <= offset <= self.offsets.end:  # another consumer may have gone on in a successor
             self._switch()
         bounds = self.offsets
-        resume = None
+        resume_offset = None
         if lineage is not None and (bounds.lineage > lineage or offset > bounds.end):
-            resume = self.reader.check_lineage(partition, offset, lineage)
-            if resume is not None and bounds.lineage <= lineage:  # the check has noticed a failover
-                self._renew()
-                return self.check() if self.offsets.lineage > lineage else rewound(topic, partition, offset, resume)
-        if resume is not None or offset > bounds.end:
-            return rewound(topic, partition, offset, bounds.end if resume is None else resume)
+            resume_offset = self.reader.check_lineage(partition, offset, lineage)
+            if resume_offset is not None and bounds.lineage <= lineage:  # the check has noticed a failover
+                self._drop_cached_state()
+                return (
+                    self.check() if self.offsets.lineage > lineage else rewound(topic, partition, offset, resume_offset)
+                )
+        if resume_offset is not None or offset > bounds.end:
+            return rewound(topic, partition, offset, bounds.end if resume_offset is None else resume_offset)
         if offset < bounds.start and self.base is None:
             return Loss("expired", self.reader.lost(partition, offset, bounds.start, bounds.end))
         return None
 
-    def _renew(self) -> None:
+    def _drop_cached_state(self) -> None:
         self.reader = self.reader.origin
         self._offsets = None
         self._slices = None
@@ -176,20 +178,20 @@ class Part:
             end = min(self.offsets.end, offset + rows)
             lineage = self.offsets.lineage
             try:
-                planned = self.reader.plan(partition, offset, end, lineage=lineage)
+                plan = self.reader.plan(partition, offset, end, lineage=lineage)
             except DataLoss as loss:
                 if loss.asked <= offset:
                     raise
-                planned = self.reader.plan(partition, offset, loss.asked, lineage=lineage)
-            self._slices = self.reader.leading(planned, self.max_bytes)
+                plan = self.reader.plan(partition, offset, loss.asked, lineage=lineage)
+            self._slices = self.reader.leading(plan, self.max_bytes)
         return self._slices
 
     def read(
         self, columns: Sequence[str] | None = None, *, max_objects: int = MAX_INT, pins: SegmentPins | None = None
     ) -> pa.RecordBatch | Loss | None:
         """The first of `batches`, with METADATA, or None at the end of the partition."""
-        found = self.batches(columns, METADATA, max_objects=max_objects, pins=pins)
-        return found if isinstance(found, Loss) else next(found, None)
+        batches = self.batches(columns, METADATA, max_objects=max_objects, pins=pins)
+        return batches if isinstance(batches, Loss) else next(batches, None)
 
     def batches(
         self,
@@ -209,15 +211,15 @@ class Part:
 
         def start(slices: list[Slice]) -> Iterator[pa.RecordBatch]:
             if (base := self.base) is not None:
-                rest = self._base_rows(base, self.schema((), columns), metadata)
+                batches = self._base_rows(base, self.schema((), columns), metadata)
             elif not slices:
                 return iter(())
             else:
-                if any(each.cold_url for each in slices):
+                if any(log_slice.cold_url for log_slice in slices):
                     slices = self._slices = slices[:max_objects]
                 cache = pins or context_of(self.wanted.topic).hot.consumer
-                rest = self.reader.read(slices, self.schema(slices, columns), metadata, self.max_bytes, cache=cache)
-            return self._taken(next(rest, None), rest, base)
+                batches = self.reader.read(slices, self.schema(slices, columns), metadata, self.max_bytes, cache=cache)
+            return self._advance_through(next(batches, None), batches, base)
 
         return self.or_loss(start)
 
@@ -225,11 +227,11 @@ class Part:
         rows = rows_of(self.wanted.topic, base, self.wanted.offset, user, metadata)
         return rebatch(rows, self.max_bytes, self.wanted.rows)
 
-    def _taken(
-        self, first: pa.RecordBatch | None, rest: Iterator[pa.RecordBatch], base: TableSnapshot | None
+    def _advance_through(
+        self, first_batch: pa.RecordBatch | None, later_batches: Iterator[pa.RecordBatch], base: TableSnapshot | None
     ) -> Iterator[pa.RecordBatch]:
         with contextlib.suppress(JjqError, BaseReplaced):
-            for batch in itertools.chain(() if first is None else (first,), rest):
+            for batch in itertools.chain(() if first_batch is None else (first_batch,), later_batches):
                 self.position = self.position + len(batch) if base is None else batch["_offset"][-1].as_py() + 1
                 yield batch
             if base is not None:
@@ -249,9 +251,9 @@ class Part:
             try:
                 return read([] if self.base else self.slices)
             except BaseReplaced:
-                self._renew()
+                self._drop_cached_state()
             except DataLoss as error:  # a gap, unless the log has changed since the check
-                self._renew()
+                self._drop_cached_state()
                 if self.offsets.lineage == lineage and self.check() is None and self.base is None:
                     gap = self.reader.lost(error.partition, error.asked, error.earliest, error.earliest)
                     return Loss("missing", gap)
@@ -288,12 +290,12 @@ class LivePart(Part):
         _, partition, offset, _, rows, *_ = self.wanted
         user = self.schema((), columns)
         stop = offset + rows
-        pieces = (
+        batches = (
             batch.columns(self.reader.topic, partition, user, metadata)[max(0, offset - batch.base) : stop - batch.base]
             for batch in self.recent
             if batch.base < stop and rows
         )
-        return self._taken(None, rebatch(pieces, self.max_bytes), None)
+        return self._advance_through(None, rebatch(batches, self.max_bytes), None)
 
 
 def rewound(topic: Topic, partition: int, offset: int, resume: int) -> Loss:
@@ -314,40 +316,48 @@ def read(
     records are left until they are read. With `wait`, followed partitions answer from memory where they can. Their
     ends are then not those of one moment.
     """
-    live = {} if wait is None else _live_parts(wanted, wait)
-    stored = [each for number, each in enumerate(wanted) if number not in live]
-    others = map(Part, stored, pin_readers([(log_reader(each.topic), _range(each)) for each in stored]))
-    parts = [live.get(number) or next(others) for number in range(len(wanted))]
-    due = []
-    checked = set()
+    live_parts = {} if wait is None else _live_parts(wanted, wait)
+    store_positions = [position for number, position in enumerate(wanted) if number not in live_parts]
+    store_parts = map(
+        Part,
+        store_positions,
+        pin_readers([(log_reader(position.topic), _offset_range(position)) for position in store_positions]),
+    )
+    parts = [live_parts.get(number) or next(store_parts) for number in range(len(wanted))]
+    due_parts = []
+    checked_handles = set()
     for part in parts:
         topic = part.wanted.topic
-        if part._name != topic.name and (id(topic) not in checked or topic.id != part.reader.topic_id):
-            checked.add(id(topic))
+        if part._name != topic.name and (id(topic) not in checked_handles or topic.id != part.reader.topic_id):
+            checked_handles.add(id(topic))
             with contextlib.suppress(TopicDeleted):  # the part reports it
                 part._switch()  # even without news, which a corrected topic never has again
         part._bases = parts[0]._bases
         if part.known_rows and max_rows > 0:
-            due.append(part)
+            due_parts.append(part)
             max_rows -= part.known_rows
-    planned = []
-    for part in due:
-        part.max_bytes = max(1, min(part.max_bytes, max_bytes // len(due)))
+    plans = []
+    for part in due_parts:
+        part.max_bytes = max(1, min(part.max_bytes, max_bytes // len(due_parts)))
         if part.is_live:
             continue
         with contextlib.suppress(DataLoss):  # the part reports it
-            planned.append((part.reader, list(itertools.takewhile(lambda each: not each.cold_url, part.slices))))
-    fetch_streams(planned)
+            plans.append(
+                (part.reader, list(itertools.takewhile(lambda log_slice: not log_slice.cold_url, part.slices)))
+            )
+    fetch_streams(plans)
     return parts
 
 
 def _live_parts(wanted: Sequence[Wanted], wait: Wait) -> dict[int, Part]:
-    positions = [(each.topic.row, each.partition, each.offset, each.lineage) for each in wanted]
-    found = context_of(wanted[0].topic).followers.unread(positions, wait) if wanted else ()
-    return {number: LivePart(wanted[number], unread) for number, unread in enumerate(found) if unread is not None}
+    positions = [(request.topic.row, request.partition, request.offset, request.lineage) for request in wanted]
+    unread_tails = context_of(wanted[0].topic).followers.unread(positions, wait) if wanted else ()
+    return {
+        number: LivePart(wanted[number], unread) for number, unread in enumerate(unread_tails) if unread is not None
+    }
 
 
-def _range(wanted: Wanted) -> OffsetRange:
+def _offset_range(wanted: Wanted) -> OffsetRange:
     start = min(wanted.offset, MAX_INT)  # a client may send any offset
     return OffsetRange(wanted.partition, start, start + wanted.rows)
 
@@ -361,11 +371,13 @@ def batches_of(parts: Sequence[Part], metadata: Sequence[str]) -> Iterator[Itera
         except JjqError as error:
             return error
 
-    archived = 0
+    archived_count = 0
     for part in (part for part in parts if not part.is_live):
         with contextlib.suppress(JjqError):
-            archived += bool(base.key) if (base := part.base) else any(each.cold_url for each in part.slices)
-    return overlapped(start, parts) if archived > 1 else map(start, parts)
+            archived_count += (
+                bool(base.key) if (base := part.base) else any(log_slice.cold_url for log_slice in part.slices)
+            )
+    return overlapped(start, parts) if archived_count > 1 else map(start, parts)
 
 
 def _have_news(parts: Sequence[Part]) -> bool:
@@ -380,11 +392,11 @@ class WaitingRead(Waiting):
     """
 
     def __init__(self, context: Context, seconds: float) -> None:
-        wanted = self._wanted = list[Wanted]()
-        listener = context.listen_to(lambda: [(each.topic.id, each.partition) for each in wanted])
+        positions = self._wanted = list[Wanted]()
+        listener = context.listen_to(lambda: [(position.topic.id, position.partition) for position in positions])
         super().__init__(listener, seconds, _POLL_S)
-        self._waits = seconds > 0
-        self._arms = False
+        self._may_wait = seconds > 0
+        self._should_arm = False
 
     def __enter__(self) -> Self:
         return self
@@ -405,10 +417,10 @@ class WaitingRead(Waiting):
 
     def poll(self, wanted: Sequence[Wanted], max_bytes: int, wait: Wait) -> list[Part]:
         self._wanted[:] = wanted
-        if self._arms:
+        if self._should_arm:
             super()._arm()
-        return read(wanted, max_bytes, wait=wait if self._waits else None)
+        return read(wanted, max_bytes, wait=wait if self._may_wait else None)
 
     def _arm(self) -> None:
         """Leaves the arming to `poll`, because an attempt may switch to other partitions."""
-        self._arms = True
+        self._should_arm = True

@@ -35,8 +35,8 @@ def marked(
     """`keys_end` has, by partition, the offset after the last record that loses its key but keeps values."""
     now = max(now, last_redacted(row) + 1)  # streams rely on the order, even if the clock steps back
     entry = {"at": now, "finished": finished, "times": with_erased_times(row, erased, now if finished else None)}
-    if ends := [*row.config.get(REDACTED, {}).get("keys_end", {}).items(), *keys_end.items()]:
-        entry["keys_end"] = dict(sorted(ends))  # the highest of each partition
+    if key_ends := [*row.config.get(REDACTED, {}).get("keys_end", {}).items(), *keys_end.items()]:
+        entry["keys_end"] = dict(sorted(key_ends))  # the highest of each partition
     if effects and not finished:
         entry["effects"] = effects
     return replace(row, config=row.config | {REDACTED: entry})
@@ -65,8 +65,8 @@ class RedactionWatch:
 
     def check(self, has_buffers: bool) -> bool:
         """Returns whether the buffers must be dropped. It queries the catalog only if `has_buffers` is set."""
-        began = time.monotonic()
-        before = self.seen
+        started_at = time.monotonic()
+        previous_state = self.seen
         if has_buffers:
             with contextlib.suppress(StoreError, TopicDeleted):  # buffered records are still delivered
                 row = context_of(self._topic).catalog.topic_by_id(self._topic.id)
@@ -75,5 +75,5 @@ class RedactionWatch:
                     row = self._topic.row
                 if row is not None:
                     self.seen = str(row.config.get(REDACTED)) + row.id * (row.id != self._topic_id)
-        self._due_at = began + RECHECK_S
-        return self.seen != before
+        self._due_at = started_at + RECHECK_S
+        return self.seen != previous_state

@@ -37,54 +37,55 @@ _NOTICE_US = 30_000_000  # a broker renews its notice every ten seconds
 def stats(context: Context, topic: str | None = None) -> dict[str, Any]:
     """See `Store.stats`."""
     context.catalog.check_not_replaced()  # a replaced directory would mix the figures of two stores
-    listening = [
-        {"names": sorted(each.names), "patterns": sorted(each.patterns)}
-        for each in context.coordinator.subscriptions()
-        if topic is None or each.matches(topic)
+    subscriptions = [
+        {"names": sorted(subscription.names), "patterns": sorted(subscription.patterns)}
+        for subscription in context.coordinator.subscriptions()
+        if topic is None or subscription.matches(topic)
     ]
     damaged: Damaged = []
     handles = all_topics(context, topic)
     figures = context.storage.figures(None if topic is None else next(iter(handles)))
-    known = figures or Figures({}, {}, {})
+    bulk_figures = figures or Figures({}, {}, {})
 
     # Some stores report no figures in bulk, and the others omit what a concurrent correction has just moved.
     def measure_topic(handle: Topic) -> tuple[Topic, TopicFigures]:
-        return handle, known.topics.get(handle.id) or _topic_figures(context, handle)
+        return handle, bulk_figures.topics.get(handle.id) or _topic_figures(context, handle)
 
     def describe_subscriber(subscriber: Subscriber) -> dict[str, Any]:
-        return _subscriber(subscriber, known.subscribers.get(subscriber.id) or subscriber.lag())
+        return _subscriber_stats(subscriber, bulk_figures.subscribers.get(subscriber.id) or subscriber.lag())
 
     def describe_channel(channel: Channel) -> dict[str, Any]:
-        return _channel(channel, known.channels.get(channel.id) or _channel_figures(channel))
+        return _channel_stats(channel, bulk_figures.channels.get(channel.id) or _channel_figures(channel))
 
     listed_subscribers = subscriber_admin.find_all(context, topic)
     listed_channels = all_channels(context, topic)
     measured_topics = describe_existing(handles.values(), measure_topic, damaged)
     subscribers = describe_existing(listed_subscribers, describe_subscriber, damaged)
     channels = describe_existing(listed_channels, describe_channel, damaged)
-    cold = context.cold.settings()
+    cold_settings = context.cold.settings()
     usage = context.storage.usage()
     notice = json.loads(context.catalog.meta(Meta.SMALL_BATCHES.key()) or "{}")
-    small = notice["rates"] if notice and context.now_us() - notice["at"] < _NOTICE_US else {}
+    small_batch_rates = notice["rates"] if notice and context.now_us() - notice["at"] < _NOTICE_US else {}
     topics = [
-        _topic(handle, found, archives=cold is not None) | {"small_batches_per_s": small.get(handle.name)}
-        for handle, found in measured_topics
+        _topic_stats(handle, totals, archives=cold_settings is not None)
+        | {"small_batches_per_s": small_batch_rates.get(handle.name)}
+        for handle, totals in measured_topics
     ]
     jobs = EngineJobs(context).measure(topic)
     statistics = {
         "at": context.now_us(),
-        "store": _store(context, usage),
+        "store": _store_stats(context, usage),
         "topics": topics,
         **hidden_topics.statistics(context, topic),
-        "cold": _cold(context, cold, usage.bucket, topics, large_objects=topic is None),
+        "cold": _cold_stats(context, cold_settings, usage.bucket, topics, large_objects=topic is None),
         "subscribers": subscribers,
         "channels": channels,
-        "groups": _groups(context, {each["name"] for each in topics}),
+        "groups": _group_stats(context, {topic_stats["name"] for topic_stats in topics}),
         "transactions": HeldTransactions(context).statistics(topic),
-        "pipes": [each.to_dict() for each in EnginePipes(context).all() if topic in (None, each.source, each.target)],
-        "jobs": [measured.job for measured in jobs],
+        "pipes": [pipe.to_dict() for pipe in EnginePipes(context).all() if topic in (None, pipe.source, pipe.target)],
+        "jobs": [measurement.job for measurement in jobs],
         "damaged": damaged,
-        "subscriptions": listening,
+        "subscriptions": subscriptions,
         "hot": context.hot.stats(),
         "maintenance": last_run(context),
     }
@@ -99,19 +100,19 @@ def save_small_batches(context: Context, rates: Mapping[str, int]) -> None:
         context.catalog.set_meta(Meta.SMALL_BATCHES.key(), notice, durable=False)
 
 
-def _store(context: Context, usage: StoreUsage) -> dict[str, Any]:
-    found: dict[str, Any] = {
+def _store_stats(context: Context, usage: StoreUsage) -> dict[str, Any]:
+    store_stats: dict[str, Any] = {
         "path": context.location,
         "id": context.id,
         "disk_free_bytes": context.storage.free_bytes(),
     }
-    for medium, parts in usage._asdict().items():
-        found[f"{medium}_bytes"] = None if parts is None else sum(parts)
-        found[medium] = None if parts is None else parts._asdict()
-    return found
+    for medium, sizes in usage._asdict().items():
+        store_stats[f"{medium}_bytes"] = None if sizes is None else sum(sizes)
+        store_stats[medium] = None if sizes is None else sizes._asdict()
+    return store_stats
 
 
-def _cold(
+def _cold_stats(
     context: Context,
     settings: Settings | None,
     bucket: Usage | None,
@@ -120,113 +121,119 @@ def _cold(
     large_objects: bool,
 ) -> dict[str, Any]:
     uploads = context.catalog.uploads
-    parts = [*topics, _tiers(uploads.tiers(None), archives=settings is not None)] if large_objects else topics
+    tier_stats = [*topics, _tier_stats(uploads.tiers(None), archives=settings is not None)] if large_objects else topics
     return {
         "url": None if settings is None else settings.url,
-        **{name: sum(each[name] for each in parts) for name in Tiers._fields},
+        **{name: sum(tiers[name] for tiers in tier_stats) for name in Tiers._fields},
         "dead_bytes": 0 if bucket is None else bucket.obsolete_bytes,
         "grace_us": context.cold.grace_us(),
         "warning": context.cold.warning(),
     }
 
 
-def _tiers(found: Tiers, *, archives: bool, active_bytes: int = 0) -> dict[str, int]:
+def _tier_stats(tiers: Tiers, *, archives: bool, active_bytes: int = 0) -> dict[str, int]:
     if not archives:
-        found = found._replace(backlog_bytes=0, backlog_files=0)
-    return found._replace(local_bytes=found.local_bytes + active_bytes)._asdict()
+        tiers = tiers._replace(backlog_bytes=0, backlog_files=0)
+    return tiers._replace(local_bytes=tiers.local_bytes + active_bytes)._asdict()
 
 
-def _topic(topic: Topic, found: TopicFigures, *, archives: bool) -> dict[str, Any]:
+def _topic_stats(topic: Topic, figures: TopicFigures, *, archives: bool) -> dict[str, Any]:
     config = topic.config
     (records_before, bytes_before) = topic.row.swap.pushed_before or (0, 0)
     return {
         "name": topic.name,
         "id": topic.id,
         "partitions": topic.partitions,
-        "paused": found.paused,
-        "records": found.ends - found.starts - found.lost_records,
-        "bytes": found.closed_bytes + found.active_bytes,
-        **_tiers(found.tiers, archives=archives and not config.ephemeral, active_bytes=found.active_bytes),
-        "pushed_records": records_before + found.ends,  # offsets are consecutive
-        "pushed_bytes": bytes_before + found.pushed_bytes,
+        "paused": figures.paused,
+        "records": figures.ends - figures.starts - figures.lost_records,
+        "bytes": figures.closed_bytes + figures.active_bytes,
+        **_tier_stats(figures.tiers, archives=archives and not config.ephemeral, active_bytes=figures.active_bytes),
+        "pushed_records": records_before + figures.ends,  # offsets are consecutive
+        "pushed_bytes": bytes_before + figures.pushed_bytes,
         # Producers' timestamps are not push times.
-        "records_per_s": None if found.recent is None or config.timestamps != "broker" else found.recent / RATE_S,
-        "segments": found.segments,
+        "records_per_s": None if figures.recent is None or config.timestamps != "broker" else figures.recent / RATE_S,
+        "segments": figures.segments,
         "key": list(config.key) if config.key else None,
         "ephemeral": config.ephemeral,
-        "dropped": found.dropped + found.starts if config.ephemeral else None,
+        "dropped": figures.dropped + figures.starts if config.ephemeral else None,
     }
 
 
 def _topic_figures(context: Context, topic: Topic) -> TopicFigures:
     bounds = topic.offsets()
-    active = log_reader(topic).source.active_bytes(range(len(bounds)))
+    active_sizes = log_reader(topic).source.active_bytes(range(len(bounds)))
     kinds = context.catalog.segments_by_kind(topic.id)
     closed_bytes = sum(size for _, size in kinds.values())
-    bases = {row.partition: row.end_offset for row in context.catalog.partitions(topic.id)}
+    closed_ends = {row.partition: row.end_offset for row in context.catalog.partitions(topic.id)}
     # An empty active file does not count as pushed bytes.
-    begun = sum(size or 0 for each, size in zip(bounds, active, strict=True) if each.end > bases[each.partition])
+    unclosed_bytes = sum(
+        size or 0
+        for offsets, size in zip(bounds, active_sizes, strict=True)
+        if offsets.end > closed_ends[offsets.partition]
+    )
     return TopicFigures(
         paused=topic._log.is_paused(),  # the handle is new, so it needs no lookup of a successor
-        starts=sum(each.start for each in bounds),
-        ends=sum(each.end for each in bounds),
+        starts=sum(offsets.start for offsets in bounds),
+        ends=sum(offsets.end for offsets in bounds),
         segments={
-            "active": sum(size is not None for size in active),
+            "active": sum(size is not None for size in active_sizes),
             "rolled": kinds.get("arrows", (0, 0))[0],
             "sealed": kinds.get("arrow", (0, 0))[0],
             "lost": kinds.get("lost", (0, 0))[0],
         },
-        active_bytes=sum(size or 0 for size in active),
+        active_bytes=sum(size or 0 for size in active_sizes),
         closed_bytes=closed_bytes,
-        lost_records=sum(gone for *_, gone in context.catalog.segment_counts(topic.id).values()),
-        pushed_bytes=max(context.catalog.pushed_bytes(topic.id), closed_bytes) + begun,
+        lost_records=sum(lost_rows for *_, lost_rows in context.catalog.segment_counts(topic.id).values()),
+        pushed_bytes=max(context.catalog.pushed_bytes(topic.id), closed_bytes) + unclosed_bytes,
         tiers=context.catalog.uploads.tiers(topic.id),
         dropped=context.coordinator.dropped(topic.id) if topic.config.ephemeral else 0,
-        recent=_recent(context, topic, bounds) if topic.config.timestamps == "broker" else None,
+        recent=_count_recent_records(context, topic, bounds) if topic.config.timestamps == "broker" else None,
     )
 
 
-def _recent(context: Context, topic: Topic, bounds: list[PartitionOffsets]) -> int | None:
+def _count_recent_records(context: Context, topic: Topic, bounds: list[PartitionOffsets]) -> int | None:
     try:
-        first = {each.partition: _first_recent(context, topic, each.partition) for each in bounds}
+        first_offsets = {
+            offsets.partition: _first_recent_offset(context, topic, offsets.partition) for offsets in bounds
+        }
     except DamagedSegment:
         return None
-    starts = {partition: offset for partition, offset in first.items() if offset is not None}
-    return sum(max(0, each.end - starts.get(each.partition, each.end)) for each in bounds)
+    starts = {partition: offset for partition, offset in first_offsets.items() if offset is not None}
+    return sum(max(0, offsets.end - starts.get(offsets.partition, offsets.end)) for offsets in bounds)
 
 
-def _first_recent(context: Context, topic: Topic, partition: int) -> int | None:
+def _first_recent_offset(context: Context, topic: Topic, partition: int) -> int | None:
     since = context.now_us() - RATE_S * 1_000_000
     segment = context.catalog.first_segment_reaching(topic.id, partition, since)
     return estimate_offset(segment, since) if segment and segment.key else topic.reader.seek_time(partition, since)
 
 
-def _subscriber(subscriber: Subscriber, lag: list[PartitionLag]) -> dict[str, Any]:
+def _subscriber_stats(subscriber: Subscriber, lag: list[PartitionLag]) -> dict[str, Any]:
     return {
         "name": subscriber.name,
         "id": subscriber.id,
         "topic": subscriber.topic.name,
-        "records": sum(each.records for each in lag),
-        "bytes": sum(each.bytes for each in lag),
-        "seconds": max((each.seconds for each in lag if each.seconds is not None), default=None),
-        "lost": sum(each.lost for each in lag),
-        "positions": {str(each.partition): each.position for each in lag},
+        "records": sum(partition.records for partition in lag),
+        "bytes": sum(partition.bytes for partition in lag),
+        "seconds": max((partition.seconds for partition in lag if partition.seconds is not None), default=None),
+        "lost": sum(partition.lost for partition in lag),
+        "positions": {str(partition.partition): partition.position for partition in lag},
     }
 
 
-def _groups(context: Context, topics: set[str]) -> list[dict[str, Any]]:
+def _group_stats(context: Context, topics: set[str]) -> list[dict[str, Any]]:
     """The lag and members of each Kafka group in each topic. `positions` has the partitions with a commit."""
-    found: dict[tuple[str, str], dict[str, Any]] = {}
+    rows: dict[tuple[str, str], dict[str, Any]] = {}
     for group in groups.find_all(context, topics):
-        for each in group.partitions:
-            empty = {"name": group.name, "topic": each.topic, "records": 0, "lost": 0, "positions": {}}
-            if (row := found.setdefault((group.name, each.topic), empty)) is empty:
-                row["members"] = sum(each.topic in member.topics for member in group.members)
-            row["records"] += each.records
-            row["lost"] += each.lost
-            if each.position is not None:
-                row["positions"][str(each.partition)] = each.position
-    return list(found.values())
+        for lag in group.partitions:
+            new_row = {"name": group.name, "topic": lag.topic, "records": 0, "lost": 0, "positions": {}}
+            if (row := rows.setdefault((group.name, lag.topic), new_row)) is new_row:
+                row["members"] = sum(lag.topic in member.topics for member in group.members)
+            row["records"] += lag.records
+            row["lost"] += lag.lost
+            if lag.position is not None:
+                row["positions"][str(lag.partition)] = lag.position
+    return list(rows.values())
 
 
 def _channel_figures(channel: Channel) -> ChannelFigures:
@@ -236,12 +243,12 @@ def _channel_figures(channel: Channel) -> ChannelFigures:
     return ChannelFigures(paused, counts, seconds, channel.consumers())
 
 
-def _channel(channel: Channel, found: ChannelFigures) -> dict[str, Any]:
+def _channel_stats(channel: Channel, figures: ChannelFigures) -> dict[str, Any]:
     return {
         "name": channel.name,
         "topic": channel.topic.name,
-        "paused": found.paused,
-        **asdict(found.counts),
-        "seconds": found.seconds,
-        "consumers": [asdict(each) for each in found.consumers],
+        "paused": figures.paused,
+        **asdict(figures.counts),
+        "seconds": figures.seconds,
+        "consumers": [asdict(consumer) for consumer in figures.consumers],
     }

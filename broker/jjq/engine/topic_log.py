@@ -129,15 +129,15 @@ class EngineTopicLog(TopicLog):
             super().append_all(requests, partition_count)
 
     def append_topics(self, writes: Mapping[TopicLog, TopicAppend]) -> None:
-        direct = {
+        direct_writes = {
             log: write
             for log, write in writes.items()
             if isinstance(log, EngineTopicLog)
             and (log._id, log._bound) == (write.topic_id, None)
             and log._metadata.written_as == log._name
         }
-        self._context.storage.appender.append_topics(list(direct.values()))
-        super().append_topics({log: write for log, write in writes.items() if log not in direct})
+        self._context.storage.appender.append_topics(list(direct_writes.values()))
+        super().append_topics({log: write for log, write in writes.items() if log not in direct_writes})
 
     def now_us(self) -> int:
         return self._context.now_us()
@@ -168,36 +168,36 @@ class EngineTopicLog(TopicLog):
         if partitions is None:
             topic.catch_up()
         reader = self.reader
-        chosen = range(topic.partitions) if partitions is None else partitions
-        parsed = parse_for(position, topic.partitions, "end" if end else "start", self.now_us())
-        by_time: dict[int, list[int]] = {}
-        for partition in chosen:
-            asked = parsed.get(partition)
-            if isinstance(asked, At):
-                by_time.setdefault(asked.us, []).append(partition)
-        if end and by_time and not closed:
-            past.check_end(self._context, topic, min(by_time))
+        selected_partitions = range(topic.partitions) if partitions is None else partitions
+        positions = parse_for(position, topic.partitions, "end" if end else "start", self.now_us())
+        partitions_by_time: dict[int, list[int]] = {}
+        for partition in selected_partitions:
+            requested_position = positions.get(partition)
+            if isinstance(requested_position, At):
+                partitions_by_time.setdefault(requested_position.us, []).append(partition)
+        if end and partitions_by_time and not closed:
+            past.check_end(self._context, topic, min(partitions_by_time))
         by_commit = seeks_by_commit(topic.row.config)
         if by_commit and end and not closed:
-            for ts, group in by_time.items():
+            for ts, group in partitions_by_time.items():
                 reader.await_time(group, ts)
-        offsets = reader.closed_offsets(chosen) if closed else reader.source.offsets(chosen)
-        sought: dict[int, int | None] = {}
-        for ts, group in by_time.items():
-            found = reader.seek_times(group, ts, closed=closed, by_commit=by_commit)
-            sought.update(zip(group, found, strict=True))
+        offsets = reader.closed_offsets(selected_partitions) if closed else reader.source.offsets(selected_partitions)
+        seek_offsets: dict[int, int | None] = {}
+        for ts, group in partitions_by_time.items():
+            group_offsets = reader.seek_times(group, ts, closed=closed, by_commit=by_commit)
+            seek_offsets.update(zip(group, group_offsets, strict=True))
 
         if end:  # the search may have seen a part of a later commit
             for bounds in offsets:
-                if (sought.get(bounds.partition) or 0) > bounds.end:
-                    sought[bounds.partition] = bounds.end
-        default = Edge.LATEST if end else Edge.EARLIEST
+                if (seek_offsets.get(bounds.partition) or 0) > bounds.end:
+                    seek_offsets[bounds.partition] = bounds.end
+        default_position = Edge.LATEST if end else Edge.EARLIEST
 
         def offset_in(bounds: PartitionOffsets) -> int:
-            asked = parsed.get(bounds.partition, default)
-            if isinstance(asked, int) and asked < bounds.start and not end:
-                asked = translate(topic.row, None, bounds.partition, asked).offset
-            return offset_of(asked, bounds, topic.name, lambda _: sought[bounds.partition], closed)
+            requested_position = positions.get(bounds.partition, default_position)
+            if isinstance(requested_position, int) and requested_position < bounds.start and not end:
+                requested_position = translate(topic.row, None, bounds.partition, requested_position).offset
+            return offset_of(requested_position, bounds, topic.name, lambda _: seek_offsets[bounds.partition], closed)
 
         return {bounds.partition: offset_in(bounds) for bounds in offsets}
 
@@ -241,17 +241,17 @@ class EngineTopicLog(TopicLog):
         subscriber_moves.set_following(self._context.catalog, self._id, subscriber, follows)
 
     def plan_intact(self, ranges: Mapping[int, tuple[int, int]]) -> dict[int, list[Slice]]:
-        return self.reader.plan_intact(OffsetRange(partition, *each) for partition, each in ranges.items())
+        return self.reader.plan_intact(OffsetRange(partition, *bounds) for partition, bounds in ranges.items())
 
     def snapshots(self) -> list[TableSnapshot]:
         return self._context.catalog.snapshots.current(self._id)
 
     def sized_snapshots(self) -> list[tuple[TableSnapshot, int]]:
-        found = []
+        sized_snapshots = []
         for snapshot in self.snapshots():
             (size,) = self._context.storage.counted_bytes(self._id, snapshot.partition, [snapshot.file])
-            found.append((snapshot, size))
-        return found
+            sized_snapshots.append((snapshot, size))
+        return sized_snapshots
 
     def read_table(self, topic: Topic, request: TableRead) -> Iterator[pa.RecordBatch]:
         if request.changes:
@@ -271,14 +271,14 @@ class EngineTopicLog(TopicLog):
     def segments(self, topic: TopicState, partition: int | None) -> list[SegmentInfo]:
         if not is_replaced(topic.name):  # an older client's restore opens such a topic by its ID
             topic.catch_up()
-        chosen = range(topic.partitions) if partition is None else [partition]
-        return self.reader.segment_infos(chosen)
+        partitions = range(topic.partitions) if partition is None else [partition]
+        return self.reader.segment_infos(partitions)
 
     def describe(self, topic: TopicState) -> dict[str, Any]:
         counts = self._context.catalog.segment_counts(topic.id)
         partitions = []
         offsets = self.offsets(topic)
-        for bounds, active in zip(offsets, self.reader.source.active_bytes(range(len(offsets))), strict=True):
+        for bounds, active_bytes in zip(offsets, self.reader.source.active_bytes(range(len(offsets))), strict=True):
             segments, size, rolled, lost = counts.get(bounds.partition, (0, 0, 0, 0))
             partitions.append(
                 {
@@ -288,8 +288,8 @@ class EngineTopicLog(TopicLog):
                     "lineage": bounds.lineage,
                     "records": bounds.end - bounds.start - lost,
                     "lost": lost,
-                    "segments": segments + (active is not None),
-                    "bytes": size + (active or 0),
+                    "segments": segments + (active_bytes is not None),
+                    "bytes": size + (active_bytes or 0),
                     "to_compact": rolled,
                 }
             )
@@ -297,17 +297,17 @@ class EngineTopicLog(TopicLog):
             "name": topic.name,
             "id": topic.id,
             "created_at": topic.created_at,
-            **({"redacted_at": at} if (at := table_redacted_at(topic.row)) else {}),
+            **({"redacted_at": redacted_at} if (redacted_at := table_redacted_at(topic.row)) else {}),
             "schema_version": topic.schema_version,
             "schema": None if topic.schema is None else {field.name: str(field.type) for field in topic.schema},
             "config": topic.config.to_dict(),
             **({"has_objects": True} if self._context.catalog.objects.has_any(topic.id) else {}),
             "partitions": partitions,
-            "records": sum(each["records"] for each in partitions),
-            "bytes": sum(each["bytes"] for each in partitions),
+            "records": sum(partition["records"] for partition in partitions),
+            "bytes": sum(partition["bytes"] for partition in partitions),
             **hidden_topics.describe(self._context, topic.name),
             **(
-                {"snapshot_bytes": sum(each.length for each in self.snapshots())}
+                {"snapshot_bytes": sum(snapshot.length for snapshot in self.snapshots())}
                 if has_snapshots(topic.row.config)
                 else {}
             ),

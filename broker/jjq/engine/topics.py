@@ -88,13 +88,13 @@ def create(
         settings = {"ephemeral": True, **settings}
     defaults = defaults or TopicConfig(compression=DEFAULT_COMPRESSION)
     config = _ephemeral_defaults(defaults.changed(settings, ("partitions", "schema", "exist_ok")), context.boot_id)
-    given = schema
+    requested_schema = schema
     if config.key and (schema is not None or not (exist_ok and context.catalog.topic(name))):
         schema, key = declare(schema, config.key)
         sequence = None if config.sequence_by is None else declare_sequence(schema, key, config.sequence_by)
         config = replace(config, key=key, sequence_by=sequence)
-    known = context.catalog.topic(name)
-    while known is None:
+    existing_row = context.catalog.topic(name)
+    while existing_row is None:
         entries = {**config.to_dict(), **(stored or {})}
         row = TopicRow(
             topic_id or uuid.uuid4().hex, name, partitions or 1, entries, schema_version, context.now_us(), schema
@@ -107,7 +107,7 @@ def create(
             context.coordinator.notify_topic_list()
             return row
         check_no_view(context.catalog.driver, name)
-        known = context.catalog.topic(name)  # another process created it, and may have deleted it again
+        existing_row = context.catalog.topic(name)  # another process created it, and may have deleted it again
     if not exist_ok:
         raise TopicExists(
             f"topic {name!r} already exists",
@@ -115,31 +115,37 @@ def create(
                 "pass exist_ok=True to use it", cli="add --exist-ok to use it", http='set "exist_ok": true to use it'
             ),
         )
-    if given is not None:
-        own = without_deleted if known.config.get("key") else pa.schema
-        wanted = list(own(given))
-        versions = context.catalog.schemas(known.id).values()
-        if any(old is not None and has_fields(old, wanted) for old in versions):
-            given = None  # the program that created the topic keeps working after schema changes
-    requested = {setting: getattr(config, setting) for setting in normalise(settings)}
-    asks_for_plain_files = "compression" in requested and config.compression is None
-    if asks_for_plain_files and known.config.get("compression") == DEFAULT_COMPRESSION:
+    if requested_schema is not None:
+        user_columns = without_deleted if existing_row.config.get("key") else pa.schema
+        requested_fields = list(user_columns(requested_schema))
+        versions = context.catalog.schemas(existing_row.id).values()
+        if any(version is not None and has_fields(version, requested_fields) for version in versions):
+            requested_schema = None  # the program that created the topic keeps working after schema changes
+    requested_settings = {setting: getattr(config, setting) for setting in normalise(settings)}
+    asks_for_plain_files = "compression" in requested_settings and config.compression is None
+    if asks_for_plain_files and existing_row.config.get("compression") == DEFAULT_COMPRESSION:
         # None used to be the default, so a program may name it for a topic that was created without the setting.
-        del requested["compression"]
+        del requested_settings["compression"]
         _log.warning("topic %r exists, and keeps its zstd compression; alter the topic to turn that off", name)
-    _check_same(known, partitions, given, requested)
-    return known
+    _check_same_definition(existing_row, partitions, requested_schema, requested_settings)
+    return existing_row
 
 
-def _check_same(topic: TopicRow, partitions: int | None, schema: pa.Schema | None, settings: Mapping[str, Any]) -> None:
+def _check_same_definition(
+    topic: TopicRow, partitions: int | None, schema: pa.Schema | None, settings: Mapping[str, Any]
+) -> None:
     """Checks that an existing topic has the requested definition. Its schema may have further columns."""
 
-    def mismatch(kind: type[JjqError], what: str, wanted: object, actual: object, flags: str | None) -> JjqError:
+    def mismatch(
+        kind: type[JjqError], subject: str, requested_value: object, actual_value: object, flags: str | None
+    ) -> JjqError:
         """Builds the error. `flags` are those for `jjq topic alter`, or None if the topic cannot be altered to match."""
         omit = "omit it to use the topic as it is"
         ways = "alter_topic", f"`jjq topic alter{flags}`", f"PATCH /api/topics/{quote(topic.name)}"
         hint = Hint(omit) if flags is None else Hint(*(f"{omit}, or change the topic with {way}" for way in ways))
-        return kind(f"{what}: {wanted} was requested, but topic {topic.name!r} has {actual}", hint=hint)
+        return kind(
+            f"{subject}: {requested_value} was requested, but topic {topic.name!r} has {actual_value}", hint=hint
+        )
 
     config = TopicConfig.from_dict(topic.config)
     if partitions is not None and partitions != topic.partitions:
@@ -147,18 +153,18 @@ def _check_same(topic: TopicRow, partitions: int | None, schema: pa.Schema | Non
         flags = f" --partitions {partitions}" if can_grow else None
         raise mismatch(InvalidArgument, "partitions", partitions, topic.partitions, flags)
     if schema is not None and (topic.schema is None or not has_fields(topic.schema, schema)):
-        actual = "none" if topic.schema is None else _columns(topic.schema)
-        raise mismatch(SchemaMismatch, "schema", _columns(schema), actual, " --add-column NAME:TYPE")
-    for name, wanted in settings.items():
+        actual_columns = "none" if topic.schema is None else _format_columns(topic.schema)
+        raise mismatch(SchemaMismatch, "schema", _format_columns(schema), actual_columns, " --add-column NAME:TYPE")
+    for name, requested_value in settings.items():
         value = getattr(config, name)
-        if value != wanted:
+        if value != requested_value:
             flags = None if name in ("key", "sequence_by") else ""
             raise mismatch(
-                InvalidArgument, name.removesuffix("_us"), written(name, wanted), written(name, value), flags
+                InvalidArgument, name.removesuffix("_us"), written(name, requested_value), written(name, value), flags
             )
 
 
-def _columns(schema: pa.Schema) -> str:
+def _format_columns(schema: pa.Schema) -> str:
     return ", ".join(f"{field.name} {field.type}" for field in schema)
 
 
@@ -190,9 +196,9 @@ def alter(
                 f"without losing records; {_copy_advice(topic)}"
             )
         if config.key != topic.key or (topic.key and count != topic.partitions):
-            what = "key" if config.key != topic.key else "partition count"
+            subject = "key" if config.key != topic.key else "partition count"
             raise InvalidArgument(
-                f"the {what} of topic {topic.name!r} cannot change, because keys would move; {_copy_advice(topic)}"
+                f"the {subject} of topic {topic.name!r} cannot change, because keys would move; {_copy_advice(topic)}"
             )
         if config.sequence_by != topic.config.sequence_by:
             raise InvalidArgument(
@@ -204,23 +210,25 @@ def alter(
             lock.close_active("altered")  # like a new limit, a lower one is meant to remove records
         else:
             row = close_early(context, lock, row)
-        stored = row.config | config.to_dict()
-        lock.save(replace(topic.row, partitions=count, config=stored, schema_version=version, schema=schema))
-        if reused := [p for p, end in enumerate(row.swap.former_ends[:count]) if end and p >= row.partitions]:
+        stored_config = row.config | config.to_dict()
+        lock.save(replace(topic.row, partitions=count, config=stored_config, schema_version=version, schema=schema))
+        if reused_partitions := [
+            p for p, end in enumerate(row.swap.former_ends[:count]) if end and p >= row.partitions
+        ]:
             _log.warning(
                 "topic %r had the partitions %s before a replacement, and they start again at offset 0; a reader that "
                 "saved offsets in them then must discard those, or it skips records",
                 topic.name,
-                reused,
+                reused_partitions,
             )
 
-    _change(context, topic, change)
+    _change_under_lock(context, topic, change)
     with contextlib.suppress(TopicDeleted):
         topic.refresh()
 
 
 def channel_ids(context: Context, topic_id: str) -> list[int]:
-    return [each.id for each in context.catalog.channels() if each.topic_id == topic_id]
+    return [channel.id for channel in context.catalog.channels() if channel.topic_id == topic_id]
 
 
 def delete(context: Context, row: TopicRow) -> None:
@@ -232,7 +240,7 @@ def delete(context: Context, row: TopicRow) -> None:
         channels[:] = channel_ids(context, topic.id)
         lock.drop(context.now_us() + GRACE_US)
 
-    _change(context, topic, drop, deleting=True)
+    _change_under_lock(context, topic, drop, deleting=True)
     context.storage.appender.forget([topic.id])
     context.coordinator.notify_topic_list()
     for channel in channels:
@@ -246,22 +254,24 @@ def empty(context: Context, topic: TopicState) -> None:
         lock.close_active("emptied")
         rows = context.catalog.partitions(topic.id)
         ranges = [OffsetRange(row.partition, 0, row.end_offset) for row in rows]
-        covered = context.reader(topic.id, topic.name).source.cover(ranges)
-        garbage = [key for offsets, segments in covered for key in segment_keys(topic.id, offsets.partition, segments)]
-        ends = {each.partition: each.end for each in ranges}
+        coverages = context.reader(topic.id, topic.name).source.cover(ranges)
+        garbage = [
+            key for offsets, segments in coverages for key in segment_keys(topic.id, offsets.partition, segments)
+        ]
+        end_offsets = {offsets.partition: offsets.end for offsets in ranges}
         now = context.now_us()
         # Lets a latest-by-key read tell this from expiry, so it must be committed with the removal.
-        emptied = {"at": now, "offsets": [ends[partition] for partition in sorted(ends)]}
-        emptied["removed_before"] = sum(row.start_offset for row in rows)  # for the row count of its version
+        emptying = {"at": now, "offsets": [end_offsets[partition] for partition in sorted(end_offsets)]}
+        emptying["removed_before"] = sum(row.start_offset for row in rows)  # for the row count of its version
         lock.save(
-            replace(topic.row, config=topic.row.config | {EMPTIED: emptied}),
-            also=lambda tx: context.catalog.history.empty_in(tx, topic.id, ends, garbage, now + GRACE_US, now),
+            replace(topic.row, config=topic.row.config | {EMPTIED: emptying}),
+            also=lambda tx: context.catalog.history.empty_in(tx, topic.id, end_offsets, garbage, now + GRACE_US, now),
         )
 
-    _change(context, topic, drop_records)
+    _change_under_lock(context, topic, drop_records)
 
 
-def _change(
+def _change_under_lock(
     context: Context, topic: TopicState, change: Callable[[TopicLock], None], *, deleting: bool = False
 ) -> None:
     """Locks a topic, refreshes `topic` and applies a change."""
@@ -279,5 +289,5 @@ def _change(
 
 def _copy_advice(topic: TopicState) -> str:
     """With a history, the remaining records lack the rows that have not changed recently."""
-    what = "current rows" if topic.key or topic.config.history_us else "records in time order"
-    return f"copy its {what} to a new topic, but {COPY_LOSES}"
+    contents = "current rows" if topic.key or topic.config.history_us else "records in time order"
+    return f"copy its {contents} to a new topic, but {COPY_LOSES}"

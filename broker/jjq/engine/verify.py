@@ -34,8 +34,8 @@ class _Consumer(NamedTuple):
     positions: dict[int, tuple[int, int]]  # (next offset, lineage) by partition
 
 
-def _check_object(wanted: tuple[PartitionSegments, Segment, bool]) -> tuple[Segment, DamagedSegment | OSError | None]:
-    files, segment, in_full = wanted
+def _check_object(request: tuple[PartitionSegments, Segment, bool]) -> tuple[Segment, DamagedSegment | OSError | None]:
+    files, segment, in_full = request
     try:
         if in_full:
             files.check(segment, lambda _: None)
@@ -47,8 +47,8 @@ def _check_object(wanted: tuple[PartitionSegments, Segment, bool]) -> tuple[Segm
     return segment, None
 
 
-def _check_large_object(bucket: ObjectStore, wanted: tuple[str, str, int]) -> tuple[str, str, DamagedSegment | None]:
-    digest, key, _ = wanted
+def _check_large_object(bucket: ObjectStore, request: tuple[str, str, int]) -> tuple[str, str, DamagedSegment | None]:
+    digest, key, _ = request
     try:
         check_archived(bucket, key, digest)
     except DamagedSegment as error:
@@ -73,8 +73,9 @@ class Verifier:
         self._meter = ProgressMeter(progress)
         self._sample = sample
         self._bucket_is_down = False
-        self._checked: dict[Segment, DamagedSegment | OSError | None] = {}
-        self._ends: dict[tuple[str, int], tuple[int, int]] = {}  # (end offset, lineage) by topic ID and partition
+        self._object_results: dict[Segment, DamagedSegment | OSError | None] = {}
+        # The end offset and lineage, by topic ID and partition.
+        self._end_positions: dict[tuple[str, int], tuple[int, int]] = {}
         self._report = VerifyReport(context.location)
         self._storage = context.storage.inspection(self._report)
 
@@ -84,7 +85,7 @@ class Verifier:
                 return self._report
             # Partition counts, positions and end offsets only grow, so this order gives no false alarms.
             topics = self._catalog.topics()
-            consumers = self._consumers()
+            consumers = self._list_consumers()
             self._meter.total = self._catalog.stored_bytes()
             for topic in topics:
                 self._check_topic_or_replacement(topic)
@@ -92,26 +93,26 @@ class Verifier:
             for consumer in consumers:
                 self._check_consumer(consumer, partition_counts.get(consumer.topic_id, 0))
             for path, message in objects.problems(self._context):
-                self._problem("damaged", message, "Push the object again, or restore its file", path=path)
+                self._add_problem("damaged", message, "Push the object again, or restore its file", path=path)
             self._storage.check_inventory()
             self._check_cold_store()
         except (StoreFormat, StoreError) as error:
             raise_if_shortage(error)
             if isinstance(error, StoreFormat) and "path" not in error.details:
                 raise  # a later format, which this version cannot judge
-            self._problem("catalog", error.message, path=self._storage.catalog_location)
+            self._add_problem("catalog", error.message, path=self._storage.catalog_location)
         self._meter.advance(self._meter.total - self._meter.done)
         return self._report
 
-    def _problem(self, code: str, message: str, advice: str | None = None, **where: Any) -> None:
+    def _add_problem(self, code: str, message: str, advice: str | None = None, **where: Any) -> None:
         self._report.problems.append(Problem(code, message, advice or self._storage.catalog_advice, **where))
 
     def _is_sampled(self) -> bool:
         return self._sample is None or random.SystemRandom().random() < self._sample
 
-    def _outage(self, error: ObjectStoreUnavailable) -> None:
+    def _report_outage(self, error: ObjectStoreUnavailable) -> None:
         self._bucket_is_down = True
-        self._problem("unavailable", error.message, "Then verify again", path=error.details["path"])
+        self._add_problem("unavailable", error.message, "Then verify again", path=error.details["path"])
 
     def _check_cold_store(self) -> None:
         cold = self._context.cold
@@ -121,24 +122,24 @@ class Verifier:
         try:
             self._report.notes += filter(None, [cold.ownership_problem()])
             self._report.unknown += cold.unknown()
-            wanted = (
+            requests = (
                 (digest, key, size)
                 for digest, size, *_ in self._catalog.objects.all()
                 if (key := uploads.live(digest)) and self._is_sampled()
             )
             check = functools.partial(_check_large_object, cold.objects())
-            for digest, key, damage in ObjectStore.map(check, wanted, lambda each: each[2]):
+            for digest, key, damage in ObjectStore.map(check, requests, lambda request: request[2]):
                 if damage is not None and uploads.live(digest) == key:
-                    self._problem("damaged", damage.message, "Then run `jjq maintain`", path=damage.path)
+                    self._add_problem("damaged", damage.message, "Then run `jjq maintain`", path=damage.path)
         except ObjectStoreUnavailable as error:
-            self._outage(error)
+            self._report_outage(error)
 
     def _check_catalog(self) -> bool:
         path = self._storage.catalog_location
         for message in self._catalog.problems():
-            self._problem("catalog", f"{path}: {message}", path=path)
+            self._add_problem("catalog", f"{path}: {message}", path=path)
         for topic_id in self._catalog.ids_without_topic():
-            self._problem("row", f"the catalog has rows for the unknown topic {topic_id}", path=path)
+            self._add_problem("row", f"the catalog has rows for the unknown topic {topic_id}", path=path)
         return self._report.ok
 
     def _check_topic_or_replacement(self, topic: TopicRow) -> None:
@@ -146,18 +147,18 @@ class Verifier:
         try:
             self._check_topic(topic)
         except TopicDeleted:
-            current = self._catalog.topic(topic.name)
-            if current is not None and current.id != topic.id:
-                self._check_topic_or_replacement(current)
+            current_topic = self._catalog.topic(topic.name)
+            if current_topic is not None and current_topic.id != topic.id:
+                self._check_topic_or_replacement(current_topic)
 
     def _check_topic(self, topic: TopicRow) -> None:
         self._meter.label = topic.name
         self._report.topics += 1
         rows = self._catalog.partitions(topic.id)
-        contiguous = [row.partition for row in rows] == list(range(len(rows)))
+        is_contiguous = [row.partition for row in rows] == list(range(len(rows)))
         # Partitions may have been added since `topic` was read.
-        if not contiguous or not topic.partitions <= len(rows) <= self._catalog.partition_count(topic.id):
-            self._problem("row", f"topic {topic.name!r} lacks partitions in the catalog", topic=topic.name)
+        if not is_contiguous or not topic.partitions <= len(rows) <= self._catalog.partition_count(topic.id):
+            self._add_problem("row", f"topic {topic.name!r} lacks partitions in the catalog", topic=topic.name)
         self._storage.check_topic(topic, rows)
         partitions = [self._context.storage.segments(topic, row.partition) for row in rows]
         self._check_objects(partitions)
@@ -173,7 +174,7 @@ class Verifier:
         try:
             _, error = _check_object((files, base.file, self._is_sampled()))
         except ObjectStoreUnavailable as outage:
-            self._outage(outage)
+            self._report_outage(outage)
             return
         self._report.bytes += base.length
         if error is not None and base in self._catalog.snapshots.bases(base.topic_id):
@@ -188,57 +189,61 @@ class Verifier:
 
     def _check_objects(self, partitions: list[PartitionSegments]) -> None:
         """Checks the segments in object storage with overlapping requests. `_check_segment` reports the outcomes."""
-        self._checked.clear()
+        self._object_results.clear()
         if self._bucket_is_down or self._context.cold.settings() is None:
             return
-        wanted = (
+        requests = (
             (files, segment, self._is_sampled())
             for files in partitions
             for segment in self._catalog.segments(files.topic.id, files.partition)[1]
             if files.opener(segment)
         )
         try:
-            for segment, error in ObjectStore.map(_check_object, wanted, lambda each: each[1].length * each[2]):
-                self._checked[segment] = error
+            for segment, error in ObjectStore.map(_check_object, requests, lambda task: task[1].length * task[2]):
+                self._object_results[segment] = error
                 self._meter.advance(segment.length)
         except ObjectStoreUnavailable as error:
-            self._outage(error)
+            self._report_outage(error)
 
     def _check_partition(self, files: PartitionSegments) -> None:
         self._report.partitions += 1
-        unchecked = [(0, MAX_OFFSET)]
+        unchecked_ranges = [(0, MAX_OFFSET)]
         for attempt in range(_MAX_PASSES):
             row, segments = self._catalog.segments(files.topic.id, files.partition)
             if attempt == 0:
                 for problem in partition_problems(self._catalog, row, segments):
-                    self._row_problem(files, *problem)
-            wanted = [
-                each for each in segments if any(each.base < end and start < each.end for start, end in unchecked)
+                    self._add_row_problem(files, *problem)
+            due_segments = [
+                segment
+                for segment in segments
+                if any(segment.base < end and start < segment.end for start, end in unchecked_ranges)
             ]
-            replaced = [(each.base, each.end) for each in wanted if not self._check_segment(files, each)]
-            if unchecked[-1][1] == MAX_OFFSET and not self._check_active(files, row):
-                replaced.append((row.end_offset, MAX_OFFSET))
-            if not replaced:
+            replaced_ranges = [
+                (segment.base, segment.end) for segment in due_segments if not self._check_segment(files, segment)
+            ]
+            if unchecked_ranges[-1][1] == MAX_OFFSET and not self._check_active(files, row):
+                replaced_ranges.append((row.end_offset, MAX_OFFSET))
+            if not replaced_ranges:
                 return
-            unchecked = replaced
+            unchecked_ranges = replaced_ranges
         self._report.notes.append(
             f"partition {files.partition} of topic {files.topic.name!r} changed too fast to check fully; verify again"
         )
 
-    def _row_problem(
+    def _add_row_problem(
         self, files: PartitionSegments, code: str, message: str, start: int | None, end: int | None
     ) -> None:
         message = f"partition {files.partition} of topic {files.topic.name!r}: {message}"
-        self._problem(code, message, topic=files.topic.name, partition=files.partition, start=start, end=end)
+        self._add_problem(code, message, topic=files.topic.name, partition=files.partition, start=start, end=end)
 
     def _check_segment(self, files: PartitionSegments, segment: Segment) -> bool:
         """Returns False if the segment was dropped or archived in the meantime, so that it needs another check."""
-        before = self._meter.done
+        bytes_before = self._meter.done
         try:
             if segment.kind == LOST:
                 self._report.lost += segment.rows
-            elif segment in self._checked:
-                if (failure := self._checked.pop(segment)) is not None:
+            elif segment in self._object_results:
+                if (failure := self._object_results.pop(segment)) is not None:
                     raise failure
             elif segment.key is not None and self._bucket_is_down:
                 self._meter.advance(segment.length)
@@ -248,30 +253,30 @@ class Verifier:
                 files.check_exists(segment)
                 self._meter.advance(segment.length)
         except ObjectStoreUnavailable as error:
-            self._outage(error)
+            self._report_outage(error)
         except (DamagedSegment, OSError) as error:
             if self._catalog.segment(segment.uuid) != (files.topic.id, files.partition, segment):
-                self._meter.done = before
+                self._meter.done = bytes_before
                 return False
-            self._file_problem(files, files.location(segment), segment.base, segment.end, error)
+            self._add_file_problem(files, files.location(segment), segment.base, segment.end, error)
         self._report.segments += 1
         self._report.records += 0 if segment.kind == LOST else segment.rows
         self._report.bytes += segment.length
         return True
 
-    def _file_problem(
+    def _add_file_problem(
         self, files: PartitionSegments, path: str | None, start: int, end: int, error: DamagedSegment | OSError
     ) -> None:
         raise_if_shortage(error)
         if isinstance(error, DamagedSegment):
-            lost = error.details.get("lost")
-            start, end = lost if lost is not None and lost[1] > lost[0] else (start, end)
+            lost_range = error.details.get("lost")
+            start, end = lost_range if lost_range is not None and lost_range[1] > lost_range[0] else (start, end)
             path = error.path
             finding = ("damaged", error.message, RUN_REPAIR)
         elif isinstance(error, FileNotFoundError):
             path = str(error.filename or path)
-            last = f"to {end - 1}" if end > start else "and up"  # the end of a missing active file is unknown
-            finding = "missing", f"{path} is missing: offsets {start} {last}", RESTORE_OR_REPAIR
+            end_text = f"to {end - 1}" if end > start else "and up"  # the end of a missing active file is unknown
+            finding = "missing", f"{path} is missing: offsets {start} {end_text}", RESTORE_OR_REPAIR
         else:
             finding = (
                 "damaged",
@@ -285,43 +290,45 @@ class Verifier:
         end = row.end_offset
         if row.active is not None:
             try:
-                found = files.check_active(row, self._meter.advance)
+                active_end = files.check_active(row, self._meter.advance)
             except (DamagedSegment, OSError) as error:
-                current = self._catalog.partition(row.topic_id, row.partition)
-                if (current.active, current.boot_id) != (row.active, row.boot_id):
+                current_row = self._catalog.partition(row.topic_id, row.partition)
+                if (current_row.active, current_row.boot_id) != (row.active, row.boot_id):
                     return False
-                self._file_problem(files, files.active_location(row), end, end, error)
+                self._add_file_problem(files, files.active_location(row), end, end, error)
                 end = MAX_OFFSET  # unknown, so no position counts as beyond it
             else:
-                end = found.offset
-                self._report.notes += files.active_notes(row, found)
-                self._report.bytes += found.position
+                end = active_end.offset
+                self._report.notes += files.active_notes(row, active_end)
+                self._report.bytes += active_end.position
                 self._report.records += end - row.end_offset
             self._report.segments += 1
-        self._ends[row.topic_id, row.partition] = end, row.lineage
+        self._end_positions[row.topic_id, row.partition] = end, row.lineage
         for number, start in self._catalog.lineages(row.topic_id, row.partition, -1):
             if start > end and number <= row.lineage:
-                self._row_problem(files, "row", f"lineage {number} starts beyond the end", start, None)
+                self._add_row_problem(files, "row", f"lineage {number} starts beyond the end", start, None)
         return True
 
-    def _consumers(self) -> list[_Consumer]:
+    def _list_consumers(self) -> list[_Consumer]:
         """A consumer without any position is damaged, unless it was deleted while this ran."""
         catalog = self._catalog
         return [
-            _Consumer(f"subscriber {each.name!r}", each.topic_id, positions)
-            for each in catalog.subscribers()
-            if (positions := catalog.cursors(each.id)) or each in catalog.subscribers()
+            _Consumer(f"subscriber {subscriber.name!r}", subscriber.topic_id, positions)
+            for subscriber in catalog.subscribers()
+            if (positions := catalog.cursors(subscriber.id)) or subscriber in catalog.subscribers()
         ] + [
-            _Consumer(f"channel {each.name!r} of topic {each.topic!r}", each.topic_id, positions)
-            for each in catalog.channels()
-            if (positions := catalog.channel_positions(each.id)) or each in catalog.channels()
+            _Consumer(f"channel {channel.name!r} of topic {channel.topic!r}", channel.topic_id, positions)
+            for channel in catalog.channels()
+            if (positions := catalog.channel_positions(channel.id)) or channel in catalog.channels()
         ]
 
     def _check_consumer(self, consumer: _Consumer, partitions: int) -> None:
         for partition in sorted(set(range(partitions)) - consumer.positions.keys()):
-            self._problem("cursor", f"{consumer.label} has no position in partition {partition}", partition=partition)
+            self._add_problem(
+                "cursor", f"{consumer.label} has no position in partition {partition}", partition=partition
+            )
         for partition, (offset, lineage) in consumer.positions.items():
-            end, current_lineage = self._ends.get((consumer.topic_id, partition), (MAX_OFFSET, 0))
+            end, current_lineage = self._end_positions.get((consumer.topic_id, partition), (MAX_OFFSET, 0))
             if offset > end and lineage >= current_lineage:  # an older lineage is reported when the consumer reads
                 message = f"{consumer.label} is at offset {offset} of partition {partition}, which ends at {end}"
-                self._problem("cursor", message, partition=partition, start=end, end=offset)
+                self._add_problem("cursor", message, partition=partition, start=end, end=offset)

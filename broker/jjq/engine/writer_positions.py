@@ -36,27 +36,29 @@ class EnginePositions:
         batches = remembered_batches(self._context.catalog.driver, check_name(writer_id, "writer"))
         if not batches:
             raise _cannot_rewind(writer_id, "it has no commit; `jjq writer list` shows each job's writer")
-        last = batches[-1]
-        if last.target_version is None or not last.query.is_sink or not last.query.info.targets:
-            raise _cannot_rewind(writer_id, f"its commits do not record a target's version. {_start_over(writer_id)}")
-        target = last.query.info.targets[0]
-        states = TargetHistory(self._context, target).states(last)
-        _check_rolled_back(last, states, version)
+        last_commit = batches[-1]
+        if last_commit.target_version is None or not last_commit.query.is_sink or not last_commit.query.info.targets:
+            raise _cannot_rewind(
+                writer_id, f"its commits do not record a target's version. {_start_over_advice(writer_id)}"
+            )
+        target = last_commit.query.info.targets[0]
+        states = TargetHistory(self._context, target).states(last_commit)
+        _check_rolled_back(last_commit, states, version)
         source_offsets = _source_offsets_at(batches, states, version)
-        number = last.last_batch + 1
+        number = last_commit.last_batch + 1
         restored_target = replace(target, id=states[-1].topic_id)
-        info = replace(last.query.info, source_offsets=source_offsets, targets=(restored_target,))
-        query = replace(last.query, info=info, first_batch=number, target_version=states[-1].version)
-        run = last.run._replace(run=uuid.uuid4().hex, source="", is_first=False, query=query)
+        info = replace(last_commit.query.info, source_offsets=source_offsets, targets=(restored_target,))
+        query = replace(last_commit.query, info=info, first_batch=number, target_version=states[-1].version)
+        run = last_commit.run._replace(run=uuid.uuid4().hex, source="", is_first=False, query=query)
         staging.commit(self._context, CommitRequest([], (writer_id, number, str(uuid.uuid4())), str(run)))
 
     def removals(self, writer_id: str) -> list[Removal]:
-        last = writer_lookup(self._context.catalog.driver, check_name(writer_id, "writer")).last
-        if last is None:
+        last_commit = writer_lookup(self._context.catalog.driver, check_name(writer_id, "writer")).last
+        if last_commit is None:
             return []
         removals = []
-        for target in last.query.info.targets:
-            state = TargetHistory(self._context, target).removal_since(last)
+        for target in last_commit.query.info.targets:
+            state = TargetHistory(self._context, target).removal_since(last_commit)
             if state is not None:
                 removals.append(Removal(target.name, state.version, state.operation))
         return removals
@@ -72,19 +74,20 @@ class EnginePositions:
         return list(owners.values())
 
 
-def _check_rolled_back(last: BatchRecord, states: Sequence[TableState], version: int) -> None:
+def _check_rolled_back(last_commit: BatchRecord, states: Sequence[TableState], version: int) -> None:
     """Raise InvalidArgument unless the target may have returned to this version since the writer's last commit."""
-    assert last.target_version is not None
-    undo = find_undo(states, last.target_version)
+    assert last_commit.target_version is not None
+    undo = find_undo(states, last_commit.target_version)
     if undo is None:
         raise _cannot_rewind(
-            last.writer,
+            last_commit.writer,
             "no restore has removed its rows since its last commit or rewind; run `jjq topic restore` first",
         )
     earlier_versions = [state.version for state in states if state.version < undo.state.version]
     if version not in (undo.matching_versions or earlier_versions):
         raise _cannot_rewind(
-            last.writer, f"its target has not returned to version {version}; `jjq topic versions` lists the versions"
+            last_commit.writer,
+            f"its target has not returned to version {version}; `jjq topic versions` lists the versions",
         )
 
 
@@ -99,7 +102,7 @@ def _source_offsets_at(batches: Sequence[BatchRecord], states: Sequence[TableSta
         batch = _batch_at(batches, states, candidate_version)
         if batch is None:
             reason = f"version {candidate_version} is before its first commit or its last {KEPT_BATCHES}"
-            raise _cannot_rewind(writer_id, f"{reason}. {_start_over(writer_id)}")
+            raise _cannot_rewind(writer_id, f"{reason}. {_start_over_advice(writer_id)}")
         assert batch.target_version is not None
         undo = find_undo([state for state in states if state.version <= candidate_version], batch.target_version)
         if undo is None:
@@ -110,7 +113,7 @@ def _source_offsets_at(batches: Sequence[BatchRecord], states: Sequence[TableSta
             raise _cannot_rewind(
                 writer_id,
                 f"version {version} follows an earlier rollback. Restore the target to a version that this writer has "
-                f"committed, and rewind to that. {_start_over(writer_id)}",
+                f"committed, and rewind to that. {_start_over_advice(writer_id)}",
             )
     return possible_offsets.pop()
 
@@ -132,7 +135,7 @@ def _batch_at(batches: Sequence[BatchRecord], states: Sequence[TableState], vers
     return None
 
 
-def _start_over(writer_id: str) -> str:
+def _start_over_advice(writer_id: str) -> str:
     return (
         f"To write all rows again, empty its target, run `jjq writer reset {writer_id}`, and use a new checkpoint with "
         "startingOffsets=earliest"

@@ -30,8 +30,8 @@ def columns_of(physical: pa.Schema, user: pa.Schema, metadata: Sequence[str]) ->
     names = {*user.names, *metadata}
     columns = [number for number, path in enumerate(layout.paths) if path[0] in names]
     if layout.has_structs:
-        used = {path for path, _ in walk(narrowed(physical, [*leaf_paths(user), *zip(metadata)]))}
-        columns = [number for number in columns if layout.paths[number] in used]
+        used_paths = {path for path, _ in walk(narrowed(physical, [*leaf_paths(user), *zip(metadata)]))}
+        columns = [number for number in columns if layout.paths[number] in used_paths]
     return None if len(columns) == len(layout.paths) else tuple(columns) or (0,)
 
 
@@ -57,15 +57,15 @@ def project(
         if name == "_offset" and name not in indexes:  # a snapshot stores it
             columns.append(pc.arange(base, base + rows))
         elif name == "_partition":
-            columns.append(_repeated(part.partition, pa.int32(), rows))
+            columns.append(_repeat_value(part.partition, pa.int32(), rows))
         elif name == "_topic":
-            columns.append(_repeated(part.topic, pa.string(), rows))
+            columns.append(_repeat_value(part.topic, pa.string(), rows))
         else:
             columns.append(batch.column(indexes[name]))
     return pa.RecordBatch.from_arrays(columns, schema=output)
 
 
-def _repeated(value: int | str, kind: pa.DataType, rows: int) -> pa.Array:
+def _repeat_value(value: int | str, kind: pa.DataType, rows: int) -> pa.Array:
     if rows > _CACHED_ROWS:
         return _constant(value, kind, rows)
     return _cached_constant(value, kind, 1 << (rows - 1).bit_length() if rows else 0).slice(0, rows)
@@ -77,5 +77,5 @@ def _cached_constant(value: int | str, kind: pa.DataType, rows: int) -> pa.Array
 
 
 def _constant(value: int | str, kind: pa.DataType, rows: int) -> pa.Array:
-    one = integers([value], kind) if isinstance(value, int) else binaries([value.encode()], kind)
-    return pa.repeat(one[0], rows)
+    single_value = integers([value], kind) if isinstance(value, int) else binaries([value.encode()], kind)
+    return pa.repeat(single_value[0], rows)

@@ -109,8 +109,8 @@ def _scan_table(
     topic: TableSource, keys: pa.Array, columns: Sequence[str] | None, metadata: tuple[str, ...], skip: bool
 ) -> CurrentRows:
     names = latest.table_columns(topic, columns).names
-    with_key = list(dict.fromkeys((*metadata, "_key")))
-    _, reader = open_scan(Scan(topic, columns=names, metadata=with_key, current=True, skip=skip))
+    metadata_with_key = list(dict.fromkeys((*metadata, "_key")))
+    _, reader = open_scan(Scan(topic, columns=names, metadata=metadata_with_key, current=True, skip=skip))
     with reader:
         batches = [batch.filter(pc.is_in(batch["_key"], keys)).select([*names, *metadata]) for batch in reader]
     return CurrentRows(latest.table_columns(topic, names), metadata, batches)

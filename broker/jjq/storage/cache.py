@@ -74,11 +74,11 @@ class Access:
         self.missed = False
 
     def file(self, reader: LogReader, partition: int, segment: Segment, open_file: Callable[[], File]) -> File:
-        found, opened = self._hot.file(reader, partition, segment, open_file)
-        self.missed |= opened
-        if isinstance(found, ColdReader) and self._is_consumer:
-            found.may_prefetch = self._hot.may_prefetch
-        return found
+        file, was_opened = self._hot.file(reader, partition, segment, open_file)
+        self.missed |= was_opened
+        if isinstance(file, ColdReader) and self._is_consumer:
+            file.may_prefetch = self._hot.may_prefetch
+        return file
 
     def forget(self, reader: LogReader) -> None:
         self._hot.forget(reader)
@@ -188,8 +188,10 @@ class HotStore:
         if self.decoded.has(file, number, columns):
             return False
         with self._mutex:
-            fetched = sum(entry.file.mapped for entry in self._entries.values() if isinstance(entry.file, ColdReader))
-        return fetched < self.budget_bytes // 4
+            fetched_bytes = sum(
+                entry.file.mapped for entry in self._entries.values() if isinstance(entry.file, ColdReader)
+            )
+        return fetched_bytes < self.budget_bytes // 4
 
     def open_path(self, uuid: str) -> Path | None:
         entry = self._entries.get(uuid)
@@ -285,22 +287,22 @@ class HotStore:
                 self._changed.notify_all()
             if self._pin_locked(pins, reader, partition, segments):
                 self._forget_removed_locked()
-        if not reader.is_remote or any(each.key for each in segments):  # inline segments are not cached
+        if not reader.is_remote or any(segment.key for segment in segments):  # inline segments are not cached
             self._trim()  # more of each mapping has been touched since it was opened
 
     def _pin_locked(
         self, pins: SegmentPins, reader: LogReader, partition: int, segments: Sequence[Segment], *, also: bool = False
     ) -> bool:
         """Pins segments and, unless `also` is set, unpins the others. Returns whether any was unpinned."""
-        before = pins.segments.get(partition, set())
-        after = {segment.uuid for segment in segments}
+        old_ids = pins.segments.get(partition, set())
+        new_ids = {segment.uuid for segment in segments}
         for segment in segments:  # also refreshes a pinned segment whose state has changed
             self._entry_locked(reader, partition, segment).readers.add(pins)
         if also:
-            pins.segments[partition] = before | after
+            pins.segments[partition] = old_ids | new_ids
             return False
-        pins.segments[partition] = after
-        for uuid in before - after:
+        pins.segments[partition] = new_ids
+        for uuid in old_ids - new_ids:
             self._unpin_locked(pins, uuid)
             entry = self._entries.get(uuid)
             # Fetched bytes are heap memory, so they are freed once passed. Prefetched segments lie ahead, and stay.
@@ -308,11 +310,11 @@ class HotStore:
                 entry is not None
                 and not entry.readers
                 and isinstance(entry.file, ColdReader)
-                and all(entry.segment.end <= each.base for each in segments)
+                and all(entry.segment.end <= segment.base for segment in segments)
             ):
                 del self._entries[uuid]
                 self.dropped += 1
-        return bool(before - after)
+        return bool(old_ids - new_ids)
 
     def _unpin_locked(self, pins: SegmentPins, uuid: str) -> None:
         entry = self._entries.get(uuid)
@@ -323,17 +325,23 @@ class HotStore:
 
     def leave(self, pins: SegmentPins) -> None:
         with self._mutex:
-            left = {(entry.reader, entry.partition) for entry in self._entries.values() if pins in entry.readers}
-            for uuid in [uuid for each in pins.segments.values() for uuid in each]:
+            released_partitions = {
+                (entry.reader, entry.partition) for entry in self._entries.values() if pins in entry.readers
+            }
+            for uuid in [uuid for uuids in pins.segments.values() for uuid in uuids]:
                 self._unpin_locked(pins, uuid)
                 entry = self._entries.get(uuid)
                 if entry is not None and not entry.readers:
                     del self._entries[uuid]
                     self.dropped += 1
             for uuid, entry in list(self._entries.items()):  # segments that were prefetched beyond the pinned ones
-                if isinstance(entry.file, ColdReader) and not entry.readers and (entry.reader, entry.partition) in left:
+                if (
+                    isinstance(entry.file, ColdReader)
+                    and not entry.readers
+                    and (entry.reader, entry.partition) in released_partitions
+                ):
                     del self._entries[uuid]
-            self.decoded.forget({uuid for each in pins.segments.values() for uuid in each} - self._entries.keys())
+            self.decoded.forget({uuid for uuids in pins.segments.values() for uuid in uuids} - self._entries.keys())
             pins.segments.clear()
             pins.requested.clear()
 
@@ -368,7 +376,7 @@ class HotStore:
                     self._thread = None
                     self._changed.notify_all()
                     return
-                (_, partition, start), (reader, rows, asking) = self._queue.popitem(last=False)
+                (_, partition, start), (reader, rows, pins_reference) = self._queue.popitem(last=False)
                 self._loading = True
                 # Each reader's share of the budget must also hold the batches that it is still reading.
                 share = self.budget_bytes // max(1, sum(len(entry.readers) for entry in self._entries.values()))
@@ -376,7 +384,7 @@ class HotStore:
             # The reader reports the error when it reaches these records.
             with contextlib.suppress(JjqError, OSError, pa.ArrowException):
                 segments = reader.load(partition, start, rows, access, min(READ_AHEAD_BYTES, share // 3))
-            pins = asking()
+            pins = pins_reference()
             with self._mutex:
                 self.prefetches += access.missed
                 access.missed = False
@@ -399,9 +407,9 @@ class HotStore:
     def forget(self, reader: LogReader) -> None:
         """Drops the entries of a closed reader."""
         with self._mutex:
-            own = {uuid for uuid, entry in self._entries.items() if entry.reader is reader}
-            self.decoded.forget(own)
-            for uuid in own:
+            segment_ids = {uuid for uuid, entry in self._entries.items() if entry.reader is reader}
+            self.decoded.forget(segment_ids)
+            for uuid in segment_ids:
                 del self._entries[uuid]
 
     def settle(self, timeout: float | None = None) -> bool:
@@ -416,7 +424,7 @@ class HotStore:
         with self._mutex:
             usage = self.decoded.usage()
             segments = [_describe(entry, usage.get(uuid, SegmentUsage())) for uuid, entry in self._entries.items()]
-            closed_file_bytes = sum(used.bytes for uuid, used in usage.items() if uuid not in self._entries)
+            closed_file_bytes = sum(totals.bytes for uuid, totals in usage.items() if uuid not in self._entries)
             consumer_bytes = self.decoded.charged_bytes
             return {
                 "budget_bytes": self.budget_bytes,
@@ -427,7 +435,7 @@ class HotStore:
                 "misses": self.misses,
                 "prefetches": self.prefetches,
                 "dropped": self.dropped,
-                "segments": sorted(segments, key=lambda each: (each["topic"], each["partition"], each["start"])),
+                "segments": sorted(segments, key=lambda row: (row["topic"], row["partition"], row["start"])),
             }
 
     def close(self) -> None:
@@ -455,17 +463,17 @@ def _max_objects() -> int:
 
 
 def _describe(entry: _Entry, decoded: SegmentUsage) -> dict[str, Any]:
-    active = entry.active_bytes()
+    active_bytes = entry.active_bytes()
     kinds = {"arrow": "sealed", "arrows": "rolled"}
     return {
         "topic": entry.reader.topic,
         "partition": entry.partition,
         "id": entry.segment.uuid,
-        "state": kinds.get(entry.segment.kind, entry.segment.kind) if active is None else "active",
+        "state": kinds.get(entry.segment.kind, entry.segment.kind) if active_bytes is None else "active",
         "start": entry.segment.base,
-        "end": entry.segment.end if active is None else None,
-        "bytes": entry.size() + decoded.bytes + (active or 0),
+        "end": entry.segment.end if active_bytes is None else None,
+        "bytes": entry.size() + decoded.bytes + (active_bytes or 0),
         "cold": isinstance(entry.file, ColdReader),
         "batches": decoded.batches,
-        "for": sorted(each.label for each in entry.readers),
+        "for": sorted(pins.label for pins in entry.readers),
     }

@@ -27,7 +27,7 @@ _STALE_S = 10.0  # a broker that has not reached the database for this long send
 
 def owner_of(segment_id: str, brokers: Iterable[str]) -> str | None:
     """Rendezvous hashing: the highest score wins, so a change of brokers moves only the segments that it must."""
-    return max(brokers, key=lambda each: hashlib.blake2b(f"{each} {segment_id}".encode()).digest(), default=None)
+    return max(brokers, key=lambda url: hashlib.blake2b(f"{url} {segment_id}".encode()).digest(), default=None)
 
 
 class PipeShare(NamedTuple):
@@ -40,14 +40,17 @@ class PipeShare(NamedTuple):
         return owner_of(source, self.runners) in (None, self.broker_id)
 
 
-def _info(body: dict[str, Any]) -> BrokerInfo:
-    known: dict[str, Any] = {field.name: body.get(field.name) for field in fields(BrokerInfo)}
-    return BrokerInfo(**known)
+def _broker_info(body: dict[str, Any]) -> BrokerInfo:
+    known_fields: dict[str, Any] = {field.name: body.get(field.name) for field in fields(BrokerInfo)}
+    return BrokerInfo(**known_fields)
 
 
-def _by_address(brokers: Iterable[BrokerInfo]) -> list[BrokerInfo]:
-    latest = {next(iter(each.urls.values()), each.id): each for each in sorted(brokers, key=lambda one: one.started_at)}
-    return [latest[address] for address in sorted(latest)]
+def _newest_by_address(brokers: Iterable[BrokerInfo]) -> list[BrokerInfo]:
+    newest_brokers = {
+        next(iter(broker.urls.values()), broker.id): broker
+        for broker in sorted(brokers, key=lambda broker: broker.started_at)
+    }
+    return [newest_brokers[address] for address in sorted(newest_brokers)]
 
 
 class Entry(Protocol):
@@ -76,17 +79,17 @@ class Cluster:
         self.own_id: str | None = None  # set if this process is a broker
         self.own_url: str | None = None  # this process's Flight URL, if it is a broker
         self.end_session: Callable[[str], object] = lambda _: None  # called for sessions that any broker has retired
-        self._retired: deque[tuple[str, float]] = deque(maxlen=2000)
+        self._retired_sessions: deque[tuple[str, float]] = deque(maxlen=2000)
         self._abilities = _ABILITIES
         self._urls: list[str] = []
         self._pipe_runners: list[str] = []
-        self._refreshed = self._returned = float("-inf")
+        self._refreshed_at = self._returned_at = float("-inf")
         self._leaving = threading.Event()
         self._thread: threading.Thread | None = None
 
     def brokers(self) -> list[BrokerInfo]:
         """The live brokers, sorted by address. A restarted broker hides the entry of its predecessor."""
-        return _by_address(self._oldest_first())
+        return _newest_by_address(self._oldest_first())
 
     def serving(self, protocol: str) -> dict[str, BrokerInfo]:
         """The live broker that started last, for each URL that is advertised for a protocol."""
@@ -94,21 +97,23 @@ class Cluster:
 
     def lacking(self, ability: str) -> list[BrokerInfo]:
         """The live brokers whose version predates a feature."""
-        return _by_address(_info(body) for body in self._registry.members(_SCOPE).values() if not body.get(ability))
+        return _newest_by_address(
+            _broker_info(body) for body in self._registry.members(_SCOPE).values() if not body.get(ability)
+        )
 
     def _oldest_first(self) -> list[BrokerInfo]:
-        return sorted(map(_info, self._registry.members(_SCOPE).values()), key=lambda each: each.started_at)
+        return sorted(map(_broker_info, self._registry.members(_SCOPE).values()), key=lambda broker: broker.started_at)
 
     def urls(self) -> list[str]:
         """The brokers' Flight URLs, without a query. Empty unless this process is a broker that reaches the database."""
-        return self._urls if time.monotonic() - self._refreshed < _STALE_S else []
+        return self._urls if time.monotonic() - self._refreshed_at < _STALE_S else []
 
     def was_absent_since(self, moment: float) -> bool:
         """Whether the other brokers may have taken this one for dead since a monotonic time. It makes no query."""
-        return self.own_id is not None and (self._is_absent() or self._returned > moment)
+        return self.own_id is not None and (self._is_absent() or self._returned_at > moment)
 
     def _is_absent(self) -> bool:
-        return time.monotonic() - self._refreshed > 0.7 * _STALE_S  # the entry was renewed a little earlier
+        return time.monotonic() - self._refreshed_at > 0.7 * _STALE_S  # the entry was renewed a little earlier
 
     def owner(self, segment_id: str) -> str | None:
         return owner_of(segment_id, self._urls)
@@ -122,7 +127,7 @@ class Cluster:
 
     def retire(self, session_id: str) -> None:
         """Tells the other brokers that a session's client has moved here."""
-        self._retired.append((session_id, time.monotonic() + _RETIRED_S))
+        self._retired_sessions.append((session_id, time.monotonic() + _RETIRED_S))
 
     def join(self, describe: Callable[[], BrokerInfo], *, runs_pipes: bool = True) -> None:
         """Registers this process as a broker until `leave`."""
@@ -137,20 +142,22 @@ class Cluster:
     def _refresh(self) -> None:
         bodies = self._registry.members(_SCOPE).values()
         self._urls = sorted(filter(None, {self.own_url, *(body["flight"] for body in bodies)}))
-        able = [_info(body) for body in bodies if body.get("pipes")]
-        self._pipe_runners = [each.id for each in _by_address(able)]
+        runners = [_broker_info(body) for body in bodies if body.get("pipes")]
+        self._pipe_runners = [broker.id for broker in _newest_by_address(runners)]
         if self._is_absent():
-            self._returned = time.monotonic()
-        self._refreshed = time.monotonic()
-        for session_id in {each for body in bodies for each in body.get("retired", ())}:
+            self._returned_at = time.monotonic()
+        self._refreshed_at = time.monotonic()
+        for session_id in {session for body in bodies for session in body.get("retired", ())}:
             self.end_session(session_id)
 
     def _run(self, entry: Entry, describe: Callable[[], BrokerInfo]) -> None:
         with contextlib.closing(entry):
             while not self._leaving.wait(_REFRESH_S):
                 with contextlib.suppress(JjqError):
-                    retired = {session_id for session_id, until in list(self._retired) if time.monotonic() < until}
-                    entry.update(asdict(describe()) | self._abilities | {"retired": sorted(retired)})
+                    retired_ids = {
+                        session_id for session_id, until in list(self._retired_sessions) if time.monotonic() < until
+                    }
+                    entry.update(asdict(describe()) | self._abilities | {"retired": sorted(retired_ids)})
                     self._refresh()
 
     def leave(self) -> None:

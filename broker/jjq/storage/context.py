@@ -124,16 +124,16 @@ class Context:
         reader = self._readers.get((topic_id, name))
         if reader is None:
             with self._mutex:
-                new = LogReader(self.storage, topic_id, visible_name(name), self.hot.plain)
-                reader = self._readers.setdefault((topic_id, name), new)
+                new_reader = LogReader(self.storage, topic_id, visible_name(name), self.hot.plain)
+                reader = self._readers.setdefault((topic_id, name), new_reader)
         return reader
 
     def release_deleted(self) -> None:
         """Now and then, frees what this process holds for deleted topics. Call it without any lock."""
-        if deleted := self.storage.metadata.drop_deleted():
-            self.storage.appender.forget(deleted)
+        if deleted_ids := self.storage.metadata.drop_deleted():
+            self.storage.appender.forget(deleted_ids)
             for key in self._readers.copy():
-                if key[0] in deleted and (reader := self._readers.pop(key, None)) is not None:
+                if key[0] in deleted_ids and (reader := self._readers.pop(key, None)) is not None:
                     reader.close()
 
     def release_removed_files(self) -> None:
@@ -152,8 +152,10 @@ class Context:
         followers = self.followers
 
         def keys_of(row: TopicRow) -> tuple[Key, ...]:
-            first = followers.get(row.id, 0)  # it may know of new partitions before the handle does
-            return _keys(row.id, max(row.partitions, tail.partitions if first and (tail := first.tail) else 0))
+            follower = followers.get(row.id, 0)  # it may know of new partitions before the handle does
+            return _partition_keys(
+                row.id, max(row.partitions, tail.partitions if follower and (tail := follower.tail) else 0)
+            )
 
         return self.listen_to(lambda: [key for topic in topics() for key in keys_of(topic.row)], channel, topic_list)
 
@@ -164,10 +166,10 @@ class Context:
 
         def follow() -> bool:
             self.check_open()
-            own = reference()
+            own_listener = reference()
             keys = partitions()
-            assert own is not None
-            is_notified = self.followers.follow(own, keys)
+            assert own_listener is not None
+            is_notified = self.followers.follow(own_listener, keys)
             return is_notified if partitions() == keys else follow()
 
         listener = self.coordinator.listener(follow, channel, topic_list)
@@ -178,7 +180,7 @@ class Context:
 
 
 @functools.lru_cache(maxsize=1024)
-def _keys(topic_id: str, partitions: int) -> tuple[Key, ...]:
+def _partition_keys(topic_id: str, partitions: int) -> tuple[Key, ...]:
     return tuple((topic_id, partition) for partition in range(partitions))
 
 

@@ -18,11 +18,11 @@ Duty = Literal["seal", "merge", "table", "rewrite", "cleanup"]
 @contextmanager
 def wait_for(attempt: Callable[[], AbstractContextManager[object]], wait_s: float) -> Iterator[bool]:
     """Tries to take a lock for up to `wait_s`. Yields whether it is held."""
-    until = time.monotonic() + wait_s
+    deadline = time.monotonic() + wait_s
     while True:
-        with attempt() as held:
-            if held or time.monotonic() >= until:
-                yield bool(held)
+        with attempt() as lock:
+            if lock or time.monotonic() >= deadline:
+                yield bool(lock)
                 return
         time.sleep(RETRY_S)
 

@@ -270,10 +270,10 @@ class DecodedCache:
         is_consumer = reading.step_bytes is not None
         is_download = is_consumer and isinstance(file, ColdReader) and file.is_large(number)
         with self._mutex:
-            decoding = self._decoding.setdefault(batch_id, threading.Lock())
-        with decoding, self._downloads if is_download else contextlib.nullcontext():
-            if cached := self._find(batch_id, rows.start):
-                return cached
+            decode_lock = self._decoding.setdefault(batch_id, threading.Lock())
+        with decode_lock, self._downloads if is_download else contextlib.nullcontext():
+            if hit := self._find(batch_id, rows.start):
+                return hit
             chunk = Chunk.of(0, file.batch(number, columns))
             is_at_edge = rows.start == 0 or rows.stop == len(chunk.rows)
             is_sequential = is_consumer or is_at_edge or batch_id in self._entries

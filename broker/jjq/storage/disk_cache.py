@@ -62,20 +62,22 @@ class _Copy:
 
     def find(self, start: int, end: int) -> tuple[list[_Extent], list[tuple[int, int]]]:
         """The extents that overlap a range, and the gaps that they leave in it."""
-        first = bisect.bisect_right(self.extents, start, key=lambda extent: extent.end)
-        found = self.extents[first : bisect.bisect_left(self.extents, end, key=lambda extent: extent.start)]
-        gaps = zip([start, *(extent.end for extent in found)], [*(extent.start for extent in found), end], strict=True)
-        return found, [(low, high) for low, high in gaps if low < high]
+        first_index = bisect.bisect_right(self.extents, start, key=lambda extent: extent.end)
+        overlaps = self.extents[first_index : bisect.bisect_left(self.extents, end, key=lambda extent: extent.start)]
+        gaps = zip(
+            [start, *(extent.end for extent in overlaps)], [*(extent.start for extent in overlaps), end], strict=True
+        )
+        return overlaps, [(low, high) for low, high in gaps if low < high]
 
     def load(self, extents: list[_Extent], start: int, end: int) -> list[pa.Buffer]:
-        pieces = []
+        buffers = []
         for extent in extents:
             if extent.start < end and start < extent.end:
                 data = files.pread(self.fd, extent.end - extent.start, extent.position)
                 if crc32c(data) != extent.crc:
                     raise OSError(errno.EIO, "its bytes have changed")
-                pieces.append(pa.py_buffer(data)[max(0, start - extent.start) : end - extent.start])
-        return pieces
+                buffers.append(pa.py_buffer(data)[max(0, start - extent.start) : end - extent.start])
+        return buffers
 
     def add(self, start: int, data: pa.Buffer) -> None:
         if self.fd < 0:
@@ -85,11 +87,11 @@ class _Copy:
         if _spare_bytes(self.fd) < 0:
             raise OSError(errno.ENOSPC, "the temporary directory is almost full")
         for low, high in self.find(start, start + len(data))[1]:
-            for at in range(low, high, _EXTENT_BYTES):
-                piece = data[at - start : min(at + _EXTENT_BYTES, high) - start]
-                files.pwrite(self.fd, piece, self.size)
-                bisect.insort(self.extents, _Extent(at, at + len(piece), self.size, crc32c(piece)))
-                self.size += len(piece)
+            for position in range(low, high, _EXTENT_BYTES):
+                chunk = data[position - start : min(position + _EXTENT_BYTES, high) - start]
+                files.pwrite(self.fd, chunk, self.size)
+                bisect.insort(self.extents, _Extent(position, position + len(chunk), self.size, crc32c(chunk)))
+                self.size += len(chunk)
 
 
 def _spare_bytes(fd: int) -> int:
@@ -204,15 +206,15 @@ class DiskCache:
             return file.read(position, length)
         low, high = (gaps[0][0], gaps[-1][1]) if gaps else (end, end)
         try:
-            before = copy.load(extents, position, low)
-            after = copy.load(extents, high, end) if gaps else []
+            prefix = copy.load(extents, position, low)
+            suffix = copy.load(extents, high, end) if gaps else []
         except OSError as error:
             self._turn_off(error)
             return file.read(position, length)
-        fetched = [file.read(low, high - low)] if gaps else []
-        for data in fetched:
+        downloads = [file.read(low, high - low)] if gaps else []
+        for data in downloads:
             self._keep(file.key, copy, low, data)
-        return pa.py_buffer(b"".join([*before, *fetched, *after])) if before or after or not gaps else fetched[0]
+        return pa.py_buffer(b"".join([*prefix, *downloads, *suffix])) if prefix or suffix or not gaps else downloads[0]
 
     def _make_room_locked(self, size: int) -> bool:
         while self.bytes + size > self._limit:
@@ -235,8 +237,8 @@ class DiskCache:
         return copy
 
     def _evict_locked(self) -> bool:
-        oldest = next(iter(self._copies.values()), None)
-        if oldest is None or time.monotonic() - oldest.used_at < _PROTECTED_S:
+        oldest_copy = next(iter(self._copies.values()), None)
+        if oldest_copy is None or time.monotonic() - oldest_copy.used_at < _PROTECTED_S:
             return False
         self._drop_locked(next(iter(self._copies)))
         return True

@@ -25,7 +25,7 @@ from jjq.model import Segment, Slice
 MAX_COLUMNS = 16  # the catalog keeps the statistics of this many columns of each file
 FEW_FILES = 8  # opening this many at once takes as long as opening one, so the catalog is not needed
 FOOTERS_AT_ONCE = 16
-_REMEMBERED = 1 << 14  # statistics in memory, a few hundred bytes each
+_MAX_CACHED_BOUNDS = 1 << 14  # statistics in memory, a few hundred bytes each
 # The types that are copied, in order of preference, and how their text is parsed.
 _PARSERS: tuple[tuple[Callable[[pa.DataType], bool], Callable[[str], Any]], ...] = (
     (pa.types.is_timestamp, datetime.fromisoformat),
@@ -43,8 +43,8 @@ Result = TypeVar("Result")
 def copied_columns(physical: pa.Schema) -> dict[str, Callable[[str], Any]]:
     """The columns and nested fields whose statistics the catalog keeps, each with its parser."""
     leaves = fields.leaves(pa.schema(list(physical)[SYSTEM_COLUMNS:]))
-    found = [(name, parse) for is_type, parse in _PARSERS for name, field in leaves.items() if is_type(field.type)]
-    return {name: parse for name, parse in found[:MAX_COLUMNS] if "\0" not in name}  # PostgreSQL cannot store NUL
+    parsers = [(name, parse) for is_type, parse in _PARSERS for name, field in leaves.items() if is_type(field.type)]
+    return {name: parse for name, parse in parsers[:MAX_COLUMNS] if "\0" not in name}  # PostgreSQL cannot store NUL
 
 
 def catalog_rows(file: SealedReader) -> Iterator[dict[str, Any]]:
@@ -56,7 +56,7 @@ def catalog_rows(file: SealedReader) -> Iterator[dict[str, Any]]:
 
 def for_each_file(call: Callable[[Slice], Result], slices: Sequence[Slice]) -> Iterable[Result]:
     """Like `map`, but concurrently if the call may have to fetch footers from a bucket."""
-    is_slow = len(slices) > 1 and any(piece.cold_url for piece in slices)
+    is_slow = len(slices) > 1 and any(log_slice.cold_url for log_slice in slices)
     return overlapped(call, slices, FOOTERS_AT_ONCE) if is_slow else map(call, slices)
 
 
@@ -67,16 +67,23 @@ def narrow(
 ) -> list[Slice]:
     """Keep or drop each slice as a whole. Where `keeps` returns None, `spans` opens the file and chooses offsets."""
 
-    def parts(piece: Slice) -> list[Slice]:
-        assert piece.segment is not None
+    def narrow_slice(log_slice: Slice) -> list[Slice]:
+        assert log_slice.segment is not None
         try:
-            return [piece.part(start, end) for start, end in spans(piece, piece.segment)]
+            return [log_slice.part(start, end) for start, end in spans(log_slice, log_slice.segment)]
         except FileNotFoundError:  # just compacted; the read will replan
-            return [piece]
+            return [log_slice]
 
-    decided = [(piece, piece.segment is None or keeps(piece.segment)) for piece in slices]
-    opened = iter(for_each_file(parts, [piece for piece, kept in decided if kept is None]))
-    return [part for piece, kept in decided if kept is not False for part in ([piece] if kept else next(opened))]
+    verdicts = [(log_slice, log_slice.segment is None or keeps(log_slice.segment)) for log_slice in slices]
+    narrowed_slices = iter(
+        for_each_file(narrow_slice, [log_slice for log_slice, verdict in verdicts if verdict is None])
+    )
+    return [
+        subslice
+        for log_slice, verdict in verdicts
+        if verdict is not False
+        for subslice in ([log_slice] if verdict else next(narrowed_slices))
+    ]
 
 
 class FileStatistics:
@@ -85,9 +92,9 @@ class FileStatistics:
     def __init__(self, driver: Driver, physical: Callable[[int], pa.Schema], *, is_remote: bool) -> None:
         self._driver = driver
         self._is_remote = is_remote
-        self._copied = functools.cache(lambda version: copied_columns(physical(version)))
-        self._has = functools.lru_cache(1024)(lambda version, name: _has_field(physical(version), name))
-        self._remembered: dict[tuple[str, str], Bounds | None] = {}  # by file and column
+        self._parsers_of = functools.cache(lambda version: copied_columns(physical(version)))
+        self._has_column = functools.lru_cache(1024)(lambda version, name: _has_field(physical(version), name))
+        self._cached_bounds: dict[tuple[str, str], Bounds | None] = {}  # by file and column
 
     def of(
         self, slices: Sequence[Slice], names: Collection[str], open_file: Callable[[int, Segment], SealedReader]
@@ -96,56 +103,63 @@ class FileStatistics:
 
         A file is opened only if nothing is known of any of the columns, so its entry may lack some of them.
         """
-        sealed = [(piece, piece.segment) for piece in slices if piece.segment and piece.segment.kind == "arrow"]
-        segments = {segment.uuid: segment for _, segment in sealed}
-        found = {uuid: self._recall(segment, names) for uuid, segment in segments.items()}
-        wanted = [
+        sealed_slices = [
+            (log_slice, log_slice.segment)
+            for log_slice in slices
+            if log_slice.segment and log_slice.segment.kind == "arrow"
+        ]
+        segments = {segment.uuid: segment for _, segment in sealed_slices}
+        bounds_by_file = {uuid: self._known_bounds(segment, names) for uuid, segment in segments.items()}
+        missing_keys = [
             (uuid, name)
             for uuid, segment in segments.items()
             for name in names
-            if name not in found[uuid] and name in self._copied(segment.schema_version)
+            if name not in bounds_by_file[uuid] and name in self._parsers_of(segment.schema_version)
         ]
-        for uuid, name, *limits, nulls in self._query(wanted):
-            if (parse := self._copied(segments[uuid].schema_version).get(name)) is None:
+        for uuid, name, *limits, nulls in self._query(missing_keys):
+            if (parse := self._parsers_of(segments[uuid].schema_version).get(name)) is None:
                 continue  # another version of jjq chose other columns
             low, high = (None if text is None else parse(text) for text in limits)
             bounds = None if nulls is None else Bounds(low, high, nulls, segments[uuid].rows)
-            found[uuid][name] = self._remembered[uuid, name] = bounds
+            bounds_by_file[uuid][name] = self._cached_bounds[uuid, name] = bounds
 
-        def read_footer(piece: Slice) -> None:
-            assert piece.segment is not None
+        def read_footer(log_slice: Slice) -> None:
+            assert log_slice.segment is not None
             with contextlib.suppress(FileNotFoundError):  # just compacted; the read will replan
-                file = open_file(piece.partition, piece.segment)
-                uuid = piece.segment.uuid
+                file = open_file(log_slice.partition, log_slice.segment)
+                uuid = log_slice.segment.uuid
                 for name in names:
-                    found[uuid][name] = self._remembered[uuid, name] = file.column_bounds(name)
+                    bounds_by_file[uuid][name] = self._cached_bounds[uuid, name] = file.column_bounds(name)
 
-        unknown = {segment.uuid: piece for piece, segment in sealed if not found[segment.uuid]}
-        list(for_each_file(read_footer, list(unknown.values())))
-        if len(self._remembered) > _REMEMBERED:
-            self._remembered = {}
-        return found
+        unknown_files = {
+            segment.uuid: log_slice for log_slice, segment in sealed_slices if not bounds_by_file[segment.uuid]
+        }
+        list(for_each_file(read_footer, list(unknown_files.values())))
+        if len(self._cached_bounds) > _MAX_CACHED_BOUNDS:
+            self._cached_bounds = {}
+        return bounds_by_file
 
-    def _recall(self, segment: Segment, names: Iterable[str]) -> Known:
-        known: Known = {}
-        remembered = self._remembered
+    def _known_bounds(self, segment: Segment, names: Iterable[str]) -> Known:
+        bounds: Known = {}
+        cache = self._cached_bounds
         for name in names:
             if name == "_timestamp":
-                known[name] = of_record_times(segment.min_ts, segment.max_ts, segment.rows)
-            elif not self._has(segment.schema_version, name):  # the column is newer than the file, and reads as null
-                known[name] = Bounds(None, None, segment.rows, segment.rows)
-            elif (segment.uuid, name) in remembered:
-                known[name] = remembered[segment.uuid, name]
-        return known
+                bounds[name] = of_record_times(segment.min_ts, segment.max_ts, segment.rows)
+            elif not self._has_column(segment.schema_version, name):
+                # The column is newer than the file, and reads as null.
+                bounds[name] = Bounds(None, None, segment.rows, segment.rows)
+            elif (segment.uuid, name) in cache:
+                bounds[name] = cache[segment.uuid, name]
+        return bounds
 
-    def _query(self, wanted: Sequence[tuple[str, str]]) -> list[tuple[Any, ...]]:
-        uuids = {uuid for uuid, _ in wanted}
-        names = {name for _, name in wanted}
+    def _query(self, keys: Sequence[tuple[str, str]]) -> list[tuple[Any, ...]]:
+        uuids = {uuid for uuid, _ in keys}
+        names = {name for _, name in keys}
         if len(uuids) <= FEW_FILES:
             return []
         if self._is_remote:
             return self._driver.rows("statistics_of_files", uuids=list(uuids), names=list(names))
-        return [row for uuid, name in wanted for row in self._driver.rows("statistics_of_file", uuid=uuid, name=name)]
+        return [row for uuid, name in keys for row in self._driver.rows("statistics_of_file", uuid=uuid, name=name)]
 
 
 def _has_field(schema: pa.Schema, name: str) -> bool:

@@ -74,17 +74,17 @@ class GroupCommit(Generic[Request]):
 
     def _attempt(self, request: Request, write: Callable[[list[Request]], None]) -> _Group[Request]:
         """Join the open group and wait for it, or open a group and write it."""
-        own: _Group[Request] = _Group()
-        group = own
+        new_group: _Group[Request] = _Group()
+        group = new_group
         try:
-            with own.lock:
+            with new_group.lock:
                 with self._lock:
                     if self._open is None or self._open.size + request.size > (self._max_size or _GROUP_BYTES):
-                        self._open = own
+                        self._open = new_group
                     group = self._open
                     group.size += request.size
                     group.requests.append(request)
-                if group is own:
+                if group is new_group:
                     self._write(group, write)
                     return group
             with group.lock:

@@ -75,10 +75,10 @@ class SegmentCopier(Protocol):
 def copy_objects(objects: ObjectStore, sources: Mapping[str, str]) -> set[str]:
     """Copies objects on the server, given as sources by new key. Returns the keys that the caller must write itself."""
     try:
-        refused = objects.copy_many(sources)
+        errors_by_key = objects.copy_many(sources)
     except ObjectStoreUnavailable as error:  # after an outage or a loss, the caller's next request reports the cause
-        refused = dict.fromkeys(sources, error)
-    if refused:
+        errors_by_key = dict.fromkeys(sources, error)
+    if errors_by_key:
         message = "the bucket did not copy %d of %d objects, so they are written again: %s"
-        _log.warning(message, len(refused), len(sources), next(iter(refused.values())))
-    return set(refused)
+        _log.warning(message, len(errors_by_key), len(sources), next(iter(errors_by_key.values())))
+    return set(errors_by_key)

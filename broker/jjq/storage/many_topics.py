@@ -16,27 +16,32 @@ def pin_readers(ranges: Sequence[tuple[LogReader, OffsetRange]]) -> list[LogRead
     """
     if not ranges or (bulk := ranges[0][0].source.bulk) is None:
         return [None] * len(ranges)
-    covered, names = bulk.cover([(reader.topic_id, each) for reader, each in ranges])
-    by_reader: dict[LogReader, list[tuple[OffsetRange, Coverage]]] = {}
-    for (reader, each), found in zip(ranges, covered, strict=True):
-        if found is not None:
-            by_reader.setdefault(reader, []).append((each, found))
-    taken = {reader: reader._pinned_to(*zip(*pairs, strict=True)) for reader, pairs in by_reader.items()}
-    for pinned in taken.values():  # they share one lookup of the bucket's address
-        pinned._cold = next(iter(taken.values()))._cold
-        pinned.pinned_name = names.get(pinned.topic_id)
-    return [None if found is None else taken[reader] for (reader, _), found in zip(ranges, covered, strict=True)]
+    coverages, names = bulk.cover([(reader.topic_id, offsets) for reader, offsets in ranges])
+    ranges_by_reader: dict[LogReader, list[tuple[OffsetRange, Coverage]]] = {}
+    for (reader, offsets), coverage in zip(ranges, coverages, strict=True):
+        if coverage is not None:
+            ranges_by_reader.setdefault(reader, []).append((offsets, coverage))
+    pinned_readers = {
+        reader: reader._pinned_to(*zip(*pairs, strict=True)) for reader, pairs in ranges_by_reader.items()
+    }
+    for pinned_reader in pinned_readers.values():  # they share one lookup of the bucket's address
+        pinned_reader._cold = next(iter(pinned_readers.values()))._cold
+        pinned_reader.pinned_name = names.get(pinned_reader.topic_id)
+    return [
+        None if coverage is None else pinned_readers[reader]
+        for (reader, _), coverage in zip(ranges, coverages, strict=True)
+    ]
 
 
 def fetch_streams(planned: Iterable[tuple[LogReader, Sequence[Slice]]]) -> None:
     """Fetches the stream records among the slices of pinned readers in one round trip. Reading them then needs none."""
-    wanted = [
-        (reader, reader._pinned, StreamRange(each.segment, each.start, each.end))
+    requests = [
+        (reader, reader._pinned, StreamRange(log_slice.segment, log_slice.start, log_slice.end))
         for reader, slices in planned
-        for each in slices
-        if reader._pinned is not None and each.segment is not None and each.segment.kind == "arrows"
+        for log_slice in slices
+        if reader._pinned is not None and log_slice.segment is not None and log_slice.segment.kind == "arrows"
     ]
-    if wanted and (bulk := wanted[0][0].source.bulk) is not None:
-        fetched = bulk.scan([(reader.topic_id, each) for reader, _, each in wanted])
-        for (_, pinned, each), batches in zip(wanted, fetched, strict=True):
-            pinned.streams[each] = batches
+    if requests and (bulk := requests[0][0].source.bulk) is not None:
+        streams = bulk.scan([(reader.topic_id, stream_range) for reader, _, stream_range in requests])
+        for (_, pinned_state, stream_range), batches in zip(requests, streams, strict=True):
+            pinned_state.streams[stream_range] = batches

@@ -19,26 +19,28 @@ class PinnedState:
     ) -> None:
         self._catalog = catalog
         self._topic_id = topic_id
-        self._covered: dict[int, list[tuple[OffsetRange, Coverage]]] = {}
-        for wanted, found in zip(ranges, covered, strict=True):
-            self._covered.setdefault(wanted.partition, []).append((wanted, found))
+        self._coverages: dict[int, list[tuple[OffsetRange, Coverage]]] = {}
+        for offset_range, coverage in zip(ranges, covered, strict=True):
+            self._coverages.setdefault(offset_range.partition, []).append((offset_range, coverage))
         self.streams: dict[StreamRange, Batches] = {}  # fetched and not yet read
 
     def offsets(self, partition: int) -> PartitionOffsets | None:
-        known = self._covered.get(partition)
-        return None if known is None else known[0][1].offsets
+        coverages = self._coverages.get(partition)
+        return None if coverages is None else coverages[0][1].offsets
 
     def cover(self, wanted: OffsetRange) -> Coverage | None:
         partition, start, end = wanted
-        for known, (offsets, segments) in self._covered.get(partition, ()):
-            if known.start <= start and end <= known.end:
-                return Coverage(offsets, [each for each in segments if each.base < end and start < each.end])
+        for pinned_range, (offsets, segments) in self._coverages.get(partition, ()):
+            if pinned_range.start <= start and end <= pinned_range.end:
+                return Coverage(
+                    offsets, [segment for segment in segments if segment.base < end and start < segment.end]
+                )
         return None
 
     @cached_property
     def lineages(self) -> dict[int, list[tuple[int, int]]]:
         """(number, start offset) by partition. A failover starts a lineage in all partitions, so all are fetched."""
-        found: dict[int, list[tuple[int, int]]] = {}
+        lineages: dict[int, list[tuple[int, int]]] = {}
         for partition, number, start in self._catalog.driver.rows("topic_lineage_starts", topic_id=self._topic_id):
-            found.setdefault(partition, []).append((number, start))
-        return found
+            lineages.setdefault(partition, []).append((number, start))
+        return lineages

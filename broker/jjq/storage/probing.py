@@ -20,13 +20,13 @@ _SAMPLE_BATCHES = 4  # after this many batches, probing stops if most of them ha
 def matching(slices: Sequence[Slice], probe: Probe, open_file: OpenFile) -> list[Slice]:
     """Drop the sealed batches that have no match. Missing and damaged files stay, and are left to the read."""
     search = _Search(probe)
-    found = {}
-    for piece, opened in read_ahead(list(filter(is_worth_probing, slices)), open_file, search.columns_ahead):
+    matches = {}
+    for log_slice, get_file in read_ahead(list(filter(is_worth_probing, slices)), open_file, search.columns_ahead):
         with contextlib.suppress(FileNotFoundError, DamagedSegment):
-            found[piece] = [piece.part(*span) for span in search.spans(piece, opened())]
+            matches[log_slice] = [log_slice.part(*bounds) for bounds in search.spans(log_slice, get_file())]
         if search.is_futile:
             break
-    return [part for piece in slices for part in found.get(piece, [piece])]
+    return [match for log_slice in slices for match in matches.get(log_slice, [log_slice])]
 
 
 class _Search:
@@ -35,39 +35,41 @@ class _Search:
     def __init__(self, probe: Probe) -> None:
         self._probe = probe
         self._output = output_schema(*probe.tested)
-        self._tried = self._kept = 0
+        self._tried_batches = self._matched_batches = 0
 
     @property
     def is_futile(self) -> bool:
-        return self._tried >= _SAMPLE_BATCHES and 2 * self._kept > self._tried
+        return self._tried_batches >= _SAMPLE_BATCHES and 2 * self._matched_batches > self._tried_batches
 
     def _columns_in(self, file: SealedReader) -> layout.Columns:
         """The tested columns if they have at most half of the wanted bytes, and otherwise none."""
-        tested = columns_of(file.schema, *self._probe.tested)
-        wanted = columns_of(file.schema, *self._probe.wanted)
-        cost, total = (sum(end - start for start, end in file.ranges(0, each)) for each in (tested, wanted))
-        return tested if tested and 2 * cost <= total else ()
+        tested_columns = columns_of(file.schema, *self._probe.tested)
+        wanted_columns = columns_of(file.schema, *self._probe.wanted)
+        tested_bytes, wanted_bytes = (
+            sum(end - start for start, end in file.ranges(0, columns)) for columns in (tested_columns, wanted_columns)
+        )
+        return tested_columns if tested_columns and 2 * tested_bytes <= wanted_bytes else ()
 
     def columns_ahead(self, file: SealedReader) -> layout.Columns:
         """Runs in the background, perhaps after the search has ended."""
-        return self._columns_in(file) if self._tried >= _SAMPLE_BATCHES and not self.is_futile else ()
+        return self._columns_in(file) if self._tried_batches >= _SAMPLE_BATCHES and not self.is_futile else ()
 
-    def spans(self, piece: Slice, file: SealedReader) -> list[tuple[int, int]]:
-        found: list[tuple[int, int]] = []
-        at = piece.start
-        numbers = file.batches_in(piece.start, piece.end)
+    def spans(self, log_slice: Slice, file: SealedReader) -> list[tuple[int, int]]:
+        ranges: list[tuple[int, int]] = []
+        offset = log_slice.start
+        numbers = file.batches_in(log_slice.start, log_slice.end)
         if columns := self._columns_in(file):
-            sample = numbers[: max(0, _SAMPLE_BATCHES - self._tried)]
-            for stop in (min(piece.end, file.offsets_of(sample[-1])[1]) if sample else at, piece.end):
-                batches = file.scan(at, stop, columns)
+            sample = numbers[: max(0, _SAMPLE_BATCHES - self._tried_batches)]
+            for stop in (min(log_slice.end, file.offsets_of(sample[-1])[1]) if sample else offset, log_slice.end):
+                batches = file.scan(offset, stop, columns)
                 while not self.is_futile and (read := next(batches, None)):
-                    rows = read[1][at - read[0] : stop - read[0]]
-                    rows = project(rows, file.schema, at, piece, *self._probe.tested, self._output)
-                    self._tried += 1
+                    rows = read[1][offset - read[0] : stop - read[0]]
+                    rows = project(rows, file.schema, offset, log_slice, *self._probe.tested, self._output)
+                    self._tried_batches += 1
                     if self._probe.mask(rows).true_count:
-                        self._kept += 1
-                        add_span(found, at, at + len(rows))
-                    at += len(rows)
-        if at < piece.end:
-            add_span(found, at, piece.end)
-        return found
+                        self._matched_batches += 1
+                        add_span(ranges, offset, offset + len(rows))
+                    offset += len(rows)
+        if offset < log_slice.end:
+            add_span(ranges, offset, log_slice.end)
+        return ranges

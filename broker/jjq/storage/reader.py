@@ -92,9 +92,9 @@ class LogReader:
 
         It sees the state at this call. A reader that is not remote returns itself, and so sees any later state.
         """
-        if not self.is_remote or not (wanted := list(ranges)):
+        if not self.is_remote or not (range_list := list(ranges)):
             return self.origin
-        return self._pinned_to(wanted, self.source.cover(wanted))
+        return self._pinned_to(range_list, self.source.cover(range_list))
 
     def _pinned_to(self, ranges: Sequence[OffsetRange], covered: Sequence[Coverage]) -> LogReader:
         reader = copy.copy(self)
@@ -104,16 +104,16 @@ class LogReader:
 
     def leading(self, slices: list[Slice], max_bytes: int) -> list[Slice]:
         """The first slices that are worth fetching for one batch. Local files are read lazily, so they are all kept."""
-        if not self.is_remote and not any(each.cold_url for each in slices):
+        if not self.is_remote and not any(log_slice.cold_url for log_slice in slices):
             return slices
-        found: list[Slice] = []
-        for each in slices:
-            if each.bytes >= max_bytes:
-                rows = max(1, (each.end - each.start) * max_bytes // max(1, each.bytes))
-                return [*found, each.part(each.start, each.start + rows)]
-            found.append(each)
-            max_bytes -= each.bytes
-        return found
+        leading_slices: list[Slice] = []
+        for log_slice in slices:
+            if log_slice.bytes >= max_bytes:
+                rows = max(1, (log_slice.end - log_slice.start) * max_bytes // max(1, log_slice.bytes))
+                return [*leading_slices, log_slice.part(log_slice.start, log_slice.start + rows)]
+            leading_slices.append(log_slice)
+            max_bytes -= log_slice.bytes
+        return leading_slices
 
     def is_worth_loading(self, partition: int, segment: Segment, end: int, compressed: bool) -> bool:
         """Whether reading on from a segment up to `end` would open another, or fetch or decompress a batch."""
@@ -132,16 +132,16 @@ class LogReader:
 
     def check_lineage(self, partition: int, offset: int, lineage: int) -> int | None:
         """Return the start of the lineage that reused this offset, or None if the offset is still valid."""
-        if self._pinned and (known := self._pinned.offsets(partition)) and offset <= known.end:
-            if known.lineage <= lineage:
+        if self._pinned and (offsets := self._pinned.offsets(partition)) and offset <= offsets.end:
+            if offsets.lineage <= lineage:
                 return None
             starts = [start for number, start in self._pinned.lineages.get(partition, ()) if number > lineage]
         elif self.source.lineage(partition, offset) <= lineage:
             return None
         else:
             starts = [start for _, start in self._catalog.lineages(self.topic_id, partition, lineage)]
-        lowest = min(starts, default=offset)
-        return lowest if offset > lowest else None
+        lowest_start = min(starts, default=offset)
+        return lowest_start if offset > lowest_start else None
 
     def seek_time(self, partition: int, ts: int, *, closed: bool = False) -> int | None:
         """The first offset with a timestamp of at least `ts` microseconds, or None. `closed` skips the active file.
@@ -157,48 +157,48 @@ class LogReader:
 
         With `as_of`, commit times count in any topic.
         """
-        found = self._seek_stamps(partitions, ts, closed)
+        offsets = self._seek_stamps(partitions, ts, closed)
         # Asked last, so that the answer has every commit that the search saw.
-        if by_commit and (pending := pending_at(self._catalog.driver, self.topic_id, ts, as_of=as_of)):
+        if by_commit and (commit_starts := pending_at(self._catalog.driver, self.topic_id, ts, as_of=as_of)):
             for i, bounds in enumerate(self.source.offsets(partitions)):
-                first = pending.get(bounds.partition)
-                stamped = found[i]
-                if first is not None and first < (bounds.end if stamped is None else stamped):
-                    found[i] = max(first, bounds.start)
-        return found
+                commit_start = commit_starts.get(bounds.partition)
+                stamp_offset = offsets[i]
+                if commit_start is not None and commit_start < (bounds.end if stamp_offset is None else stamp_offset):
+                    offsets[i] = max(commit_start, bounds.start)
+        return offsets
 
     def await_time(self, partitions: Sequence[int], ts: int) -> None:
         """Waits until no further record can come before the time `ts`, unless that is more than a moment ahead."""
-        later = zip(partitions, self._seek_stamps(partitions, ts, False), strict=True)
-        if unsettled := [partition for partition, offset in later if offset is None]:
-            self.source.await_writes(unsettled, ts)
+        seeks = zip(partitions, self._seek_stamps(partitions, ts, False), strict=True)
+        if unsettled_partitions := [partition for partition, offset in seeks if offset is None]:
+            self.source.await_writes(unsettled_partitions, ts)
 
     def _seek_stamps(self, partitions: Sequence[int], ts: int, closed: bool) -> list[int | None]:
-        found = list(zip(partitions, self.source.first_with(partitions, ts, closed=closed), strict=True))
-        streams = [segment for _, segment in found if segment is not None and segment.kind == "arrows"]
-        known = {} if self.source.bulk is None else self.source.bulk.seek(self.topic_id, streams, ts)
+        candidates = list(zip(partitions, self.source.first_with(partitions, ts, closed=closed), strict=True))
+        streams = [segment for _, segment in candidates if segment is not None and segment.kind == "arrows"]
+        stream_offsets = {} if self.source.bulk is None else self.source.bulk.seek(self.topic_id, streams, ts)
 
         def seek(candidate: tuple[int, Segment | None]) -> int | None:
-            if candidate[1] is not None and candidate[1].uuid in known:
-                return known[candidate[1].uuid]
+            if candidate[1] is not None and candidate[1].uuid in stream_offsets:
+                return stream_offsets[candidate[1].uuid]
             return self._seek_from(*candidate, ts, closed)
 
-        remote = sum(segment is not None and segment.key is not None for _, segment in found)
-        return list(overlapped(seek, found) if remote > 1 else map(seek, found))
+        remote_count = sum(segment is not None and segment.key is not None for _, segment in candidates)
+        return list(overlapped(seek, candidates) if remote_count > 1 else map(seek, candidates))
 
     def first_records(self, partitions: Sequence[int], ts: int) -> dict[int, tuple[int, int]]:
         """The first offset with a timestamp of at least `ts`, and that timestamp, in each partition that has one."""
         offsets = zip(partitions, self._seek_stamps(partitions, ts, False), strict=True)
-        return self.with_timestamps({partition: at for partition, at in offsets if at is not None})
+        return self.with_timestamps({partition: offset for partition, offset in offsets if offset is not None})
 
     def with_timestamps(self, offsets: dict[int, int]) -> dict[int, tuple[int, int]]:
         """Pairs one offset of each given partition with its record's timestamp."""
-        ranges = [OffsetRange(partition, at, at + 1) for partition, at in offsets.items()]
+        ranges = [OffsetRange(partition, offset, offset + 1) for partition, offset in offsets.items()]
         reader = self.pinned(ranges)
-        slices = [part for each in ranges for part in reader.plan(*each)]
+        slices = [log_slice for bounds in ranges for log_slice in reader.plan(*bounds)]
         batches = reader.read(slices, pa.schema([]), ("_timestamp",), 1)
-        times = [each for batch in batches for each in batch.column(0).view(pa.int64()).to_pylist()]
-        return {each.partition: (each.start, time) for each, time in zip(ranges, times, strict=True)}
+        times = [time for batch in batches for time in batch.column(0).view(pa.int64()).to_pylist()]
+        return {bounds.partition: (bounds.start, time) for bounds, time in zip(ranges, times, strict=True)}
 
     def _seek_from(self, partition: int, segment: Segment | None, ts: int, closed: bool) -> int | None:
         while segment is not None:
@@ -209,16 +209,18 @@ class LogReader:
                     return self._sealed_reader(partition, segment, self._cache).seek_time(ts)
                 return self.source.seek_stream(partition, segment, ts)
             except FileNotFoundError:
-                (again,) = self.source.first_with((partition,), ts, closed=closed)
-                if again == segment:
+                (current_segment,) = self.source.first_with((partition,), ts, closed=closed)
+                if current_segment == segment:
                     raise self.source.missing(partition, segment, segment.base, segment.end) from None
-                segment = again
+                segment = current_segment
         return None
 
     def segment_infos(self, partitions: Sequence[int]) -> list[SegmentInfo]:
         """Every segment of these partitions, oldest first within each."""
-        listed = zip(partitions, self.source.listing(partitions), strict=True)
-        return [info for partition, found in listed for info in describe(self.topic, self.source, partition, *found)]
+        listings = zip(partitions, self.source.listing(partitions), strict=True)
+        return [
+            info for partition, listing in listings for info in describe(self.topic, self.source, partition, *listing)
+        ]
 
     def plan(
         self, partition: int, start: int, end: int, *, lineage: int | None = None, skip_lost: bool = False
@@ -230,35 +232,37 @@ class LogReader:
         """
         if start >= end:
             return []
-        wanted = OffsetRange(partition, start, end)
-        found = None if self._pinned is None else self._pinned.cover(wanted)
-        if found is None or end > found.offsets.end:
-            return self.origin._slices(wanted, self.source.cover((wanted,))[0], lineage, skip_lost, self._cold)
-        return self._slices(wanted, found, lineage, skip_lost, self._cold)
+        offset_range = OffsetRange(partition, start, end)
+        coverage = None if self._pinned is None else self._pinned.cover(offset_range)
+        if coverage is None or end > coverage.offsets.end:
+            return self.origin._slices(
+                offset_range, self.source.cover((offset_range,))[0], lineage, skip_lost, self._cold
+            )
+        return self._slices(offset_range, coverage, lineage, skip_lost, self._cold)
 
     def _slices(
         self,
-        wanted: OffsetRange,
-        found: Coverage,
+        offset_range: OffsetRange,
+        coverage: Coverage,
         lineage: int | None,
         skip_lost: bool,
         cold: Callable[[], ObjectStore],
     ) -> list[Slice]:
-        (partition, start, end) = wanted
-        (offsets, segments) = found
+        (partition, start, end) = offset_range
+        (offsets, segments) = coverage
         if (
             lineage is not None
             and (offsets.lineage > lineage or end > offsets.end)
-            and (overtaken := self.check_lineage(partition, end, lineage)) is not None
+            and (reused_from := self.check_lineage(partition, end, lineage)) is not None
         ):
             raise DataLoss(
-                f"partition {partition} of topic {self.topic!r} lost its end in a power cut or failover: offsets from {overtaken} on "
+                f"partition {partition} of topic {self.topic!r} lost its end in a power cut or failover: offsets from {reused_from} on "
                 f"were reassigned after [{start}, {end}) was planned",
                 topic=self.topic,
                 partition=partition,
                 asked=start,
-                earliest=overtaken,
-                lost=end - max(start, overtaken),
+                earliest=reused_from,
+                lost=end - max(start, reused_from),
             )
         if start < offsets.start:
             if not skip_lost:
@@ -269,26 +273,26 @@ class LogReader:
                 f"partition {partition} of topic {self.topic!r} ends at {offsets.end}, so offsets up to {end} cannot be read"
             )
         slices = []
-        url = cold().url if any(each.key for each in segments) else None
+        url = cold().url if any(segment.key for segment in segments) else None
         sizes = self._counted_bytes(self.topic_id, partition, segments)
         for segment, size in zip(segments, sizes, strict=True):
-            first = max(start, segment.base)
-            last = min(end, segment.end)
-            if first >= last:
+            slice_start = max(start, segment.base)
+            slice_end = min(end, segment.end)
+            if slice_start >= slice_end:
                 continue
             if segment.kind == LOST:
                 if not skip_lost:
-                    raise self.lost(partition, first, self._first_surviving(partition, segment.end), end)
+                    raise self.lost(partition, slice_start, self._first_surviving(partition, segment.end), end)
                 continue
             slices.append(
                 Slice(
                     self.topic_id,
                     self.topic,
                     partition,
-                    first,
-                    last,
+                    slice_start,
+                    slice_end,
                     offsets.lineage,
-                    size * (last - first) // segment.rows,
+                    size * (slice_end - slice_start) // segment.rows,
                     segment,
                     self.source.planned_on,
                     segment.key and url,
@@ -301,27 +305,29 @@ class LogReader:
 
         A range that is empty or has lost or reused offsets gives None. `plan` and `check_lineage` give the cause.
         """
-        reader = self.pinned(OffsetRange(each[0], each[1], each[3]) for each in ranges if each[1] < each[3])
+        reader = self.pinned(OffsetRange(bounds[0], bounds[1], bounds[3]) for bounds in ranges if bounds[1] < bounds[3])
 
-        def plan(partition: int, start: int, begun: int, end: int, lineage: int) -> list[Slice] | None:
-            if start >= end or (begun < lineage and reader.check_lineage(partition, start, begun) is not None):
+        def plan(partition: int, start: int, start_lineage: int, end: int, lineage: int) -> list[Slice] | None:
+            if start >= end or (
+                start_lineage < lineage and reader.check_lineage(partition, start, start_lineage) is not None
+            ):
                 return None
             try:
                 return reader.plan(partition, start, end, lineage=lineage)
             except DataLoss:
                 return None
 
-        return [plan(*each) for each in ranges]
+        return [plan(*bounds) for bounds in ranges]
 
     def plan_intact(self, ranges: Iterable[OffsetRange]) -> dict[int, list[Slice]]:
         """Plans the partitions that have lost nothing together, if that saves round trips."""
-        wanted = [each for each in ranges if each.start < each.end] if self.is_remote else []
-        found = {}
-        reader = self.pinned(wanted)
-        for each in wanted:
+        nonempty_ranges = [bounds for bounds in ranges if bounds.start < bounds.end] if self.is_remote else []
+        plans = {}
+        reader = self.pinned(nonempty_ranges)
+        for bounds in nonempty_ranges:
             with contextlib.suppress(DataLoss):
-                found[each.partition] = reader.plan(*each)
-        return found
+                plans[bounds.partition] = reader.plan(*bounds)
+        return plans
 
     def within(self, slices: Sequence[Slice], since: int, until: int) -> list[Slice]:
         """Drop segments and batches with no timestamp in `[since, until)` microseconds. Rows are not filtered."""
@@ -335,35 +341,44 @@ class LogReader:
                 return False
             return True if since <= segment.min_ts and segment.max_ts < until else None
 
-        def spans(piece: Slice, segment: Segment) -> list[tuple[int, int]]:
+        def matching_ranges(log_slice: Slice, segment: Segment) -> list[tuple[int, int]]:
             if segment.kind == "arrow":
-                return self._open(piece.partition, segment).spans(piece.start, piece.end, since, until)
-            return self.source.stream_spans(piece, segment, since, until)
+                return self._open(log_slice.partition, segment).spans(log_slice.start, log_slice.end, since, until)
+            return self.source.stream_spans(log_slice, segment, since, until)
 
-        return narrow(slices, keeps, spans)
+        return narrow(slices, keeps, matching_ranges)
 
     def where(self, slices: Sequence[Slice], tests: Sequence[Test]) -> list[Slice]:
         """Drop the sealed batches whose statistics show that no row passes all tests."""
-        known = self._statistics.of(slices, {test.column for test in tests}, self._open)
+        bounds_by_file = self._statistics.of(slices, {test.column for test in tests}, self._open)
         return narrow(
             slices,
-            lambda segment: segment.kind != "arrow" or decide(tests, known[segment.uuid]),
-            lambda piece, segment: self._open(piece.partition, segment).spans_where(piece.start, piece.end, tests),
+            lambda segment: segment.kind != "arrow" or decide(tests, bounds_by_file[segment.uuid]),
+            lambda log_slice, segment: self._open(log_slice.partition, segment).spans_where(
+                log_slice.start, log_slice.end, tests
+            ),
         )
 
     def of_types(self, slices: Sequence[Slice], matches: Matcher) -> list[Slice]:
         """Drop the sealed batches whose index shows no matching event type. Rows are not filtered."""
 
-        def parts(each: Slice) -> list[Slice]:
-            if each.segment is not None and each.segment.kind == "arrow":
+        def narrow_slice(log_slice: Slice) -> list[Slice]:
+            if log_slice.segment is not None and log_slice.segment.kind == "arrow":
                 # The read replans after compaction, and reports damage after the intact records.
                 with contextlib.suppress(FileNotFoundError, DamagedSegment):
-                    sealed = self._sealed_reader(each.partition, each.segment, self._cache)
-                    return [each.part(*span) for span in sealed.spans_of_types(each.start, each.end, matches)]
-            return [each]
+                    sealed = self._sealed_reader(log_slice.partition, log_slice.segment, self._cache)
+                    return [
+                        log_slice.part(*bounds)
+                        for bounds in sealed.spans_of_types(log_slice.start, log_slice.end, matches)
+                    ]
+            return [log_slice]
 
-        found = overlapped(parts, slices) if any(each.cold_url for each in slices) else map(parts, slices)
-        return [part for each in found for part in each]
+        groups = (
+            overlapped(narrow_slice, slices)
+            if any(log_slice.cold_url for log_slice in slices)
+            else map(narrow_slice, slices)
+        )
+        return [log_slice for group in groups for log_slice in group]
 
     def _open(self, partition: int, segment: Segment) -> SealedReader:
         return self._sealed_reader(partition, segment, self._cache)
@@ -374,40 +389,40 @@ class LogReader:
         """Yield (partition, start, end, column statistics) per sealed file or batch, for pruning on a client."""
         if not batches:
             files = self._statistics.of(slices, names, self._open)
-            for piece in slices:
-                if piece.segment is not None and (known := files.get(piece.segment.uuid)) is not None:
-                    yield piece.partition, piece.start, piece.end, tuple(map(known.get, names))
+            for log_slice in slices:
+                if log_slice.segment is not None and (file_bounds := files.get(log_slice.segment.uuid)) is not None:
+                    yield log_slice.partition, log_slice.start, log_slice.end, tuple(map(file_bounds.get, names))
             return
 
-        def of_batches(piece: Slice) -> list[tuple[int, int, tuple[Bounds | None, ...]]]:
-            if piece.segment is not None and piece.segment.kind == "arrow":
+        def batch_bounds(log_slice: Slice) -> list[tuple[int, int, tuple[Bounds | None, ...]]]:
+            if log_slice.segment is not None and log_slice.segment.kind == "arrow":
                 with contextlib.suppress(FileNotFoundError):
-                    file = self._open(piece.partition, piece.segment)
-                    return list(file.statistics_in(piece.start, piece.end, names, batches=True))
+                    file = self._open(log_slice.partition, log_slice.segment)
+                    return list(file.statistics_in(log_slice.start, log_slice.end, names, batches=True))
             return []
 
-        for piece, rows in zip(slices, for_each_file(of_batches, slices), strict=True):
-            yield from ((piece.partition, *row) for row in rows)
+        for log_slice, rows in zip(slices, for_each_file(batch_bounds, slices), strict=True):
+            yield from ((log_slice.partition, *row) for row in rows)
 
     def _first_surviving(self, partition: int, offset: int) -> int:
         """The first surviving offset from `offset` on. A lost range may span several catalog rows."""
         _, segments = self._catalog.segments(self.topic_id, partition, offset, 1 << 62)
-        for each in segments:
-            if each.kind != LOST and each.end > offset:
+        for segment in segments:
+            if segment.kind != LOST and segment.end > offset:
                 break
-            offset = max(offset, each.end)
+            offset = max(offset, segment.end)
         return offset
 
     def lost(self, partition: int, asked: int, earliest: int, end: int) -> DataLoss:
-        gone = min(earliest, end) - asked
+        lost_count = min(earliest, end) - asked
         return DataLoss(
             f"partition {partition} of topic {self.topic!r}: offset {asked} was asked for, the earliest left is "
-            f"{earliest}; {counted(gone, 'record is gone', 'records are gone')}",
+            f"{earliest}; {counted(lost_count, 'record is gone', 'records are gone')}",
             topic=self.topic,
             partition=partition,
             asked=asked,
             earliest=earliest,
-            lost=gone,
+            lost=lost_count,
         )
 
     def read(
@@ -425,77 +440,93 @@ class LogReader:
         """
         output = output_schema(user, metadata)
 
-        def projected() -> Iterator[pa.RecordBatch]:
+        def read_projected() -> Iterator[pa.RecordBatch]:
             reader = self.origin
-            used = cache or self._cache
-            planned = self._with_segments(slices)
-            files = read_ahead(planned, reader._opener(planned, used), lambda f: columns_of(f.schema, user, metadata))
-            for (each, file), stream in zip(files, self._fetched(planned), strict=True):
-                scan = functools.partial(reader._open_and_scan, each, user, metadata, used, file, target_bytes)
-                for base, batch, physical in reader._physical(each, scan, stream):
-                    yield project(batch, physical, base, each, user, metadata, output)
+            read_cache = cache or self._cache
+            plan = self._plan_missing_segments(slices)
+            files = read_ahead(plan, reader._opener(plan, read_cache), lambda f: columns_of(f.schema, user, metadata))
+            for (log_slice, file), stream in zip(files, self._fetch_remote_streams(plan), strict=True):
+                scan = functools.partial(
+                    reader._open_and_scan, log_slice, user, metadata, read_cache, file, target_bytes
+                )
+                for base_offset, batch, physical in reader._read_physical(log_slice, scan, stream):
+                    yield project(batch, physical, base_offset, log_slice, user, metadata, output)
 
-        return rebatch(projected(), target_bytes, most_rows)
+        return rebatch(read_projected(), target_bytes, most_rows)
 
     def matching(self, slices: Sequence[Slice], probe: Probe) -> list[Slice]:
         """Drop the sealed batches without a match, where reading the filter's columns first saves work."""
         return matching(slices, probe, self._opener(slices, self._cache))
 
-    def _with_segments(self, slices: Sequence[Slice]) -> Sequence[Slice]:
+    def _plan_missing_segments(self, slices: Sequence[Slice]) -> Sequence[Slice]:
         """Plans the slices that have no segment together. One that cannot be planned fails when it is reached."""
-        unplanned = [OffsetRange(each.partition, each.start, each.end) for each in slices if each.segment is None]
-        if not self.is_remote or len(unplanned) < 2:
+        unplanned_ranges = [
+            OffsetRange(log_slice.partition, log_slice.start, log_slice.end)
+            for log_slice in slices
+            if log_slice.segment is None
+        ]
+        if not self.is_remote or len(unplanned_ranges) < 2:
             return slices
-        reader = self.pinned(unplanned)
-        found = []
-        for each in slices:
-            parts = [each]
-            if each.segment is None:
+        reader = self.pinned(unplanned_ranges)
+        plan = []
+        for log_slice in slices:
+            subslices = [log_slice]
+            if log_slice.segment is None:
                 with contextlib.suppress(DataLoss, InvalidArgument):
-                    parts = reader.plan(each.partition, each.start, each.end, lineage=each.lineage)
-            found += parts if sum(part.end - part.start for part in parts) == each.end - each.start else [each]
-        return found
+                    subslices = reader.plan(
+                        log_slice.partition, log_slice.start, log_slice.end, lineage=log_slice.lineage
+                    )
+            plan += (
+                subslices
+                if sum(part.end - part.start for part in subslices) == log_slice.end - log_slice.start
+                else [log_slice]
+            )
+        return plan
 
-    def _fetched(self, slices: Sequence[Slice]) -> Iterator[Batches | None]:
+    def _fetch_remote_streams(self, slices: Sequence[Slice]) -> Iterator[Batches | None]:
         """The batches of each slice that is in a remote stream. They are fetched with those of the following slices."""
         bulk = self.source.bulk
         if bulk is None:
             yield from (None for _ in slices)
             return
-        fetched = {} if self._pinned is None else self._pinned.streams
+        streams = {} if self._pinned is None else self._pinned.streams
         ranges = [
             StreamRange(part.segment, part.start, part.end) if part.segment and part.segment.kind == "arrows" else None
             for part in slices
         ]
-        for index, wanted in enumerate(ranges):
-            if wanted is not None and wanted not in fetched:
+        for index, current_range in enumerate(ranges):
+            if current_range is not None and current_range not in streams:
                 group: list[StreamRange] = []
-                room = _FETCH_BYTES
-                for later in ranges[index : index + _FETCH_RANGES]:
-                    if later is not None and later not in fetched:
-                        room -= estimate_bytes(*later)
-                        if room < 0 and group:
+                budget_bytes = _FETCH_BYTES
+                for next_range in ranges[index : index + _FETCH_RANGES]:
+                    if next_range is not None and next_range not in streams:
+                        budget_bytes -= estimate_bytes(*next_range)
+                        if budget_bytes < 0 and group:
                             break
-                        group.append(later)
+                        group.append(next_range)
                 requests = [(self.topic_id, stream_range) for stream_range in group]
-                fetched.update(zip(group, bulk.scan(requests), strict=True))
-            yield None if wanted is None else fetched.pop(wanted)
+                streams.update(zip(group, bulk.scan(requests), strict=True))
+            yield None if current_range is None else streams.pop(current_range)
 
     def _opener(self, slices: Sequence[Slice], cache: SegmentCache) -> OpenFile:
-        for version in {each.segment.schema_version for each in slices if each.segment and each.cold_url}:
+        for version in {
+            log_slice.segment.schema_version for log_slice in slices if log_slice.segment and log_slice.cold_url
+        }:
             self._metadata.physical(version)  # or each thread would query it
-        return lambda piece, segment: self._sealed_reader(piece.partition, segment, cache)
+        return lambda log_slice, segment: self._sealed_reader(log_slice.partition, segment, cache)
 
-    def _prefetch_cold(self, first: Slice, end: int, budget: int, cache: SegmentCache) -> None:
+    def _prefetch_cold(self, first_slice: Slice, end: int, budget: int, cache: SegmentCache) -> None:
         """Start to fetch `budget` bytes from the start of a slice, and open at least the next segment."""
-        assert first.segment is not None
-        rows = min(budget * first.segment.rows // first.segment.length, SLICES_AHEAD * first.segment.rows)
-        end = min(end, max(first.start + rows, first.segment.end + 1))
-        for each in self.plan(first.partition, first.start, end, skip_lost=True)[:SLICES_AHEAD]:
-            if each.segment is not None and each.cold_url:
-                file = self._sealed_reader(each.partition, each.segment, cache)
+        assert first_slice.segment is not None
+        rows = min(
+            budget * first_slice.segment.rows // first_slice.segment.length, SLICES_AHEAD * first_slice.segment.rows
+        )
+        end = min(end, max(first_slice.start + rows, first_slice.segment.end + 1))
+        for log_slice in self.plan(first_slice.partition, first_slice.start, end, skip_lost=True)[:SLICES_AHEAD]:
+            if log_slice.segment is not None and log_slice.cold_url:
+                file = self._sealed_reader(log_slice.partition, log_slice.segment, cache)
                 if isinstance(file, ColdReader):
-                    budget = file.prefetch(each.start, each.end, budget)
+                    budget = file.prefetch(log_slice.start, log_slice.end, budget)
 
     def load(self, partition: int, start: int, rows: int, cache: SegmentCache, cold_bytes: int) -> list[Segment]:
         """Prefetch up to `rows` records, or `cold_bytes` of archived ones, and return the segments to read next."""
@@ -505,72 +536,76 @@ class LogReader:
             self._prefetch_cold(slices[0], end, cold_bytes, cache)
             slices = slices[:1]
         segments = []
-        for each in slices:
-            assert each.segment is not None
-            if each.segment.kind == "arrow":
-                sealed = self._sealed_reader(partition, each.segment, cache)
-                cache.preload((self.topic_id, partition), sealed, each.start, each.end)
+        for log_slice in slices:
+            assert log_slice.segment is not None
+            if log_slice.segment.kind == "arrow":
+                sealed = self._sealed_reader(partition, log_slice.segment, cache)
+                cache.preload((self.topic_id, partition), sealed, log_slice.start, log_slice.end)
             else:
-                stream_cache = functools.partial(cache.file, self, partition, each.segment)
-                self.source.preload_stream(partition, each.segment, stream_cache)
-            segments.append(each.segment)
+                stream_cache = functools.partial(cache.file, self, partition, log_slice.segment)
+                self.source.preload_stream(partition, log_slice.segment, stream_cache)
+            segments.append(log_slice.segment)
         return segments
 
-    def _physical(
-        self, each: Slice, scan: Callable[[Segment, int, int], Batches], stream: Batches | None
+    def _read_physical(
+        self, log_slice: Slice, scan: Callable[[Segment, int, int], Batches], stream: Batches | None
     ) -> Iterator[tuple[int, pa.RecordBatch, pa.Schema]]:
         """Yield (first offset, batch trimmed to the slice, file schema), replanning if a file is gone."""
-        at = each.start
-        plan = [each] if each.segment is not None else self.plan(each.partition, at, each.end, lineage=each.lineage)
-        while at < each.end:
+        offset = log_slice.start
+        plan = (
+            [log_slice]
+            if log_slice.segment is not None
+            else self.plan(log_slice.partition, offset, log_slice.end, lineage=log_slice.lineage)
+        )
+        while offset < log_slice.end:
             if not plan:
-                plan = self._replan(each, at)
+                plan = self._replan(log_slice, offset)
             segment = plan[0].segment
             assert segment is not None
-            stop = min(plan[0].end, each.end)
-            batches = stream or scan(segment, at, stop)
+            stop = min(plan[0].end, log_slice.end)
+            batches = stream or scan(segment, offset, stop)
             stream = None
             try:
-                for base, batch in batches:
-                    first, last = max(base, at), min(base + batch.num_rows, stop)
-                    if first != at or first >= last:
-                        raise self.source.missing(each.partition, segment, at, stop)
-                    if last - first < batch.num_rows:
-                        batch = batch.slice(first - base, last - first)
-                    yield first, batch, self._metadata.physical(segment.schema_version)
-                    at = last
+                for base_offset, batch in batches:
+                    start, end = max(base_offset, offset), min(base_offset + batch.num_rows, stop)
+                    if start != offset or start >= end:
+                        raise self.source.missing(log_slice.partition, segment, offset, stop)
+                    if end - start < batch.num_rows:
+                        batch = batch.slice(start - base_offset, end - start)
+                    yield start, batch, self._metadata.physical(segment.schema_version)
+                    offset = end
             except FileNotFoundError:
-                known = plan[0].segment
-                plan = self._replan(each, at)
-                if plan and plan[0].segment == known:
-                    raise self.source.missing(each.partition, segment, segment.base, segment.end) from None
+                missing_segment = plan[0].segment
+                plan = self._replan(log_slice, offset)
+                if plan and plan[0].segment == missing_segment:
+                    raise self.source.missing(log_slice.partition, segment, segment.base, segment.end) from None
                 continue
-            if at < stop:
-                if self.check_lineage(each.partition, stop, each.lineage) is None:
-                    raise self.source.missing(each.partition, segment, at, stop)
+            if offset < stop:
+                if self.check_lineage(log_slice.partition, stop, log_slice.lineage) is None:
+                    raise self.source.missing(log_slice.partition, segment, offset, stop)
                 plan = []  # the records were discarded after planning; replanning reports that
                 continue
             plan = plan[1:]
 
-    def _replan(self, planned: Slice, start: int) -> list[Slice]:
+    def _replan(self, log_slice: Slice, start: int) -> list[Slice]:
         """Plan the next records of a slice whose file is gone.
 
         If they were rewritten and have then expired, the rewritten file serves the read for its grace period.
         """
         try:
-            return self.plan(planned.partition, start, planned.end, lineage=planned.lineage)
+            return self.plan(log_slice.partition, start, log_slice.end, lineage=log_slice.lineage)
         except DataLoss:
-            offsets = self.offsets(planned.partition)
-            if start >= offsets.start or offsets.lineage != planned.lineage:
+            offsets = self.offsets(log_slice.partition)
+            if start >= offsets.start or offsets.lineage != log_slice.lineage:
                 raise
-            segment = self.source.find_dropped(planned.partition, start)
+            segment = self.source.find_dropped(log_slice.partition, start)
             if segment is None:
                 raise
-            return [replace(planned.part(start, min(planned.end, segment.end, offsets.start)), segment=segment)]
+            return [replace(log_slice.part(start, min(log_slice.end, segment.end, offsets.start)), segment=segment)]
 
     def _open_and_scan(
         self,
-        part: Slice,
+        log_slice: Slice,
         user: pa.Schema,
         metadata: Sequence[str],
         cache: SegmentCache,
@@ -581,12 +616,14 @@ class LogReader:
         end: int,
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
         if segment.kind == "arrow":
-            sealed = file() if segment == part.segment else self._sealed_reader(part.partition, segment, cache)
+            sealed = (
+                file() if segment == log_slice.segment else self._sealed_reader(log_slice.partition, segment, cache)
+            )
             columns = columns_of(sealed.schema, user, metadata)
-            yield from cache.scan((self.topic_id, part.partition), sealed, start, end, columns, target_bytes)
+            yield from cache.scan((self.topic_id, log_slice.partition), sealed, start, end, columns, target_bytes)
         else:
-            stream_cache = functools.partial(cache.file, self, part.partition, segment)
-            yield from self.source.scan_stream(part, segment, start, end, stream_cache)
+            stream_cache = functools.partial(cache.file, self, log_slice.partition, segment)
+            yield from self.source.scan_stream(log_slice, segment, start, end, stream_cache)
 
     def _sealed_reader(self, partition: int, segment: Segment, cache: SegmentCache) -> SealedReader:
         return cache.file(self.origin, partition, segment, lambda: self.source.open_sealed(partition, segment))

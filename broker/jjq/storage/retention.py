@@ -44,56 +44,58 @@ def expired(
     segment limits. `active_bytes` is None if it has no records. The query `expired_prefixes` has the same rules,
     except for the `weighting`.
     """
-    weighed = list(_weighed(segments, weighting, config))
-    counts = [count or 0 for count, _ in weighed]
-    sizes = [size for _, size in weighed]
-    if weighed and active_bytes is None and weighed[-1][0] is None:
+    weights = list(_weigh_segments(segments, weighting, config))
+    counts = [count or 0 for count, _ in weights]
+    sizes = [size for _, size in weights]
+    if weights and active_bytes is None and weights[-1][0] is None:
         counts[-1] = 1  # it has no successor yet
     count = (active_bytes is not None) + sum(counts)
     size = (active_bytes or 0) + sum(sizes)
-    for index, oldest in enumerate(segments):
+    for index, segment in enumerate(segments):
         size -= sizes[index]
         if not (
-            (config.retention_us is not None and oldest.appended_at < now - config.retention_us)
+            (config.retention_us is not None and segment.appended_at < now - config.retention_us)
             or (config.retention_bytes is not None and size >= config.retention_bytes)
             or (config.retention_segments is not None and count > config.retention_segments)
-            or oldest.kind == LOST  # as after a repair, the partition must not start with a lost range
+            or segment.kind == LOST  # as after a repair, the partition must not start with a lost range
         ):
             return list(segments[:index])
         count -= counts[index]
     return list(segments)
 
 
-def _weighed(
+def _weigh_segments(
     segments: Sequence[Segment], weighting: Weighting, config: TopicConfig
 ) -> Iterator[tuple[int | None, int]]:
     """Yields the number of segments and bytes that each segment counts as. None marks a piece that was closed early.
 
     Pieces count once they add up to a full segment, so frequent changes cannot stop expiry.
     """
-    first = None
+    first_segment = None
     rows = 0
     size = 0
-    ends = [weight.end for weight in weighting.weights]
+    end_offsets = [weight.end for weight in weighting.weights]
     for segment in segments:
         # Compaction may have merged several weighted segments, also with others.
-        own = weighting.weights[bisect.bisect_right(ends, segment.base) : bisect.bisect_right(ends, segment.end)]
-        length = max(0, segment.length + sum(weight.extra_bytes for weight in own))
-        if sum(w.end - max(w.base, segment.base) for w in own if w.segments is not None) == segment.rows:
-            yield own[-1].segments or int(any(weight.segments for weight in own)), length
+        weights = weighting.weights[
+            bisect.bisect_right(end_offsets, segment.base) : bisect.bisect_right(end_offsets, segment.end)
+        ]
+        length = max(0, segment.length + sum(weight.extra_bytes for weight in weights))
+        if sum(w.end - max(w.base, segment.base) for w in weights if w.segments is not None) == segment.rows:
+            yield weights[-1].segments or int(any(weight.segments for weight in weights)), length
             continue
-        first = first or segment
+        first_segment = first_segment or segment
         rows = rows + segment.rows
         size = size + segment.length
-        is_piece = (
+        is_partial = (
             segment.end in weighting.closed_early
             and size < config.segment_bytes
             and (config.segment_rows is None or rows < config.segment_rows)
-            and segment.appended_at - first.appended_at < config.roll_age_us
+            and segment.appended_at - first_segment.appended_at < config.roll_age_us
         )
-        yield 0 if segment.kind == LOST else None if is_piece else 1, length
-        if not is_piece:
-            first = None
+        yield 0 if segment.kind == LOST else None if is_partial else 1, length
+        if not is_partial:
+            first_segment = None
             rows = 0
             size = 0
 
@@ -105,30 +107,30 @@ def inherit(
 
     Only rows beyond those removed count as appended bytes. `added_rows` is their number in the whole topic.
     """
-    weighed = list(_weighed(old, weighting, config))
+    old_weights = list(_weigh_segments(old, weighting, config))
     counts = [0] * len(new)
     sizes = [0] * len(new)
-    pieces = set()
-    last_counted = max((index for index, (count, _) in enumerate(weighed) if count), default=-1)
-    for index, (heir, (count, size)) in enumerate(zip(_heirs(old, new), weighed, strict=True)):
+    partial_indexes = set()
+    last_counted = max((index for index, (count, _) in enumerate(old_weights) if count), default=-1)
+    for index, (heir, (count, size)) in enumerate(zip(_find_heirs(old, new), old_weights, strict=True)):
         if heir >= 0:
             counts[heir] += count or 0
             sizes[heir] += size
             if count is None and index > last_counted:
-                pieces.add(heir)  # later appends complete it
+                partial_indexes.add(heir)  # later appends complete it
     rows = sum(segment.rows for segment in new)
     growth = max(0, min(added_rows, rows - sum(segment.rows for segment in old)))
     sizes[-1] += sum(segment.length for segment in new) * growth // rows
     weights = []
     for index, (segment, count, size) in enumerate(zip(new, counts, sizes, strict=True)):
-        is_usual = not config.retention_segments or count == 1 or (not count and index in pieces)
+        is_usual = not config.retention_segments or count == 1 or (not count and index in partial_indexes)
         extra_bytes = size - segment.length if config.retention_bytes else 0
         if extra_bytes or not is_usual:
             weights.append(Weight(segment.base, segment.end, None if is_usual else count, extra_bytes))
     return Weighting({segment.end for segment, count in zip(new, counts, strict=True) if not count}, weights)
 
 
-def _heirs(old: Sequence[Segment], new: Sequence[Segment]) -> Iterator[int]:
+def _find_heirs(old: Sequence[Segment], new: Sequence[Segment]) -> Iterator[int]:
     """For each old segment, the index of its copy, which has the same append time, or else of the one before, or -1.
 
     In doubt it chooses an earlier segment, because that can only delay an expiry.
@@ -137,7 +139,7 @@ def _heirs(old: Sequence[Segment], new: Sequence[Segment]) -> Iterator[int]:
     old_times = list(itertools.accumulate((segment.appended_at for segment in reversed(old)), min))[::-1]
     for time, group in itertools.groupby(old_times):  # the files of one commit have the same time
         count = len(list(group))
-        first = bisect.bisect_left(new_times, time)
-        copies = min(count, bisect.bisect_right(new_times, time) - first)
-        yield from [first - 1] * (count - copies)
-        yield from range(first, first + copies)
+        first_copy = bisect.bisect_left(new_times, time)
+        copies = min(count, bisect.bisect_right(new_times, time) - first_copy)
+        yield from [first_copy - 1] * (count - copies)
+        yield from range(first_copy, first_copy + copies)

@@ -45,13 +45,13 @@ class SegmentWriter:
         self._compression = config.compression
         self._max_bytes = config.segment_bytes
         self._batch_size = BatchSize(partition.topic, config)
-        self._base = first.base
-        self._prefix = prefix_max_ts
+        self._next_offset = first.base
+        self._prefix_max_ts = prefix_max_ts
         self._level = level
         self._writer: SealedWriter | None = None
-        self._created: list[str] = []
+        self._created_ids: list[str] = []
         self._inputs: list[Segment] = []
-        self._pending = 0  # bytes read but not yet written
+        self._pending_bytes = 0  # bytes read but not yet written
         self.segments: list[Segment] = []
         self.counted_bytes = 0  # of the finished outputs
 
@@ -64,8 +64,8 @@ class SegmentWriter:
         with files.translated("rewrite segments in", self._sink.location(self._topic_id, self._partition)):
             for batch in self._batch_size.cut(self._read(inputs, scan)):
                 self._add(batch)
-            self._end()
-            self.segments = [replace(each, appended_at=self._appended_at(each)) for each in self.segments]
+            self._finish_file()
+            self.segments = [replace(output, appended_at=self._appended_at(output)) for output in self.segments]
         if persist:
             self.persist([self])
         return self._inputs
@@ -74,7 +74,7 @@ class SegmentWriter:
     def persist(writers: Sequence[SegmentWriter]) -> None:
         """Makes the outputs of several writers of one store durable together."""
         sink = writers[0]._sink
-        rewrites = [each.rewrite for each in writers]
+        rewrites = [writer.rewrite for writer in writers]
         with files.translated("rewrite segments in", sink.location(rewrites[0].topic_id, rewrites[0].partition)):
             for writer, segments in zip(writers, sink.persist_rewrites(rewrites), strict=True):
                 writer.segments = segments
@@ -85,59 +85,59 @@ class SegmentWriter:
 
     def _read(self, inputs: Iterable[Segment], scan: Scan) -> Iterator[pa.RecordBatch]:
         for segment in inputs:
-            at = segment.base
-            for base, batch in scan(segment):
-                if base != at:
-                    raise _incomplete(self._locate(segment), segment, at)
-                at += batch.num_rows
-                self._pending += batch.nbytes
+            next_offset = segment.base
+            for base_offset, batch in scan(segment):
+                if base_offset != next_offset:
+                    raise _missing_offset_error(self._locate(segment), segment, next_offset)
+                next_offset += batch.num_rows
+                self._pending_bytes += batch.nbytes
                 yield batch
-            if at != segment.end:
-                raise _incomplete(self._locate(segment), segment, at)
+            if next_offset != segment.end:
+                raise _missing_offset_error(self._locate(segment), segment, next_offset)
             self._inputs.append(segment)
             # Sealed inputs were planned to fit. Stopping early would produce small files again, indefinitely.
-            taken = (self._writer.counted_bytes if self._writer else 0) + self._pending
-            if segment.kind == "arrows" and taken >= self._max_bytes // 2:
+            output_bytes = (self._writer.counted_bytes if self._writer else 0) + self._pending_bytes
+            if segment.kind == "arrows" and output_bytes >= self._max_bytes // 2:
                 return
 
     def _add(self, batch: pa.RecordBatch) -> None:
         if self._writer is None:
             self._writer = self._sink.create_rewrite(self._topic_id, self._partition, self._schema, self._compression)
-            self._created.append(self._writer.uuid)
+            self._created_ids.append(self._writer.uuid)
         self._writer.write(batch)
-        self._pending -= min(self._pending, batch.nbytes)
+        self._pending_bytes -= min(self._pending_bytes, batch.nbytes)
         if self._writer.counted_bytes >= self._max_bytes:
-            self._end()
+            self._finish_file()
 
-    def _end(self) -> None:
+    def _finish_file(self) -> None:
         writer = self._writer
         if writer is None:
             return
         writer.finish()
         self._writer = None  # cleared only on success, so that `discard` can close it
-        self._prefix = max(self._prefix, writer.max_ts)
+        self._prefix_max_ts = max(self._prefix_max_ts, writer.max_ts)
         self.segments.append(
             Segment(
                 writer.uuid,
                 "arrow",
-                self._base,
-                self._base + writer.rows,
+                self._next_offset,
+                self._next_offset + writer.rows,
                 writer.length,
                 writer.crc,
                 writer.meta_crc,
                 self._version,
                 writer.min_ts,
                 writer.max_ts,
-                self._prefix,
+                self._prefix_max_ts,
                 0,
                 self._level,
             )
         )
-        self._base += writer.rows
+        self._next_offset += writer.rows
         self.counted_bytes += writer.counted_bytes
 
     def _appended_at(self, segment: Segment) -> int:
-        return max(each.appended_at for each in self._inputs if each.base < segment.end)
+        return max(source.appended_at for source in self._inputs if source.base < segment.end)
 
     def discard(self) -> None:
         """Removes the outputs."""
@@ -145,13 +145,13 @@ class SegmentWriter:
             self._writer.abandon()
             self._writer = None
         self.segments = []
-        self._sink.discard_rewrite(self._topic_id, self._partition, self._created)
+        self._sink.discard_rewrite(self._topic_id, self._partition, self._created_ids)
 
 
-def _incomplete(path: str, segment: Segment, at: int) -> DamagedSegment:
+def _missing_offset_error(path: str, segment: Segment, offset: int) -> DamagedSegment:
     return DamagedSegment(
-        f"{path}: offset {at} is missing from the range {segment.base} to {segment.end - 1}; run `jjq repair`",
+        f"{path}: offset {offset} is missing from the range {segment.base} to {segment.end - 1}; run `jjq repair`",
         path=path,
         position=0,
-        lost=(at, segment.end),
+        lost=(offset, segment.end),
     )

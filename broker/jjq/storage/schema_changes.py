@@ -21,7 +21,7 @@ class SchemaChanges:
     def __init__(self, catalog: Catalog, staged: Sequence[StagedFile]) -> None:
         self._catalog = catalog
         self._versions: dict[str, dict[str, int]] = {}  # by topic ID and proposed schema
-        self._added: list[tuple[str, int, pa.Schema]] = []
+        self._added_schemas: list[tuple[str, int, pa.Schema]] = []
         self.topics: list[TopicRow] = []  # the changed topics, as they will be after the commit
         for file in staged:
             if isinstance(file, MergingFile):
@@ -36,26 +36,30 @@ class SchemaChanges:
         """Each distinct file schema gets a version, and the highest version holds all of them."""
         versions = self._versions[topic.id]
         schemas = dict(self._catalog.schemas(topic.id))
-        merged = topic.schema
+        merged_schema = topic.schema
         for text in versions:
             schema = schema_from_text(text)
-            merged = merge_schemas(merged, schema)
-            check_keeps_keys(topic.schema, merged, topic.config.get("key") or ())
+            merged_schema = merge_schemas(merged_schema, schema)
+            check_keeps_keys(topic.schema, merged_schema, topic.config.get("key") or ())
             for field in schema:
-                if not holds_fields(merged, [field]):
+                if not holds_fields(merged_schema, [field]):
                     raise SchemaMismatch(
                         f"column {field.name!r} was staged as {field.type}, but another write to topic {topic.name!r} "
                         "gives it a conflicting type or spelling; nothing was written. Write the batch again"
                     )
             header = schema.serialize()  # a file's header must equal its version's, including metadata
-            same = (number for number, each in schemas.items() if each is not None and each.serialize() == header)
-            versions[text] = max(same, default=max(schemas) + 1)
+            equal_versions = (
+                number
+                for number, candidate in schemas.items()
+                if candidate is not None and candidate.serialize() == header
+            )
+            versions[text] = max(equal_versions, default=max(schemas) + 1)
             schemas[versions[text]] = schema
-        if not pa.schema(schemas[max(schemas)]).equals(merged, check_metadata=True):
-            schemas[max(schemas) + 1] = merged
+        if not pa.schema(schemas[max(schemas)]).equals(merged_schema, check_metadata=True):
+            schemas[max(schemas) + 1] = merged_schema
         if max(schemas) > topic.schema_version:
-            self._added += [(topic.id, n, each) for n, each in schemas.items() if n > topic.schema_version]
-            self.topics.append(replace(topic, schema_version=max(schemas), schema=merged))
+            self._added_schemas += [(topic.id, n, schema) for n, schema in schemas.items() if n > topic.schema_version]
+            self.topics.append(replace(topic, schema_version=max(schemas), schema=merged_schema))
 
     def versioned(self, file: StagedFile) -> StagedFile:
         """The file with its final schema version."""
@@ -64,7 +68,7 @@ class SchemaChanges:
         return file
 
     def apply(self, tx: Statements) -> None:
-        for topic_id, version, schema in self._added:
+        for topic_id, version, schema in self._added_schemas:
             insert_schema(tx, topic_id, version, schema)
         for topic in self.topics:
             update_topic(tx, topic)

@@ -14,23 +14,23 @@ _STATES = {"arrows": "rolled", "arrow": "sealed"}
 def describe(
     topic: str, source: SegmentSource, partition: int, segments: Sequence[Segment], active: str | None
 ) -> Iterator[SegmentInfo]:
-    ids = [None, *(each.uuid for each in segments), None]
-    for i, each in enumerate(segments):
+    ids = [None, *(segment.uuid for segment in segments), None]
+    for i, segment in enumerate(segments):
         yield SegmentInfo(
             topic=topic,
             partition=partition,
-            id=each.uuid,
-            state="active" if each.uuid == active else _STATES.get(each.kind, each.kind),
-            start=each.base,
-            end=each.end,
-            rows=each.rows,
-            bytes=each.length,
-            min_timestamp=each.min_ts if each.min_ts != NO_TS and each.rows else None,
-            max_timestamp=each.max_ts if each.max_ts != NO_TS and each.rows else None,
-            appended_at=each.appended_at,
-            checksum=f"crc32c:{each.crc:08x}",
-            schema_version=each.schema_version,
+            id=segment.uuid,
+            state="active" if segment.uuid == active else _STATES.get(segment.kind, segment.kind),
+            start=segment.base,
+            end=segment.end,
+            rows=segment.rows,
+            bytes=segment.length,
+            min_timestamp=segment.min_ts if segment.min_ts != NO_TS and segment.rows else None,
+            max_timestamp=segment.max_ts if segment.max_ts != NO_TS and segment.rows else None,
+            appended_at=segment.appended_at,
+            checksum=f"crc32c:{segment.crc:08x}",
+            schema_version=segment.schema_version,
             previous=ids[i],
             next=ids[i + 2],
-            **source.locate(partition, each)._asdict(),
+            **source.locate(partition, segment)._asdict(),
         )

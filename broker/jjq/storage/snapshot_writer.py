@@ -50,23 +50,23 @@ def replace_base(
     report: RepairReport,
 ) -> None:
     """Replaces a damaged base with its intact batches. If any is missing, reads of the table report the loss."""
-    saved = write(storage, TopicConfig.from_dict(segments.topic.config), replace(base, key=None), intact)
-    if saved.rows < base.rows:
-        saved = replace(saved, intact_from=base.end)
-    saved = replace(saved, created_at=max(storage.now_us(), base.created_at + 1))
-    if storage.catalog.snapshots.replace(storage.sink.persist_snapshots([saved]), storage.now_us(), instead_of=base):
-        report.saved += saved.rows
-        if saved.rows < base.rows:
+    new_base = write(storage, TopicConfig.from_dict(segments.topic.config), replace(base, key=None), intact)
+    if new_base.rows < base.rows:
+        new_base = replace(new_base, intact_from=base.end)
+    new_base = replace(new_base, created_at=max(storage.now_us(), base.created_at + 1))
+    if storage.catalog.snapshots.replace(storage.sink.persist_snapshots([new_base]), storage.now_us(), instead_of=base):
+        report.saved += new_base.rows
+        if new_base.rows < base.rows:
             report.gone.append(
-                f"{counted(base.rows - saved.rows, 'row')} of the table in partition {base.partition} of topic "
+                f"{counted(base.rows - new_base.rows, 'row')} of the table in partition {base.partition} of topic "
                 f"{segments.topic.name!r}, set before offset {base.end}, could not be read from {segments.location(base.file)}"
             )
     else:
-        discard(storage, [saved])
+        discard(storage, [new_base])
 
 
 def discard(storage: Storage, snapshots: Sequence[TableSnapshot]) -> None:
     """Removes files that the catalog has not taken. After a failure, maintenance does."""
-    for each in snapshots:
+    for snapshot in snapshots:
         with contextlib.suppress(OSError, JjqError):
-            storage.sink.discard_rewrite(each.topic_id, each.partition, [each.uuid])
+            storage.sink.discard_rewrite(snapshot.topic_id, snapshot.partition, [snapshot.uuid])

@@ -39,30 +39,30 @@ class PartitionWriter:
         self.partition = partition
         self._config = config or TopicConfig.from_dict(topic.config)
         self._owner = owner
-        self._done = done
+        self._finished_files = done
         self.schema_version = topic.schema_version
         self._schema = physical(topic.schema)
         self._batch_size = BatchSize(topic, self._config)
-        self._held: list[pa.RecordBatch] = []
-        self._held_bytes = 0
+        self._buffered_batches: list[pa.RecordBatch] = []
+        self._buffered_bytes = 0
         self._writer: SealedWriter | None = None
 
     def add(self, batch: pa.RecordBatch) -> None:
         """Buffers rows until they fill one batch of the file."""
         size = batch.nbytes
-        if self._held_bytes + size > self._batch_size.bytes:
+        if self._buffered_bytes + size > self._batch_size.bytes:
             self._flush()
-        self._held.append(batch)
-        self._held_bytes += size
-        if self._held_bytes >= self._batch_size.bytes:
+        self._buffered_batches.append(batch)
+        self._buffered_bytes += size
+        if self._buffered_bytes >= self._batch_size.bytes:
             self._flush()
 
     def _flush(self) -> None:
-        held = self._held
-        self._held = []
-        self._held_bytes = 0
-        for batch in self._batch_size.cut(held):
-            with self._translated():
+        batches = self._buffered_batches
+        self._buffered_batches = []
+        self._buffered_bytes = 0
+        for batch in self._batch_size.cut(batches):
+            with self._translate_errors():
                 if self._writer is None:
                     self._writer = self._sink.create(
                         self.topic.id, self.partition, self._schema, self._config.compression, self._owner
@@ -71,17 +71,17 @@ class PartitionWriter:
                 self._writer.suspend()  # a stage may write to thousands of partitions
             if self._writer.counted_bytes >= self._config.segment_bytes:
                 self._end()
-                self._sink.offload(self._done[-1:])
+                self._sink.offload(self._finished_files[-1:])
 
-    def _translated(self) -> AbstractContextManager[None]:
+    def _translate_errors(self) -> AbstractContextManager[None]:
         return files.translated("stage records in", self._sink.location(self.topic.id, self.partition))
 
     def _end(self) -> None:
         writer = self._writer
         assert writer is not None
-        with self._translated():
+        with self._translate_errors():
             writer.finish()
-        self._done.append(writer.staged(self.topic.id, self.topic.name, self.partition, self.schema_version))
+        self._finished_files.append(writer.staged(self.topic.id, self.topic.name, self.partition, self.schema_version))
         self._writer = None  # only now, so that `abandon` can clean up after a failure
 
     def finish(self) -> None:
@@ -91,26 +91,27 @@ class PartitionWriter:
 
     def buffered_bytes(self) -> int | None:
         """The size of the buffered rows, or None once a file was started."""
-        return self._held_bytes if self._writer is None else None
+        return self._buffered_bytes if self._writer is None else None
 
     def finish_in_memory(self) -> None:
         """Like `finish` if no file was started, but the rows become part of their description."""
-        held = self._held
-        self._held = []
-        self._held_bytes = 0
-        if held and len(batch := pa.concat_batches(held)):
+        batches = self._buffered_batches
+        self._buffered_batches = []
+        self._buffered_bytes = 0
+        if batches and len(batch := pa.concat_batches(batches)):
             data = batch.serialize().to_pybytes()
             topic = self.topic
             identity = topic.id, topic.name, self.partition, uuid.uuid4().hex
             contents = len(batch), len(data), crc32c(data), 0, self.schema_version
-            self._done.append(StagedRows(*identity, *contents, *_time_range(batch), data))
+            self._finished_files.append(StagedRows(*identity, *contents, *_time_range(batch), data))
 
     def abandon(self) -> None:
         writer = self._writer
-        if writer is not None and all(each.uuid != writer.uuid for each in self._done):  # the stage removes those
+        # The stage removes the finished files.
+        if writer is not None and all(file.uuid != writer.uuid for file in self._finished_files):
             self._sink.abandon(writer)
         self._writer = None
-        self._held = []
+        self._buffered_batches = []
 
 
 def decode_rows(rows: StagedRows, metadata: TopicMetadata) -> pa.RecordBatch:
@@ -120,12 +121,12 @@ def decode_rows(rows: StagedRows, metadata: TopicMetadata) -> pa.RecordBatch:
         if crc32c(rows.data) == rows.crc and not flatbuffers.is_compressed(rows.data):
             batch = pa.ipc.read_record_batch(pa.py_buffer(rows.data), schema)
             batch.validate(full=True)
-            described = rows.rows, (rows.min_ts, rows.max_ts), 0
-            if (len(batch), _time_range(batch), batch.column(0).null_count) == described:
+            description = rows.rows, (rows.min_ts, rows.max_ts), 0
+            if (len(batch), _time_range(batch), batch.column(0).null_count) == description:
                 return batch
     except (pa.ArrowException, flatbuffers.NotAMessage, OSError, EOFError) as error:
-        raise _mismatch(rows) from error
-    raise _mismatch(rows)
+        raise _mismatch_error(rows) from error
+    raise _mismatch_error(rows)
 
 
 def read_staged(sink: SegmentSink, metadata: TopicMetadata, names: list[str], file: StagedFile) -> pa.Table:
@@ -136,7 +137,7 @@ def read_staged(sink: SegmentSink, metadata: TopicMetadata, names: list[str], fi
     try:
         with sink.local_copy(file) as path, files.reading(path):
             if file_crc(path) != (file.length, file.crc):
-                raise _mismatch(file)
+                raise _mismatch_error(file)
             with pa.memory_map(str(path)) as source:
                 return pa.ipc.open_file(source, options=options).read_all()
     except FileNotFoundError as error:
@@ -160,13 +161,13 @@ def check_description(sink: SegmentSink, file: StagedFile, metadata: TopicMetada
     except FileNotFoundError:
         pass  # already committed, or gone; the commit finds out which
     except (DamagedSegment, pa.ArrowException) as error:
-        raise _mismatch(file) from error
+        raise _mismatch_error(file) from error
 
 
-def _mismatch(file: StagedFile) -> StagedFileMissing:
+def _mismatch_error(file: StagedFile) -> StagedFileMissing:
     return StagedFileMissing(f"the staged file {file.uuid} does not match its description; write the batch again")
 
 
 def _time_range(batch: pa.RecordBatch) -> tuple[int, int]:
-    found = pc.min_max(batch.column(0).cast(pa.int64()))
-    return found["min"].as_py(), found["max"].as_py()
+    extremes = pc.min_max(batch.column(0).cast(pa.int64()))
+    return extremes["min"].as_py(), extremes["max"].as_py()

@@ -77,9 +77,9 @@ class TopicMetadata:
 
         After a rename, only this append fails. Later ones compare their handle's name with `written_as` first.
         """
-        known = self.written_as or row.name
+        expected_name = self.written_as or row.name
         self.written_as = row.name
-        check_named(row.id, row.name, known)
+        check_named(row.id, row.name, expected_name)
         return row
 
     def settings(self, *, appending: bool = False) -> LogSettings:
@@ -98,15 +98,15 @@ class TopicMetadata:
 
     def physical(self, version: int) -> pa.Schema:
         """The columns of the segments of a schema version or, for its negative, of the snapshots."""
-        found = self._physical.get(version)
-        if found is None and version < 0:
-            found = self._physical[version] = snapshots.layout(self.physical(-version))
-        elif found is None:
+        schema = self._physical.get(version)
+        if schema is None and version < 0:
+            schema = self._physical[version] = snapshots.layout(self.physical(-version))
+        elif schema is None:
             schemas = self._catalog.schemas(self._topic_id)
             if version not in schemas:
                 raise self._catalog.deleted(self._topic_id)
-            found = self._physical[version] = physical(schemas[version])
-        return found
+            schema = self._physical[version] = physical(schemas[version])
+        return schema
 
     def staged_schema(self, file: StagedFile) -> pa.Schema:
         """The physical schema that a staged file claims to have."""
@@ -125,8 +125,8 @@ class TopicMetadata:
     def template(self, version: int) -> RowsTemplate | None:
         if version not in self._templates:
             schema = self.physical(version)
-            raw = schema == physical(None)
-            self._templates[version] = RowsTemplate(schema) if raw else None
+            is_raw = schema == physical(None)
+            self._templates[version] = RowsTemplate(schema) if is_raw else None
         return self._templates[version]
 
 
@@ -148,14 +148,14 @@ class TopicCache:
         """
         if len(self._topics) < self._limit:
             return set()
-        known = set(self._topics.copy())  # first, so that a new topic is not taken for a deleted one
-        deleted = known - {topic_id for (topic_id,) in self._catalog.driver.rows("all_topic_ids")}
-        for topic_id in deleted:
+        cached_ids = set(self._topics.copy())  # first, so that a new topic is not taken for a deleted one
+        deleted_ids = cached_ids - {topic_id for (topic_id,) in self._catalog.driver.rows("all_topic_ids")}
+        for topic_id in deleted_ids:
             self._topics.pop(topic_id, None)
         self._limit = 2 * len(self._topics) + _SPARE_TOPICS
-        return deleted
+        return deleted_ids
 
     def forget(self) -> None:
         """Drops the cached schemas."""
-        for each in self._topics.copy().values():
-            each.forget()
+        for metadata in self._topics.copy().values():
+            metadata.forget()

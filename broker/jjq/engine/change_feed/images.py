@@ -23,17 +23,19 @@ def images(rows: pa.RecordBatch, first: int, key: str, sequence_by: str | None, 
         ranks = pc.rank(rows[sequence_by], tiebreaker="dense").cast(pa.int64())
         scores = pc.add(pc.multiply(slots, len(rows)), ranks).take(order)
         order = order.filter(pc.equal(scores, pc.cumulative_max(scores)))
-    previous = pa.concat_arrays([pa.nulls(1, pa.int64()), order[:-1]])
+    previous_rows = pa.concat_arrays([pa.nulls(1, pa.int64()), order[:-1]])
     is_change = pc.greater_equal(order, first)
     is_row = pc.invert(rows[DELETED])
     order = order.filter(is_change)
-    previous = previous.filter(is_change)
-    had_row = pc.and_(pc.equal(slots.take(order), slots.take(previous)), is_row.take(previous)).fill_null(False)
+    previous_rows = previous_rows.filter(is_change)
+    had_row = pc.and_(pc.equal(slots.take(order), slots.take(previous_rows)), is_row.take(previous_rows)).fill_null(
+        False
+    )
     has_row = is_row.take(order)
     names = ["change", "values", "type"]
-    before = pa.record_batch([order, previous, pc.if_else(has_row, _PREIMAGE, "delete")], names).filter(had_row)
-    after = pa.record_batch([order, order, pc.if_else(had_row, "update_postimage", INSERT)], names).filter(has_row)
-    change, values, types = pa.concat_batches([before, after]).sort_by("change").columns
+    preimages = pa.record_batch([order, previous_rows, pc.if_else(has_row, _PREIMAGE, "delete")], names).filter(had_row)
+    postimages = pa.record_batch([order, order, pc.if_else(had_row, "update_postimage", INSERT)], names).filter(has_row)
+    change, values, types = pa.concat_batches([preimages, postimages]).sort_by("change").columns
     columns = [
         types if name == CHANGE_TYPE else rows[name].take(change if name in (*METADATA_TYPES, DELETED) else values)
         for name in schema.names

@@ -40,27 +40,32 @@ class Indexes:
     def nearest(self, name: Name, basis: object, end: int) -> TailIndex | None:
         """The longest index that does not pass `end`."""
         with self._mutex:
-            usable = [each for each in self._indexes.get(name, ()) if each.basis == basis and each.end <= end]
-        return max(usable, key=lambda each: each.end, default=None)
+            candidates = [index for index in self._indexes.get(name, ()) if index.basis == basis and index.end <= end]
+        return max(candidates, key=lambda index: index.end, default=None)
 
     def room(self, name: Name) -> int:
         """The size of the largest index that `keep` accepts."""
         with self._mutex:
-            used = sum(own[-1].size for other, own in self._indexes.items() if other[0] == name[0] and other != name)
-        return tail_index.MAX_BYTES - used
+            used_bytes = sum(
+                indexes[-1].size for key, indexes in self._indexes.items() if key[0] == name[0] and key != name
+            )
+        return tail_index.MAX_BYTES - used_bytes
 
     def keep(self, name: Name, index: TailIndex, replaced: TailIndex | None) -> None:
         if index.size > self.room(name):
             return
         with self._mutex:
-            others = [each for each in self._indexes.pop(name, ()) if each is not replaced]
-            self._indexes[name] = [*others, index][-_PER_PARTITION:]
-            excess = sum(each.size for own in self._indexes.values() for each in own) - tail_index.MAX_BYTES
-            for other, own in list(self._indexes.items()):
-                while excess > 0 and len(own) > (1 if other[0] == name[0] else 0):
-                    excess -= own.pop(0).size
-                if not own:
-                    del self._indexes[other]
+            other_indexes = [old_index for old_index in self._indexes.pop(name, ()) if old_index is not replaced]
+            self._indexes[name] = [*other_indexes, index][-_PER_PARTITION:]
+            excess_bytes = (
+                sum(cached_index.size for indexes in self._indexes.values() for cached_index in indexes)
+                - tail_index.MAX_BYTES
+            )
+            for other_name, indexes in list(self._indexes.items()):
+                while excess_bytes > 0 and len(indexes) > (1 if other_name[0] == name[0] else 0):
+                    excess_bytes -= indexes.pop(0).size
+                if not indexes:
+                    del self._indexes[other_name]
 
 
 _by_store: weakref.WeakKeyDictionary[Context, Indexes] = weakref.WeakKeyDictionary()
@@ -73,12 +78,12 @@ def indexes_of(context: Context) -> Indexes:
 
 def search(runs: Sequence[Changes], keys: pa.Array) -> Iterator[Changes]:
     """`scan` for the runs of an index. Short runs come last, and are scanned together so that keys are hashed once."""
-    low, high = (each.as_py() for each in pc.min_max(keys).values())
+    low, high = (key.as_py() for key in pc.min_max(keys).values())
     runs = [run for run in runs if run[0][0].as_py() <= high and low <= run[0][-1].as_py()]
-    long = [run for run in runs if len(run[0]) >= _SEARCH_FROM + _SEARCH_ROWS * len(keys)]
-    yield from (_binary_search(run, keys) for run in long)
-    if short := runs[len(long) :]:
-        yield scan(tuple(map(pa.concat_arrays, zip(*short, strict=True))), keys)
+    long_runs = [run for run in runs if len(run[0]) >= _SEARCH_FROM + _SEARCH_ROWS * len(keys)]
+    yield from (_binary_search(run, keys) for run in long_runs)
+    if short_runs := runs[len(long_runs) :]:
+        yield scan(tuple(map(pa.concat_arrays, zip(*short_runs, strict=True))), keys)
 
 
 def _binary_search(run: Changes, keys: pa.Array) -> Changes:
@@ -88,5 +93,5 @@ def _binary_search(run: Changes, keys: pa.Array) -> Changes:
         middle = pc.add(low, pa.scalar(size // 2, pa.int64()))
         low = pc.if_else(pc.less_equal(run[0].take(middle), keys), middle, low)
         size -= size // 2
-    found = low.filter(pc.equal(run[0].take(low), keys))
-    return tuple(each.take(found) for each in run)
+    matching_rows = low.filter(pc.equal(run[0].take(low), keys))
+    return tuple(column.take(matching_rows) for column in run)

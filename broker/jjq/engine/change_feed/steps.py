@@ -32,60 +32,61 @@ class FeedRead:
         self._topic = topic = copy.copy(topic)  # another thread may refresh the caller's handle
         self._request = request
         self._locator = Locator(context, topic, request.skip)
-        self._parts = {each.partition: each for each in request.parts if each.spans}
+        self._parts = {part.partition: part for part in request.parts if part.spans}
         self._columns = merging.working_columns(topic, request.user, (*request.metadata, "_partition"))
-        self._earlier = EarlierRecords(self._locator, *self._columns)
+        self._earlier_records = EarlierRecords(self._locator, *self._columns)
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         log = LogAccess(self._topic, self._request.skip)
-        planned = log.slices([(each, each.spans[0][0], each.end) for each in self._parts.values()])
-        steps = rebatch(log.read([each for own in planned for each in own], *self._columns), STEP_BYTES)
-        return (batch for records in steps for batch in self._step(records))
+        plans = log.slices([(part, part.spans[0][0], part.end) for part in self._parts.values()])
+        steps = rebatch(log.read([log_slice for plan in plans for log_slice in plan], *self._columns), STEP_BYTES)
+        return (batch for records in steps for batch in self._read_step(records))
 
-    def _step(self, records: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
+    def _read_step(self, records: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
         try:
-            rows = self._after_earlier(records)
+            rows = self._prepend_earlier_records(records)
         except DataLoss as error:
             self._locator.lost(_earlier_values_lost(error))
             # A base has passed these records since they were planned.
             runs = latest.partition_runs(records)
-            kept = [own if p != error.partition else _from(own, error.earliest) for p, own in runs]
-            if sum(map(len, kept)) == len(records):
+            remaining_runs = [run if p != error.partition else _records_from(run, error.earliest) for p, run in runs]
+            if sum(map(len, remaining_runs)) == len(records):
                 raise
-            smaller = [pa.concat_batches(kept)]
+            smaller_steps = [pa.concat_batches(remaining_runs)]
         else:
             if rows is not None:
                 schema = feed_schema(self._request.user, self._request.metadata)
-                first = len(rows) - len(records)
-                rows = images(rows, first, self._earlier.key, self._topic.config.sequence_by, schema)
+                first_change = len(rows) - len(records)
+                rows = images(rows, first_change, self._earlier_records.key, self._topic.config.sequence_by, schema)
                 yield from in_batches(rows, self._request.target_bytes)
                 return
-            smaller = [records[: len(records) // 2], records[len(records) // 2 :]]
-        for each in filter(len, smaller):
-            yield from self._step(each)
+            smaller_steps = [records[: len(records) // 2], records[len(records) // 2 :]]
+        for step in filter(len, smaller_steps):
+            yield from self._read_step(step)
 
-    def _after_earlier(self, records: pa.RecordBatch) -> pa.RecordBatch | None:
+    def _prepend_earlier_records(self, records: pa.RecordBatch) -> pa.RecordBatch | None:
         """The earlier records of the keys followed by `records`, or None if those are too large."""
-        by_partition = dict(latest.partition_runs(records))
-        parts = [self._table_before(p, own["_offset"][0].as_py()) for p, own in by_partition.items()]
+        runs = dict(latest.partition_runs(records))
+        parts = [self._table_before(p, run["_offset"][0].as_py()) for p, run in runs.items()]
         while True:
-            found = []
-            room = EARLIER_BYTES
+            batches = []
+            free_bytes = EARLIER_BYTES
             try:
-                for rows in self._earlier.find(parts, by_partition):
-                    found.append(pa.concat_batches([rows]))  # a copy, because a slice would hold its whole batch
-                    if (room := room - found[-1].get_total_buffer_size()) < 0 and len(records) > 1:
+                for rows in self._earlier_records.find(parts, runs):
+                    # Copy the rows, because a slice would hold its whole batch.
+                    batches.append(pa.concat_batches([rows]))
+                    if (free_bytes := free_bytes - batches[-1].get_total_buffer_size()) < 0 and len(records) > 1:
                         return None
-                return pa.concat_batches([*found, records])
+                return pa.concat_batches([*batches, records])
             except (Unusable, DataLoss) as error:
                 self._locator.recover(error, parts)
 
     def _table_before(self, partition: int, offset: int) -> TablePart:
-        emptied = history.emptied_at(self._topic.row, partition)
-        return self._parts[partition]._replace(start=emptied if emptied <= offset else 0, end=offset)
+        emptied_at = history.emptied_at(self._topic.row, partition)
+        return self._parts[partition]._replace(start=emptied_at if emptied_at <= offset else 0, end=offset)
 
 
-def _from(records: pa.RecordBatch, offset: int) -> pa.RecordBatch:
+def _records_from(records: pa.RecordBatch, offset: int) -> pa.RecordBatch:
     return records.filter(pc.greater_equal(records["_offset"], offset))
 
 

@@ -49,14 +49,14 @@ class SnapshotFile:
         file = snapshot.file
         if cached and self._reader.is_remote:
             cache_on_disk(context, file)
-        with self._translated():
+        with self._translate_errors():
             self._file = context.hot.plain.file(
                 self._reader, snapshot.partition, file, lambda: source.open_sealed(snapshot.partition, file)
             )
         self._index = _indexes.get(self._file) or _indexes.setdefault(self._file, SnapshotIndex(self._file))
 
     @contextlib.contextmanager
-    def _translated(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         try:
             yield
         except FileNotFoundError as error:
@@ -81,7 +81,7 @@ class SnapshotFile:
         reading = Reading(self.snapshot.uuid, SEALED_BATCH_BYTES if is_consumer else None)
         columns = columns_of(self._file.schema, user, metadata)
         output = output_schema(user, metadata)
-        with self._translated():
+        with self._translate_errors():
             for start, end in spans:
                 if start >= self.snapshot.end or not (batches := self._index.batches_in(start, end)):
                     continue
@@ -89,39 +89,41 @@ class SnapshotFile:
                     self._file, *self._index.row_range(self._file, batches), columns, reading
                 ):
                     offsets = numbers_of(batch.column("_offset"))
-                    first, last = bisect.bisect_left(offsets, start), bisect.bisect_left(offsets, end)
-                    if first < last:
-                        yield project(batch[first:last], self._file.schema, 0, self._slice, user, metadata, output)
+                    start_row, end_row = bisect.bisect_left(offsets, start), bisect.bisect_left(offsets, end)
+                    if start_row < end_row:
+                        yield project(
+                            batch[start_row:end_row], self._file.schema, 0, self._slice, user, metadata, output
+                        )
 
     def rows_with(self, keys: Collection[bytes], user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
         """The rows with one of the keys, in offset order. `metadata` must have `_key`."""
         columns = columns_of(self._file.schema, user, metadata)
         output = output_schema(user, metadata)
-        with self._translated():
+        with self._translate_errors():
             for number, positions in self._index.candidates(self._file, keys).items():
                 batch = self._decoded.batch(self._file, number, columns)
-                stored = batch.column("_key")
-                if found := [at for at in positions if stored[at].as_py() in keys]:
-                    rows = batch.take(integers(found, pa.int32()))
+                stored_keys = batch.column("_key")
+                if matches := [row for row in positions if stored_keys[row].as_py() in keys]:
+                    rows = batch.take(integers(matches, pa.int32()))
                     yield project(rows, self._file.schema, 0, self._slice, user, metadata, output)
 
     def spans_since(self, ts: int) -> list[tuple[int, int]]:
         """The offset ranges of the batches that have a timestamp of at least `ts`."""
         ranges = itertools.pairwise([*self._index.offsets, self.snapshot.end])
-        with self._translated():
-            return [each for number, each in enumerate(ranges) if self._file.field(number).max_ts >= ts]
+        with self._translate_errors():
+            return [bounds for number, bounds in enumerate(ranges) if self._file.field(number).max_ts >= ts]
 
     def outline(self, names: Sequence[str]) -> list[tuple[int, int, list[Bounds | None]]]:
         """See `SnapshotIndex.outline`."""
-        with self._translated():
+        with self._translate_errors():
             return self._index.outline(self._file, names)
 
     def batch_times(self) -> list[tuple[int, int, int]]:
         """The range of offsets and the highest timestamp of each batch."""
         bounds = [*self._index.offsets, self.snapshot.end]
-        with self._translated():
+        with self._translate_errors():
             return [(bounds[n], bounds[n + 1], self._file.field(n).max_ts) for n in range(len(bounds) - 1)]
 
     def check(self) -> None:
-        with self._translated():
+        with self._translate_errors():
             self._index.check(self._file)

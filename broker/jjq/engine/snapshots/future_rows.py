@@ -36,27 +36,27 @@ def without_future_rows(
     if file is None or part.before is None or not (spans := file.spans_since(part.before)):
         return rows
     topic = locator.topic
-    found = []
+    future_batches = []
     for batch in merged(topic, file, tail, read, spans, *working_columns(topic, pa.schema([]), ("_timestamp",))):
         is_future = pc.greater_equal(batch["_timestamp"].cast(pa.int64()), part.before)
-        wanted = pc.and_(is_future, pc.greater_equal(batch["_offset"], part.start))
+        is_wanted = pc.and_(is_future, pc.greater_equal(batch["_offset"], part.start))
         if part.keys is not None:
-            wanted = pc.and_(wanted, pc.is_in(batch["_key"], pa.array(part.keys, pa.binary())))
-        found.append(latest.without_deletes(topic, batch.filter(wanted)))
-    if not any(map(len, found)):
+            is_wanted = pc.and_(is_wanted, pc.is_in(batch["_key"], pa.array(part.keys, pa.binary())))
+        future_batches.append(latest.without_deletes(topic, batch.filter(is_wanted)))
+    if not any(map(len, future_batches)):
         return rows
-    future = pa.Table.from_batches(found)
-    locator.lost(_unknown_value(topic.name, part, future))
-    return (each.filter(pc.invert(pc.is_in(each["_offset"], future["_offset"]))) for each in rows)
+    future_rows = pa.Table.from_batches(future_batches)
+    locator.lost(_unknown_value_error(topic.name, part, future_rows))
+    return (batch.filter(pc.invert(pc.is_in(batch["_offset"], future_rows["_offset"]))) for batch in rows)
 
 
-def _unknown_value(topic: str, part: TablePart, future: pa.Table) -> DataLoss:
-    offset = future["_offset"][0].as_py()
+def _unknown_value_error(topic: str, part: TablePart, future_rows: pa.Table) -> DataLoss:
+    offset = future_rows["_offset"][0].as_py()
     advice = "write such keys again with their right timestamps, or leave them out"
     return DataLoss(
-        f"partition {part.partition} of topic {topic!r} has {counted(len(future), 'key')} with a later timestamp and no "
-        f"earlier value left in the history; the first is {short_repr(future['_key'][0].as_py())} at "
-        f"{iso(future['_timestamp'][0].value)}",
+        f"partition {part.partition} of topic {topic!r} has {counted(len(future_rows), 'key')} with a later timestamp and no "
+        f"earlier value left in the history; the first is {short_repr(future_rows['_key'][0].as_py())} at "
+        f"{iso(future_rows['_timestamp'][0].value)}",
         hint=Hint(
             f"{advice} with on_data_loss='skip'",
             cli=f"{advice} with --on-data-loss skip",
@@ -67,5 +67,5 @@ def _unknown_value(topic: str, part: TablePart, future: pa.Table) -> DataLoss:
         partition=part.partition,
         asked=part.start,
         earliest=offset,
-        lost=len(future),
+        lost=len(future_rows),
     )

@@ -43,41 +43,41 @@ class Locator(LogAccess):
         self.context = context
         self._with_gaps = with_gaps
         self._with_deletes = with_deletes
-        self._seen: list[TableSnapshot] = []
+        self._seen_snapshots: list[TableSnapshot] = []
         self._partitions: list[int] = []
-        self._avoided: set[str] = set()
+        self._unusable_ids: set[str] = set()
 
     def choose(self, parts: Sequence[TablePart]) -> list[Plan]:
         """Raises DataLoss if a part needs records that only its base had."""
-        self._partitions = [each.partition for each in parts]
-        self._seen = self.context.catalog.snapshots.usable(self.topic.id, self._partitions)
-        by_partition: dict[int, list[TableSnapshot]] = {}
-        for each in self._seen:
-            is_useful = not self._with_deletes and each.schema_version <= self.topic.schema_version
-            if each.uuid not in self._avoided and (each.is_base or is_useful):
-                by_partition.setdefault(each.partition, []).append(each)
-        return [self._choose(part, by_partition.get(part.partition, ())) for part in parts]
+        self._partitions = [part.partition for part in parts]
+        self._seen_snapshots = self.context.catalog.snapshots.usable(self.topic.id, self._partitions)
+        candidates: dict[int, list[TableSnapshot]] = {}
+        for snapshot in self._seen_snapshots:
+            is_useful = not self._with_deletes and snapshot.schema_version <= self.topic.schema_version
+            if snapshot.uuid not in self._unusable_ids and (snapshot.is_base or is_useful):
+                candidates.setdefault(snapshot.partition, []).append(snapshot)
+        return [self._choose(part, candidates.get(part.partition, ())) for part in parts]
 
     def _choose(self, part: TablePart, snapshots: Collection[TableSnapshot]) -> Plan:
         """Plans a part with the last of the snapshots that fits its range, if any, and the log after it."""
         if part.start >= part.end:
             return Plan(part, None, part.start)
-        chosen = None
+        best_snapshot = None
         for snapshot in snapshots:
             is_too_new = snapshot.end > part.end or (part.before is not None and snapshot.max_ts >= part.before)
             if is_too_new:
                 if snapshot.is_base:
                     raise history.before_base(self.topic, snapshot, part.end)
             elif part.start < snapshot.end and (self.skip or snapshot.start <= part.start):
-                chosen = snapshot
-        if chosen is not None and chosen.intact_from > part.start and not self._with_gaps:
-            loss = history.missing_keys(self.topic, part.partition, part.start, chosen.intact_from, exact=False)
+                best_snapshot = snapshot
+        if best_snapshot is not None and best_snapshot.intact_from > part.start and not self._with_gaps:
+            loss = history.missing_keys(self.topic, part.partition, part.start, best_snapshot.intact_from, exact=False)
             self.lost(loss)
-        is_later = chosen is not None and part.lineage is not None and part.lineage < chosen.lineage
+        is_later = best_snapshot is not None and part.lineage is not None and part.lineage < best_snapshot.lineage
         if is_later and self.topic.reader.check_lineage(part.partition, part.end, part.lineage or 0) is not None:
-            chosen = None  # planning the log reports that the offsets were reused
-        log_start = part.start if chosen is None else chosen.end
-        return Plan(part, chosen, log_start)
+            best_snapshot = None  # planning the log reports that the offsets were reused
+        log_start = part.start if best_snapshot is None else best_snapshot.end
+        return Plan(part, best_snapshot, log_start)
 
     def _plan_with_loss(self, partition: int, start: int, end: int) -> list[Slice]:
         if self._with_gaps:
@@ -88,8 +88,8 @@ class Locator(LogAccess):
 
     def _can_recover(self) -> bool:
         """Whether a base has been added since `choose`."""
-        current = self.context.catalog.snapshots.current(self.topic.id, self._partitions)
-        return any(each not in self._seen for each in current if each.is_base)
+        snapshots = self.context.catalog.snapshots.current(self.topic.id, self._partitions)
+        return any(snapshot not in self._seen_snapshots for snapshot in snapshots if snapshot.is_base)
 
     def recover(self, error: Unusable | DataLoss, parts: Sequence[TablePart]) -> None:
         """Returns if planning again may avoid an error, and raises one otherwise."""
@@ -100,8 +100,8 @@ class Locator(LogAccess):
             return
         snapshot = error.snapshot
         self.context.hot.release_files(snapshot.uuid)
-        usable = catalog.snapshots.usable(self.topic.id, [each.partition for each in parts])
-        if snapshot not in usable:  # it was replaced or archived
+        usable_snapshots = catalog.snapshots.usable(self.topic.id, [part.partition for part in parts])
+        if snapshot not in usable_snapshots:  # it was replaced or archived
             return
         if snapshot.is_base and not self.skip:
             raise DamagedSegment(
@@ -111,7 +111,7 @@ class Locator(LogAccess):
                 position=0,
                 lost=(snapshot.start, snapshot.end),
             ) from error
-        self._avoided.add(snapshot.uuid)
+        self._unusable_ids.add(snapshot.uuid)
         _log.warning("%s; reading the log instead", error)
         if not snapshot.is_base and not self.context.read_only:
             with contextlib.suppress(JjqError):  # so that maintenance rebuilds it
@@ -120,15 +120,15 @@ class Locator(LogAccess):
 
 def with_ends(context: Context, topic: Topic, parts: Sequence[TablePart]) -> Sequence[TablePart]:
     """Gives the parts that ask for the current table their partitions' ends."""
-    wanted = [part.partition for part in parts if part.end == NOW]
-    if not wanted:
+    partitions = [part.partition for part in parts if part.end == NOW]
+    if not partitions:
         return parts
-    offsets = context.reader(topic.id, topic.name).source.offsets(wanted)
-    current = {bounds.partition: bounds for bounds in offsets}
-    resolved = []
+    offsets = context.reader(topic.id, topic.name).source.offsets(partitions)
+    current_offsets = {bounds.partition: bounds for bounds in offsets}
+    resolved_parts = []
     for part in parts:
-        if bounds := current.get(part.partition):
-            resolved.append(part._replace(end=bounds.end, lineage=bounds.lineage))
+        if bounds := current_offsets.get(part.partition):
+            resolved_parts.append(part._replace(end=bounds.end, lineage=bounds.lineage))
         else:
-            resolved.append(part)
-    return resolved
+            resolved_parts.append(part)
+    return resolved_parts

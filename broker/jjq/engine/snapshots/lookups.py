@@ -54,74 +54,84 @@ def release(context: Context, topic_id: str, partitions: Sequence[int]) -> None:
 def _find(
     locator: Locator, plans: Sequence[Plan], user: pa.Schema, metadata: Sequence[str]
 ) -> list[tuple[int, pa.RecordBatch]]:
-    def in_snapshot(each: tuple[Plan, dict[bytes, Change]]) -> list[pa.RecordBatch]:
-        return list(_in_snapshot(locator, *each, user, metadata))
+    def search_snapshot(plan_and_changes: tuple[Plan, dict[bytes, Change]]) -> list[pa.RecordBatch]:
+        return list(_find_in_snapshot(locator, *plan_and_changes, user, metadata))
 
     tails = list(zip(plans, _tail_changes(locator, plans), strict=True))
-    remote = sum(bool(each.snapshot and each.snapshot.key) for each in plans) > 1
-    found = dict(
-        zip((each.part.partition for each in plans), (overlapped if remote else map)(in_snapshot, tails), strict=True)
+    is_remote = sum(bool(plan.snapshot and plan.snapshot.key) for plan in plans) > 1
+    rows_by_partition = dict(
+        zip(
+            (plan.part.partition for plan in plans),
+            (overlapped if is_remote else map)(search_snapshot, tails),
+            strict=True,
+        )
     )
-    if wanted := [(plan.part, sorted(at for _, at in changes.values())) for plan, changes in tails if changes]:
-        for partition, rows in _records_at(locator, wanted, user, metadata):
-            found[partition].append(rows)
-    return [(partition, rows) for partition, batches in found.items() for rows in batches]
+    if tail_reads := [
+        (plan.part, sorted(offset for _, offset in changes.values())) for plan, changes in tails if changes
+    ]:
+        for partition, rows in _records_at(locator, tail_reads, user, metadata):
+            rows_by_partition[partition].append(rows)
+    return [(partition, rows) for partition, batches in rows_by_partition.items() for rows in batches]
 
 
 def _tail_changes(locator: Locator, plans: Sequence[Plan]) -> list[dict[bytes, Change]]:
     """The winning change of each wanted key in each plan's tail."""
     topic = locator.topic
     indexes = _tails.get(locator.context) or _tails.setdefault(locator.context, TailIndexes())
-    found: dict[int, dict[bytes, Change]] = {}
-    behind: dict[int, tuple[TablePart, TailIndex]] = {}
+    winners: dict[int, dict[bytes, Change]] = {}
+    stale_indexes: dict[int, tuple[TablePart, TailIndex]] = {}
     for part, _, tail_start in plans:
-        empty = TailIndex((tail_start, part.lineage, topic.schema_version, locator.skip), tail_start)
-        index = indexes.get((topic.id, part.partition), empty.basis) or empty
-        found[part.partition] = index.find(part.keys or ())
-        if any(offset >= part.end for _, offset in found[part.partition].values()):  # indexed by a later read
-            index = empty
-            found[part.partition] = {}
+        empty_index = TailIndex((tail_start, part.lineage, topic.schema_version, locator.skip), tail_start)
+        index = indexes.get((topic.id, part.partition), empty_index.basis) or empty_index
+        winners[part.partition] = index.find(part.keys or ())
+        if any(offset >= part.end for _, offset in winners[part.partition].values()):  # indexed by a later read
+            index = empty_index
+            winners[part.partition] = {}
         if index.end < part.end:
-            behind[part.partition] = part, index
-    if behind:
-        slices = locator.slices([(part, index.end, part.end) for part, index in behind.values()])
+            stale_indexes[part.partition] = part, index
+    if stale_indexes:
+        slices = locator.slices([(part, index.end, part.end) for part, index in stale_indexes.values()])
         columns = topic.select([topic.config.sequence_by] if topic.config.sequence_by else [])
-        for own, read in latest.by_partition(list(itertools.chain(*slices)), locator.read, columns, ("_key",)):
-            part, index = behind[own[0].partition]
-            unread = latest.changes_in(topic, own, read, [])
-            size = latest.size_of(later := latest.winners(unread, latest.HELD_BYTES))
+        for tail, read in latest.by_partition(list(itertools.chain(*slices)), locator.read, columns, ("_key",)):
+            part, index = stale_indexes[tail[0].partition]
+            unread_changes = latest.changes_in(topic, tail, read, [])
+            size = latest.size_of(new_changes := latest.winners(unread_changes, latest.HELD_BYTES))
             is_complete = size <= latest.HELD_BYTES
-            if is_complete or size / len(later[0]) * (part.end - index.end) <= tail_index.MAX_BYTES:
-                later = later if is_complete else latest.winners(itertools.chain([later], unread))
-                indexes.extend((topic.id, part.partition), index, later, part.end)
+            if is_complete or size / len(new_changes[0]) * (part.end - index.end) <= tail_index.MAX_BYTES:
+                new_changes = (
+                    new_changes if is_complete else latest.winners(itertools.chain([new_changes], unread_changes))
+                )
+                indexes.extend((topic.id, part.partition), index, new_changes, part.end)
             else:  # an index might exceed its memory limit, so scan for the keys
                 keys = pa.array(part.keys or (), pa.large_binary())
-                matches = (tail_index.scan(changes, keys) for changes in itertools.chain([later], unread))
-                later = latest.winners(changes for changes in matches if len(changes[0]))
-            found[part.partition] = index.find(part.keys or (), later)
+                matches = (tail_index.scan(changes, keys) for changes in itertools.chain([new_changes], unread_changes))
+                new_changes = latest.winners(changes for changes in matches if len(changes[0]))
+            winners[part.partition] = index.find(part.keys or (), new_changes)
         locator.context.hot.decoded.charge(indexes, indexes.size)
-    return [found[each.part.partition] for each in plans]
+    return [winners[plan.part.partition] for plan in plans]
 
 
-def _in_snapshot(
+def _find_in_snapshot(
     locator: Locator, plan: Plan, changes: dict[bytes, Change], user: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[pa.RecordBatch]:
     """The snapshot's rows that win. Removes the changes that lose to them."""
     keys = plan.part.keys or ()
     sequence_by = locator.topic.config.sequence_by
     if sequence_by is None:
-        wanted = {key: key for key in keys if key not in changes}
+        key_of = {key: key for key in keys if key not in changes}
     else:
-        wanted = {stored: key for key in keys for stored in (key, erased(key))}
-    if plan.snapshot is None or not wanted:
+        key_of = {stored: key for key in keys for stored in (key, erased(key))}
+    if plan.snapshot is None or not key_of:
         return
-    for rows in SnapshotFile(locator.context, locator.topic.name, plan.snapshot).rows_with(wanted, user, metadata):
+    for rows in SnapshotFile(locator.context, locator.topic.name, plan.snapshot).rows_with(key_of, user, metadata):
         if sequence_by is None or not changes:
             yield rows
             continue
         wins = []
         for key, order in zip(
-            map(wanted.__getitem__, rows["_key"].to_pylist()), tail_index.comparable(rows[sequence_by]), strict=True
+            map(key_of.__getitem__, rows["_key"].to_pylist()),
+            tail_index.comparable(rows[sequence_by]),
+            strict=True,
         ):
             wins.append(key not in changes or order > changes[key][0])
             if wins[-1]:
@@ -130,23 +140,27 @@ def _in_snapshot(
 
 
 def _records_at(
-    locator: Locator, wanted: Sequence[tuple[TablePart, list[int]]], user: pa.Schema, metadata: Sequence[str]
+    locator: Locator, reads: Sequence[tuple[TablePart, list[int]]], user: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Reads the sorted offsets of all partitions together."""
-    planned = locator.slices([(part, offsets[0], offsets[-1] + 1) for part, offsets in wanted])
-    slices = [each for (_, offsets), own in zip(wanted, planned, strict=True) for each in _around(offsets, own)]
-    by_partition = {part.partition: pa.array(offsets, pa.int64()) for part, offsets in wanted}
-    for own, read in latest.by_partition(slices, locator.read, user, metadata):
-        for rows in latest.records_at(by_partition[own[0].partition], own, read, user, metadata):
-            yield own[0].partition, rows
+    plans = locator.slices([(part, offsets[0], offsets[-1] + 1) for part, offsets in reads])
+    slices = [
+        log_slice
+        for (_, offsets), plan in zip(reads, plans, strict=True)
+        for log_slice in _slices_around(offsets, plan)
+    ]
+    offset_arrays = {part.partition: pa.array(offsets, pa.int64()) for part, offsets in reads}
+    for log_slices, read in latest.by_partition(slices, locator.read, user, metadata):
+        for rows in latest.records_at(offset_arrays[log_slices[0].partition], log_slices, read, user, metadata):
+            yield log_slices[0].partition, rows
 
 
-def _around(offsets: Sequence[int], slices: Sequence[Slice]) -> Iterator[Slice]:
+def _slices_around(offsets: Sequence[int], slices: Sequence[Slice]) -> Iterator[Slice]:
     """The parts of slices that hold the offsets."""
-    for each in slices:
-        inside = offsets[bisect.bisect_left(offsets, each.start) : bisect.bisect_left(offsets, each.end)]
-        first = 0
-        for i, at in enumerate(inside, 1):
-            if i == len(inside) or inside[i] - at > _GAP_ROWS:
-                yield each.part(inside[first], at + 1)
-                first = i
+    for log_slice in slices:
+        hits = offsets[bisect.bisect_left(offsets, log_slice.start) : bisect.bisect_left(offsets, log_slice.end)]
+        run_start = 0
+        for i, offset in enumerate(hits, 1):
+            if i == len(hits) or hits[i] - offset > _GAP_ROWS:
+                yield log_slice.part(hits[run_start], offset + 1)
+                run_start = i

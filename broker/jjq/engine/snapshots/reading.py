@@ -39,10 +39,10 @@ def read(context: Context, topic: Topic, request: TableRead) -> Iterator[pa.Reco
     if request.deletes and topic.key and topic.key[0] not in user.names:
         user = user.append(topic.select(topic.key).field(0))
     if is_lookup(request):
-        return _visible(topic, request, lookups.find(locator, request.parts, user, metadata))
+        return _filter_visible_rows(topic, request, lookups.find(locator, request.parts, user, metadata))
     parts = with_ends(context, topic, request.parts)
     rows = resuming(locator, parts, plan(locator, parts), user, metadata)
-    return rebatch(_visible(topic, request, rows), request.target_bytes)
+    return rebatch(_filter_visible_rows(topic, request, rows), request.target_bytes)
 
 
 def is_lookup(request: TableRead) -> bool:
@@ -54,7 +54,7 @@ def plan(locator: Locator, parts: Sequence[TablePart]) -> Planned:
         try:
             plans = locator.choose(parts)
             return list(
-                zip(plans, locator.slices([(each.part, each.tail_start, each.part.end) for each in plans]), strict=True)
+                zip(plans, locator.slices([(plan.part, plan.tail_start, plan.part.end) for plan in plans]), strict=True)
             )
         except DataLoss as error:
             locator.recover(error, parts)
@@ -83,18 +83,18 @@ def winning_records(
     """Yields each part with its `merged` records. The requests of several partitions overlap."""
     context = locator.context
     topic = locator.topic
-    times = latest.times_of(each.part for each, _ in planned)
-    slices = [each for _, tail in planned for each in tail]
+    times = latest.times_of(plan.part for plan, _ in planned)
+    slices = [log_slice for _, tail in planned for log_slice in tail]
     tails = latest.by_partition(slices, latest.read_before(times, locator.read), user, metadata)
 
-    by_partition = {each.part.partition: each.part for each, _ in planned}
+    parts = {plan.part.partition: plan.part for plan, _ in planned}
 
-    def opened(snapshot: TableSnapshot) -> SnapshotFile:
+    def open_snapshot(snapshot: TableSnapshot) -> SnapshotFile:
         file = SnapshotFile(context, topic.name, snapshot)
-        file.prefetch(by_partition[snapshot.partition].spans, _AHEAD_BYTES, user, metadata)
+        file.prefetch(parts[snapshot.partition].spans, _AHEAD_BYTES, user, metadata)
         return file
 
-    files = for_each(context, opened, [each.snapshot for each, _ in planned if each.snapshot])
+    files = for_each(context, open_snapshot, [plan.snapshot for plan, _ in planned if plan.snapshot])
     for (part, snapshot, _), tail in planned:
         file = None if snapshot is None else next(files)
         read_tail = next(tails)[1] if tail else locator.read
@@ -106,16 +106,18 @@ def for_each(
     context: Context, call: Callable[[TableSnapshot], Result], snapshots: Sequence[TableSnapshot]
 ) -> Iterator[Result]:
     """Like `map`, with overlapping calls if the snapshots are in object storage."""
-    if sum(each.key is not None for each in snapshots) < 2:
+    if sum(snapshot.key is not None for snapshot in snapshots) < 2:
         return map(call, snapshots)
-    for each in snapshots:  # or each thread would query them
-        context.metadata(each.topic_id).physical(each.schema_version)
+    for snapshot in snapshots:  # or each thread would query them
+        context.metadata(snapshot.topic_id).physical(snapshot.schema_version)
     return overlapped(call, snapshots)
 
 
-def _visible(topic: Topic, request: TableRead, found: Iterator[tuple[int, pa.RecordBatch]]) -> Iterator[pa.RecordBatch]:
+def _filter_visible_rows(
+    topic: Topic, request: TableRead, winners: Iterator[tuple[int, pa.RecordBatch]]
+) -> Iterator[pa.RecordBatch]:
     names = output_schema(request.user, request.metadata).names
-    for partition, rows in found:
+    for partition, rows in winners:
         if not topic.key and not request.unfiltered and rows["_key"].null_count:
             skip = request.skip or "redacted" in topic.row.config  # before the topic was compacted
             latest.report_keyless(topic, partition, rows["_offset"].filter(rows["_key"].is_null()), skip=skip)
@@ -133,5 +135,5 @@ def outlines(context: Context, topic: Topic, uuids: Sequence[str], columns: Sequ
             return snapshot.uuid, SnapshotFile(context, topic.name, snapshot).outline(columns)
         return snapshot.uuid, []
 
-    wanted = [each for each in context.catalog.snapshots.current(topic.id) if each.uuid in uuids]
-    return dict(for_each(context, outline, wanted))
+    snapshots = [snapshot for snapshot in context.catalog.snapshots.current(topic.id) if snapshot.uuid in uuids]
+    return dict(for_each(context, outline, snapshots))

@@ -36,29 +36,29 @@ class TailIndex(NamedTuple):
         if not len(changes[0]):
             return self._replace(end=end)
         runs = list(self.runs)
-        merged = [changes]
-        while runs and len(runs[-1][0]) <= ratio * sum(len(each[0]) for each in merged):
-            merged.insert(0, runs.pop())
-        runs.append(_sorted(merged))
-        return TailIndex(self.basis, end, tuple(runs), sum(map(_size, runs)))
+        runs_to_merge = [changes]
+        while runs and len(runs[-1][0]) <= ratio * sum(len(run[0]) for run in runs_to_merge):
+            runs_to_merge.insert(0, runs.pop())
+        runs.append(_merge_runs(runs_to_merge))
+        return TailIndex(self.basis, end, tuple(runs), sum(map(_bytes_of, runs)))
 
     def find(self, keys: Sequence[bytes], later: latest.Changes | None = None) -> dict[bytes, Change]:
         """The winning change of each key that has one, in the index or among `later` changes in any order."""
-        found = [each for run in self.runs for each in _search(run, keys)]
-        return dict(sorted([*found, *(_scan(later, keys) if later else ())]))
+        matches = [match for run in self.runs for match in _search(run, keys)]
+        return dict(sorted([*matches, *(_scan(later, keys) if later else ())]))
 
 
-def _sorted(merged: Sequence[latest.Changes]) -> latest.Changes:
-    keys = pa.chunked_array([each[0] for each in merged])
+def _merge_runs(runs: Sequence[latest.Changes]) -> latest.Changes:
+    keys = pa.chunked_array([run[0] for run in runs])
     if pc.all(pc.less(keys[:-1], keys[1:])).as_py():  # new keys are often in order
-        return tuple(map(pa.concat_arrays, zip(*merged, strict=True)))
-    run = merged[0] if len(merged) == 1 else latest.deduplicated(merged)
+        return tuple(map(pa.concat_arrays, zip(*runs, strict=True)))
+    run = runs[0] if len(runs) == 1 else latest.deduplicated(runs)
     order = pc.array_sort_indices(run[0])
-    return tuple(each.take(order) for each in run)
+    return tuple(column.take(order) for column in run)
 
 
-def _size(changes: latest.Changes) -> int:
-    return sum(each.get_total_buffer_size() for each in changes)
+def _bytes_of(changes: latest.Changes) -> int:
+    return sum(column.get_total_buffer_size() for column in changes)
 
 
 def comparable(sequence: pa.Array) -> list[Any]:
@@ -72,15 +72,15 @@ def _search(run: latest.Changes, keys: Sequence[bytes]) -> Iterator[tuple[bytes,
         yield from _scan(run, keys)
         return
     for key in keys:
-        at = bisect.bisect_left(run[0], key, key=lambda each: each.as_py())
-        if at < len(run[0]) and run[0][at].as_py() == key:
-            yield from _entries(*(each.slice(at, 1) for each in run))
+        row = bisect.bisect_left(run[0], key, key=lambda scalar: scalar.as_py())
+        if row < len(run[0]) and run[0][row].as_py() == key:
+            yield from _entries(*(column.slice(row, 1) for column in run))
 
 
 def scan(changes: latest.Changes, keys: pa.Array) -> latest.Changes:
     """The changes that have one of the keys."""
-    chosen = pc.is_in(changes[0], keys)
-    return tuple(each.filter(chosen) for each in changes)
+    is_match = pc.is_in(changes[0], keys)
+    return tuple(column.filter(is_match) for column in changes)
 
 
 def _scan(changes: latest.Changes, keys: Sequence[bytes]) -> Iterator[tuple[bytes, Change]]:
@@ -123,16 +123,18 @@ class TailIndexes:
         a tail each time, which is slower than scanning it.
         """
         with self._mutex:
-            used = sum(each.size for other, each in self._indexes.items() if other[0] == name[0] and other != name)
-            if used + index.size + _size(changes) > MAX_BYTES or self._reaches_locked(name, index.basis, end):
+            used_bytes = sum(
+                sibling.size for key, sibling in self._indexes.items() if key[0] == name[0] and key != name
+            )
+            if used_bytes + index.size + _bytes_of(changes) > MAX_BYTES or self._reaches_locked(name, index.basis, end):
                 return
         index = index.extended(changes, end)
         with self._mutex:
             if not self._reaches_locked(name, index.basis, end):
                 self._indexes[name] = index
-            while sum(each.size for each in self._indexes.values()) > MAX_BYTES:
-                del self._indexes[next((each for each in self._indexes if each[0] != name[0]), name)]
+            while sum(cached_index.size for cached_index in self._indexes.values()) > MAX_BYTES:
+                del self._indexes[next((key for key in self._indexes if key[0] != name[0]), name)]
 
     def _reaches_locked(self, name: tuple[str, int], basis: object, end: int) -> bool:
-        known = self._indexes.get(name)
-        return known is not None and known.basis == basis and known.end >= end
+        index = self._indexes.get(name)
+        return index is not None and index.basis == basis and index.end >= end

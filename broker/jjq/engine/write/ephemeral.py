@@ -26,10 +26,10 @@ class Holder:
     def __init__(self, context: Context, topic: Topic) -> None:
         self._context = context
         self.topic = topic
-        ends = {bounds.partition: bounds.end for bounds in topic.offsets()}
+        end_offsets = {bounds.partition: bounds.end for bounds in topic.offsets()}
         self._hold = context.coordinator.hold_topic(topic.id, publish=topic.config.when_full != "drop_oldest")
         self._released = False
-        self.at(ends)
+        self.at(end_offsets)
 
     def at(self, positions: dict[int, int]) -> None:
         """Records the next offset that this holder will read in these partitions."""
@@ -79,7 +79,7 @@ def reap_all(context: Context, idle_us: int, names: Sequence[str] | None = None)
     """Reaps the ephemeral topics, or the named ones, that have been idle for `idle_us`. Returns their names."""
     if names is None:
         names = [name for name, _ in context.catalog.ephemeral_topics()]
-    gone = []
+    reaped_names = []
     subscriptions = context.coordinator.subscriptions() if names else []
     for name in names:
         if any(subscription.matches(name) for subscription in subscriptions):
@@ -90,8 +90,8 @@ def reap_all(context: Context, idle_us: int, names: Sequence[str] | None = None)
             last_used = max(context.storage.topics.modified_us(row.id), row.created_at)
             is_idle = now - last_used >= idle_us
             if is_idle and row.config.get("ephemeral") and reap(context, row):
-                gone.append(name)
-    return gone
+                reaped_names.append(name)
+    return reaped_names
 
 
 class Bound:
@@ -100,7 +100,7 @@ class Bound:
     def __init__(self, context: Context, topic: TopicState) -> None:
         self._context = context
         self._topic = topic
-        self._max = topic.config.max_records or topics.DEFAULT_MAX_RECORDS
+        self._max_records = topic.config.max_records or topics.DEFAULT_MAX_RECORDS
         self._policy = topic.config.when_full
         # Cached lower bounds, by partition, of the first unread offset and the first stored offset.
         self._floors: dict[int, int] = {}
@@ -116,26 +116,26 @@ class Bound:
         if 0 < partition_count < self._topic.partitions:
             raise MorePartitions
         end = self._context.reader(self._topic.id, self._topic.name).offsets(partition).end
-        if end + rows - self._floors.get(partition, 0) <= self._max:
+        if end + rows - self._floors.get(partition, 0) <= self._max_records:
             return True
-        floor = self._floor(partition, end)
+        floor = self._first_unread_offset(partition, end)
         self._floors[partition] = floor
-        if end + rows - floor <= self._max:
+        if end + rows - floor <= self._max_records:
             return True
-        if self._policy == "refuse" and rows > self._max:
+        if self._policy == "refuse" and rows > self._max_records:
             raise RecordTooLarge(
-                f"{rows} records can never fit in topic {self._topic.name!r}, which holds at most {self._max} "
+                f"{rows} records can never fit in topic {self._topic.name!r}, which holds at most {self._max_records} "
                 "(max_records); push fewer at once, or create a larger topic"
             )
         if self._policy == "refuse":
             raise TopicFull(
-                f"topic {self._topic.name!r} is full: {end - floor:,} of at most {counted(self._max, 'record')} still to be read; "
+                f"topic {self._topic.name!r} is full: {end - floor:,} of at most {counted(self._max_records, 'record')} still to be read; "
                 f"push again when its readers have caught up"
             )
         self._context.coordinator.add_dropped(self._topic.id, rows)
         return False
 
-    def _floor(self, partition: int, end: int) -> int:
+    def _first_unread_offset(self, partition: int, end: int) -> int:
         """The lowest offset that a live holder has yet to read, or the earliest offset without holders."""
         holders = self._context.coordinator.holders(self._topic.id)
         # A holder without positions has only just arrived. One without this partition has read none of it.
@@ -147,19 +147,21 @@ class Bound:
     def appended(self, partition: int, end: int) -> None:
         """Drops the oldest segments that exceed the bound."""
         start = self._starts.get(partition, 0)
-        if end - start <= self._max:
+        if end - start <= self._max_records:
             return
         with self._mutex:
             row, segments = self._context.catalog.segments(self._topic.id, partition, 0, end)
             start = row.start_offset
             for segment in segments:
-                if end - segment.end >= self._max and segment.end > start:
+                if end - segment.end >= self._max_records and segment.end > start:
                     start = segment.end
-            self._starts[partition] = start if end - start <= self._max else end - self._max
+            self._starts[partition] = start if end - start <= self._max_records else end - self._max_records
             if start > row.start_offset:
-                dropped = (segment for segment in segments if segment.end <= start)
-                gone = segment_keys(self._topic.id, partition, dropped)
-                self._context.catalog.advance_start(self._topic.id, partition, start, gone, self._context.now_us())
+                dropped_segments = (segment for segment in segments if segment.end <= start)
+                garbage_keys = segment_keys(self._topic.id, partition, dropped_segments)
+                self._context.catalog.advance_start(
+                    self._topic.id, partition, start, garbage_keys, self._context.now_us()
+                )
 
 
 def forget_other_boots(context: Context) -> None:

@@ -40,8 +40,8 @@ _MARGIN_US = 86_400_000_000
 def upload(context: Context) -> Iterator[Upload]:
     """Starts an upload. The shared lock keeps cleanup away from it, however long it takes."""
     context.check_open(write=True)
-    with context.coordinator.objects_lock(shared=True), context.objects.upload() as started:
-        yield started
+    with context.coordinator.objects_lock(shared=True), context.objects.upload() as new_upload:
+        yield new_upload
 
 
 def push_upload(
@@ -50,11 +50,11 @@ def push_upload(
     """Stores a complete upload and pushes its record. Call it inside the `upload` block."""
     references = context.catalog.objects
     reference = _reserve(context, topic_id, data)
-    pushed = False
+    may_be_pushed = False
     try:
         data.keep()
         references.begin(reference, local=context.objects.keeps_local_copy)
-        pushed = True
+        may_be_pushed = True
         headers = [*record.headers, (HEADER, f"sha256:{data.digest}".encode())]
         position = push(
             record.value, key=record.key, headers=headers, timestamp=record.timestamp, partition=record.partition
@@ -62,7 +62,7 @@ def push_upload(
     except BaseException as error:
         # After an interrupt or a disk error the record may exist, or appear after the next boot.
         was_refused = isinstance(error, JjqError) and not isinstance(error, StoreError)
-        if not pushed or was_refused:
+        if not may_be_pushed or was_refused:
             with contextlib.suppress(JjqError):
                 references.drop_reference(reference)
         raise
@@ -87,10 +87,10 @@ def _reserve(context: Context, topic_id: str, data: Upload) -> str:
     references = context.catalog.objects
     reference = uuid.uuid4().hex
     references.reserve(reference, data.digest, data.size, topic_id, context.now_us())
-    current = successor(context.catalog.driver, topic_id)
-    if current is not None:  # the topic has been corrected already; a later correction would copy the reference
+    current_topic = successor(context.catalog.driver, topic_id)
+    if current_topic is not None:  # the topic has been corrected already; a later correction would copy the reference
         references.drop_reference(reference)
-        return _reserve(context, current.id, data)
+        return _reserve(context, current_topic.id, data)
     return reference
 
 
@@ -106,8 +106,8 @@ def locate_orphans(context: Context, name: str) -> None:
     if orphans:
         records = list(_find_records(context, topic.id, set(orphans.values())))
         committed_digests = {record["hash"] for record in records}
-        located = [reference for reference, digest in orphans.items() if digest in committed_digests]
-        references.resolve_orphans(topic.id, located, records, now)
+        located_references = [reference for reference, digest in orphans.items() if digest in committed_digests]
+        references.resolve_orphans(topic.id, located_references, records, now)
 
 
 def open_object(context: Context, digest: str) -> IO[bytes]:
@@ -131,8 +131,8 @@ def sweep(context: Context) -> tuple[int, int]:
     references.drop_expired_references(now, _MARGIN_US)
     if references.has_pending() or context.objects.has_unfinished():
         # Without running uploads, everything unfinished belongs to a dead push. Otherwise this waits for a later run.
-        with context.coordinator.objects_lock(shared=False) as alone:
-            if alone:
+        with context.coordinator.objects_lock(shared=False) as is_locked:
+            if is_locked:
                 references.mark_orphans(now)
                 context.objects.remove_unfinished()
     _resolve_orphans(context, now)
@@ -146,19 +146,19 @@ def sweep(context: Context) -> tuple[int, int]:
 def _resolve_orphans(context: Context, now: int) -> None:
     """Replaces the references of dead pushes with references to the records that really exist, if any."""
     references = context.catalog.objects
-    by_topic: dict[str, dict[str, str]] = {}
+    orphans_by_topic: dict[str, dict[str, str]] = {}
     for reference, digest, topic_id in references.orphans(now - _MARGIN_US):
-        by_topic.setdefault(topic_id, {})[reference] = digest
-    for topic_id, orphans in by_topic.items():
+        orphans_by_topic.setdefault(topic_id, {})[reference] = digest
+    for topic_id, orphans in orphans_by_topic.items():
         try:
-            found = list(_find_records(context, topic_id, set(orphans.values())))
+            records = list(_find_records(context, topic_id, set(orphans.values())))
         except StoreClosed:
             raise
         except (JjqError, OSError) as error:
             log.warning("keeping the objects of interrupted pushes for another day: %s", error)
             references.postpone_orphans(list(orphans), now)
         else:
-            references.resolve_orphans(topic_id, list(orphans), found, now)
+            references.resolve_orphans(topic_id, list(orphans), records, now)
 
 
 def find_references(context: Context, digests: set[str]) -> list[dict[str, Any]]:
@@ -174,8 +174,8 @@ def share(context: Context, source_ids: list[str], target_id: str, starts: Seque
     """Adds references for the records that were copied to another topic, so that their objects outlive the sources."""
     rows = (row for source in source_ids for row in context.catalog.driver.rows("objects_of_topic", topic_id=source))
     if digests := {digest for (digest,) in rows}:
-        found = list(_find_records(context, target_id, digests, starts))
-        context.catalog.objects.resolve_orphans(target_id, [], found, context.now_us())
+        records = list(_find_records(context, target_id, digests, starts))
+        context.catalog.objects.resolve_orphans(target_id, [], records, context.now_us())
 
 
 def _find_records(
@@ -184,7 +184,7 @@ def _find_records(
     """Hash, partition and offset of each record of a topic that refers to one of these objects. Reads only headers."""
     topic = context.topic_row(topic_id)
     reader = context.reader(topic_id, topic.name)
-    wanted = pa.array([f"sha256:{digest}".encode() for digest in digests], pa.binary())
+    references = pa.array([f"sha256:{digest}".encode() for digest in digests], pa.binary())
     # This closes torn active files. Otherwise recovery after a reboot could still find a record in their tails.
     context.storage.appender.roll(topic, context.now_us())
     bases = {base.partition: base.file for base in context.catalog.snapshots.bases(topic_id)}
@@ -192,13 +192,13 @@ def _find_records(
         offsets = reader.offsets(partition)
         start = starts[partition] if starts else offsets.start
         slices = reader.plan(partition, start, offsets.end, skip_lost=True)
-        in_base = context.storage.segments(topic, partition).scan(bases[partition]) if partition in bases else ()
+        base_batches = context.storage.segments(topic, partition).scan(bases[partition]) if partition in bases else ()
         for batch in itertools.chain(
-            (rows.select(["_offset", "_headers"]) for _, rows in in_base),
+            (rows.select(["_offset", "_headers"]) for _, rows in base_batches),
             reader.read(slices, pa.schema([]), ("_offset", "_headers"), BATCH_BYTES),
         ):
             values = pc.struct_field(pc.list_flatten(batch.column("_headers")), [1])
-            if not pc.any(pc.is_in(values, wanted)).as_py():
+            if not pc.any(pc.is_in(values, references)).as_py():
                 continue
             for row in batch.drop_null().to_pylist():
                 for header in row["_headers"]:
@@ -212,7 +212,7 @@ def _find_records(
 
 def problems(context: Context) -> list[tuple[str, str]]:
     """`(path, problem)` for each referenced object that is missing or damaged."""
-    found = []
+    findings = []
     for digest, _, _, references in context.catalog.objects.all():
         if not references:
             continue
@@ -226,10 +226,10 @@ def problems(context: Context) -> list[tuple[str, str]]:
             records = context.catalog.objects.count_begun(digest)
             if records and not context.catalog.uploads.live(digest):
                 records_refer = counted(records, "record refers", "records refer")
-                found.append((path, f"the object is missing; {records_refer} to it"))
+                findings.append((path, f"the object is missing; {records_refer} to it"))
         except DamagedSegment:
-            found.append((path, "the object does not match its checksum"))
+            findings.append((path, "the object does not match its checksum"))
         except StoreError as error:
             raise_if_shortage(error)
-            found.append((path, error.message))
-    return found
+            findings.append((path, error.message))
+    return findings

@@ -36,56 +36,67 @@ def resolve(context: Context, request: CommitRequest) -> CommitRequest:
         return request
     writer, micro_batch, query_id = request.writer
     copy_writer = f"{writer[:_PREFIX_LENGTH]}:to:{run.topic_id}"
-    last, last_of_copy, target_version = writer_lookup(context.catalog.driver, writer, copy_writer, run.topic_id)
-    is_known_copy = last_of_copy is not None and last_of_copy.query_id == query_id
-    is_copy = run.query.is_sink and (is_known_copy or _is_copy(request, run, last))
+    last_commit, copy_commit, target_version = writer_lookup(context.catalog.driver, writer, copy_writer, run.topic_id)
+    is_known_copy = copy_commit is not None and copy_commit.query_id == query_id
+    is_copy = run.query.is_sink and (is_known_copy or _is_copy(request, run, last_commit))
     if is_copy:
         writer = copy_writer
-        last = last_of_copy
-    if run.query.resumed_at and last_of_copy is not None and last is not None and not is_same_target(request, last):
+        last_commit = copy_commit
+    if (
+        run.query.resumed_at
+        and copy_commit is not None
+        and last_commit is not None
+        and not is_same_target(request, last_commit)
+    ):
         raise _conflict(
             request,
             "writes to another topic, and this one was written from a copy of its checkpoint",
             f"to resume the copy, use a new checkpoint, and {copy_writer!r} as both writerId and resumeWriter",
         )
-    former = _last_under_former_writer(context, request, run, last)
-    if former is not None and former.last_micro_batch == micro_batch:
-        writer = former.writer
-        last = former
-    previous = former or last
+    former_commit = _last_under_former_writer(context, request, run, last_commit)
+    if former_commit is not None and former_commit.last_micro_batch == micro_batch:
+        writer = former_commit.writer
+        last_commit = former_commit
+    previous_commit = former_commit or last_commit
 
     has_resume_writer = run.query.has_resume_writer or bool(run.query.resumed_at)  # older connectors lack the field
     record = replace(run.query, target_version=target_version, has_resume_writer=has_resume_writer)
-    is_repeat = last is not None and last.query_id == query_id and micro_batch <= last.last_micro_batch
+    is_repeat = (
+        last_commit is not None and last_commit.query_id == query_id and micro_batch <= last_commit.last_micro_batch
+    )
     if not is_repeat:
-        keeps_target = previous is not None and _keeps_target(request, run, previous)
-        check_start(context, MicroBatch(writer, query_id, micro_batch, record, previous, keeps_target, is_copy))
+        keeps_target = previous_commit is not None and _keeps_target(request, run, previous_commit)
+        check_start(context, MicroBatch(writer, query_id, micro_batch, record, previous_commit, keeps_target, is_copy))
 
-    first_batch = _first_batch(query_id, record, last)
+    first_batch = _first_batch(query_id, record, last_commit)
     batch = first_batch + micro_batch
-    is_new = last is None or batch > last.last_batch
+    is_new = last_commit is None or batch > last_commit.last_batch
     record = replace(record, first_batch=first_batch, resumed_at=())
     if is_new:
-        if previous is not None:
-            record = _with_history(record, previous, query_id, has_one_target=bool(run.topic_id))
-        if former is not None:
-            record = replace(record, former_writer=former.writer)
-        started_at = last.query.started_at if last is not None and last.query_id == query_id else context.now_us()
+        if previous_commit is not None:
+            record = _with_history(record, previous_commit, query_id, has_one_target=bool(run.topic_id))
+        if former_commit is not None:
+            record = replace(record, former_writer=former_commit.writer)
+        started_at = (
+            last_commit.query.started_at
+            if last_commit is not None and last_commit.query_id == query_id
+            else context.now_us()
+        )
         subscribers = () if is_copy else granted_subscribers(context, writer, record)
         record = replace(record, subscribers=subscribers, started_at=started_at)
-    elif last is not None:
+    elif last_commit is not None:
         # A repeat saves its run ID, but the first commit's rows are the ones that count.
-        record = last.run.query or replace(record, target_version=None, subscribers=())
+        record = last_commit.run.query or replace(record, target_version=None, subscribers=())
     run_id = str(run._replace(query=record))
     return request._replace(writer=(writer, batch, query_id), run_id=run_id, is_new_batch=is_new)
 
 
-def _keeps_target(request: CommitRequest, run: RunId, last: BatchRecord) -> bool:
-    return last.run.topic_id == run.topic_id or is_same_target(request, last)
+def _keeps_target(request: CommitRequest, run: RunId, last_commit: BatchRecord) -> bool:
+    return last_commit.run.topic_id == run.topic_id or is_same_target(request, last_commit)
 
 
 def _last_under_former_writer(
-    context: Context, request: CommitRequest, run: RunId, last: BatchRecord | None
+    context: Context, request: CommitRequest, run: RunId, last_commit: BatchRecord | None
 ) -> BatchRecord | None:
     """Return the sink's last batch in this target, if it was committed under another writerId."""
     assert request.writer is not None
@@ -93,9 +104,11 @@ def _last_under_former_writer(
     _, micro_batch, query_id = request.writer
     if query_id is None or not run.query.is_sink:
         return None
-    if last is not None and (last.query_id != query_id or micro_batch <= last.last_micro_batch + 1):
+    if last_commit is not None and (
+        last_commit.query_id != query_id or micro_batch <= last_commit.last_micro_batch + 1
+    ):
         return None
-    own_micro_batch = -1 if last is None else last.last_micro_batch
+    own_micro_batch = -1 if last_commit is None else last_commit.last_micro_batch
     candidates = []
     for record in last_batches(context.catalog.driver, query_id):
         is_sink = record.query.is_sink or record.writer == f"spark:{query_id}"
@@ -107,50 +120,52 @@ def _last_under_former_writer(
     return max(candidates, key=lambda record: record.last_micro_batch, default=None)
 
 
-def _is_copy(request: CommitRequest, run: RunId, last: BatchRecord | None) -> bool:
+def _is_copy(request: CommitRequest, run: RunId, last_commit: BatchRecord | None) -> bool:
     """Return whether a micro-batch goes to another table than the writer's last, and may be from another checkpoint."""
     assert request.writer is not None
     assert run.query is not None
     _, micro_batch, query_id = request.writer
-    if last is None or last.query_id != query_id:
+    if last_commit is None or last_commit.query_id != query_id:
         return False
-    if not run.topic_id or is_same_target(request, last):
+    if not run.topic_id or is_same_target(request, last_commit):
         return False
-    earlier = last.run.query
-    names = set(last.topic_ids)
-    if earlier is not None:
-        names.update(topic.name for topic in earlier.info.targets)
+    last_query = last_commit.run.query
+    names = set(last_commit.topic_ids)
+    if last_query is not None:
+        names.update(topic.name for topic in last_query.info.targets)
     if any(topic.name in names for topic in run.query.info.targets):  # the table was dropped and created again
         return False
-    if earlier is not None and earlier.checkpoint and run.query.checkpoint:
-        return earlier.checkpoint != run.query.checkpoint
+    if last_query is not None and last_query.checkpoint and run.query.checkpoint:
+        return last_query.checkpoint != run.query.checkpoint
     # This may be the original after a rename. Whatever `repeats` would then refuse must still reach it.
-    return bool(last.targets) and micro_batch > last.last_micro_batch and not run.is_first
+    return bool(last_commit.targets) and micro_batch > last_commit.last_micro_batch and not run.is_first
 
 
-def _first_batch(query_id: str | None, record: QueryRecord, last: BatchRecord | None) -> int:
+def _first_batch(query_id: str | None, record: QueryRecord, last_commit: BatchRecord | None) -> int:
     """Return the writer's number for this query's micro-batch 0."""
-    if last is None:
+    if last_commit is None:
         return 0
-    if last.query_id == query_id:
-        return last.first_batch
-    return last.last_batch + 1 if record.resumed_at else 0
+    if last_commit.query_id == query_id:
+        return last_commit.first_batch
+    return last_commit.last_batch + 1 if record.resumed_at else 0
 
 
-def _with_history(record: QueryRecord, last: BatchRecord, query_id: str | None, *, has_one_target: bool) -> QueryRecord:
+def _with_history(
+    record: QueryRecord, last_commit: BatchRecord, query_id: str | None, *, has_one_target: bool
+) -> QueryRecord:
     """Add what the writer's earlier micro-batches have recorded."""
-    earlier = last.query
+    last_query = last_commit.query
     info = replace(
         record.info,
-        dead_letter=record.info.dead_letter or earlier.info.dead_letter,
-        dead_letters=record.info.dead_letters + earlier.info.dead_letters,
+        dead_letter=record.info.dead_letter or last_query.info.dead_letter,
+        dead_letters=record.info.dead_letters + last_query.info.dead_letters,
     )
     if not has_one_target:
-        written = {topic.name for topic in info.targets}
-        others = [topic for topic in earlier.info.targets if topic.name not in written]
-        info = replace(info, targets=(*info.targets, *others)[:MAX_TARGETS])
-    had_state = earlier.has_state and last.query_id == query_id
-    return replace(record, info=info, has_state=record.has_state or had_state, former_writer=earlier.former_writer)
+        written_names = {topic.name for topic in info.targets}
+        other_targets = [topic for topic in last_query.info.targets if topic.name not in written_names]
+        info = replace(info, targets=(*info.targets, *other_targets)[:MAX_TARGETS])
+    had_state = last_query.has_state and last_commit.query_id == query_id
+    return replace(record, info=info, has_state=record.has_state or had_state, former_writer=last_query.former_writer)
 
 
 def _conflict(request: CommitRequest, reason: str, advice: str) -> WriterConflict:

@@ -15,7 +15,7 @@ from jjq.history.run_ids import RunId
 from jjq.model import Commit
 from jjq.storage.context import Context
 
-_START_OVER = (
+_START_OVER_ADVICE = (
     "To get every row once, run the query with a new checkpoint and writer name, and with startingOffsets=earliest, "
     "into a new or emptied topic."
 )
@@ -23,9 +23,9 @@ _START_OVER = (
 
 def find_repeat(context: Context, request: CommitRequest) -> Commit | None:
     """Skips a batch that was committed before, and returns its commit. Returns None if the batch is new."""
-    known = None if request.writer is None else context.catalog.find_batch(*request.writer)
-    if known is not None:
-        return skip_repeat(context, request, known)
+    positions = None if request.writer is None else context.catalog.find_batch(*request.writer)
+    if positions is not None:
+        return skip_repeat(context, request, positions)
     return find_renamed_repeat(context, request)
 
 
@@ -51,7 +51,7 @@ def find_renamed_repeat(context: Context, request: CommitRequest) -> Commit | No
                 "renamed, and this empty one lacks their rows; nothing was written",
                 hint=reset_advice(
                     writer,
-                    f"if it was renamed, restart the query with its new name. {_START_OVER} To continue without the earlier rows,",
+                    f"if it was renamed, restart the query with its new name. {_START_OVER_ADVICE} To continue without the earlier rows,",
                 ),
                 writer=writer,
                 batch=batch,
@@ -61,11 +61,11 @@ def find_renamed_repeat(context: Context, request: CommitRequest) -> Commit | No
     for record in records:
         differs_only_in_topic = record.writer.split(":")[:3] == writer.split(":")[:3]
         if differs_only_in_topic and is_same_target(request, record):
-            former = (record.writer, batch, query_id)
-            known = context.catalog.find_batch(*former)
-            if known is None:
+            former_writer = (record.writer, batch, query_id)
+            positions = context.catalog.find_batch(*former_writer)
+            if positions is None:
                 return None
-            return skip_repeat(context, request._replace(writer=former), known)
+            return skip_repeat(context, request._replace(writer=former_writer), positions)
     return None
 
 
@@ -79,14 +79,14 @@ def _is_new_target_accepted(context: Context, request: CommitRequest, writer: st
 def is_same_target(request: CommitRequest, record: BatchRecord) -> bool:
     """Whether a micro-batch goes to a recorded batch's table, which may have been renamed or corrected since."""
     run = RunId.parse(request.run_id)
-    written = {run.topic_id, *(file.topic_id for file in request.staged)}
+    written_ids = {run.topic_id, *(file.topic_id for file in request.staged)}
     if run.query is not None and run.query.info.dead_letter is not None:  # queries into two tables may share it
-        written.discard(run.query.info.dead_letter.id)
-    return bool(run.topic_id) and not record.targets.isdisjoint(written)
+        written_ids.discard(run.query.info.dead_letter.id)
+    return bool(run.topic_id) and not record.targets.isdisjoint(written_ids)
 
 
-def skip_repeat(context: Context, request: CommitRequest, known: Positions) -> Commit:
-    """Discards the files of a batch that was committed at `known`. Raises WriterConflict unless it can be a repeat."""
+def skip_repeat(context: Context, request: CommitRequest, positions: Positions) -> Commit:
+    """Discards the files of a batch that was committed at `positions`. Raises WriterConflict unless it can be a repeat."""
     assert request.writer is not None
     same_files = context.sink.are_committed(request.staged)
     context.sink.discard(request.staged)
@@ -94,10 +94,10 @@ def skip_repeat(context: Context, request: CommitRequest, known: Positions) -> C
     record = batch_record(context.catalog.driver, writer, batch)
     if not (same_files and request.staged):
         _check_micro_batch(request, record)
-    known = _under_current_names(context, request, record, known)
-    _check_rows(request, known)
+    positions = _under_current_names(context, request, record, positions)
+    _check_rows(request, positions)
     _check_run(context, request, record, same_files)
-    return Commit(known, duplicate=True)
+    return Commit(positions, duplicate=True)
 
 
 def check_swap_in_effect(context: Context, request: CommitRequest, repeated: Commit, name: str) -> None:
@@ -105,7 +105,7 @@ def check_swap_in_effect(context: Context, request: CommitRequest, repeated: Com
     if request.is_per_table and not repeated.positions:  # as a DELETE that matched nothing
         return
     if name not in repeated.positions or not _has_written_current(context, request, name):
-        raise _not_in_topic(request, name)
+        raise _other_topic_error(request, name)
 
 
 def _has_written_current(context: Context, request: CommitRequest, name: str) -> bool:
@@ -121,12 +121,12 @@ def _has_written_current(context: Context, request: CommitRequest, name: str) ->
     return topic is not None and not ids.isdisjoint([topic.id, *topic.swap.originals])
 
 
-def _not_in_topic(request: CommitRequest, name: str) -> WriterConflict:
+def _other_topic_error(request: CommitRequest, name: str) -> WriterConflict:
     assert request.writer is not None
     writer, _, _ = request.writer
     advice = "if the current topic has kept its rows, skip this batch. To write it again, use another writer name or"
     if RunId.parse(request.run_id).is_micro_batch:
-        advice = f"the current topic may lack the query's earlier rows. {_START_OVER} To write this batch again to all its topics,"
+        advice = f"the current topic may lack the query's earlier rows. {_START_OVER_ADVICE} To write this batch again to all its topics,"
     return _conflict(
         request,
         f"to another topic than the current {name!r}, such as one that has been deleted or replaced",
@@ -136,14 +136,14 @@ def _not_in_topic(request: CommitRequest, name: str) -> WriterConflict:
 
 def _check_micro_batch(request: CommitRequest, record: BatchRecord) -> None:
     """Raises WriterConflict unless Spark could repeat this batch: the last one, with the same offsets and target."""
-    before = record.run
-    now = RunId.parse(request.run_id)
+    recorded_run = record.run
+    this_run = RunId.parse(request.run_id)
     from_older_connector = record.query_id is not None and request.rows_may_differ
-    if (now.is_micro_batch or from_older_connector) and record.batch < record.last_batch:
+    if (this_run.is_micro_batch or from_older_connector) and record.batch < record.last_batch:
         reason = f"and so was batch {record.last_batch}, but Spark repeats only the last one"
-    elif _differ(before.source, now.source):
+    elif _known_to_differ(recorded_run.source, this_run.source):
         reason = "with other source offsets"
-    elif _differ(before.topic_id, now.topic_id) and not is_same_target(request, record):
+    elif _known_to_differ(recorded_run.topic_id, this_run.topic_id) and not is_same_target(request, record):
         reason = "to another topic; if that was renamed, restart the query with its new name"
     else:
         return
@@ -153,42 +153,44 @@ def _check_micro_batch(request: CommitRequest, record: BatchRecord) -> None:
         reset_advice(
             record.writer,
             "the checkpoint may have been restored or copied. If another query runs from a copy, give that query its "
-            f"own writerId or a new checkpoint. {_START_OVER} To continue from this checkpoint,",
+            f"own writerId or a new checkpoint. {_START_OVER_ADVICE} To continue from this checkpoint,",
         ),
     )
 
 
-def _under_current_names(context: Context, request: CommitRequest, record: BatchRecord, known: Positions) -> Positions:
+def _under_current_names(
+    context: Context, request: CommitRequest, record: BatchRecord, positions: Positions
+) -> Positions:
     """The positions by the names that the topics have now. Raises WriterConflict if a name has a different topic."""
     names = {file.topic_id: file.topic for file in request.staged}
-    if len(names) == len(known) == 1 and is_same_target(request, record):
-        return dict(zip(names.values(), known.values(), strict=True))
+    if len(names) == len(positions) == 1 and is_same_target(request, record):
+        return dict(zip(names.values(), positions.values(), strict=True))
     run = RunId.parse(request.run_id)
     for topic_id, name in list(names.items()):
         if topic_id in record.topic_ids.values():
             continue
-        if name in known and _is_continued(context, topic_id, name, record):
+        if name in positions and _is_continued(context, topic_id, name, record):
             continue
-        if run.is_micro_batch and (former := _corrected_from(context, topic_id, name, record)):
-            names[former] = name
+        if run.is_micro_batch and (former_id := _corrected_from(context, topic_id, name, record)):
+            names[former_id] = name
             continue
-        if name not in known:
+        if name not in positions:
             continue
         if _is_dead_letter_topic(record, name):
             continue  # the committed letters were deleted or renamed since, and the repeat has created their topic again
-        if run.is_micro_batch and not run.topic_id and _origin(context, record.topic_ids.get(name, "")):
+        if run.is_micro_batch and not run.topic_id and _table_id_of(context, record.topic_ids.get(name, "")):
             continue  # the rows are in a renamed topic, and a `topic` column has created its former name again
         is_corrected = request.is_per_table and context.topic_row(topic_id).origin != topic_id
         if is_corrected and _has_written_current(context, request, name):
             continue
         # Older versions and a rebuilt catalog have no IDs.
         if name in record.topic_ids or context.topic_row(topic_id).created_at > record.updated_at:
-            raise _not_in_topic(request, name)
-    renamed: Positions = {}
-    for recorded_name, spans in known.items():
+            raise _other_topic_error(request, name)
+    renamed_positions: Positions = {}
+    for recorded_name, ranges in positions.items():
         recorded_id = record.topic_ids.get(recorded_name, "")
-        renamed[names.get(recorded_id, recorded_name)] = spans
-    return renamed
+        renamed_positions[names.get(recorded_id, recorded_name)] = ranges
+    return renamed_positions
 
 
 def _is_dead_letter_topic(record: BatchRecord, name: str) -> bool:
@@ -201,16 +203,16 @@ def _is_dead_letter_topic(record: BatchRecord, name: str) -> bool:
 
 def _is_continued(context: Context, topic_id: str, name: str, record: BatchRecord) -> bool:
     """Whether this topic is a corrected or reverted copy of the batch's. A rebuilt catalog may have only its time."""
-    current = context.catalog.topic(name)
-    if current is None:
+    current_topic = context.catalog.topic(name)
+    if current_topic is None:
         return False
-    continuation = current.swap.continuation
+    continuation = current_topic.swap.continuation
     if continuation is None:
         return False
-    former = record.topic_ids.get(name)
-    is_dated = record.batch == record.last_batch or former is None
-    is_in_series = current.stands_for(former or "") or (is_dated and continuation.since <= record.updated_at)
-    return (is_in_series or former in continuation.originals) and current.stands_for(topic_id)
+    former_id = record.topic_ids.get(name)
+    is_dated = record.batch == record.last_batch or former_id is None
+    is_in_series = current_topic.stands_for(former_id or "") or (is_dated and continuation.since <= record.updated_at)
+    return (is_in_series or former_id in continuation.originals) and current_topic.stands_for(topic_id)
 
 
 def _corrected_from(context: Context, topic_id: str, name: str, record: BatchRecord) -> str | None:
@@ -223,34 +225,36 @@ def _corrected_from(context: Context, topic_id: str, name: str, record: BatchRec
     candidates = list(record.topic_ids.values())
     if name in record.topic_ids:
         candidates = [record.topic_ids[name]]
-    for former in candidates:
-        origin = _origin(context, former)
-        if topic.origin in (former, origin) or (origin is None and is_later):
-            return former
+    for former_id in candidates:
+        table_id = _table_id_of(context, former_id)
+        if topic.origin in (former_id, table_id) or (table_id is None and is_later):
+            return former_id
     return None
 
 
-def _origin(context: Context, topic_id: str) -> str | None:
+def _table_id_of(context: Context, topic_id: str) -> str | None:
     topic = context.catalog.topic_by_id(topic_id)
     return None if topic is None else topic.origin
 
 
-def _check_rows(request: CommitRequest, known: Positions) -> None:
+def _check_rows(request: CommitRequest, positions: Positions) -> None:
     """Raises WriterConflict if the batch's topics or row counts have changed in a way that a repeat's cannot."""
     assert request.writer is not None
     writer, _, query_id = request.writer
-    before: Counter[str] = Counter()
-    for topic, spans in known.items():
-        before[topic] = sum(end - first for first, end in spans.values())
-    now: Counter[str] = Counter()
+    recorded_counts: Counter[str] = Counter()
+    for topic, ranges in positions.items():
+        recorded_counts[topic] = sum(end - first for first, end in ranges.values())
+    staged_counts: Counter[str] = Counter()
     for file in request.staged:
-        now[file.topic] += file.rows
+        staged_counts[file.topic] += file.rows
     keeps_its_topics = query_id is not None or bool(request.read_at)
-    has_moved = keeps_its_topics and before and now and before.keys().isdisjoint(now)
-    if has_moved or (now != before and not request.rows_may_differ):
+    has_moved = (
+        keeps_its_topics and recorded_counts and staged_counts and recorded_counts.keys().isdisjoint(staged_counts)
+    )
+    if has_moved or (staged_counts != recorded_counts and not request.rows_may_differ):
         raise _conflict(
             request,
-            f"with {_rows(before)}, and this one has {_rows(now)}",
+            f"with {_format_row_counts(recorded_counts)}, and this one has {_format_row_counts(staged_counts)}",
             reset_advice(
                 writer,
                 "give each write its own writer_id, commit related writes together with store.stage, or",
@@ -268,18 +272,20 @@ def _check_run(context: Context, request: CommitRequest, record: BatchRecord, sa
     """
     if request.run_id is None:
         return
-    before = record.run
-    now = RunId.parse(request.run_id)
-    if _differ(before.call, now.call):
+    recorded_run = record.run
+    this_run = RunId.parse(request.run_id)
+    if _known_to_differ(recorded_run.call, this_run.call):
         raise _conflict(
             request,
-            f"by the call `{before.call}`, and now the call `{now.call}` takes its place",
+            f"by the call `{recorded_run.call}`, and now the call `{this_run.call}` takes its place",
             Hint(
                 "number the writes to this topic, as in write(frame, batch_id, number=2), and give the committed one "
                 "the number in the writer's name"
             ),
         )
-    is_new_run = before.run != now.run and context.catalog.claim_batch(record.writer, record.batch, request.run_id)
+    is_new_run = recorded_run.run != this_run.run and context.catalog.claim_batch(
+        record.writer, record.batch, request.run_id
+    )
     if not (is_new_run or same_files):
         raise _conflict(
             request,
@@ -291,9 +297,9 @@ def _check_run(context: Context, request: CommitRequest, record: BatchRecord, sa
         )
 
 
-def _differ(before: str, now: str) -> bool:
+def _known_to_differ(old_value: str, new_value: str) -> bool:
     """Whether both values are known, and differ."""
-    return bool(before and now) and before != now
+    return bool(old_value and new_value) and old_value != new_value
 
 
 def _conflict(request: CommitRequest, reason: str, hint: Hint) -> WriterConflict:
@@ -303,5 +309,5 @@ def _conflict(request: CommitRequest, reason: str, hint: Hint) -> WriterConflict
     return WriterConflict(message, hint=hint, writer=writer, batch=batch)
 
 
-def _rows(counts: Counter[str]) -> str:
+def _format_row_counts(counts: Counter[str]) -> str:
     return ", ".join(f"{counted(count, 'row')} into {topic!r}" for topic, count in sorted(counts.items())) or "no rows"

@@ -40,10 +40,10 @@ class EngineStage(Stage):
         self._inline_bytes = inline_bytes if context.sink.takes_rows else 0
         self._context = context
         self._writers: dict[tuple[str, int], PartitionWriter] = {}
-        self._done: list[StagedFile] = []
+        self._finished_files: list[StagedFile] = []
         self._topics: dict[str, TopicState] = {}  # private copies, since refreshing a shared one changes its schema
-        self._proposed: dict[int, pa.Schema] = {}  # merged schemas, by provisional (negative) version
-        self._merged: dict[str, TopicRow] = {}  # each topic with its latest proposed schema
+        self._proposed_schemas: dict[int, pa.Schema] = {}  # merged schemas, by provisional (negative) version
+        self._merged_topics: dict[str, TopicRow] = {}  # each topic with its latest proposed schema
 
     def use(self, topic: TopicState) -> None:
         """Spares the stage a lookup of this topic. The handle must be current, and no other thread may use it."""
@@ -79,16 +79,16 @@ class EngineStage(Stage):
         # Records that are copied into a draft keep their timestamps, even if the topic normally assigns them.
         extra = extra | {"is_copy": topic.name.startswith(DRAFT)}
         if merge_schema:
-            row = self._merge(topic, table.schema)
-            prepared = prepare(topic, table, schema=row.schema, key=key, **extra)
+            row = self._merge_schema(topic, table.schema)
+            prepared_rows = prepare(topic, table, schema=row.schema, key=key, **extra)
             if len(table):
-                self._merged[topic_id] = row
+                self._merged_topics[topic_id] = row
         else:
-            prepared = topic.retry_schema(lambda: prepare(topic, table, key=key, **extra))
+            prepared_rows = topic.retry_schema(lambda: prepare(topic, table, key=key, **extra))
             row = topic.row
-        routed = split(topic, prepared, partition, default % topic.partitions)
+        routed_batches = split(topic, prepared_rows, partition, default % topic.partitions)
         with self._abandon_on_error():
-            for index, batch in routed:
+            for index, batch in routed_batches:
                 self.add_prepared(row, index, batch, topic.config)
 
     def add_prepared(
@@ -100,20 +100,20 @@ class EngineStage(Stage):
             writer.finish()  # a file has only one schema
             writer = None
         if writer is None:
-            writer = PartitionWriter(self._context.sink, row, partition, self._owner, self._done, config)
+            writer = PartitionWriter(self._context.sink, row, partition, self._owner, self._finished_files, config)
             self._writers[row.id, partition] = writer
         writer.add(batch)
 
-    def _merge(self, topic: TopicState, given: pa.Schema) -> TopicRow:
-        """The topic with a schema that also holds `given` and this stage's earlier merged writes."""
-        row = self._merged.get(topic.id, topic.row)
-        if given == row.schema:
+    def _merge_schema(self, topic: TopicState, written_schema: pa.Schema) -> TopicRow:
+        """The topic with a schema that also holds `written_schema` and this stage's earlier merged writes."""
+        row = self._merged_topics.get(topic.id, topic.row)
+        if written_schema == row.schema:
             return row
-        schema = merge_schemas(row.schema, given)
+        schema = merge_schemas(row.schema, written_schema)
         if schema == row.schema:
             return row
-        version = -1 - len(self._proposed)
-        self._proposed[version] = schema
+        version = -1 - len(self._proposed_schemas)
+        self._proposed_schemas[version] = schema
         return replace(topic.row, schema_version=version, schema=schema)
 
     @contextlib.contextmanager
@@ -134,10 +134,10 @@ class EngineStage(Stage):
                     writer.finish_in_memory()
                 else:
                     writer.finish()
-            self._done[:] = self._context.sink.persist(self._done)
-        texts = {version: schema_to_text(schema) for version, schema in self._proposed.items()}
+            self._finished_files[:] = self._context.sink.persist(self._finished_files)
+        texts = {version: schema_to_text(schema) for version, schema in self._proposed_schemas.items()}
         files: list[StagedFile] = []
-        for file in self._done:
+        for file in self._finished_files:
             if file.schema_version in texts:
                 files.append(MergingFile(**asdict(file), schema=texts[file.schema_version]))
             else:
@@ -147,7 +147,7 @@ class EngineStage(Stage):
     def _fits_in_memory(self) -> bool:
         """Whether the commit can take all rows from memory, so that the stage needs no files."""
         sizes = [writer.buffered_bytes() for writer in self._writers.values()]
-        if self._done or self._proposed or None in sizes:
+        if self._finished_files or self._proposed_schemas or None in sizes:
             return False
         total_bytes = sum(filter(None, sizes))
         return 0 < total_bytes <= self._inline_bytes
@@ -156,8 +156,8 @@ class EngineStage(Stage):
         for writer in self._writers.values():
             writer.abandon()
         with contextlib.suppress(JjqError):  # keep the original error visible; maintenance removes leftovers
-            self._context.sink.discard(self._done)
-        self._done = []
+            self._context.sink.discard(self._finished_files)
+        self._finished_files = []
 
 
 def commit(
@@ -178,11 +178,11 @@ def commit(
     writer = request.writer
     run_id = request.run_id
     if request.is_new_batch:
-        repeated = find_renamed_repeat(context, request)
+        earlier_commit = find_renamed_repeat(context, request)
     else:
-        repeated = find_repeat(context, request)
-    if repeated is not None:
-        return repeated
+        earlier_commit = find_repeat(context, request)
+    if earlier_commit is not None:
+        return earlier_commit
     changes = {file.topic_id: request.change or Change("append") for file in staged} | dict(changes or {})
     if not changes and writer is None:
         return Commit()
@@ -199,10 +199,10 @@ def commit(
             raise
         new_ids = {old_id: row.id for old_id, row in successors.items()}
         changes = {new_ids.get(topic_id, topic_id): change for topic_id, change in changes.items()}
-        again = functools.partial(
+        commit_again = functools.partial(
             commit, context, also=also, scope=scope, check=check, changes=changes, versioned=versioned
         )
-        return commit_moved(context, request._replace(is_new_batch=False), successors, again)
+        return commit_moved(context, request._replace(is_new_batch=False), successors, commit_again)
     if transaction is None:  # another attempt has committed this batch meanwhile
         return skip_repeat(context, request, positions)
     return Commit(positions, transaction=transaction)
@@ -212,43 +212,44 @@ def commit_moved(
     context: Context, request: CommitRequest, successors: Mapping[str, TopicRow], run: Callable[[CommitRequest], Commit]
 ) -> Commit:
     """Stages the files of corrected topics again for their successors, and commits the request with those."""
-    outdated = [file for file in request.staged if file.topic_id in successors]
-    moved = list[StagedFile]()
+    outdated_files = [file for file in request.staged if file.topic_id in successors]
+    moved_files = list[StagedFile]()
     try:
-        for old_id, new in successors.items():
-            files = [file for file in outdated if file.topic_id == old_id]
-            moved += restage(context, new, files, new)
+        for old_id, successor_row in successors.items():
+            files = [file for file in outdated_files if file.topic_id == old_id]
+            moved_files += restage(context, successor_row, files, successor_row)
         if request.writer is None and not request.read_at:  # nothing else would refuse a second commit of these files
-            context.sink.discard(outdated)
-        unmoved = [file for file in request.staged if file.topic_id not in successors]
-        done = run(request._replace(staged=[*moved, *unmoved]))
+            context.sink.discard(outdated_files)
+        other_files = [file for file in request.staged if file.topic_id not in successors]
+        new_commit = run(request._replace(staged=[*moved_files, *other_files]))
     except BaseException:
         with contextlib.suppress(JjqError):  # maintenance removes leftovers
-            context.sink.discard(moved)
+            context.sink.discard(moved_files)
         raise
     with contextlib.suppress(JjqError):
-        context.sink.discard(outdated)
-    return done
+        context.sink.discard(outdated_files)
+    return new_commit
 
 
 def find_successors(context: Context, request: CommitRequest) -> dict[str, TopicRow]:
     """The topics that continue those of the staged files, by the old IDs. Topics with a read point are left out."""
     names = {file.topic_id: file.topic for file in request.staged}
-    fixed = {point.topic_id for point in request.read_at}
+    read_topic_ids = {point.topic_id for point in request.read_at}
     driver = context.catalog.driver
-    found = {}
+    successors = {}
     for topic_id, name in names.items():
-        if topic_id in fixed:
+        if topic_id in read_topic_ids:
             continue
         row = successor(driver, topic_id, name)
         if row:
-            found[topic_id] = row
+            successors[topic_id] = row
     for file in request.staged:
-        if file.topic_id in found and context.sink.are_committed([file]):  # the correction has its rows
+        if file.topic_id in successors and context.sink.are_committed([file]):  # the correction has its rows
             raise committed_before(file.uuid, file.uuid)
-        if file.topic_id in found and driver.row("is_upload_discarded", key=staged_key(file)):  # its object lingers
+        # A discarded file's object stays in the bucket for a while.
+        if file.topic_id in successors and driver.row("is_upload_discarded", key=staged_key(file)):
             raise StagedFileMissing(f"the staged file {file.uuid} has already been committed or discarded")
-    return found
+    return successors
 
 
 def restage(
@@ -270,8 +271,8 @@ def restage(
                 yield batch.append_column("_partition", pa.repeat(file.partition, len(batch)))
 
     copies = list[StagedFile]()
-    merges = any(isinstance(file, MergingFile) for file in files)
+    merges_schema = any(isinstance(file, MergingFile) for file in files)
     stage_records(
-        lambda: EngineStage(context), topics.state_of(context, target), batches(), copies, merge_schema=merges
+        lambda: EngineStage(context), topics.state_of(context, target), batches(), copies, merge_schema=merges_schema
     )
     return copies

@@ -21,14 +21,14 @@ def resolve(context: Context, request: CommitRequest, draft: str | None = None) 
     """The request with the name under which its batch is stored. A swap gives the name of its draft."""
     if request.writer is None:
         return request
-    given, batch, query_id = request.writer
-    if PER_TABLE not in given:
+    requested_writer, batch, query_id = request.writer
+    if PER_TABLE not in requested_writer:
         return request
-    app, _, name = given.partition(PER_TABLE)
+    app, _, name = requested_writer.partition(PER_TABLE)
     topic = context.catalog.topic(name)
     if topic is None and draft is not None:
         topic = context.catalog.topic(draft)
-    if topic is None or _exists(context, given):  # an older broker stores the name as it is
+    if topic is None or _writer_exists(context, requested_writer):  # an older broker stores the name as it is
         return request
     writer = _table_writer(app, topic)
     if _is_stored_under_app(context, app, batch, topic, name=name, has_rows=bool(request.staged or draft)):
@@ -47,7 +47,7 @@ def _is_stored_under_app(context: Context, app: str, batch: int, topic: TopicRow
     batches = dict(catalog.driver.rows("writer_batches", writer_id=app))
     first_table = catalog.meta(Meta.FIRST_TABLE.key(app))
     if not batches:
-        if not has_rows or _exists(context, table_writer):  # only a batch with rows shows whose table it is
+        if not has_rows or _writer_exists(context, table_writer):  # only a batch with rows shows whose table it is
             return False
         return catalog.claim_meta(Meta.FIRST_TABLE.key(app), topic.origin)
 
@@ -59,25 +59,26 @@ def _is_stored_under_app(context: Context, app: str, batch: int, topic: TopicRow
             return True
         return not {topic.id, topic.origin}.isdisjoint(topic_ids_in(positions).values())
 
-    with_rows = [number for number, positions in batches.items() if json.loads(positions)]
-    in_this_table = [number for number in with_rows if went_to_this_table(batches[number])]
-    if not in_this_table:
-        return not with_rows and bool(batch <= max(batches) - KEPT_BATCHES)  # its table is unknown, so it is refused
-    last_in_table: int = max(in_this_table)
-    if len(in_this_table) < len(with_rows):  # an older version has written several tables
+    nonempty_batches = [number for number, positions in batches.items() if json.loads(positions)]
+    table_batches = [number for number in nonempty_batches if went_to_this_table(batches[number])]
+    if not table_batches:
+        # The table of a forgotten batch is unknown, so that batch is refused.
+        return not nonempty_batches and bool(batch <= max(batches) - KEPT_BATCHES)
+    last_in_table: int = max(table_batches)
+    if len(table_batches) < len(nonempty_batches):  # an older version has written several tables
         return batch <= last_in_table
     if batch <= max(batches):
         return True
     shows_table = has_rows or last_in_table > batch - KEPT_BATCHES
-    return shows_table and not _exists(context, table_writer)
+    return shows_table and not _writer_exists(context, table_writer)
 
 
-def _exists(context: Context, writer_id: str) -> bool:
+def _writer_exists(context: Context, writer_id: str) -> bool:
     return context.catalog.driver.row("writer_batch", writer_id=writer_id, batch_id=0) is not None
 
 
 def reset(context: Context, writer_id: str) -> bool:
     """Forgets a writer's batches, and returns whether it had any. An application's name stands for all its tables."""
-    others = [writer.id for writer in context.catalog.writers() if writer.id.startswith(writer_id + PER_TABLE)]
-    dropped = [context.catalog.drop_writer(name) for name in [*others, writer_id]]
-    return any(dropped)
+    table_writers = [writer.id for writer in context.catalog.writers() if writer.id.startswith(writer_id + PER_TABLE)]
+    outcomes = [context.catalog.drop_writer(name) for name in [*table_writers, writer_id]]
+    return any(outcomes)

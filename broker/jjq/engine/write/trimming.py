@@ -36,12 +36,12 @@ def trim(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> dict[
             "delete single keys, give the topic a history, or empty it, which deletes every row"
         )
     rows = context.catalog.partitions(topic.id)
-    due = [row for row in rows if offsets.get(row.partition, 0) > row.start_offset]
-    if due:
+    due_rows = [row for row in rows if offsets.get(row.partition, 0) > row.start_offset]
+    if due_rows:
         with _maintenance_lock(context, topic):
-            if any(offsets[row.partition] > row.end_offset for row in due):
+            if any(offsets[row.partition] > row.end_offset for row in due_rows):
                 context.catalog.retry(lambda: _close_active(context, topic))
-            starts = {row.partition: offsets[row.partition] for row in due}
+            starts = {row.partition: offsets[row.partition] for row in due_rows}
             space = context.storage.space
             if space is None:
                 _trim_at_once(context, topic, starts)
@@ -52,7 +52,7 @@ def trim(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> dict[
 
 
 def _trim_at_once(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> None:
-    while not _cut(context, topic, offsets):
+    while not _try_move_starts(context, topic, offsets):
         pass
     context.storage.housekeeping(_new_run(context)).save_topic(topic)
 
@@ -107,20 +107,20 @@ def _new_run(context: Context) -> MaintenanceRun:
         grace_us=None,
         now=context.now_us,
         stop=None,
-        release_files=_unused,
-        active_bytes=_unused,
+        release_files=_do_nothing,
+        active_bytes=_do_nothing,
     )
 
 
-def _unused(*_: object) -> None:
+def _do_nothing(*_: object) -> None:
     return None
 
 
 @contextlib.contextmanager
 def _maintenance_lock(context: Context, topic: TopicRow) -> Iterator[None]:
     """Keeps maintenance out, which would remove the copies as leftovers before they are in the catalog."""
-    with wait_for(context.coordinator.maintenance_lock, WAIT_S) as held:
-        if not held:
+    with wait_for(context.coordinator.maintenance_lock, WAIT_S) as is_locked:
+        if not is_locked:
             raise StoreError(f"topic {topic.name!r} was not trimmed, because maintenance is running; try again later")
         yield
 
@@ -130,18 +130,20 @@ def _close_active(context: Context, topic: TopicRow) -> None:
         lock.close_active("altered")
 
 
-def _cut(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> bool:
+def _try_move_starts(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> bool:
     """Moves the partitions' starts to `offsets`. Returns False, without changes, if the segments changed meanwhile."""
     source = context.reader(topic.id, topic.name).source
-    ends = {row.partition: row.end_offset for row in context.catalog.partitions(topic.id)}
-    if any(offset > ends[partition] for partition, offset in offsets.items()):
+    end_offsets = {row.partition: row.end_offset for row in context.catalog.partitions(topic.id)}
+    if any(offset > end_offsets[partition] for partition, offset in offsets.items()):
         raise StoreError(f"topic {topic.name!r} was not trimmed, because a failover has just moved its end back")
-    covered = source.cover([OffsetRange(partition, offset, ends[partition]) for partition, offset in offsets.items()])
+    coverages = source.cover(
+        [OffsetRange(partition, offset, end_offsets[partition]) for partition, offset in offsets.items()]
+    )
     starts = dict(offsets)
     copies = list[SegmentWriter]()
     originals = list[Segment]()
     try:
-        for bounds, segments in covered:
+        for bounds, segments in coverages:
             partition = bounds.partition
             for segment in segments:
                 if segment.end <= offsets[partition]:
@@ -173,22 +175,22 @@ def _copy(
 ) -> None:
     """Copies a segment's records from `start` on. The writer joins `copies` first, so that a failure can discard it."""
     files = context.storage.segments(topic, partition)
-    kept = replace(segment, base=start)
+    suffix = replace(segment, base=start)
 
     def scan(_: Segment) -> Batches:
         for first_offset, batch in files.scan(segment):
             if first_offset + batch.num_rows > start:
-                skipped = max(start - first_offset, 0)
-                yield first_offset + skipped, batch.slice(skipped)
+                skipped_rows = max(start - first_offset, 0)
+                yield first_offset + skipped_rows, batch.slice(skipped_rows)
 
     level = segment.level
     is_in_bucket = segment.key is not None
     if is_in_bucket:
         # A level above 0 marks a rewritten segment, whose original the cold store keeps until the copy is archived.
         level = max(level, 1)
-    copy = SegmentWriter(context.sink, context.metadata(topic.id), files, kept, segment.prefix_max_ts, level)
+    copy = SegmentWriter(context.sink, context.metadata(topic.id), files, suffix, segment.prefix_max_ts, level)
     copies.append(copy)
-    copy.write([kept], scan, persist=False)
+    copy.write([suffix], scan, persist=False)
 
 
 def _discard_unused(context: Context, copies: Sequence[SegmentWriter]) -> None:

@@ -28,8 +28,8 @@ def configured_endpoint() -> str | None:
     if _is_on("ignore_configured_endpoint_urls", profile):
         return None
     variables = map(os.getenv, ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"))
-    found = next(filter(None, (*variables, service.get("endpoint_url"), profile.get("endpoint_url"))), None)
-    return found and found.strip().rstrip("/")
+    endpoint = next(filter(None, (*variables, service.get("endpoint_url"), profile.get("endpoint_url"))), None)
+    return endpoint and endpoint.strip().rstrip("/")
 
 
 def configured_region() -> str:
@@ -93,8 +93,8 @@ def _profile() -> tuple[dict[str, str], dict[str, str]]:
     sections = _read_sections("config", os.getenv("AWS_CONFIG_FILE"))
     name = _profile_name()
     profile = sections.get(f"profile {name}") or sections.get(name, {})
-    nested = sections.get(f"services {profile.get('services')}", {}).get("s3") or ""
-    return profile, dict(re.findall(r"\b(\w+)\s*=\s*(\S+)", nested))
+    s3_settings = sections.get(f"services {profile.get('services')}", {}).get("s3") or ""
+    return profile, dict(re.findall(r"\b(\w+)\s*=\s*(\S+)", s3_settings))
 
 
 def _profile_name() -> str:

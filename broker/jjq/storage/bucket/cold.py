@@ -75,20 +75,20 @@ class ColdStore:
         self._store_id = store_id
         self._home = home
         self._copies = copies
-        self._recent: Settings | None = None
+        self._recent_settings: Settings | None = None
 
     def settings(self) -> Settings | None:
         text = self._catalog.meta(SETTINGS)
-        found = self._recent = None if text is None else Settings(**json.loads(text))
-        return found
+        settings = self._recent_settings = None if text is None else Settings(**json.loads(text))
+        return settings
 
     def is_set(self) -> bool:
         """Whether there is a cold store. Once there is, the answer needs no query."""
-        return (self._recent or self.settings()) is not None
+        return (self._recent_settings or self.settings()) is not None
 
     def save(self, settings: Settings) -> None:
         self._catalog.set_meta(SETTINGS, json.dumps(settings._asdict()))
-        self._recent = settings
+        self._recent_settings = settings
 
     def grace_us(self) -> int:
         """How long an object outlives its records, so that backups of the catalog stay readable."""
@@ -104,44 +104,44 @@ class ColdStore:
             raise InvalidArgument("no cold store is set", hint=hint)
         self._catalog.set_meta(GRACE, str(grace_us))
 
-    def _required(self) -> Settings:
+    def _require_settings(self) -> Settings:
         if (settings := self.settings()) is None:
             raise StoreFormat("the catalog does not say where the cold store is; run `jjq cold set URL`")
         return settings
 
     def objects(self) -> ObjectStore:
         """The store's objects. Makes no request. Raises StoreFormat if no cold store is set."""
-        return self._required().objects()
+        return self._require_settings().objects()
 
     def recent_objects(self) -> ObjectStore:
         """Like `objects`, at the address that this process saw last. It saves a query, but is safe only for reads."""
-        return (self._recent or self._required()).objects()
+        return (self._recent_settings or self._require_settings()).objects()
 
     def configure(self, url: object, *, adopt: bool = False) -> None:
         """Checks access to `url`, claims it and saves it. `adopt` takes it over from another copy of the store."""
-        current = self.settings()
-        store_id = self._store_id if current is None else current.store_id
+        old_settings = self.settings()
+        store_id = self._store_id if old_settings is None else old_settings.store_id
         home = self._home()
         # The first token is not random, so that processes that set the same URL at once agree on it.
-        wanted = Settings(object_url.check_url(url), store_id, home, uuid.uuid4().hex if adopt else home)
-        objects = wanted.objects()
+        new_settings = Settings(object_url.check_url(url), store_id, home, uuid.uuid4().hex if adopt else home)
+        objects = new_settings.objects()
         owner = _read_owner(objects)
-        moved = current is None or current.url != wanted.url
+        is_moved = old_settings is None or old_settings.url != new_settings.url
         if owner is None and "live" in self._catalog.uploads.totals():
-            if moved:
+            if is_moved:
                 raise InvalidArgument(
                     f"the store's archived records are not in {objects.location('')}; copy all its objects there first"
                 )
             if not adopt:  # with a new owner object, an unmounted or recreated bucket would look like lost records
                 raise objects.unavailable("read", OWNER, _NO_OWNER)
-        if moved and current is not None:
-            self._check_copied(current.objects(), objects)
-        if owner is not None and current is not None and not adopt:
-            if moved and current.home == home:
+        if is_moved and old_settings is not None:
+            self._check_copied(old_settings.objects(), objects)
+        if owner is not None and old_settings is not None and not adopt:
+            if is_moved and old_settings.home == home:
                 _check_access(objects)
-            self.save(current._replace(url=wanted.url))  # another address for the same objects
+            self.save(old_settings._replace(url=new_settings.url))  # another address for the same objects
             return
-        if owner is not None and owner.get("home") != wanted.home and not adopt:
+        if owner is not None and owner.get("home") != new_settings.home and not adopt:
             raise InvalidArgument(
                 f"{objects.location('')} belongs to another copy of this store",
                 hint=Hint(
@@ -149,35 +149,35 @@ class ColdStore:
                     cli="use another prefix, or pass --adopt if that copy is gone",
                 ),
             )
-        objects.put(OWNER, json.dumps({"home": wanted.home, "token": wanted.token}).encode())
+        objects.put(OWNER, json.dumps({"home": new_settings.home, "token": new_settings.token}).encode())
         _check_access(objects)
         if adopt:
             self._record_abandoned(objects)
         if self._copies is not None:
-            self._copies.doubt(objects, wanted.token, renew=True)
-        self.save(wanted)
+            self._copies.doubt(objects, new_settings.token, renew=True)
+        self.save(new_settings)
         self.set_warning(None)
 
-    def _check_copied(self, old: ObjectStore, new: ObjectStore) -> None:
+    def _check_copied(self, old_store: ObjectStore, new_store: ObjectStore) -> None:
         """Refuses an incomplete copy of the bucket, in which records would appear to be lost."""
         if "live" not in self._catalog.uploads.totals():
             return
         try:
-            sizes = _sizes(old)
+            sizes = _list_sizes(old_store)
         except ObjectStoreUnavailable:  # the copy is all that is left
             return
-        different = sizes.items() - _sizes(new).items()
-        known = self._known()
-        if missing := [key for key, _ in different if key.removesuffix(SIDECAR) in known]:
+        differences = sizes.items() - _list_sizes(new_store).items()
+        known_keys = self._known_keys()
+        if missing_keys := [key for key, _ in differences if key.removesuffix(SIDECAR) in known_keys]:
             raise InvalidArgument(
-                f"{new.location(min(missing))} is missing or incomplete ({len(missing)} in all); "
-                f"copy everything from {old.location('')} first"
+                f"{new_store.location(min(missing_keys))} is missing or incomplete ({len(missing_keys)} in all); "
+                f"copy everything from {old_store.location('')} first"
             )
 
     def _record_abandoned(self, objects: ObjectStore) -> None:
         """An adopted backup reuses the offsets of later uploads, so a restore must be able to tell the two apart."""
-        described = {key.removesuffix(SIDECAR) for key in objects.list(DATA) if key.endswith(SIDECAR)}
-        keys = sorted(described - self._known())
+        described_keys = {key.removesuffix(SIDECAR) for key in objects.list(DATA) if key.endswith(SIDECAR)}
+        keys = sorted(described_keys - self._known_keys())
         if keys or objects.size(ABANDONED) is not None:
             objects.put(ABANDONED, to_json({"keys": keys}))
 
@@ -194,7 +194,7 @@ class ColdStore:
 
         Maintenance passes `renew`; see `CopyDetector`.
         """
-        settings = self._required()
+        settings = self._require_settings()
         objects = settings.objects()
         owner = _read_owner(objects)
         if owner is None:
@@ -231,19 +231,19 @@ class ColdStore:
         self._catalog.uploads.drop(keys)
         return len(keys)
 
-    def _known(self) -> set[str]:
+    def _known_keys(self) -> set[str]:
         return set(map(packs.object_of, self._catalog.uploads.known()))
 
     def unknown(self) -> list[str]:
         """Returns the locations of objects that have no catalog row. They are never deleted."""
         objects = self.objects()
-        known = self._known()
-        listed = _sizes(objects)
-        known |= self._known()  # rows may have come and gone during the listing
-        return [objects.location(key) for key in sorted(listed) if key.removesuffix(SIDECAR) not in known]
+        known_keys = self._known_keys()
+        sizes = _list_sizes(objects)
+        known_keys |= self._known_keys()  # rows may have come and gone during the listing
+        return [objects.location(key) for key in sorted(sizes) if key.removesuffix(SIDECAR) not in known_keys]
 
 
-def _sizes(objects: ObjectStore) -> dict[str, int | None]:
+def _list_sizes(objects: ObjectStore) -> dict[str, int | None]:
     return objects.list(DATA) | objects.list(OBJECTS)
 
 

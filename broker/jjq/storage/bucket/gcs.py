@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 _SCOPE = "https://www.googleapis.com/auth/devstorage.read_only"
 _TIMEOUT_S = 15.0
 _PAUSES_S = (0.2, 1.0)  # between attempts, as many as the S3 client makes
-_TRANSIENT = (408, 500, 502, 504)  # the caller waits out throttling
+_TRANSIENT_STATUSES = (408, 500, 502, 504)  # the caller waits out throttling
 
 
 def range_reader(url: str) -> Callable[[str, int, int], pa.Buffer] | None:
@@ -39,7 +39,7 @@ def range_reader(url: str) -> Callable[[str, int, int], pa.Buffer] | None:
     emulator = os.getenv("CLOUD_STORAGE_EMULATOR_ENDPOINT") or os.getenv("CLOUD_STORAGE_TESTBENCH_ENDPOINT")
     try:
         authorize = dict if parts.username == "anonymous" or emulator else _default_credentials()
-        pool = _pool(emulator or endpoint)
+        pool = _create_pool(emulator or endpoint)
     except ImportError:
         advice = "run pip install 'google-auth[requests]'"
         warnings.warn(f"reads from Google Cloud Storage pause other threads; {advice}", RuntimeWarning, stacklevel=1)
@@ -56,7 +56,7 @@ def range_reader(url: str) -> Callable[[str, int, int], pa.Buffer] | None:
     return read
 
 
-def _pool(endpoint: str) -> urllib3.PoolManager:
+def _create_pool(endpoint: str) -> urllib3.PoolManager:
     """Keeps connections open, through the environment's proxy if there is one. urllib3 comes with google-auth[requests]."""
     import urllib3
 
@@ -82,7 +82,7 @@ def _download(pool: urllib3.PoolManager, address: str, headers: dict[str, str]) 
             if reply.status < 300:
                 return reply.data
             failure = f"HTTP status {reply.status}"
-            if reply.status not in _TRANSIENT:
+            if reply.status not in _TRANSIENT_STATUSES:
                 break
         except (OSError, HTTPError) as error:
             failure = f"NETWORK_CONNECTION: {error}"
@@ -93,7 +93,7 @@ def _download(pool: urllib3.PoolManager, address: str, headers: dict[str, str]) 
 def _default_credentials() -> Callable[[], dict[str, str]]:
     """Return a function that gives the headers for a request. It finds the credentials on first use."""
     auth, errors, requests = (
-        import_module(f"google.auth{each}") for each in ("", ".exceptions", ".transport.requests")
+        import_module(f"google.auth{suffix}") for suffix in ("", ".exceptions", ".transport.requests")
     )
     lock = threading.Lock()
     transport = requests.Request()

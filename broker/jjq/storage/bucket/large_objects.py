@@ -14,15 +14,15 @@ from jjq.system import files
 
 def check_archived(objects: ObjectStore, key: str, digest: str, consume: Callable[[bytes], object] = len) -> None:
     """Passes an object's chunks to `consume`. Raises DamagedSegment at the end unless it has this SHA-256."""
-    found = hashlib.sha256()
+    checksum = hashlib.sha256()
     try:
         for chunk in objects.open(key).chunks():
-            found.update(chunk)
+            checksum.update(chunk)
             consume(chunk)
     except FileNotFoundError:
         fault = "is missing"
     else:
-        if found.hexdigest() == digest:
+        if checksum.hexdigest() == digest:
             return
         fault = "is not what was pushed"
     location = objects.location(key)

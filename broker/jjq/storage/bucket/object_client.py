@@ -34,7 +34,7 @@ class Client:
         self._root: str | None = None
         self._deleters: dict[str, Any] = {}
         self._deleters_lock = threading.Lock()
-        self._requesting = S3_LOCK if url.startswith("s3:") else contextlib.nullcontext()
+        self._request_lock = S3_LOCK if url.startswith("s3:") else contextlib.nullcontext()
 
     def connect(self) -> str:
         """Return the URL's path. Call this before any other method."""
@@ -42,11 +42,11 @@ class Client:
             if self._root is None:
                 self._fs, root = object_url.connect(self._url)
                 self._kind = self._fs.type_name
-                self._ranges = None
+                self._read_range = None
                 if self._kind == "gcs":
                     from jjq.storage.bucket import gcs
 
-                    self._ranges = gcs.range_reader(self._url)
+                    self._read_range = gcs.range_reader(self._url)
                 self._root = root
             return self._root
 
@@ -55,30 +55,30 @@ class Client:
         if self._kind == "local":
             _write_local(Path(path), chunks, Path(f"{path}.new"))  # a fixed name, which `delete` removes after a crash
             return
-        with contextlib.ExitStack() as held:
-            held.enter_context(self._requesting)
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(self._request_lock)
             with self._fs.open_output_stream(path, compression=None) as stream:
                 for count, chunk in enumerate(chunks, 1):
                     stream.write(chunk)
                     if count % _CHUNKS_IN_FLIGHT == 0:
                         stream.flush()  # pyarrow would otherwise queue the whole file in memory
-                        held.close()  # no request is running, so a new client need not wait for the rest
-                        held.enter_context(self._requesting)
+                        stack.close()  # no request is running, so a new client need not wait for the rest
+                        stack.enter_context(self._request_lock)
 
     def replace(self, path: str, data: bytes | pa.Buffer) -> None:
         """Write a small object atomically."""
-        unfinished = f"{path}.{uuid.uuid4().hex}.new"
+        temporary_path = f"{path}.{uuid.uuid4().hex}.new"
         is_top_level = path.rpartition("/")[0] == self._root
         if is_top_level and "allow_bucket_creation" in self._url:
-            with self._requesting:
+            with self._request_lock:
                 self._fs.create_dir(path.partition("/")[0])
         if self._kind == "local" and is_top_level:  # several processes may write an object such as `owner` at once
-            _write_local(Path(path), [data], Path(unfinished))
+            _write_local(Path(path), [data], Path(temporary_path))
         elif self._kind == "abfs":  # pyarrow empties a blob when it opens it for writing
-            self.write(unfinished, [data])
-            self._fs.copy_file(unfinished, path)
+            self.write(temporary_path, [data])
+            self._fs.copy_file(temporary_path, path)
             with contextlib.suppress(OSError):  # not after a failure: a pending copy that fails empties its target
-                self._fs.delete_file(unfinished)
+                self._fs.delete_file(temporary_path)
         else:
             self.write(path, [data])
 
@@ -88,25 +88,25 @@ class Client:
             with Path(source).open("rb") as file:
                 self.write(path, iter(partial(file.read, _COPY_BYTES), b""))
             return
-        with self._requesting:
+        with self._request_lock:
             self._fs.copy_file(source, path)
 
     def open(self, path: str) -> tuple[int, Fetch]:
         """Return an object's length and a function that reads it. Raises FileNotFoundError."""
-        if self._ranges is not None:
+        if self._read_range is not None:
             if (size := self.size(path)) is None:
                 raise FileNotFoundError(errno.ENOENT, "the object is missing", path)
-            return size, partial(self._ranges, path)
-        with self._requesting:
+            return size, partial(self._read_range, path)
+        with self._request_lock:
             file = self._fs.open_input_file(path)
         return file.size(), partial(self._read, file)
 
     def _read(self, file: Any, position: int, length: int) -> pa.Buffer:
-        with self._requesting:
+        with self._request_lock:
             return file.get_stream(position, length).read_buffer(length)
 
     def size(self, path: str) -> int | None:
-        with self._requesting:
+        with self._request_lock:
             info = self._fs.get_file_info(path)
         return int(info.size) if info.is_file else None
 
@@ -116,18 +116,18 @@ class Client:
 
         # On GCS, a listing that is not recursive omits the subdirectories that have no marker object.
         entries: dict[str, int | None] = {}
-        with self._requesting:
-            found = self._fs.get_file_info(FileSelector(path, allow_not_found=True, recursive=self._kind == "gcs"))
-        for info in found:
-            name, _, below = (info.path[len(path) + 1 :] if self._kind == "gcs" else info.base_name).partition("/")
-            entries[name] = None if below else info.size
+        with self._request_lock:
+            infos = self._fs.get_file_info(FileSelector(path, allow_not_found=True, recursive=self._kind == "gcs"))
+        for info in infos:
+            name, _, subpath = (info.path[len(path) + 1 :] if self._kind == "gcs" else info.base_name).partition("/")
+            entries[name] = None if subpath else info.size
         return entries
 
     def delete(self, path: str) -> None:
         client, path = self._s3_deleter(path) if self._kind == "s3" else (self._fs, path)
         if self._kind == "local":
             files.unlink(Path(f"{path}.new"))
-        with contextlib.suppress(FileNotFoundError), self._requesting:
+        with contextlib.suppress(FileNotFoundError), self._request_lock:
             client.delete_file(path)
 
     def _s3_deleter(self, path: str) -> tuple[Any, str]:
@@ -136,8 +136,8 @@ class Client:
         R2 limits the writes to one key, and versioned buckets keep them all. So this returns a file system whose
         endpoint includes the path down to the parent, which it takes for a bucket. The object's URL stays the same.
         """
-        *above, parent, name = path.split("/")
-        directory = "/".join(above)
+        *ancestors, parent, name = path.split("/")
+        directory = "/".join(ancestors)
         with self._deleters_lock:
             if directory and directory not in self._deleters:
                 self._deleters[directory] = object_url.connect_below(self._url, self._fs.region, directory)
@@ -145,14 +145,14 @@ class Client:
         return (self._fs, path) if client is None else (client, f"{parent}/{name}")
 
 
-def _write_local(path: Path, chunks: Iterable[bytes | pa.Buffer], unfinished: Path) -> None:
+def _write_local(path: Path, chunks: Iterable[bytes | pa.Buffer], temporary_path: Path) -> None:
     """Write atomically and durably, which pyarrow's local file system does not."""
-    created = [parent for parent in path.parents if not parent.exists()]
+    new_directories = [parent for parent in path.parents if not parent.exists()]
     files.make_dirs(path.parent)
-    with unfinished.open("wb") as file:
+    with temporary_path.open("wb") as file:
         file.writelines(chunks)
         file.flush()
         files.datasync(file.fileno())
-    files.replace(unfinished, path)
-    for entry in (path, *created):
+    files.replace(temporary_path, path)
+    for entry in (path, *new_directories):
         files.sync_dir(entry.parent)

@@ -128,8 +128,8 @@ class ObjectStore:
         with source:
             self.request("write", key, upload)
             BUCKET["write"].add(bytes=source.tell())
-            if (stored := self.size(key)) != source.tell():
-                raise self.unavailable("write", key, f"{stored or 0} of {source.tell()} bytes were stored")
+            if (stored_bytes := self.size(key)) != source.tell():
+                raise self.unavailable("write", key, f"{stored_bytes or 0} of {source.tell()} bytes were stored")
 
     @contextlib.contextmanager
     def _beside_owner(self, key: str) -> Iterator[None]:
@@ -144,20 +144,22 @@ class ObjectStore:
             raise self.unavailable("write", key, f"`{OWNER}` is missing, so the location is unmounted or was removed")
 
     def open(self, key: str) -> ObjectFile:
-        if (part := part_of(key)) is not None:
-            pack = self.open(part.pack)
-            start = part.start
-            return ObjectFile(self, key, part.stored_length(pack.size), lambda at, size: pack._fetch(start + at, size))
+        if (member := part_of(key)) is not None:
+            pack = self.open(member.pack)
+            start = member.start
+            return ObjectFile(
+                self, key, member.stored_length(pack.size), lambda position, size: pack._fetch(start + position, size)
+            )
 
-        def if_present(client: Client, path: str) -> tuple[int, Fetch] | None:
+        def open_if_present(client: Client, path: str) -> tuple[int, Fetch] | None:
             with contextlib.suppress(FileNotFoundError):
                 return client.open(path)
             return None
 
-        if (opened := self.request("read", key, if_present)) is None:
+        if (open_object := self.request("read", key, open_if_present)) is None:
             self._check_exists(key)
-            opened = self.request("read", key, Client.open)  # another process has just written it
-        return ObjectFile(self, key, *opened)
+            open_object = self.request("read", key, Client.open)  # another process has just written it
+        return ObjectFile(self, key, *open_object)
 
     def get(self, key: str) -> bytes:
         return b"".join(self.open(key).chunks())
@@ -206,25 +208,25 @@ class ObjectStore:
 
         Return the errors of the copies that were refused, as S3 does above 5 GB. Only an outage is raised.
         """
-        refused = {}
+        errors_by_key = {}
 
         def copy(key: str) -> None:
             try:
                 self.request("write", key, lambda client, path: client.copy(f"{client.connect()}/{sources[key]}", path))
             except ObjectStoreUnavailable as error:
                 self._check_present(key)
-                refused[key] = error
+                errors_by_key[key] = error
 
         if sources:
             with self._beside_owner(next(iter(sources))):
                 deque(self.map(copy, sources), maxlen=0)
-        return refused
+        return errors_by_key
 
     def sizes(self, keys: Iterable[str]) -> dict[str, int | None]:
         """`size` by key, with one request for each object."""
         objects = {key: object_of(key) for key in keys}
-        found = dict(self.map(lambda key: (key, self.size(key)), dict.fromkeys(objects.values())))
-        return {key: _size_of(key, found[each]) for key, each in objects.items()}
+        object_sizes = dict(self.map(lambda key: (key, self.size(key)), dict.fromkeys(objects.values())))
+        return {key: _size_of(key, object_sizes[object_key]) for key, object_key in objects.items()}
 
     def get_many(self, keys: Iterable[str]) -> dict[str, bytes | None]:
         """The contents of small objects by key, with None for missing ones. A missing bucket is an outage."""
@@ -265,14 +267,14 @@ class ObjectFile:
 
 
 def _size_of(key: str, object_size: int | None) -> int | None:
-    part = part_of(key)
-    return object_size if part is None or object_size is None else part.stored_length(object_size)
+    member = part_of(key)
+    return object_size if member is None or object_size is None else member.stored_length(object_size)
 
 
 def _connect(pid: int, url: str) -> Client:
     """Create and cache a client, evicting the oldest beyond MAX_CLIENTS. An evicted client closes when unused."""
     client = _clients.setdefault((pid, url), Client(url))
-    for client_id in [each for each in list(_clients) if each[0] == pid][:-MAX_CLIENTS]:
+    for client_id in [cached_id for cached_id in list(_clients) if cached_id[0] == pid][:-MAX_CLIENTS]:
         _clients.pop(client_id, None)
     return client
 

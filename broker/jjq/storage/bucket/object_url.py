@@ -36,35 +36,39 @@ _AZURE_HOST = re.compile(
 )
 _AZURE_SECRETS = {"AZURE_STORAGE_KEY": "account_key", "AZURE_STORAGE_SAS_TOKEN": "sas_token"}
 _SECRETS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AZURE_CLIENT_SECRET", *_AZURE_SECRETS)
-_CREDENTIALS = "credentials belong in the provider's environment variables or files, such as AWS_SECRET_ACCESS_KEY"
+_CREDENTIALS_ADVICE = (
+    "credentials belong in the provider's environment variables or files, such as AWS_SECRET_ACCESS_KEY"
+)
 
 
 def check_url(given: object) -> str:
     """Return a URL or absolute path as a normalised URL. Errors do not repeat it, since it may hold a secret."""
     text = os.fspath(given) if isinstance(given, (str, os.PathLike)) else None
-    invalid = InvalidArgument(
+    invalid_url = InvalidArgument(
         f"object storage needs an absolute path or a URL such as s3://bucket/prefix (schemes: {', '.join(_OPTIONS)})"
     )
     if not isinstance(text, str) or not text.isprintable():
-        raise invalid
+        raise invalid_url
     try:
         url = urlsplit(Path(text).as_uri() if text.startswith("/") else text)
     except ValueError:
-        raise invalid from None
+        raise invalid_url from None
     options = dict(parse_qsl(url.query, keep_blank_values=True))
     # A secret key may contain a slash, which moves the "@" into the path.
-    user, at, _ = (url.netloc + url.path).rpartition("@")
-    has_password = bool(at) and ":" in user.partition("/")[0]
+    user, at_sign, _ = (url.netloc + url.path).rpartition("@")
+    has_password = bool(at_sign) and ":" in user.partition("/")[0]
     has_access_key = url.scheme == "s3" and "@" in url.netloc
     if has_password or has_access_key or "@" in options.get("endpoint_override", ""):
-        raise InvalidArgument(f"an object storage URL must not contain a key or password; {_CREDENTIALS}")
+        raise InvalidArgument(f"an object storage URL must not contain a key or password; {_CREDENTIALS_ADVICE}")
     is_local_path = not url.netloc and url.path.startswith("/")
     has_location = is_local_path if url.scheme == "file" else bool(url.netloc)
     if url.scheme not in _OPTIONS or url.fragment or not has_location:
-        raise invalid
-    if unknown := sorted(options.keys() - _OPTIONS[url.scheme]):
-        known = ", ".join(_OPTIONS[url.scheme]) or "none"
-        raise InvalidArgument(f"{url.scheme} URLs have no option {unknown[0]!r} (available: {known}); {_CREDENTIALS}")
+        raise invalid_url
+    if unknown_names := sorted(options.keys() - _OPTIONS[url.scheme]):
+        known_names = ", ".join(_OPTIONS[url.scheme]) or "none"
+        raise InvalidArgument(
+            f"{url.scheme} URLs have no option {unknown_names[0]!r} (available: {known_names}); {_CREDENTIALS_ADVICE}"
+        )
     if url.scheme == "s3":
         _s3_settings(options)
     query = f"?{url.query}" if url.query else ""
@@ -149,8 +153,8 @@ def _connect_azure(parts: SplitResult, options: dict[str, str]) -> tuple[Any, st
         client, path = fs.FileSystem.from_uri(f"{location}?{urlencode(options)}".rstrip("?"))
         return client, path
     # pyarrow neither reads these variables nor accepts a key in a URL, so it only parses the URL here.
-    parsed, path = fs.FileSystem.from_uri(f"{location}?{urlencode({**options, 'credential_kind': 'anonymous'})}")
-    settings = {name: value for name, value in parsed.__reduce__()[1][0].items() if value}
+    anonymous_fs, path = fs.FileSystem.from_uri(f"{location}?{urlencode({**options, 'credential_kind': 'anonymous'})}")
+    settings = {name: value for name, value in anonymous_fs.__reduce__()[1][0].items() if value}
     name, value = _AZURE_SECRETS[secret], os.environ[secret].strip()
     if name == "sas_token":  # pyarrow appends it to the account's URL, and Azure's tools print it without the "?"
         value = f"?{value.lstrip('?')}"

@@ -19,7 +19,7 @@ SPOOL_BYTES = 1 << 30  # of temporary disk space. Further parts are fetched one 
 
 
 @dataclass
-class _Span:
+class _PackRange:
     """The wanted range of a pack, and its position in the temporary file."""
 
     start: int
@@ -34,56 +34,56 @@ class PackDownloads:
     """Thread-safe. A pack is downloaded when its first part is opened, to a file that has no name."""
 
     def __init__(self, objects: Callable[[], ObjectStore], segments: Iterable[Segment]) -> None:
-        wanted: dict[str, list[Part]] = {}
-        for part in filter(None, (part_of(each.key) for each in segments)):
-            wanted.setdefault(part.pack, []).append(part)
-        self._spans: dict[str, _Span] = {}
-        used = 0
-        for pack, parts in wanted.items():
-            start = min(each.start for each in parts)
-            end = max(each.start + each.length for each in parts)
-            is_dense = len(parts) > 1 and 2 * sum(each.length for each in parts) >= end - start
-            if is_dense and used + end - start <= SPOOL_BYTES:
-                self._spans[pack] = _Span(start, end, used)
-                used += end - start
-        if self._spans:
+        parts_by_pack: dict[str, list[Part]] = {}
+        for part in filter(None, (part_of(segment.key) for segment in segments)):
+            parts_by_pack.setdefault(part.pack, []).append(part)
+        self._pack_ranges: dict[str, _PackRange] = {}
+        used_bytes = 0
+        for pack, parts in parts_by_pack.items():
+            start = min(part.start for part in parts)
+            end = max(part.start + part.length for part in parts)
+            is_dense = len(parts) > 1 and 2 * sum(part.length for part in parts) >= end - start
+            if is_dense and used_bytes + end - start <= SPOOL_BYTES:
+                self._pack_ranges[pack] = _PackRange(start, end, used_bytes)
+                used_bytes += end - start
+        if self._pack_ranges:
             self.objects = objects()
             self._spool = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 - see `close`
 
     def has(self, segment: Segment) -> bool:
-        return (part := part_of(segment.key)) is not None and part.pack in self._spans
+        return (part := part_of(segment.key)) is not None and part.pack in self._pack_ranges
 
     def open(self, key: str) -> ObjectFile:
         """Like `ObjectStore.open`, for the key of a segment that `has` accepts."""
         part = part_of(key)
         assert part is not None
-        span = self._spans[part.pack]
-        with span.mutex:
-            if not span.is_tried:
-                span.is_tried = True
-                span.is_stored = self._download(part.pack, span)
-        if not span.is_stored:
+        pack_range = self._pack_ranges[part.pack]
+        with pack_range.mutex:
+            if not pack_range.is_tried:
+                pack_range.is_tried = True
+                pack_range.is_stored = self._download(part.pack, pack_range)
+        if not pack_range.is_stored:
             return self.objects.open(key)
-        first = span.position + part.start - span.start
+        part_position = pack_range.position + part.start - pack_range.start
 
         def fetch(position: int, length: int) -> pa.Buffer:
-            return pa.py_buffer(os.pread(self._spool.fileno(), length, first + position))
+            return pa.py_buffer(os.pread(self._spool.fileno(), length, part_position + position))
 
         return ObjectFile(self.objects, key, part.length, fetch)
 
-    def _download(self, pack: str, span: _Span) -> bool:
+    def _download(self, pack: str, pack_range: _PackRange) -> bool:
         """Returns False if the pack is missing or truncated, or the disk is full. Each part then meets its own fate."""
         try:
             source = self.objects.open(pack)
-            if source.size < span.end:
+            if source.size < pack_range.end:
                 return False
-            for at in range(span.start, span.end, CHUNK_BYTES):
-                data = source.read(at, min(CHUNK_BYTES, span.end - at))
-                files.pwrite(self._spool.fileno(), data, span.position + at - span.start)
+            for position in range(pack_range.start, pack_range.end, CHUNK_BYTES):
+                data = source.read(position, min(CHUNK_BYTES, pack_range.end - position))
+                files.pwrite(self._spool.fileno(), data, pack_range.position + position - pack_range.start)
         except OSError:
             return False
         return True
 
     def close(self) -> None:
-        if self._spans:
+        if self._pack_ranges:
             self._spool.close()

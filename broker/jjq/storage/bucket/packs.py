@@ -17,7 +17,7 @@ from jjq.model import StagedFile
 File = TypeVar("File", bound=StagedFile)
 PART_BYTES = 8 << 20  # a larger file is worth its own requests
 PACK_BYTES = 64 << 20
-# a part's ID is a UUID of version 8. All others have version 4.
+# A part's ID is a UUID of version 8. All others have version 4.
 _VERSION_AT = 12
 _VERSION = "8"
 _PART = re.compile(r"([^#]+)#\d+:(\d+)\+(\d+)")
@@ -35,8 +35,8 @@ class Part(NamedTuple):
 
 def part_of(key: str | None) -> Part | None:
     """Where a key's bytes are, or None if it names an entire object."""
-    found = _PART.fullmatch(key or "")
-    return found and Part(found[1], int(found[2]), int(found[3]))
+    match = _PART.fullmatch(key or "")
+    return match and Part(match[1], int(match[2]), int(match[3]))
 
 
 def object_of(key: str) -> str:
@@ -45,18 +45,18 @@ def object_of(key: str) -> str:
 
 def groups(files: Iterable[StagedFile]) -> list[list[StagedFile]]:
     """The files of each pack to write. Those that are large, or would be alone, are left out."""
-    done: list[list[StagedFile]] = []
-    filling: dict[str, tuple[list[StagedFile], int]] = {}
+    all_groups: list[list[StagedFile]] = []
+    open_groups: dict[str, tuple[list[StagedFile], int]] = {}
     for file in files:
         if file.length <= PART_BYTES:
-            group, size = filling.get(file.topic_id, ([], PACK_BYTES))
+            group, size = open_groups.get(file.topic_id, ([], PACK_BYTES))
             if size + file.length > PACK_BYTES:
                 group = []
                 size = 0
-                done.append(group)
+                all_groups.append(group)
             group.append(file)
-            filling[file.topic_id] = group, size + file.length
-    return [each for each in done if len(each) > 1]
+            open_groups[file.topic_id] = group, size + file.length
+    return [group for group in all_groups if len(group) > 1]
 
 
 def as_parts(files: Sequence[File]) -> list[File]:

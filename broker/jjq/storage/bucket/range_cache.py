@@ -51,7 +51,7 @@ class RangeCache:
     def forget(self, file: ObjectFile) -> None:
         """Drops an object's ranges after a failed checksum."""
         with self._mutex:
-            for key in [each for each in self._ranges if each[0] == file.key]:
+            for key in [range_key for range_key in self._ranges if range_key[0] == file.key]:
                 self.bytes -= len(self._ranges.pop(key))
 
 

@@ -80,9 +80,10 @@ class ColdReader(SealedReader):
         self._file = file or objects.open(segment.key)
         self._mutex = threading.Lock()
         self._fetches: OrderedDict[_Run, _Fetch] = OrderedDict()  # least recently used first
-        self._finished: _Run | None = None
-        self._ahead: tuple[int, int, Columns | None] | None = None  # the run, end and columns of the last read-ahead
-        self._latest: tuple[int, Columns | None, pa.RecordBatch] | None = None  # an uncompressed batch
+        self._finished_run: _Run | None = None
+        # The run, end and columns of the last read-ahead.
+        self._last_read_ahead: tuple[int, int, Columns | None] | None = None
+        self._latest_batch: tuple[int, Columns | None, pa.RecordBatch] | None = None  # an uncompressed batch
         self.is_exhausted = False  # whether the latest scan has reached the end of the file
         # A cache can limit the read-ahead of large batches. It gets this file, a batch's number and the columns.
         self.may_prefetch: Callable[[ColdReader, int, Columns | None], bool] | None = None
@@ -100,9 +101,9 @@ class ColdReader(SealedReader):
 
     def _file_head(self, schema: pa.Schema | None, tail: bytes) -> bytes:
         if schema is not None:
-            expected = MAGIC + fmt.stream_head(schema)
-            if fmt.crc32c(tail, fmt.crc32c(expected)) == self.segment.meta_crc:
-                return expected  # saves a request
+            expected_head = MAGIC + fmt.stream_head(schema)
+            if fmt.crc32c(tail, fmt.crc32c(expected_head)) == self.segment.meta_crc:
+                return expected_head  # saves a request
         start = bytes(self._range(0, min(_TAIL_BYTES, self.segment.length)))
         length = min(len(MAGIC) + 8 + flatbuffers.metadata_length(start[len(MAGIC) :]), self.segment.length)
         return start[:length] if length <= len(start) else bytes(self._range(0, length))
@@ -137,7 +138,7 @@ class ColdReader(SealedReader):
         run = bisect.bisect_right(self._edges, number) - 1
         return run, None if columns is None or not self._entries or (run, None) in self._fetches else columns
 
-    def _start(self, run: _Run) -> _Fetch | None:
+    def _start_fetch(self, run: _Run) -> _Fetch | None:
         """Starts to fetch a run, unless it is cached or on its way. Returns None if it came with the footer."""
         numbers = range(*self._edges[run[0] : run[0] + 2])
         if self._blocks[numbers[0]][0] >= self._tail_at:
@@ -146,8 +147,8 @@ class ColdReader(SealedReader):
             fetch = self._fetches.get(run)
             if fetch is None or any(task.error for task in fetch.tasks):
                 self._drop_locked(run)
-                wanted = (span for number in numbers for span in self.ranges(number, run[1]))
-                ranges = layout.join_ranges(wanted, _GAP_BYTES, _RUN_REQUESTS)
+                column_ranges = (byte_range for number in numbers for byte_range in self.ranges(number, run[1]))
+                ranges = layout.join_ranges(column_ranges, _GAP_BYTES, _RUN_REQUESTS)
                 fetch = self._fetches[run] = _Fetch(partial(CACHE.read, self.segment.uuid, self._file), ranges)
                 self.mapped += fetch.bytes
             self._fetches.move_to_end(run)
@@ -156,7 +157,7 @@ class ColdReader(SealedReader):
         return fetch
 
     def _fetch(self, number: int, columns: Columns | None) -> Callable[[int, int], pa.Buffer]:
-        if (fetch := self._start(self._run_of(number, columns))) is None:
+        if (fetch := self._start_fetch(self._run_of(number, columns))) is None:
             return self._range
         for task in fetch.tasks:
             task.result()  # now, so that a failed request is not taken for damage
@@ -173,7 +174,7 @@ class ColdReader(SealedReader):
             run = self._run_of(numbers[0], columns)
             if self._is_withheld(run, numbers[0], columns):
                 budget -= self._blocks[numbers[0]][2]
-            elif (fetch := self._start(run)) is not None:
+            elif (fetch := self._start_fetch(run)) is not None:
                 budget -= fetch.bytes if run[1] is None else max(fetch.bytes, len(fetch.tasks) * _REQUEST_BYTES)
             numbers = range(self._edges[run[0] + 1], numbers.stop)
         return budget
@@ -196,11 +197,11 @@ class ColdReader(SealedReader):
 
     def _approach(self, number: int, end: int, columns: Columns | None) -> None:
         run = self._run_of(number, columns)
-        if self._ahead != (run[0], end, columns):
-            self._ahead = run[0], end, columns
-            if self._finished != run and self.is_large(number):
+        if self._last_read_ahead != (run[0], end, columns):
+            self._last_read_ahead = run[0], end, columns
+            if self._finished_run != run and self.is_large(number):
                 with self._mutex:
-                    self._drop_locked(self._finished)
+                    self._drop_locked(self._finished_run)
             self.prefetch(self.segment.base + self._first_row(number), end, columns=columns)
 
     def _passed(self, number: int, offset: int, columns: Columns | None) -> None:
@@ -210,20 +211,20 @@ class ColdReader(SealedReader):
         if number + 1 < self._edges[run[0] + 1] or offset < self.segment.base + self._end_row(number):
             return
         with self._mutex:
-            if self._finished is not None and self._finished[0] < run[0]:
-                self._drop_locked(self._finished)
-            self._finished = run
+            if self._finished_run is not None and self._finished_run[0] < run[0]:
+                self._drop_locked(self._finished_run)
+            self._finished_run = run
             if CACHE.budget and number + 1 == len(self):  # open files must not add to a broker's own cache
                 self._drop_locked(run)
-                self._latest = None
+                self._latest_batch = None
 
     def batch(self, number: int, columns: Columns | None) -> pa.RecordBatch:
         # Unlike mapped pages, fetched bytes cannot change, so small reads of one batch share a verification.
-        latest = self._latest
-        if latest is not None and latest[:2] == (number, columns):
-            return latest[2]
+        cached_batch = self._latest_batch
+        if cached_batch is not None and cached_batch[:2] == (number, columns):
+            return cached_batch[2]
         batch = super().batch(number, columns)
-        self._latest = None if self.is_compressed(number) else (number, columns, batch)
+        self._latest_batch = None if self.is_compressed(number) else (number, columns, batch)
         return batch
 
     def damaged(self, why: str, number: int | None = None) -> DamagedSegment:
@@ -260,37 +261,39 @@ def read_ahead(
     slices: Sequence[Slice], open_file: OpenFile, columns_in: Callable[[SealedReader], Columns | None]
 ) -> Iterator[tuple[Slice, Callable[[], SealedReader]]]:
     """Yields each slice with a call that gives its file, while columns of the next few archived ones are fetched."""
-    groups = [list(group) for _, group in itertools.groupby(slices, lambda piece: piece.segment)]
-    sizes = [sum(piece.bytes for piece in group) for group in groups]
+    groups = [list(group) for _, group in itertools.groupby(slices, lambda log_slice: log_slice.segment)]
+    sizes = [sum(log_slice.bytes for log_slice in group) for group in groups]
 
-    def opened(piece: Slice) -> SealedReader:
-        if piece.segment is None:
+    def open_slice(log_slice: Slice) -> SealedReader:
+        if log_slice.segment is None:
             raise FileNotFoundError("the plan names no file")
-        return open_file(piece, piece.segment)
+        return open_file(log_slice, log_slice.segment)
 
-    def fetching(get: Callable[[], SealedReader], pieces: Sequence[Slice], budget: int) -> SealedReader:
-        if isinstance(file := get(), ColdReader) and (columns := columns_in(file)) != ():
-            for piece in pieces:
-                budget = file.prefetch(piece.start, piece.end, budget, columns)
+    def prefetch(get_file: Callable[[], SealedReader], next_slices: Sequence[Slice], budget: int) -> SealedReader:
+        if isinstance(file := get_file(), ColdReader) and (columns := columns_in(file)) != ():
+            for log_slice in next_slices:
+                budget = file.prefetch(log_slice.start, log_slice.end, budget, columns)
         return file
 
-    opening: dict[int, Task[SealedReader]] = {}
-    started: dict[int, Task[SealedReader]] = {}
+    open_tasks: dict[int, Task[SealedReader]] = {}
+    fetch_tasks: dict[int, Task[SealedReader]] = {}
     for index, group in enumerate(groups):
-        for later in range(index, min(index + 1 + SLICES_AHEAD, len(groups))):
-            if len(slices) > 1 and groups[later][0].cold_url and later not in started:
-                is_near = sum(sizes[index + 1 : later]) < READ_AHEAD_BYTES
-                if later not in opening and (is_near or later < index + _FILES_AHEAD):
-                    opening[later] = Task(partial(opened, groups[later][0]))
+        for number in range(index, min(index + 1 + SLICES_AHEAD, len(groups))):
+            if len(slices) > 1 and groups[number][0].cold_url and number not in fetch_tasks:
+                is_near = sum(sizes[index + 1 : number]) < READ_AHEAD_BYTES
+                if number not in open_tasks and (is_near or number < index + _FILES_AHEAD):
+                    open_tasks[number] = Task(partial(open_slice, groups[number][0]))
                 if is_near:
-                    first = partial(fetching, opening.pop(later).result, groups[later][:WIDTH], READ_AHEAD_BYTES // 2)
-                    started[later] = Task(first)
-        task = started.pop(index, None)
-        for at, piece in enumerate(group):
+                    call = partial(
+                        prefetch, open_tasks.pop(number).result, groups[number][:WIDTH], READ_AHEAD_BYTES // 2
+                    )
+                    fetch_tasks[number] = Task(call)
+        task = fetch_tasks.pop(index, None)
+        for position, log_slice in enumerate(group):
             if task is None:
-                yield piece, partial(opened, piece)
+                yield log_slice, partial(open_slice, log_slice)
             else:
-                yield piece, partial(fetching, task.result, group[at : at + WIDTH], READ_AHEAD_BYTES)
+                yield log_slice, partial(prefetch, task.result, group[position : position + WIDTH], READ_AHEAD_BYTES)
 
 
 def check_object(objects: ObjectStore, segment: Segment, on_bytes: Callable[[int], object] = int) -> None:
@@ -298,7 +301,7 @@ def check_object(objects: ObjectStore, segment: Segment, on_bytes: Callable[[int
     key = str(segment.key)
     file = objects.open(key)
     crc = 0
-    why: str | None = "the object does not match the checksum in the catalog"
+    reason: str | None = "the object does not match the checksum in the catalog"
     # Only intact bytes are safe to decode, so they are kept until the checksum is known.
     with files.reading("TMPDIR"), tempfile.SpooledTemporaryFile(8 << 20) as copy:
         for chunk in file.chunks():
@@ -310,9 +313,9 @@ def check_object(objects: ObjectStore, segment: Segment, on_bytes: Callable[[int
         if (file.size, crc) == (segment.length, segment.crc):
             reader = pa.ipc.open_file(pa.PythonFile(copy, "r"), options=pa.ipc.IpcReadOptions(use_threads=False))
             batches = map(reader.get_batch, range(reader.num_record_batches))
-            why = next(filter(None, map(find_damage, batches)), None)
-    if why:
-        raise damaged(objects.location(key), 0, (segment.base, segment.end), why)
+            reason = next(filter(None, map(find_damage, batches)), None)
+    if reason:
+        raise damaged(objects.location(key), 0, (segment.base, segment.end), reason)
 
 
 def estimate_timestamp(segment: Segment, offset: int) -> int:

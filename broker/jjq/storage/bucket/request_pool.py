@@ -42,34 +42,34 @@ def ordered(
     `size` gives the bytes that a call transfers, so that fewer large transfers overlap. No call starts once a failure
     has been noticed, and none is still running when the generator has raised or been closed.
     """
-    running: deque[tuple[Task[Result], int]] = deque()
+    tasks: deque[tuple[Task[Result], int]] = deque()
 
-    def oldest() -> Result:
-        running[0][0].wait()
-        return running.popleft()[0].result()
+    def take_oldest() -> Result:
+        tasks[0][0].wait()
+        return tasks.popleft()[0].result()
 
     def is_blocked(weight: int) -> bool:
-        is_full = len(running) >= WIDTH or weight + sum(each for _, each in running) > BYTES_IN_FLIGHT
-        return is_full or any(task.error is not None for task, _ in running)
+        is_full = len(tasks) >= WIDTH or weight + sum(task_bytes for _, task_bytes in tasks) > BYTES_IN_FLIGHT
+        return is_full or any(task.error is not None for task, _ in tasks)
 
     try:
         for item in items:
             weight = 0 if size is None else min(size(item), _STREAM_BYTES)
             slots = _slots
-            while not (has_slot := not is_blocked(weight) and slots.acquire(blocking=False)) and running:
-                yield oldest()
+            while not (has_slot := not is_blocked(weight) and slots.acquire(blocking=False)) and tasks:
+                yield take_oldest()
             if has_slot:
-                running.append((Task(partial(_holding, slots, call, item)), weight))
+                tasks.append((Task(partial(_call_and_release, slots, call, item)), weight))
             else:
                 yield call(item)
-        while running:
-            yield oldest()
+        while tasks:
+            yield take_oldest()
     finally:
-        for task, _ in running:
+        for task, _ in tasks:
             task.wait()
 
 
-def _holding(slots: threading.Semaphore, call: Callable[[Item], Result], item: Item) -> Result:
+def _call_and_release(slots: threading.Semaphore, call: Callable[[Item], Result], item: Item) -> Result:
     try:
         return call(item)
     finally:

@@ -26,18 +26,18 @@ class S3Lock:
 
     def reset(self) -> None:
         self._changed = threading.Condition()
-        self._running = 0
-        self._draining = 0
+        self._running_requests = 0
+        self._draining_threads = 0
 
     def __enter__(self) -> None:
         with self._changed:
-            self._changed.wait_for(lambda: not self._draining, _DRAIN_S)
-            self._running += 1
+            self._changed.wait_for(lambda: not self._draining_threads, _DRAIN_S)
+            self._running_requests += 1
 
     def __exit__(self, *_: object) -> None:
         with self._changed:
-            self._running -= 1
-            if not self._running:
+            self._running_requests -= 1
+            if not self._running_requests:
                 self._changed.notify_all()
 
     @contextlib.contextmanager
@@ -45,17 +45,17 @@ class S3Lock:
         """Wait until no request is running, and keep it so. Raises TimeoutError."""
         deadline = time.monotonic() + _WAIT_S
         with self._changed:
-            while not (self._drain_locked() or self._changed.wait_for(lambda: not self._running, _OPEN_S)):
+            while not (self._drain_locked() or self._changed.wait_for(lambda: not self._running_requests, _OPEN_S)):
                 if time.monotonic() > deadline:
                     raise TimeoutError("NETWORK_CONNECTION: earlier S3 requests of this process have not ended")
             yield
 
     def _drain_locked(self) -> bool:
-        self._draining += 1
+        self._draining_threads += 1
         try:
-            return self._changed.wait_for(lambda: not self._running, _DRAIN_S)
+            return self._changed.wait_for(lambda: not self._running_requests, _DRAIN_S)
         finally:
-            self._draining -= 1
+            self._draining_threads -= 1
             self._changed.notify_all()
 
 

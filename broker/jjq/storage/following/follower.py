@@ -62,10 +62,10 @@ class Tail(NamedTuple):
             return None
         if not max(offsets.start, batches[0].base) <= offset < offsets.end:
             return None
-        first = len(batches) - 1
-        while batches[first].base > offset:
-            first -= 1
-        return batches[first:]
+        index = len(batches) - 1
+        while batches[index].base > offset:
+            index -= 1
+        return batches[index:]
 
     def load_from(self, offset: int) -> int | None:
         """Where to start reading the active segment for a consumer at `offset`, or None if it lags too far."""

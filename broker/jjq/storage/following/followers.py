@@ -20,7 +20,7 @@ _PATIENCE_S = 1.0  # a reader waits this long for another reader's check, and th
 _SWEEP_SHARE = 20  # checks of all partitions use at most 1/20 (5%) of a core
 _NO_PARTITIONS: dict[int, Follower] = {}
 
-_Reading = list[tuple[Follower, int]]
+_ReadPositions = list[tuple[Follower, int]]
 _Reader = tuple[Collection[Key], set[Follower], weakref.ref[Listener]]
 
 
@@ -33,10 +33,11 @@ class Followers:
 
     def after_fork(self) -> None:
         self._mutex = threading.RLock()  # never held during I/O
-        self._checking = threading.Lock()
+        self._check_lock = threading.Lock()
         self._topics: dict[str, dict[int, Follower]] = {}
         self._readers: dict[weakref.ref[Listener], _Reader] = {}
-        self._collected: deque[weakref.ref[Listener]] = deque()  # listeners that were garbage-collected while open
+        # Listeners that were garbage-collected while open.
+        self._collected_listeners: deque[weakref.ref[Listener]] = deque()
         self._sizes: OrderedDict[Follower, int] = OrderedDict()  # the least recently written first
         self._sweep_at = 0.0
         self.size = 0
@@ -53,16 +54,19 @@ class Followers:
 
     def follow(self, listener: Listener, keys: Collection[Key]) -> bool:
         """Makes changes to exactly these partitions wake a listener. Returns False if it must also poll."""
-        known, followers, _ = self._readers.get(weakref.ref(listener), (None, set[Follower](), None))
-        due = self.watch.unwatched()
-        if known != keys:
-            reference = weakref.ref(listener, self._collected.append)
+        known_keys, followers, _ = self._readers.get(weakref.ref(listener), (None, set[Follower](), None))
+        to_check = self.watch.unwatched()
+        if known_keys != keys:
+            reference = weakref.ref(listener, self._collected_listeners.append)
             followers = self._assign(reference, keys)
-            due = [*due, *(follower for follower in followers if follower.tail is None and not self.watch.is_remote)]
-        if due:
+            to_check = [
+                *to_check,
+                *(follower for follower in followers if follower.tail is None and not self.watch.is_remote),
+            ]
+        if to_check:
             try:
-                with self._checking:
-                    self._check(due, with_starts=True)
+                with self._check_lock:
+                    self._check(to_check, with_starts=True)
             except BaseException:
                 self.leave(listener)  # so that the next call starts again
                 raise
@@ -82,36 +86,36 @@ class Followers:
             self._assign(reference, ())
 
     def _drop_collected(self) -> None:
-        while self._collected:
+        while self._collected_listeners:
             with self._mutex:
-                reference = self._collected.popleft() if self._collected else None
+                reference = self._collected_listeners.popleft() if self._collected_listeners else None
             if reference is not None:
                 self._assign(reference, ())
 
     def _assign(self, reference: weakref.ref[Listener], keys: Collection[Key]) -> set[Follower]:
         followers = set()
-        ended = []
+        ended_followers = []
         with self._mutex:
             # Reuse the listener's first weak reference. Once the listener is collected, no other one compares equal.
-            _, before, reference = self._readers.pop(reference, ((), set[Follower](), reference))
+            _, old_followers, reference = self._readers.pop(reference, ((), set[Follower](), reference))
             for key in keys:
                 follower = self.get(*key) or self._topics.setdefault(key[0], {}).setdefault(key[1], Follower(key))
                 follower.listeners.add(reference)
                 followers.add(follower)
             # Remove only after adding, because other threads treat a follower without listeners as ended.
-            for follower in before - followers:
+            for follower in old_followers - followers:
                 follower.listeners.discard(reference)
             if keys:
                 self._readers[reference] = keys, followers, reference
-            for follower in before:
+            for follower in old_followers:
                 if not follower.listeners:
                     topic_id, partition = follower.key
                     del self._topics[topic_id][partition]
                     if not self._topics[topic_id]:
                         del self._topics[topic_id]
                     self._set_locked(follower, None)
-                    ended.append(follower)
-        for follower in ended:
+                    ended_followers.append(follower)
+        for follower in ended_followers:
             self.watch.forget(follower)
         return followers
 
@@ -129,7 +133,7 @@ class Followers:
         """
         if (tails := self._poll(positions, wait) if may_block else self._peek(positions, wait)) is None:
             raise WouldBlock
-        found: list[Unread | None] = []
+        unread_tails: list[Unread | None] = []
         for (row, _, offset, lineage), tail in zip(positions, tails, strict=True):
             if (
                 tail is None
@@ -139,10 +143,10 @@ class Followers:
                 or (batches := tail.after(offset)) is None
                 or (batches and batches[-1].version > row.schema_version)
             ):
-                found.append(None)
+                unread_tails.append(None)
             else:
-                found.append(Unread(tail.offsets, batches))
-        return found
+                unread_tails.append(Unread(tail.offsets, batches))
+        return unread_tails
 
     def _peek(
         self, positions: Sequence[ReaderPosition], wait: Wait, *, has_received: bool = False
@@ -151,10 +155,10 @@ class Followers:
         now = time.monotonic()
         tails = []
         topics = self._topics
-        oldest = wait.oldest_check(now, self.watch.poll_s)
+        oldest_check = wait.oldest_check(now, self.watch.poll_s)
         for row, partition, offset, _ in positions:
             follower = topics.get(row.id, _NO_PARTITIONS).get(partition)
-            if follower is None or follower.is_stale(oldest) or (tail := follower.tail) is None:
+            if follower is None or follower.is_stale(oldest_check) or (tail := follower.tail) is None:
                 return None
             if offset != tail.offsets.end:
                 if tail.after(offset) is None:
@@ -176,16 +180,18 @@ class Followers:
         dispatch_unread()
         if (tails := self._peek(positions, wait)) is not None:
             return tails
-        found = [(self.get(row.id, partition), offset) for row, partition, offset, _ in positions]
-        reading = [(follower, offset) for follower, offset in found if follower and not _lags(follower.tail, offset)]
+        candidates = [(self.get(row.id, partition), offset) for row, partition, offset, _ in positions]
+        cached_reads = [
+            (follower, offset) for follower, offset in candidates if follower and not _lags(follower.tail, offset)
+        ]
         # If any position lags in a remote store, the reader must query the store anyway, and that query covers all.
-        must_ask_store = not reading or (self.watch.is_remote and len(reading) < len(found))
-        if must_ask_store or not self._update(reading, wait):
-            return [None] * len(found)
-        current = {follower: follower.tail for follower, _ in reading}
-        return [current.get(follower) if follower else None for follower, _ in found]
+        must_ask_store = not cached_reads or (self.watch.is_remote and len(cached_reads) < len(candidates))
+        if must_ask_store or not self._update(cached_reads, wait):
+            return [None] * len(candidates)
+        current_tails = {follower: follower.tail for follower, _ in cached_reads}
+        return [current_tails.get(follower) if follower else None for follower, _ in candidates]
 
-    def _update(self, reading: _Reading, wait: Wait) -> bool:
+    def _update(self, reads: _ReadPositions, wait: Wait) -> bool:
         """Check the store and load new records, unless another reader has just done so.
 
         Returns False if another reader's check does not finish in time.
@@ -193,24 +199,28 @@ class Followers:
         acquired: list[bool] = []
         try:
             # One call acquires the lock and records that, so an interrupt cannot come in between.
-            acquired.extend(map(self._checking.acquire, (True,), (_PATIENCE_S,)))
+            acquired.extend(map(self._check_lock.acquire, (True,), (_PATIENCE_S,)))
             if acquired[0]:
-                self._check_due(reading, wait)
-                self._load(reading)
+                self._check_due(reads, wait)
+                self._load(reads)
         finally:
             if acquired == [True]:
-                self._checking.release()
+                self._check_lock.release()
         return acquired[0]
 
-    def _check_due(self, reading: _Reading, wait: Wait) -> None:
+    def _check_due(self, reads: _ReadPositions, wait: Wait) -> None:
         now = time.monotonic()
         poll_s = self.watch.poll_s
         self.watch.receive()
-        oldest = wait.oldest_check(now, poll_s)
-        due = [each for each, offset in reading if each.is_stale(oldest) or each.may_have_lost(offset, wait, now)]
-        if not due:
+        oldest_check = wait.oldest_check(now, poll_s)
+        due_followers = [
+            follower
+            for follower, offset in reads
+            if follower.is_stale(oldest_check) or follower.may_have_lost(offset, wait, now)
+        ]
+        if not due_followers:
             return
-        is_idle = wait.is_last or any(0 < follower.checked_at < now - poll_s for follower in due)
+        is_idle = wait.is_last or any(0 < follower.checked_at < now - poll_s for follower in due_followers)
         if is_idle and now >= self._sweep_at:  # check all partitions, or each idle reader would soon check its own
             self._drop_collected()
             cpu_before = time.thread_time()
@@ -218,55 +228,55 @@ class Followers:
             self._sweep_at = now + _SWEEP_SHARE * (time.thread_time() - cpu_before)
         else:
             self._check(
-                [follower for follower, _ in reading] if self.watch.is_remote else due, now, with_starts=is_idle
+                [follower for follower, _ in reads] if self.watch.is_remote else due_followers, now, with_starts=is_idle
             )
 
-    def _check(self, followers: Iterable[Follower], began: float | None = None, *, with_starts: bool) -> None:
-        """Refresh the followers' tails. Pass `began` only if pending notifications were received after that time."""
-        if began is None:
-            began = time.monotonic()
+    def _check(self, followers: Iterable[Follower], started_at: float | None = None, *, with_starts: bool) -> None:
+        """Refresh the followers' tails. Pass `started_at` only if pending notifications were received after that time."""
+        if started_at is None:
+            started_at = time.monotonic()
             self.watch.receive()
-        before = {follower: (follower.notice, follower.tail) for follower in followers if follower.listeners}
+        old_states = {follower: (follower.notice, follower.tail) for follower in followers if follower.listeners}
         try:
-            tails = self.watch.check(list(before), with_starts=with_starts) if before else []
-            for (follower, (notice, earlier)), found in zip(before.items(), tails, strict=True):
+            tails = self.watch.check(list(old_states), with_starts=with_starts) if old_states else []
+            for (follower, (notice, initial_tail)), checked_tail in zip(old_states.items(), tails, strict=True):
                 with self._mutex:
-                    known, is_first = follower.tail, follower.checked_at < 0
-                    tail = _merged(known, found, earlier) if follower.listeners else None
-                    if tail is not known:
+                    cached_tail, is_first = follower.tail, follower.checked_at < 0
+                    tail = _merge_tails(cached_tail, checked_tail, initial_tail) if follower.listeners else None
+                    if tail is not cached_tail:
                         self._set_locked(follower, tail)
                     follower.seen = notice
-                    follower.checked_at = began
+                    follower.checked_at = started_at
                 if not follower.listeners:
                     self.watch.forget(follower)
-                elif tail is not known and not is_first:  # the notification may have been lost
-                    if not (tail and known and tail.tag == known.tag):
+                elif tail is not cached_tail and not is_first:  # the notification may have been lost
+                    if not (tail and cached_tail and tail.tag == cached_tail.tag):
                         follower.wake(is_append=False)
-                    elif tail.offsets.end != known.offsets.end:
+                    elif tail.offsets.end != cached_tail.offsets.end:
                         follower.wake(is_append=True)
         except BaseException:
-            for follower in before:
+            for follower in old_states:
                 follower.seen = -1
             raise
 
-    def _load(self, reading: _Reading) -> None:
+    def _load(self, reads: _ReadPositions) -> None:
         """Loads the records of active segments that the readers need and the tails lack."""
         # Sorted by falling offset, so the dict keeps each follower's lowest one.
-        lowest = dict(sorted(reading, key=lambda position: -position[1]))
-        wanted = []
-        for follower, offset in lowest.items():
+        lowest_offsets = dict(sorted(reads, key=lambda position: -position[1]))
+        requests = []
+        for follower, offset in lowest_offsets.items():
             tail = follower.tail
             if tail and tail.active and tail.after(offset) is None:
                 start = tail.load_from(offset)
                 if start is not None:
-                    wanted.append((follower, tail.active, start))
-        if not wanted:
+                    requests.append((follower, tail.active, start))
+        if not requests:
             return
-        for (follower, _, _), batch in zip(wanted, self.watch.load(wanted), strict=True):
+        for (follower, _, _), batch in zip(requests, self.watch.load(requests), strict=True):
             with self._mutex:
                 tail = follower.tail
                 if batch is not None and tail is not None:
-                    self._set_locked(follower, tail._replace(batches=_spliced(tail.batches, batch)))
+                    self._set_locked(follower, tail._replace(batches=_splice_batch(tail.batches, batch)))
 
     # Writing
 
@@ -277,16 +287,22 @@ class Followers:
         """
         with self._mutex:
             tail = follower.tail
-            if follows := tail is not None and tail.tag == tag and tail.offsets.end == batches[0].base:
+            if continues_tail := tail is not None and tail.tag == tag and tail.offsets.end == batches[0].base:
                 assert tail is not None
                 for batch in batches:
                     batch.valid_at = valid_at
-                old = tail.offsets
-                held = tail.batches
-                held = (*held, *batches) if held and held[-1].end == old.end else tuple(batches)
-                offsets = PartitionOffsets(old.partition, old.start, batches[-1].end, old.lineage)
-                self._set_locked(follower, Tail(offsets, tail.name, tail.partitions, tag, tail.active, held))
-        if follows:
+                old_offsets = tail.offsets
+                cached_batches = tail.batches
+                cached_batches = (
+                    (*cached_batches, *batches)
+                    if cached_batches and cached_batches[-1].end == old_offsets.end
+                    else tuple(batches)
+                )
+                offsets = PartitionOffsets(
+                    old_offsets.partition, old_offsets.start, batches[-1].end, old_offsets.lineage
+                )
+                self._set_locked(follower, Tail(offsets, tail.name, tail.partitions, tag, tail.active, cached_batches))
+        if continues_tail:
             follower.wake(is_append=True)
         else:
             follower.notify(is_append=True)
@@ -296,21 +312,21 @@ class Followers:
         """Replaces a tail, and keeps the batches of all followers within the budget."""
         self.size -= self._sizes.pop(follower, 0)
         if tail is not None and (batches := tail.batches):
-            size = _memory(batches)
+            size = _estimate_memory(batches)
             while len(batches) > 1 and (len(batches) > _MAX_BATCHES or size > MEMORY_BYTES // 8):
                 batches = batches[len(batches) // 2 :]
                 tail = tail._replace(batches=batches)
-                size = _memory(batches)
+                size = _estimate_memory(batches)
             self._sizes[follower] = size
             self.size += size
         follower.tail = tail
         while self.size > MEMORY_BYTES and self._sizes:
-            oldest, size = self._sizes.popitem(last=False)
+            victim, size = self._sizes.popitem(last=False)
             self.size -= size
-            oldest.tail = oldest.tail and oldest.tail._replace(batches=())
+            victim.tail = victim.tail and victim.tail._replace(batches=())
 
 
-def _memory(batches: Sequence[RecentBatch]) -> int:
+def _estimate_memory(batches: Sequence[RecentBatch]) -> int:
     """Estimate the batches' memory, including Python objects and the converted copies kept for consumers."""
     return 4 * sum([batch.size for batch in batches]) + 300 * (batches[-1].end - batches[0].base)
 
@@ -322,28 +338,32 @@ def _lags(tail: Tail | None, offset: int) -> bool:
     return tail.after(offset) is None and tail.load_from(offset) is None
 
 
-def _merged(known: Tail | None, found: Tail | None, earlier: Tail | None) -> Tail | None:
-    """Combine the tail that a check `found` with the `known` one, keeping this process's appends during the check.
+def _merge_tails(cached_tail: Tail | None, new_tail: Tail | None, initial_tail: Tail | None) -> Tail | None:
+    """Combine the tail that a check found with the cached one, keeping this process's appends during the check.
 
-    `earlier` is the tail that was known when the check began.
+    `initial_tail` is the tail that was known when the check began.
     """
-    if known is None or found is None or earlier is None or found is known:
-        return found
-    offsets = found.offsets
-    if found.tag != known.tag or offsets.lineage != known.offsets.lineage or offsets.end < earlier.offsets.end:
-        return found
-    if offsets.end < known.offsets.end:
-        offsets = PartitionOffsets(offsets.partition, offsets.start, known.offsets.end, offsets.lineage)
-    merged = Tail(offsets, found.name, found.partitions, found.tag, found.active, known.batches)
-    return known if merged == known else merged
+    if cached_tail is None or new_tail is None or initial_tail is None or new_tail is cached_tail:
+        return new_tail
+    offsets = new_tail.offsets
+    if (
+        new_tail.tag != cached_tail.tag
+        or offsets.lineage != cached_tail.offsets.lineage
+        or offsets.end < initial_tail.offsets.end
+    ):
+        return new_tail
+    if offsets.end < cached_tail.offsets.end:
+        offsets = PartitionOffsets(offsets.partition, offsets.start, cached_tail.offsets.end, offsets.lineage)
+    merged_tail = Tail(offsets, new_tail.name, new_tail.partitions, new_tail.tag, new_tail.active, cached_tail.batches)
+    return cached_tail if merged_tail == cached_tail else merged_tail
 
 
-def _spliced(batches: tuple[RecentBatch, ...], loaded: RecentBatch) -> tuple[RecentBatch, ...]:
+def _splice_batch(batches: tuple[RecentBatch, ...], loaded: RecentBatch) -> tuple[RecentBatch, ...]:
     """Return the loaded batch, together with the cached batches that adjoin it on either side."""
-    before = [batch for batch in batches if batch.end <= loaded.base]
-    after = [batch for batch in batches if batch.base >= loaded.end]
+    earlier_batches = [batch for batch in batches if batch.end <= loaded.base]
+    later_batches = [batch for batch in batches if batch.base >= loaded.end]
     return (
-        *(before if before and before[-1].end == loaded.base else ()),
+        *(earlier_batches if earlier_batches and earlier_batches[-1].end == loaded.base else ()),
         loaded,
-        *(after if after and after[0].base == loaded.end else ()),
+        *(later_batches if later_batches and later_batches[0].base == loaded.end else ()),
     )

@@ -48,10 +48,10 @@ class RecentBatch:
 
     def form(self, key: Hashable, convert: Callable[[], Form]) -> Form:
         """Return the conversion named `key`. Only the first consumer to ask for it calls `convert`."""
-        found: Form | None = self.forms.get(key)
-        if found is None:
-            found = self.forms[key] = convert()
-        return found
+        conversion: Form | None = self.forms.get(key)
+        if conversion is None:
+            conversion = self.forms[key] = convert()
+        return conversion
 
     def values(self, version: int) -> Values | None:
         """The records as Python values of a schema version, or None if the caller must convert `columns`."""
@@ -67,9 +67,9 @@ class RecentBatch:
 
     def columns(self, topic: str, partition: int, user: pa.Schema, metadata: Sequence[str]) -> pa.RecordBatch:
         """The records as `LogReader.read` gives them."""
-        part = Slice("", topic, partition, self.base, self.end, 0, 0)
+        log_slice = Slice("", topic, partition, self.base, self.end, 0, 0)
         output = output_schema(user, metadata)
-        return project(self.form("physical", self._physical), self.schema, self.base, part, user, metadata, output)
+        return project(self.form("physical", self._physical), self.schema, self.base, log_slice, user, metadata, output)
 
     def _physical(self) -> pa.RecordBatch:
         data = self._data
@@ -81,12 +81,12 @@ class RecentBatch:
 
 def from_scan(scan: Batches, start: int, end: int, metadata: TopicMetadataSource, version: int) -> RecentBatch | None:
     """A copy of `[start, end)` from a stream's batches, or None if the range is too large or incomplete."""
-    pieces = []
+    batches = []
     size = 0
     for base, batch in scan:
-        pieces.append(batch.slice(max(0, start - base), end - max(start, base)))
+        batches.append(batch.slice(max(0, start - base), end - max(start, base)))
         if (size := size + batch.get_total_buffer_size()) > MAX_BYTES:
             return None
-    if sum(map(len, pieces)) != end - start:
+    if sum(map(len, batches)) != end - start:
         return None
-    return RecentBatch(start, end - start, pa.concat_batches(pieces), size, metadata, version)
+    return RecentBatch(start, end - start, pa.concat_batches(batches), size, metadata, version)

@@ -36,9 +36,9 @@ class Waiting:
 
     def __init__(self, listener: Listener, seconds: float | None = None, poll_s: float | None = None) -> None:
         self._listener = listener
-        self._began = time.monotonic()
+        self._started_at = time.monotonic()
         self._poll_s = poll_s
-        self._deadline = math.inf if seconds is None else self._began + seconds
+        self._deadline = math.inf if seconds is None else self._started_at + seconds
         self._token = 0
         self._backoff: Backoff | None = None
 
@@ -47,11 +47,11 @@ class Waiting:
         return max(0.0, self._deadline - time.monotonic())
 
     def next_attempt(self) -> Wait:
-        return Wait(self._began, time.monotonic() >= self._deadline)
+        return Wait(self._started_at, time.monotonic() >= self._deadline)
 
     def stop(self) -> None:
         """Makes the next attempt the last. Any thread may call it."""
-        self._deadline = self._began
+        self._deadline = self._started_at
         self._listener.wake()
 
     def until(
@@ -59,21 +59,21 @@ class Waiting:
     ) -> Found:
         """The blocking form. With `is_armed`, the caller has armed the listener and called `read_in_background`."""
         listener = self._listener
-        wait = Wait(self._began)
-        arms = False  # an attempt that is likely to succeed comes before arming, which costs as much
+        wait = Wait(self._started_at)
+        should_arm = False  # an attempt that is likely to succeed comes before arming, which costs as much
         while True:
-            token = listener.arm() if arms else listener.token
-            began = time.monotonic()
-            if (found := attempt(wait)) or wait.is_last:
-                return found
-            if not (arms or is_armed):
-                arms = True
+            token = listener.arm() if should_arm else listener.token
+            started_at = time.monotonic()
+            if (outcome := attempt(wait)) or wait.is_last:
+                return outcome
+            if not (should_arm or is_armed):
+                should_arm = True
                 continue
-            pause = min(self._pause_s(time.monotonic() - began), longest(), self.left_s)
+            pause = min(self._pause_s(time.monotonic() - started_at), longest(), self.left_s)
             if is_armed:
                 listener.wait(functools.partial(listener.woken, token), pause)
             else:
-                arms = pause > 0 and not listener.sleep(token, pause)
+                should_arm = pause > 0 and not listener.sleep(token, pause)
             wait = self.next_attempt()
 
     async def until_async(
@@ -82,10 +82,10 @@ class Waiting:
         """The awaitable form, which occupies no thread while it sleeps. The listener must be armed."""
         while True:
             self._token, wait = self._listener.token, self.next_attempt()
-            if (found := await attempt(wait)) or wait.is_last:
-                return found
-            if left := self.left_s:
-                await self._listener.sleep_async(self._token, min(self._pause_s(), longest(), left + _TIMER_S))
+            if (outcome := await attempt(wait)) or wait.is_last:
+                return outcome
+            if left_s := self.left_s:
+                await self._listener.sleep_async(self._token, min(self._pause_s(), longest(), left_s + _TIMER_S))
 
     async def until_in_thread(
         self,

@@ -67,7 +67,7 @@ from jjq.history.run_ids import PER_TABLE, RunId, run_with_call
 from jjq.history.sink_letters import POSITION_HEADER, TRUNCATED_HEADER, TargetPosition
 from jjq.history.versions import ANY_VERSION, Change
 from jjq.history.versions import UNKNOWN as UNKNOWN_REPLACEMENT
-from jjq.model import TablePart, TableRead, TableSnapshot, check_name, visible_name
+from jjq.model import LogPosition, TablePart, TableRead, TableSnapshot, check_name, visible_name
 from jjq.pipe_settings import Decoding
 from jjq.plans.corrections import Correction
 from jjq.plans.edits import EditRecords
@@ -80,7 +80,7 @@ from jjq.plans.provenance import Provenance
 from jjq.plans.rebasing import rebase
 from jjq.plans.target import DATABASE_BYTES, Owner
 from jjq.scans.as_of import ends_as_of
-from jjq.scans.backdated import count_older_rows, spans_by_time
+from jjq.scans.backdated import OffsetInterval, count_older_rows, spans_by_time
 from jjq.scans.change_feed import CHANGE_TYPE, INSERT, check_feed, read_feed
 from jjq.scans.dividing import Divided, divide, plan_pieces
 from jjq.scans.feed_commits import (
@@ -165,7 +165,9 @@ __all__ = [
     "Junction",
     "KeyFormat",
     "LogAccess",
+    "LogPosition",
     "Matches",
+    "OffsetInterval",
     "OneOf",
     "Overwrite",
     "Owner",

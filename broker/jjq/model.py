@@ -30,9 +30,15 @@ from jjq.history.topic_row import SWAP as SWAP
 from jjq.history.topic_row import TopicRow as TopicRow
 
 EPHEMERAL = "#ephemeral"
-Place = tuple[int, int]  # next offset, lineage
 TAKE_BYTES = 64 << 20  # default limit of one poll or receive; equals the default record size limit
 _ID = re.compile(r"[0-9a-f]{32}")
+
+
+class LogPosition(NamedTuple):
+    """The next offset to read in a partition, and the lineage in which that offset is valid."""
+
+    offset: int
+    lineage: int
 
 
 class Position(NamedTuple):

@@ -11,7 +11,7 @@ from jjq.base.checks import check_int, short_repr
 from jjq.base.pickling import loads_older_pickles
 from jjq.config import EMPTIED
 from jjq.errors import InvalidArgument
-from jjq.model import PartitionOffsets, Place, TopicRow, is_id
+from jjq.model import LogPosition, PartitionOffsets, TopicRow, is_id
 
 
 class _Topic(Protocol):
@@ -31,7 +31,7 @@ class ReadPoint:
 
     topic_id: str
     topic: str
-    places: tuple[Place, ...]
+    places: tuple[tuple[int, int], ...]  # plain tuples, as in released reprs and pickles
     emptied_at: int
     # The sum of the start offsets, and the time of the last redaction. The JSON has only that time, and only for a
     # redacted topic, so that it otherwise keeps the form that older versions read.
@@ -57,6 +57,12 @@ class ReadPoint:
     def ends(self) -> dict[int, int]:
         """The end offsets by partition, as the `end` of a read takes them."""
         return {partition: end for partition, (end, _) in enumerate(self.places)}
+
+    def _end_position(self, partition: int) -> LogPosition:
+        return LogPosition(*self.places[partition])
+
+    def _end_positions(self) -> dict[int, LogPosition]:
+        return {partition: LogPosition(end, lineage) for partition, (end, lineage) in enumerate(self.places)}
 
     def to_json(self) -> str:
         values = [getattr(self, member.name) for member in fields(self) if member.compare]

@@ -28,8 +28,8 @@ from jjq.errors import JjqError, TopicExists, TopicNotFound
 from jjq.model import (
     EPHEMERAL,
     Commit,
+    LogPosition,
     ObjectInfo,
-    Place,
     Record,
     Slice,
     StagedFile,
@@ -94,7 +94,7 @@ class Backend(Protocol):
     def see_files(self, directory: Path) -> None: ...
     def await_records(self, ends: Sequence[tuple[str, int, int]], seconds: float) -> bool: ...
     def follow(
-        self, topic: Topic, places: Mapping[int, Place], columns: Sequence[str] | None, new_partitions: bool
+        self, topic: Topic, places: Mapping[int, LogPosition], columns: Sequence[str] | None, new_partitions: bool
     ) -> Iterator[list[Record]]: ...
     def stage(self, default_partition: int, owner: tuple[str, int] | None, inline_bytes: int) -> Stage: ...
     def commit(self, request: CommitRequest) -> Commit: ...

@@ -9,29 +9,29 @@ from jjq.access.kept_offsets import resume_at, translate
 from jjq.api.backend import Backend
 from jjq.api.topic import Topic
 from jjq.errors import TopicDeleted
-from jjq.model import PartitionOffsets, Place, Record, TopicRow
+from jjq.model import LogPosition, PartitionOffsets, Record, TopicRow
 
 
 def resumed(
-    row: TopicRow, offsets: Sequence[PartitionOffsets], old: TopicRow | str, reached: Mapping[int, Place]
-) -> dict[int, Place]:
+    row: TopicRow, offsets: Sequence[PartitionOffsets], old: TopicRow | str, reached: Mapping[int, LogPosition]
+) -> dict[int, LogPosition]:
     """Returns where a subscription continues after a correction, which can change the offsets of records.
 
     `old` is the topic before the correction, or its ID, and `row` is the topic after it. `reached` has the
     subscription's positions in `old`.
     """
-    positions = {bounds.partition: (bounds.start, bounds.lineage) for bounds in offsets}
+    positions = {bounds.partition: LogPosition(bounds.start, bounds.lineage) for bounds in offsets}
     for partition in reached.keys() & positions.keys():
         start, lineage = positions[partition]
         old_offset, _ = reached[partition]
         offset = resume_at(row, old, partition, old_offset)
-        positions[partition] = max(start, offset), lineage
+        positions[partition] = LogPosition(max(start, offset), lineage)
     return positions
 
 
 def in_successor(
     topic: Topic, offsets: Mapping[int, int], *, new_partitions: bool = True
-) -> tuple[Topic, dict[int, Place]] | None:
+) -> tuple[Topic, dict[int, LogPosition]] | None:
     """Returns the topic that a correction has put in place of `topic`, and the matching positions in it.
 
     Returns None if there is no such topic, or if its offsets differ and a position is before a removed row.
@@ -54,20 +54,20 @@ def in_successor(
         with contextlib.suppress(TopicDeleted):  # it was corrected again
             bounds = successor.offsets()
             return successor, {
-                partition: (offset, bounds[partition].lineage) for partition, offset in new_offsets.items()
+                partition: LogPosition(offset, bounds[partition].lineage) for partition, offset in new_offsets.items()
             }
 
 
 def across_corrections(
     backend: Backend,
     topic: Topic,
-    places: Mapping[int, Place],
+    places: Mapping[int, LogPosition],
     columns: Sequence[str] | None,
     new_partitions: bool,
 ) -> Iterator[list[Record]]:
     """Follows the topic, and then each successor. No push may move the handle `topic`."""
     places = {
-        partition: (resume_at(topic.row, None, partition, offset), lineage)
+        partition: LogPosition(resume_at(topic.row, None, partition, offset), lineage)
         for partition, (offset, lineage) in places.items()
     }
     while True:

@@ -45,6 +45,7 @@ from jjq.history.continuation import Copied
 from jjq.history.swap_record import Backdated
 from jjq.history.versions import Version
 from jjq.model import (
+    LogPosition,
     PartitionOffsets,
     Position,
     PositionRange,
@@ -56,7 +57,7 @@ from jjq.model import (
     TopicRow,
     make_position,
 )
-from jjq.scans.backdated import plan_spans, spans_by_time, warn_of_untrimmed
+from jjq.scans.backdated import OffsetInterval, plan_spans, spans_by_time, warn_of_untrimmed
 from jjq.scans.change_feed import open_feed
 from jjq.scans.listing import list_versions, warn_of_newer
 from jjq.scans.lookups import current_rows
@@ -582,7 +583,7 @@ class Topic(HidesInternals, TableSource):
             if self.partitions != len(read_partitions):
                 return self._plan_read(start, end, columns, metadata, partitions, on_data_loss)
         ranges = {
-            partition: (start_offsets[partition], max(start_offsets[partition], end_offsets[partition]))
+            partition: OffsetInterval(start_offsets[partition], max(start_offsets[partition], end_offsets[partition]))
             for partition in read_partitions
         }
         log = LogAccess(self, skip=not raises_on_loss)
@@ -713,6 +714,8 @@ class Topic(HidesInternals, TableSource):
         """Ends a scan at the offsets `end`, and at any producer times."""
         offsets = self.offsets()
         end_offsets = self.resolve(end, end=True)
-        end_positions = {bounds.partition: (end_offsets[bounds.partition], bounds.lineage) for bounds in offsets}
+        end_positions = {
+            bounds.partition: LogPosition(end_offsets[bounds.partition], bounds.lineage) for bounds in offsets
+        }
         end_times = {partition: iso(time_us) for partition, time_us in times.items()}
         return replace(scan, end=end_times or scan.end, ends=end_positions)

@@ -18,7 +18,7 @@ from jjq.catalog.channels import ChannelState, channel_row, set_append_only
 from jjq.catalog.continuations import numbered_by
 from jjq.catalog.groups import GroupCatalog
 from jjq.catalog.history import HistoryCatalog
-from jjq.catalog.leases import Place, inserted_id
+from jjq.catalog.leases import inserted_id
 from jjq.catalog.meta_keys import Key, Meta, Owner, owned_by
 from jjq.catalog.objects import ObjectCatalog
 from jjq.catalog.rows import (
@@ -49,6 +49,7 @@ from jjq.history.epochs import TopicLineages
 from jjq.history.run_ids import PER_TABLE
 from jjq.model import (
     ChannelRow,
+    LogPosition,
     Segment,
     SubscriberRow,
     TopicRow,
@@ -421,12 +422,10 @@ class Catalog:
         return [SubscriberRow(*row) for row in self.driver.rows("subscribers")]
 
     @transaction
-    def add_subscriber(
-        self, row: SubscriberRow, cursors: Mapping[int, tuple[int, int]], topic: str | None = None
-    ) -> bool:
+    def add_subscriber(self, row: SubscriberRow, cursors: Mapping[int, LogPosition], topic: str | None = None) -> bool:
         """Returns False if the name is taken. Raises TopicDeleted if its topic no longer has the name `topic`.
 
-        `cursors` holds (next offset, lineage) by partition. Partitions missing from it start at offset 0.
+        Partitions missing from `cursors` start at offset 0.
         """
         with self.driver.write(durable=True) as tx:
             if tx.row("subscriber", name=row.name):
@@ -442,9 +441,9 @@ class Catalog:
         with self.driver.write(durable=True) as tx:
             return drop_subscriber(tx, subscriber_id)
 
-    def cursors(self, subscriber_id: str) -> dict[int, tuple[int, int]]:
+    def cursors(self, subscriber_id: str) -> dict[int, LogPosition]:
         rows = self.driver.rows("cursors", subscriber_id=subscriber_id)
-        return {row[0]: (row[1], row[2]) for row in rows}
+        return {partition: LogPosition(offset, lineage) for partition, offset, lineage in rows}
 
     def move_cursor(self, subscriber_id: str, partition: int, expected: int, offset: int, lineage: int) -> bool:
         """Compare-and-set. Returns False if the cursor has left `expected` or the partition has left `lineage`."""
@@ -465,7 +464,7 @@ class Catalog:
 
     @transaction
     def set_cursors(
-        self, subscriber_id: str, cursors: Mapping[int, Place], *, only_forward: bool, seeks: int | None = None
+        self, subscriber_id: str, cursors: Mapping[int, LogPosition], *, only_forward: bool, seeks: int | None = None
     ) -> bool:
         """Moves the cursors. With `only_forward`, it never moves them back. A later lineage counts as forward.
 
@@ -498,12 +497,15 @@ class Catalog:
     def channel_state(self, row: ChannelRow) -> ChannelState:
         return ChannelState(self.driver, row)
 
-    def channel_positions(self, channel_id: int) -> dict[int, Place]:
+    def channel_positions(self, channel_id: int) -> dict[int, LogPosition]:
         """Returns (fetch offset, lineage) by partition, or nothing if the channel was deleted."""
-        return {row[0]: (row[1], row[2]) for row in self.driver.rows("channel_places", channel_id=channel_id)}
+        rows = self.driver.rows("channel_places", channel_id=channel_id)
+        return {partition: LogPosition(offset, lineage) for partition, offset, lineage in rows}
 
     @transaction
-    def add_channel(self, row: ChannelRow, positions: Mapping[int, Place], append_only: bool = False) -> int | None:
+    def add_channel(
+        self, row: ChannelRow, positions: Mapping[int, LogPosition], append_only: bool = False
+    ) -> int | None:
         """Returns the new ID, or None if the name is taken. Partitions missing from `positions` start at offset 0."""
         with self.driver.write(durable=True) as tx:
             check_current(tx, row.topic_id, row.topic)
@@ -544,7 +546,7 @@ def _read_seek_count(reads: Statements | Driver, subscriber_id: str) -> int | No
     return None if row is None else int(row[0] or 0)
 
 
-def _cursor_values(subscriber_id: str, cursors: Mapping[int, Place]) -> list[dict[str, object]]:
+def _cursor_values(subscriber_id: str, cursors: Mapping[int, LogPosition]) -> list[dict[str, object]]:
     return [
         {"subscriber_id": subscriber_id, "partition": partition, "next_offset": offset, "lineage": lineage}
         for partition, (offset, lineage) in cursors.items()

@@ -22,7 +22,6 @@ from jjq.catalog.leases import (
     Lease,
     LeaseChanges,
     Mark,
-    Place,
     State,
     lease_of,
     part_of,
@@ -32,7 +31,7 @@ from jjq.catalog.leases import (
 from jjq.catalog.meta_keys import Meta, Owner, owned_by
 from jjq.catalog.rows import Driver, Statements, transaction
 from jjq.errors import ChannelNotFound, TopicDeleted
-from jjq.model import ChannelRow
+from jjq.model import ChannelRow, LogPosition
 
 _HANDOVER_US = 1_000_000  # twice the time for which a worker trusts a confirmed lease
 
@@ -109,7 +108,7 @@ class ChannelState:
         return True
 
     @transaction
-    def empty(self, end_positions: Mapping[int, Place]) -> None:
+    def empty(self, end_positions: Mapping[int, LogPosition]) -> None:
         """Drops all leases and advances each partition to its position in `end_positions`, unless it is already past it."""
         with self._driver.write(durable=True) as tx:
             positions = self._read_positions(tx)
@@ -118,9 +117,10 @@ class ChannelState:
             tx.run("drop_channel_leases", channel_id=self.id)
             moves = []
             for partition, (end, lineage) in end_positions.items():
-                offset, old_lineage = positions[partition]
-                target = end if lineage > old_lineage else max(end, offset), max(lineage, old_lineage)
-                moves.append(self._move_values(partition, (offset, old_lineage), target, 0))
+                position = positions[partition]
+                target_offset = end if lineage > position.lineage else max(end, position.offset)
+                target = LogPosition(target_offset, max(lineage, position.lineage))
+                moves.append(self._move_values(partition, position, target, 0))
             tx.run_many("place_channel", moves)
 
     @transaction
@@ -141,16 +141,17 @@ class ChannelState:
             raise self.gone(self._driver)
         return state_of(row)
 
-    def places(self) -> dict[int, Place]:
+    def places(self) -> dict[int, LogPosition]:
         """Returns the fetch positions by partition."""
         positions = self._read_positions(self._driver)
         if not positions:
             raise self.gone(self._driver)
         return positions
 
-    def first_unfinished(self) -> dict[int, Place]:
+    def first_unfinished(self) -> dict[int, LogPosition]:
         """Returns each partition's first position that is leased or not yet fetched."""
-        return {row[0]: (row[1], row[2]) for row in self._driver.rows("first_unfinished", channel_id=self.id)}
+        rows = self._driver.rows("first_unfinished", channel_id=self.id)
+        return {partition: LogPosition(offset, lineage) for partition, offset, lineage in rows}
 
     def exists(self, tx: Statements) -> bool:
         return tx.row("channel_by_id", channel_id=self.id) is not None
@@ -159,8 +160,9 @@ class ChannelState:
         if not self.exists(tx):
             raise self.gone(tx)
 
-    def _read_positions(self, tx: Statements | Driver) -> dict[int, Place]:
-        return {row[0]: (row[1], row[2]) for row in tx.rows("channel_places", channel_id=self.id)}
+    def _read_positions(self, tx: Statements | Driver) -> dict[int, LogPosition]:
+        rows = tx.rows("channel_places", channel_id=self.id)
+        return {partition: LogPosition(offset, lineage) for partition, offset, lineage in rows}
 
     # Consumers
 
@@ -196,13 +198,13 @@ class ChannelState:
     # Delivering
 
     @transaction
-    def place(self, partition: int, expected: Place, target: Place, lost: int) -> bool:
+    def place(self, partition: int, expected: LogPosition, target: LogPosition, lost: int) -> bool:
         """Advances a fetch position past `lost` missing records. Returns False if it was not at `expected`."""
         with self._driver.write(durable=False) as tx:
             return self._set_position(tx, partition, expected, target, lost)
 
     @transaction
-    def rewind_position(self, partition: int, expected: Place, target: Place) -> int | None:
+    def rewind_position(self, partition: int, expected: LogPosition, target: LogPosition) -> int | None:
         """Rewinds a fetch position to the end of a truncated partition and drops the leased records beyond it.
 
         Returns how many of them were unfinished, or None, without changes, if the position was not at `expected`.
@@ -211,10 +213,10 @@ class ChannelState:
             lost_records, changes = 0, LeaseChanges(tx, self.id)
             if not self._set_position(tx, partition, expected, target, 0):
                 return None
-            for row in tx.rows("leases_beyond", channel_id=self.id, partition=partition, cut=target[0]):
+            for row in tx.rows("leases_beyond", channel_id=self.id, partition=partition, cut=target.offset):
                 lease = lease_of(row)
                 old_pending = lease.pending
-                lease.end = max(lease.start, target[0])
+                lease.end = max(lease.start, target.offset)
                 lease.done &= (1 << (lease.end - lease.start)) - 1
                 lease.pending = lease.undone.bit_count()
                 lost_records += old_pending - lease.pending
@@ -224,20 +226,22 @@ class ChannelState:
             tx.run("wake_all_keys", channel_id=self.id, now=0, never=NEVER)
             return lost_records
 
-    def _set_position(self, tx: Statements, partition: int, expected: Place, target: Place, lost: int) -> bool:
+    def _set_position(
+        self, tx: Statements, partition: int, expected: LogPosition, target: LogPosition, lost: int
+    ) -> bool:
         if tx.run("place_channel", **self._move_values(partition, expected, target, lost)):
             return True
         self._check_exists(tx)
         return False
 
-    def _move_values(self, partition: int, expected: Place, target: Place, lost: int) -> dict[str, int]:
+    def _move_values(self, partition: int, expected: LogPosition, target: LogPosition, lost: int) -> dict[str, int]:
         return {
             "channel_id": self.id,
             "partition": partition,
-            "fetch_offset": target[0],
-            "lineage": target[1],
-            "expected": expected[0],
-            "expected_lineage": expected[1],
+            "fetch_offset": target.offset,
+            "lineage": target.lineage,
+            "expected": expected.offset,
+            "expected_lineage": expected.lineage,
             "lost": lost,
         }
 
@@ -384,7 +388,7 @@ class ChannelState:
 def state_of(row: tuple[Any, ...]) -> State:
     paused, max_attempts, ordered, registered, in_flight, ready, due, positions = row
     numbers = map(int, (positions or "").split())
-    by_partition = {partition: (next(numbers), next(numbers)) for partition in numbers}
+    by_partition = {partition: LogPosition(next(numbers), next(numbers)) for partition in numbers}
     due = NEVER if due is None else due
     return State(bool(paused), max_attempts, bool(ordered), bool(registered), in_flight, bool(ready), due, by_partition)
 

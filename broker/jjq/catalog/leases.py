@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from jjq.catalog.rows import Statements
+from jjq.model import LogPosition
 
 NEVER = 1 << 62  # due time of a parked record, which waits for an earlier record with the same key
 MAX_SCAN = 4096  # offsets examined per partition and transaction, which also limits the bitmap size
@@ -21,7 +22,6 @@ COUNTERS = ("delivered", "acked", "requeued", "timed_out", "returned", "dead", "
 _CRASH_REASONS = ("its consumer died", "its consumer closed", "timed out", "released")
 _EMPTY_UPDATE = {"fetch_offset": None, **dict.fromkeys(COUNTERS, 0)}
 
-Place = tuple[int, int]  # (next offset, lineage)
 Address = tuple[int, int]  # (partition, offset)
 
 
@@ -124,7 +124,7 @@ class Offer:
     size: Callable[[int], int]  # of the record at an offset
     max_bytes: int  # upper bound on the sum of all sizes
 
-    def covers(self, places: Mapping[int, Place]) -> bool:
+    def covers(self, places: Mapping[int, LogPosition]) -> bool:
         """Whether it contains its partition's fetch position."""
         fetch_offset, lineage = places[self.partition]
         return lineage == self.lineage and self.start <= fetch_offset < self.end
@@ -141,7 +141,7 @@ class State:
     in_flight: int
     ready: bool
     next_due: int
-    places: dict[int, Place]
+    places: dict[int, LogPosition]
 
 
 @dataclass(slots=True)
@@ -353,7 +353,7 @@ class Leasing:
             end = self._lease_one_by_one(offer, fetch_offset, limit, offers[next_index:])
         if end > fetch_offset:
             self._grant.again = True
-            self._grant.state.places[offer.partition] = (end, lineage)
+            self._grant.state.places[offer.partition] = LogPosition(end, lineage)
             self._changes.fetch_to(offer.partition, end)
 
     def _lease_range(self, partition: int, start: int, end: int, done: int, pending: int) -> None:
@@ -424,7 +424,10 @@ class Leasing:
         if key not in self._is_key_busy:
             starts = [
                 (offer, offset),
-                *((later_offer, self._grant.state.places[later_offer.partition][0]) for later_offer in later_offers),
+                *(
+                    (later_offer, self._grant.state.places[later_offer.partition].offset)
+                    for later_offer in later_offers
+                ),
             ]
             upcoming_keys = (
                 candidate.key(position)

@@ -110,7 +110,7 @@ def overwrite(
             load.advance(len(table))
         if not load.records:  # probably the output of a failed export
             raise UsageError("the input has no rows, so nothing was changed; `jjq topic delete-rows` only deletes")
-        stored_records = Records(handle, dict(enumerate(correction.point.places)), bool(handle.key))
+        stored_records = Records(handle, correction.point._end_positions(), bool(handle.key))
         round_trip.check(lambda names: stored_records.matching(row_filter, names))
         # The JSON reader fills in missing fields.
         if blank_columns and any(source.file_format == "json" for source in sources):

@@ -28,8 +28,8 @@ from jjq.cli.parsing import Command, option
 from jjq.cli.records import output_option, record_printer
 from jjq.cli.usage import UsageError
 from jjq.columns.records import METADATA, to_records
-from jjq.model import Record
-from jjq.scans.backdated import Span, spans_by_time
+from jjq.model import LogPosition, Record
+from jjq.scans.backdated import OffsetInterval, spans_by_time
 from jjq.scans.planning import warn_of_omitted_base
 from jjq.start import check_order
 
@@ -123,7 +123,7 @@ def _read_chunks(query: _TailQuery, store: jjq.Store, topic: jjq.Topic) -> Itera
         warn_of_omitted_base(topic, "earliest", partitions)
     start_offsets = earliest_offsets if requested_starts is None else requested_starts
     ranges = {
-        partition: (start_offsets[partition], max(start_offsets[partition], end_offsets[partition]))
+        partition: OffsetInterval(start_offsets[partition], max(start_offsets[partition], end_offsets[partition]))
         for partition in partitions
     }
     skip = query.on_data_loss != "error"
@@ -145,16 +145,16 @@ def _read_chunks(query: _TailQuery, store: jjq.Store, topic: jjq.Topic) -> Itera
     else:
         yield from _in_chunks(records)
     if query.follow:
-        positions = {partition: (end_offsets[partition], lineages[partition]) for partition in partitions}
+        positions = {partition: LogPosition(end_offsets[partition], lineages[partition]) for partition in partitions}
         yield from store.follow(topic, positions, query.columns, new_partitions=query.partition is None)
 
 
-def _last_offsets(offset_ranges: list[Span], count: int) -> list[Span]:
+def _last_offsets(offset_ranges: list[OffsetInterval], count: int) -> list[OffsetInterval]:
     """Return the last `count` offsets of ordered ranges."""
-    last_ranges: list[Span] = []
+    last_ranges: list[OffsetInterval] = []
     for start, end in reversed(offset_ranges):
         first_offset = max(start, end - count)
-        last_ranges.insert(0, (first_offset, end))
+        last_ranges.insert(0, OffsetInterval(first_offset, end))
         count -= end - first_offset
         if not count:
             break

@@ -36,9 +36,9 @@ from jjq.errors import InvalidArgument
 from jjq.history.queries import QueryInfo
 from jjq.model import (
     Commit,
+    LogPosition,
     ObjectInfo,
     PartitionOffsets,
-    Place,
     Record,
     Slice,
     StagedFile,
@@ -223,7 +223,7 @@ class Client(Backend):
         )
 
     def follow(
-        self, topic: Topic, places: Mapping[int, Place], columns: Sequence[str] | None, new_partitions: bool
+        self, topic: Topic, places: Mapping[int, LogPosition], columns: Sequence[str] | None, new_partitions: bool
     ) -> Iterator[list[Record]]:
         handle = next(self._session.handle_numbers)
         positions = [[partition, *position] for partition, position in places.items()]

@@ -47,8 +47,8 @@ from jjq.format.statistics import Bounds
 from jjq.history.epochs import TopicLineages
 from jjq.model import (
     Commit,
+    LogPosition,
     ObjectInfo,
-    Place,
     Position,
     Record,
     Slice,
@@ -205,7 +205,7 @@ class Engine(Backend):
         return self._awaited_ends.wait(ends, seconds)
 
     def follow(
-        self, topic: Topic, places: Mapping[int, Place], columns: Sequence[str] | None, new_partitions: bool
+        self, topic: Topic, places: Mapping[int, LogPosition], columns: Sequence[str] | None, new_partitions: bool
     ) -> Iterator[list[Record]]:
         return feed.follow(self.context, topic, places, columns, new_partitions=new_partitions)
 

@@ -118,7 +118,7 @@ class _Condition:
         self.is_empty_load = not (topic.key or self.files)
         if any(file.topic == point.topic and file.topic_id != topic.id for file in staged):
             raise TopicDeleted(f"topic {point.topic!r} was replaced after it was read; read it again")
-        self._validated_ends = {file.partition: point.places[file.partition][0] for file in self.files}
+        self._validated_ends = {file.partition: point._end_position(file.partition).offset for file in self.files}
         self._staged_tables: dict[int, pa.Table] = {}
         self._has_objects = bool(self.files) and context.catalog.objects.has_any(topic.id)
         self._digests = {p: self._staged_digests(p) for p in self._validated_ends if self._has_objects}
@@ -188,7 +188,7 @@ class _Condition:
         ranges = []
         for offsets in reader.source.offsets(sorted(self._validated_ends)):
             start = self._validated_ends[offsets.partition]
-            if offsets.lineage != self._point.places[offsets.partition][1] or offsets.end < start:
+            if offsets.lineage != self._point._end_position(offsets.partition).lineage or offsets.end < start:
                 raise Precondition.SAME_LINEAGE.failed(self._topic.name)
             if start < offsets.end and self._topic.key:
                 ranges.append(OffsetRange(offsets.partition, start, offsets.end))

@@ -17,7 +17,7 @@ from jjq.catalog.rows import MAX_OFFSET, PartitionRow
 from jjq.config import has_bases
 from jjq.engine.write import objects
 from jjq.errors import DamagedSegment, ObjectStoreUnavailable, StoreError, StoreFormat, TopicDeleted
-from jjq.model import Segment, TableSnapshot, TopicRow
+from jjq.model import LogPosition, Segment, TableSnapshot, TopicRow
 from jjq.reports import RESTORE_OR_REPAIR, RUN_REPAIR, Problem, Progress, ProgressMeter, VerifyReport
 from jjq.storage.bucket.large_objects import check_archived
 from jjq.storage.bucket.object_store import ObjectStore
@@ -31,7 +31,7 @@ _MAX_PASSES = 20  # over a partition that keeps changing
 class _Consumer(NamedTuple):
     label: str
     topic_id: str
-    positions: dict[int, tuple[int, int]]  # (next offset, lineage) by partition
+    positions: dict[int, LogPosition]  # by partition
 
 
 def _check_object(request: tuple[PartitionSegments, Segment, bool]) -> tuple[Segment, DamagedSegment | OSError | None]:

@@ -20,7 +20,7 @@ from jjq.errors import InvalidArgument
 from jjq.filters.predicates import Predicate, paths
 from jjq.filters.pruning import Filter
 from jjq.format.sealed import SEALED_BATCH_BYTES
-from jjq.model import DRAFT, Place, StagedFile
+from jjq.model import DRAFT, LogPosition, StagedFile
 from jjq.reports import Progress, no_progress
 from jjq.scans.dividing import Divided, plan_pieces
 from jjq.scans.reading import read_parts
@@ -35,7 +35,7 @@ class Records(NamedTuple):
     """A topic up to some ends: its `current` rows, or else the rows of its base and then its records."""
 
     topic: Topic
-    ends: Mapping[int, Place]
+    ends: Mapping[int, LogPosition]
     current: bool = False
     progress: Progress = no_progress
     parts: Sequence[Divided] | None = None  # some pieces from `plan`, to which reads are limited
@@ -45,7 +45,7 @@ class Records(NamedTuple):
     @classmethod
     def at(cls, topic: Topic, point: ReadPoint, progress: Progress = no_progress) -> Records:
         """The rows of the table at a point."""
-        return cls(topic, dict(enumerate(point.places)), bool(topic.key), progress)
+        return cls(topic, point._end_positions(), bool(topic.key), progress)
 
     def plan(self, where: Filter | None = None) -> list[Divided]:
         """The partitions that have records, with at most one piece for each segment."""

@@ -60,7 +60,7 @@ def _read_matching_keys(topic: Topic, point: ReadPoint, where: Predicate) -> pa.
     columns = [name for name in needed_names if name not in METADATA_TYPES]
     metadata = [name for name in needed_names if name in METADATA_TYPES]
     offsets = topic.offsets()
-    if any(bounds.start > point.places[bounds.partition][0] for bounds in offsets):
+    if any(bounds.start > point._end_position(bounds.partition).offset for bounds in offsets):
         was_emptied = last_emptied(topic.row) != point.emptied_at
         raise (Precondition.NOT_EMPTIED if was_emptied else Precondition.HISTORY_KEPT).failed(topic.name)
     snapshots = topic.table_snapshots() if any(bounds.start for bounds in offsets) else []
@@ -85,6 +85,6 @@ def _read_matching_keys(topic: Topic, point: ReadPoint, where: Predicate) -> pa.
 def _first_current_offset(point: ReadPoint, offsets: PartitionOffsets, has_base: bool) -> int | str:
     if (superseded_point := _superseded.get(point.topic_id)) is not None:
         end, lineage = superseded_point.places[offsets.partition]
-        if lineage == offsets.lineage and offsets.start <= end <= point.places[offsets.partition][0]:
+        if lineage == offsets.lineage and offsets.start <= end <= point._end_position(offsets.partition).offset:
             return end
     return "earliest" if has_base else offsets.start  # expired rows need no deletes, so they are no data loss here

@@ -22,7 +22,7 @@ from jjq.errors import DataLoss, Hint, InvalidArgument
 from jjq.format.sealed import rebatch
 from jjq.history.swap_record import Backdated
 from jjq.history.versions import Change
-from jjq.model import StagedFile, TableRead, TopicRow
+from jjq.model import LogPosition, StagedFile, TableRead, TopicRow
 from jjq.plans.copies import CARRIED, Records, stage_records
 from jjq.plans.corrections import Correction
 from jjq.plans.gaps import advising_a_copy
@@ -83,7 +83,7 @@ class Restore:
         if not self.source.config.sequence_by or not (snapshots := self.source._bases()):
             return 0
         end_positions = {
-            partition: (snapshots[partition].end if partition in snapshots else 0, lineage)
+            partition: LogPosition(snapshots[partition].end if partition in snapshots else 0, lineage)
             for partition, (_, lineage) in self._end_positions.items()
         }
         records = Records(self.source, end_positions, skips_loss=self._reverts_incomplete_base)
@@ -217,7 +217,7 @@ class Restore:
         if len(keys) > _LOOKUP_KEYS or not topic.uses_snapshots():
             return Records(topic, self._end_positions, True, progress).read_whole()
         lookups = [
-            lookup._replace(end=self.ends[lookup.partition], lineage=self._end_positions[lookup.partition][1])
+            lookup._replace(end=self.ends[lookup.partition], lineage=self._end_positions[lookup.partition].lineage)
             for lookup in lookup_parts(topic, keys.to_pylist())
         ]
         return topic.read_table(TableRead(lookups, topic.select(None), CARRIED))

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 
@@ -28,13 +28,25 @@ from jjq.scans.latest import partition_runs
 from jjq.scans.source import LogAccess, TableSource
 from jjq.start import At, parse_for
 
-Span = tuple[int, int]  # the offsets `[start, end)`
 _log = logging.getLogger("jjq.topic")
 
 
+class OffsetInterval(NamedTuple):
+    """The offsets `[start, end)`."""
+
+    start: int
+    end: int
+
+
 def spans_by_time(
-    topic: TableSource, start: Any, end: Any, ranges: Mapping[int, Span], limits: Mapping[int, int] = {}, *, skip: bool
-) -> dict[int, list[Span]]:
+    topic: TableSource,
+    start: Any,
+    end: Any,
+    ranges: Mapping[int, OffsetInterval],
+    limits: Mapping[int, int] = {},
+    *,
+    skip: bool,
+) -> dict[int, list[OffsetInterval]]:
     """Returns the ordered offsets to read, for the partitions in which backdated rows change them.
 
     `start` and `end` are as in `Topic.read`, and `ranges` has the offsets to which they were resolved.
@@ -43,12 +55,14 @@ def spans_by_time(
     if not topic.row.swap.backdated:
         return {}
     log = LogAccess(topic, skip)
-    later_ranges = {partition: (max(offsets), limits.get(partition, MAX_INT)) for partition, offsets in ranges.items()}
+    later_ranges = {
+        partition: OffsetInterval(max(offsets), limits.get(partition, MAX_INT)) for partition, offsets in ranges.items()
+    }
     added_ranges = _find_older_rows(log, end, later_ranges)
     widened_ranges = dict(ranges)
     for partition, offset_ranges in added_ranges.items():
         start_offset, _ = ranges[partition]
-        widened_ranges[partition] = (start_offset, end_of(offset_ranges))
+        widened_ranges[partition] = OffsetInterval(start_offset, end_of(offset_ranges))
     removed_ranges = _find_older_rows(log, start, widened_ranges)
     ranges_to_read = {}
     for partition in added_ranges.keys() | removed_ranges.keys():
@@ -57,23 +71,24 @@ def spans_by_time(
     return ranges_to_read
 
 
-def spans_before(topic: TableSource, time_us: int, limits: Mapping[int, int]) -> dict[int, list[Span]]:
+def spans_before(topic: TableSource, time_us: int, limits: Mapping[int, int]) -> dict[int, list[OffsetInterval]]:
     """Returns the offsets before a time and below the `limits`, including those of backdated rows."""
     time = iso(time_us)
     end_offsets = topic.resolve(time, partitions=list(limits))
     offsets = topic.offsets()
     ranges = {
-        partition: (offsets[partition].start, min(end_offsets[partition], limit)) for partition, limit in limits.items()
+        partition: OffsetInterval(offsets[partition].start, min(end_offsets[partition], limit))
+        for partition, limit in limits.items()
     }
     plain_ranges = {partition: _join_ranges([offsets]) for partition, offsets in ranges.items()}
     return plain_ranges | spans_by_time(topic, "earliest", time, ranges, limits, skip=True)
 
 
-def end_of(spans: Sequence[Span]) -> int:
+def end_of(spans: Sequence[OffsetInterval]) -> int:
     return max((end for _, end in spans), default=0)
 
 
-def plan_spans(log: LogAccess, wanted: Mapping[int, Sequence[Span]]) -> dict[int, list[Slice]]:
+def plan_spans(log: LogAccess, wanted: Mapping[int, Sequence[OffsetInterval]]) -> dict[int, list[Slice]]:
     """Plans the ordered spans of all partitions together."""
     ranges = []
     for partition, offset_ranges in wanted.items():
@@ -94,7 +109,7 @@ def count_older_rows(topic: TableSource, position: Any, offsets: Mapping[int, in
     """Counts the backdated rows that are older than a time, but follow the `offsets` to which it was resolved."""
     if not topic.row.swap.backdated:
         return 0
-    later_ranges = {partition: (offset, MAX_INT) for partition, offset in offsets.items()}
+    later_ranges = {partition: OffsetInterval(offset, MAX_INT) for partition, offset in offsets.items()}
     older_ranges = _find_older_rows(LogAccess(topic, skip=True), position, later_ranges)
     return sum(end - start for spans in older_ranges.values() for start, end in spans)
 
@@ -111,27 +126,29 @@ def warn_of_untrimmed(topic: TableSource, before: Any, starts: Mapping[int, int]
         )
 
 
-def _find_older_rows(log: LogAccess, position: Any, search_ranges: Mapping[int, Span]) -> dict[int, list[Span]]:
+def _find_older_rows(
+    log: LogAccess, position: Any, search_ranges: Mapping[int, OffsetInterval]
+) -> dict[int, list[OffsetInterval]]:
     """Finds the backdated rows in the `search_ranges` offsets that are older than a position, where that is a time."""
     times = times_of(log.topic, position)
-    candidates: dict[int, list[Span]] = {}
+    candidates: dict[int, list[OffsetInterval]] = {}
     for partition, start, end in log.topic.row.swap.backdated:
         if partition in times and partition in search_ranges:
             low, high = search_ranges[partition]
             overlap_start = max(start, low)
             overlap_end = min(end, high)
             if overlap_start < overlap_end:
-                candidates.setdefault(partition, []).append((overlap_start, overlap_end))
+                candidates.setdefault(partition, []).append(OffsetInterval(overlap_start, overlap_end))
     slices_by_time: dict[int, list[Slice]] = {}
     for partition, slices in plan_spans(log, candidates).items():
         slices_by_time.setdefault(times[partition], []).extend(slices)
-    older_ranges: dict[int, list[Span]] = {}
+    older_ranges: dict[int, list[OffsetInterval]] = {}
     for time_us, slices in slices_by_time.items():
         older_ranges |= _records_before(log, slices, time_us)
     return {partition: spans for partition, spans in older_ranges.items() if spans}
 
 
-def _records_before(log: LogAccess, slices: Sequence[Slice], time_us: int) -> dict[int, list[Span]]:
+def _records_before(log: LogAccess, slices: Sequence[Slice], time_us: int) -> dict[int, list[OffsetInterval]]:
     """Finds the records before a time. It reads timestamps only in the batches that have later records too."""
     reader = log.topic.reader
     try:
@@ -140,10 +157,10 @@ def _records_before(log: LogAccess, slices: Sequence[Slice], time_us: int) -> di
     except (DamagedSegment, DataLoss):  # the read below reports or skips it
         early_slices = list(slices)
         mixed_slices = early_slices
-    candidates: dict[int, list[Span]] = {}
+    candidates: dict[int, list[OffsetInterval]] = {}
     for log_slice in early_slices:
-        candidates.setdefault(log_slice.partition, []).append((log_slice.start, log_slice.end))
-    later_ranges: dict[int, list[Span]] = {partition: [] for partition in candidates}
+        candidates.setdefault(log_slice.partition, []).append(OffsetInterval(log_slice.start, log_slice.end))
+    later_ranges: dict[int, list[OffsetInterval]] = {partition: [] for partition in candidates}
     if mixed_slices:
         for batch in log.read(mixed_slices, pa.schema([]), ("_partition", "_offset", "_timestamp")):
             for partition, rows in partition_runs(batch):
@@ -155,7 +172,7 @@ def _records_before(log: LogAccess, slices: Sequence[Slice], time_us: int) -> di
     }
 
 
-def _consecutive_ranges(offsets: pa.Array) -> Iterator[Span]:
+def _consecutive_ranges(offsets: pa.Array) -> Iterator[OffsetInterval]:
     """Yields the runs of consecutive numbers among ascending offsets."""
     if not len(offsets):
         return
@@ -165,24 +182,24 @@ def _consecutive_ranges(offsets: pa.Array) -> Iterator[Span]:
     first_offsets = [offsets[0].as_py(), *next_offsets.filter(is_gap).to_pylist()]
     last_offsets = [*previous_offsets.filter(is_gap).to_pylist(), offsets[-1].as_py()]
     for first, last in zip(first_offsets, last_offsets, strict=True):
-        yield first, last + 1
+        yield OffsetInterval(first, last + 1)
 
 
-def _join_ranges(ranges: Iterable[Span]) -> list[Span]:
+def _join_ranges(ranges: Iterable[OffsetInterval]) -> list[OffsetInterval]:
     """Drops the empty ones among ordered spans, and joins adjacent ones."""
-    joined_ranges: list[Span] = []
+    joined_ranges: list[OffsetInterval] = []
     previous_end = None
     for start, end in ranges:
         if start < end:
             joined_start = start
             if start == previous_end:
                 joined_start, _ = joined_ranges.pop()
-            joined_ranges.append((joined_start, end))
+            joined_ranges.append(OffsetInterval(joined_start, end))
             previous_end = end
     return joined_ranges
 
 
-def _subtract_ranges(ranges: Sequence[Span], holes: Sequence[Span]) -> list[Span]:
+def _subtract_ranges(ranges: Sequence[OffsetInterval], holes: Sequence[OffsetInterval]) -> list[OffsetInterval]:
     """Returns the offsets of `ranges` that are not in `holes`. Both are ordered."""
     remaining_ranges = []
     pending_holes = list(reversed(holes))
@@ -190,9 +207,9 @@ def _subtract_ranges(ranges: Sequence[Span], holes: Sequence[Span]) -> list[Span
         offset = start
         while pending_holes and offset < end:
             hole_start, hole_end = pending_holes[-1]
-            remaining_ranges.append((offset, min(hole_start, end)))
+            remaining_ranges.append(OffsetInterval(offset, min(hole_start, end)))
             offset = max(offset, hole_end)
             if hole_end <= end:
                 pending_holes.pop()
-        remaining_ranges.append((offset, end))
+        remaining_ranges.append(OffsetInterval(offset, end))
     return _join_ranges(remaining_ranges)

@@ -23,6 +23,7 @@ from jjq.columns import compute as pc
 from jjq.columns.schema import TIMESTAMP
 from jjq.errors import DamagedSegment, DataLoss, Hint, InvalidArgument
 from jjq.history.versions import ANY_VERSION, TOOK_NAME_AT, FeedPage, FeedVersion
+from jjq.model import LogPosition
 from jjq.scans import history, latest
 from jjq.scans.feed_removals import Seen, warn_of_removals
 from jjq.scans.scan import Scan
@@ -115,7 +116,9 @@ def with_closed_end(scan: Scan, *, is_point: bool, shows_versions: bool, by_vers
         _check_ends_at_version(topic, retained_ends, by_version)
     lineages = {bounds.partition: bounds.lineage for bounds in offsets}
     lineages |= {partition: lineage for partition, (_, lineage) in scan.ends.items()}
-    return replace(scan, ends={partition: (end_offsets[partition], lineage) for partition, lineage in lineages.items()})
+    return replace(
+        scan, ends={partition: LogPosition(end_offsets[partition], lineage) for partition, lineage in lineages.items()}
+    )
 
 
 def _check_ends_at_version(topic: TableSource, end_offsets: Mapping[int, int], by_version: bool) -> None:

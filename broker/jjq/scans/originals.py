@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from jjq.access.read_point import ReadPoint
 from jjq.history.versions import Version
-from jjq.model import Place, TopicRow
+from jjq.model import TopicRow
 from jjq.scans.history import first_starts
 
 
@@ -24,7 +24,7 @@ def point_in_copy(copy: TopicRow, point: ReadPoint, *, needs_all_records: bool) 
     return replace(point, topic_id=copy.id, places=tuple(end_positions), emptied_at=0, removed=removed)
 
 
-def version_in_copy(copy: TopicRow, version: Version) -> list[Place] | None:
+def version_in_copy(copy: TopicRow, version: Version) -> list[tuple[int, int]] | None:
     """Returns the ends of a readable version in `copy`, or None unless that is a copy of the version's topic."""
     original = copy.swap.original(version.topic_id)
     return None if original is None else original.places_in_copy(version.places, None)

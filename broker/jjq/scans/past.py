@@ -19,7 +19,7 @@ from jjq.base.clock import iso
 from jjq.config import has_bases
 from jjq.errors import DataLoss, InvalidArgument, TopicDeleted
 from jjq.history.versions import ANY_VERSION, Version
-from jjq.model import PartitionOffsets, Place, TopicRow
+from jjq.model import LogPosition, PartitionOffsets, TopicRow
 from jjq.scans import history
 from jjq.scans.as_of import ends_as_of
 from jjq.scans.originals import point_in_copy, version_in_copy
@@ -67,8 +67,8 @@ class Past(Generic[Source]):
         return {bounds.partition: bounds.end for bounds in self.offsets}
 
     @property
-    def places(self) -> dict[int, Place]:
-        return {bounds.partition: (bounds.end, bounds.lineage) for bounds in self.offsets}
+    def places(self) -> dict[int, LogPosition]:
+        return {bounds.partition: LogPosition(bounds.end, bounds.lineage) for bounds in self.offsets}
 
     def start_of(self, start: Any) -> Any:
         """Makes a start such as -10 count back from these ends, rather than from the topic's current ones."""
@@ -195,7 +195,7 @@ def _resolve_topic_and_end(scan: Scan) -> Scan:
 def find_gap(
     row: TopicRow,
     now: Sequence[PartitionOffsets],
-    places: Sequence[Place],
+    places: Sequence[tuple[int, int]],
     removed: int | None,
     reused: Reused,
     gaps: Collection[Gap] = INCOMPLETE,
@@ -227,7 +227,7 @@ def find_gap(
 
 
 def _locate_positions(
-    topic: Source, positions: Sequence[Place], removed: int | None, gaps: Collection[Gap]
+    topic: Source, positions: Sequence[tuple[int, int]], removed: int | None, gaps: Collection[Gap]
 ) -> Past[Source]:
     return Past(topic, *find_gap(topic.row, topic.offsets(), positions, removed, topic.reader.check_lineage, gaps))
 

@@ -25,6 +25,7 @@ from jjq.filters.predicates import Column, IsNull, OneOf
 from jjq.filters.pruning import Filter, intersect
 from jjq.model import NOW, PartitionOffsets, Slice, TablePart, TableRead, TableSnapshot
 from jjq.scans import backdated, feed_commits, history, latest
+from jjq.scans.backdated import OffsetInterval
 from jjq.scans.feed_removals import Seen, warn_of_removals
 from jjq.scans.scan import Part, Scan
 from jjq.scans.source import LogAccess, TableSource
@@ -165,13 +166,14 @@ def _with_backdated_rows(scan: Scan, ranges: Mapping[int, TablePart]) -> dict[in
     if scan.changes:  # a feed goes by when changes became visible
         return {}
     end = "latest" if scan.current else scan.end  # a table at a time has its own rules
-    offsets = {partition: (rows.start, rows.end) for partition, rows in ranges.items()}
+    offsets = {partition: OffsetInterval(rows.start, rows.end) for partition, rows in ranges.items()}
     limits = {partition: limit for partition, (limit, _) in scan.ends.items()}
     time_ranges = backdated.spans_by_time(scan.topic, scan.start, end, offsets, limits, skip=scan.skip)
     changed_ranges = {}
     for partition, spans in time_ranges.items():
         rows = ranges[partition]
-        changed_ranges[partition] = rows._replace(end=max(rows.end, backdated.end_of(spans)), spans=tuple(spans))
+        plain_ranges = tuple((span.start, span.end) for span in spans)  # as in released reprs and pickles
+        changed_ranges[partition] = rows._replace(end=max(rows.end, backdated.end_of(spans)), spans=plain_ranges)
     return changed_ranges
 
 

@@ -11,7 +11,7 @@ import pyarrow as pa
 from jjq.base.checks import list_of
 from jjq.errors import InvalidArgument
 from jjq.filters.pruning import spans_of
-from jjq.model import Place, Slice, TablePart
+from jjq.model import LogPosition, Slice, TablePart
 from jjq.scans import latest
 from jjq.scans.source import TableSource
 
@@ -43,7 +43,7 @@ class Scan:
     deletes: bool = False  # with `current`, also those that are deletes
     with_base: bool = False  # without `current`, the records follow the rows of the base
     skip: bool = False  # the policy for data loss
-    ends: Mapping[int, Place] = field(default_factory=dict)  # from an earlier moment; later records are ignored
+    ends: Mapping[int, LogPosition] = field(default_factory=dict)  # from an earlier moment; later records are ignored
     changes: bool = False  # with `with_base`, the change feed of those rows
     from_point: bool = False  # `start` is from a read point, so its offsets are known to be of this topic
     version: int | None = None  # in place of `end`

@@ -49,8 +49,8 @@ from jjq.history.continuation import CORRECT
 from jjq.model import (
     DRAFT,
     Commit,
+    LogPosition,
     ObjectInfo,
-    Place,
     Record,
     Slice,
     StagedFile,
@@ -866,7 +866,7 @@ class Store(AsyncClosing, HidesInternals):
     def follow(
         self,
         topic: Topic | str,
-        places: Mapping[int, Place],
+        places: Mapping[int, tuple[int, int]],
         columns: Sequence[str] | None = None,
         *,
         new_partitions: bool = True,
@@ -874,8 +874,11 @@ class Store(AsyncClosing, HidesInternals):
         """Yields lists of records forever, starting at an `(offset, lineage)` in each partition. Saves no position."""
         if not isinstance(topic, Topic):
             topic = self.topic(topic)
-        topic._check_start({partition: position[0] for partition, position in places.items()})
-        return across_corrections(self._open(), topic._fixed(), places, columns, flag(new_partitions, "new_partitions"))
+        positions = {partition: LogPosition(offset, lineage) for partition, (offset, lineage) in places.items()}
+        topic._check_start({partition: position.offset for partition, position in positions.items()})
+        return across_corrections(
+            self._open(), topic._fixed(), positions, columns, flag(new_partitions, "new_partitions")
+        )
 
     # Writing, and large objects
 

@@ -6,7 +6,7 @@ import contextlib
 import logging
 
 from jjq import TopicDeleted
-from jjq.integration import count_older_rows, spans_by_time
+from jjq.integration import OffsetInterval, count_older_rows, spans_by_time
 from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary, Instant, TimesByTopic
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import ranges
@@ -19,7 +19,7 @@ _log = logging.getLogger("jjq.spark")
 
 def batch_spans(
     options: SourceOptions, view: TopicView, start: TopicPositions, end: TopicPositions, policy: ranges.LossPolicy
-) -> dict[int, list[tuple[int, int]]]:
+) -> dict[int, list[OffsetInterval]]:
     """Return the offsets of a batch read by time, for the partitions in which backdated rows change them."""
     starting = options.starting or EARLIEST
     ending = options.ending or LATEST
@@ -28,7 +28,7 @@ def batch_spans(
     topic = pinned_topic(options.path, view.id)
     if not topic.row.swap.backdated:
         return {}
-    offsets = {p: (begin.offset, end.partitions[p].offset) for p, begin in start.partitions.items()}
+    offsets = {p: OffsetInterval(begin.offset, end.partitions[p].offset) for p, begin in start.partitions.items()}
     limits = {p: bounds.end for p, bounds in view.offsets.items()}
     start_position = position(options, starting, view)
     end_position = position(options, ending, view)

@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 from jjq import Slice
 from jjq.integration import (
     LogAccess,
+    LogPosition,
     Scan,
     ending_offsets,
     resolve_times,
@@ -82,7 +83,7 @@ def with_whole_versions(scan: Scan, options: SourceOptions, has_commit_columns: 
     end_positions = dict(scan.ends)
     for p, end in whole_version_ends(scan.topic, offsets).items():
         _, lineage = scan.ends[p]
-        end_positions[p] = (end, lineage)
+        end_positions[p] = LogPosition(end, lineage)
     return replace(scan, ends=end_positions)
 
 

@@ -24,6 +24,7 @@ from jjq.integration import (
     DetachedTopic,
     Divided,
     Filter,
+    LogPosition,
     Part,
     Predicate,
     Scan,
@@ -373,9 +374,9 @@ class BatchReader(DataSourceReader):
         """Plan the partitions with the library's scan, for latestByKey, change feeds and bases."""
         options = self.options
         log = scans.SparkLog.of(self.options, view, policy)
-        end_positions = {p: (bounds.end, bounds.lineage) for p, bounds in view.offsets.items()}
+        end_positions = {p: LogPosition(bounds.end, bounds.lineage) for p, bounds in view.offsets.items()}
         if not options.selection.assigned:  # partitions that were added since the view count as empty
-            end_positions = dict.fromkeys(range(log.topic.partitions), (0, 0)) | end_positions
+            end_positions = dict.fromkeys(range(log.topic.partitions), LogPosition(0, 0)) | end_positions
         scan = Scan(
             log.topic,
             scans.position(options, options.starting or EARLIEST, view),

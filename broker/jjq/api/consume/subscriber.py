@@ -21,7 +21,7 @@ from jjq.api.topic import Topic
 from jjq.base.awaiting import in_thread, with_lock
 from jjq.base.checks import byte_limit, check_int, timeout_s
 from jjq.errors import SubscriberBusy
-from jjq.model import TAKE_BYTES, PartitionLag, Place, Record, SubscriberRow
+from jjq.model import TAKE_BYTES, LogPosition, PartitionLag, Record, SubscriberRow
 
 _log = logging.getLogger("jjq.subscriber")
 
@@ -33,7 +33,7 @@ class Credit(NamedTuple):
     most: int
     most_bytes: int
     seconds: float  # until the credit expires
-    places: Sequence[Place]
+    places: Sequence[LogPosition]
 
 
 class Subscriber(HidesInternals, Handle):
@@ -270,19 +270,19 @@ class Subscriber(HidesInternals, Handle):
 
     # A broker uses the following methods to poll on behalf of a client.
 
-    def polled(self) -> dict[int, Place]:
+    def polled(self) -> dict[int, LogPosition]:
         """The polling position in each partition; empty before the first poll."""
         raise embedded_only("polled")
 
-    def poll_from(self, places: Mapping[int, Place]) -> None:
+    def poll_from(self, places: Mapping[int, LogPosition]) -> None:
         """Resumes polling at the positions of an earlier handle."""
         raise embedded_only("poll_from")
 
-    def commit_to(self, places: Mapping[int, Place]) -> None:
+    def commit_to(self, places: Mapping[int, LogPosition]) -> None:
         """Commits up to these positions, but not beyond the polling position."""
         raise embedded_only("commit_to")
 
-    def cursors(self) -> dict[int, Place]:
+    def cursors(self) -> dict[int, LogPosition]:
         """The cursor's offset and lineage in each partition."""
         raise embedded_only("cursors")
 

@@ -18,7 +18,7 @@ from jjq.catalog.base import Catalog
 from jjq.catalog.retention import awaited_groups
 from jjq.config import TopicConfig
 from jjq.directory import layout
-from jjq.model import EPHEMERAL, ChannelRow, GroupOffset, SubscriberRow, TopicRow
+from jjq.model import EPHEMERAL, ChannelRow, GroupOffset, LogPosition, SubscriberRow, TopicRow
 from jjq.system import files
 
 
@@ -52,7 +52,9 @@ def require_tokens(root: Path, topic_files: Collection[Mapping[str, Any]]) -> bo
 
 def recreate_awaited(catalog: Catalog, topic: TopicRow, topic_file: Mapping[str, Any]) -> list[str]:
     """Creates the consumers that retention waits for, at the oldest records. Returns their descriptions."""
-    start_positions = {row.partition: (row.start_offset, row.lineage) for row in catalog.partitions(topic.id)}
+    start_positions = {
+        row.partition: LogPosition(row.start_offset, row.lineage) for row in catalog.partitions(topic.id)
+    }
     descriptions = []
     for consumer in topic_file["awaited"] if "awaited" in topic_file else _placeholder_consumers(catalog, topic):
         if consumer["is_channel"]:

@@ -11,7 +11,7 @@ from jjq.catalog.continuations import REVIVAL_GUARD
 from jjq.catalog.pipes import PipeRow
 from jjq.catalog.rows import Statements
 from jjq.directory.repair.catalog_rows import carry_over
-from jjq.model import TopicRow, is_hidden
+from jjq.model import LogPosition, TopicRow, is_hidden
 
 
 def restore_consumers(older_catalog: Catalog, catalog: Catalog) -> list[str]:
@@ -24,7 +24,7 @@ def restore_consumers(older_catalog: Catalog, catalog: Catalog) -> list[str]:
             continue
         cursors = older_catalog.cursors(row.id).items()
         positions = {
-            partition: (_resume_offset(topic, row.topic_id, partition, offset), lineage)
+            partition: LogPosition(_resume_offset(topic, row.topic_id, partition, offset), lineage)
             for partition, (offset, lineage) in cursors
         }
         catalog.add_subscriber(replace(row, topic_id=topic.id), positions)

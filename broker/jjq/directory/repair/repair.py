@@ -24,7 +24,7 @@ from jjq.directory.segments import PartitionFiles
 from jjq.directory.storage import DirectoryStorage
 from jjq.errors import DamagedSegment, ObjectStoreUnavailable
 from jjq.format.codec import NO_TS
-from jjq.model import Segment, TableSnapshot
+from jjq.model import LogPosition, Segment, TableSnapshot
 from jjq.reports import LostRange, Progress, ProgressMeter
 from jjq.storage.reader import LOST
 from jjq.storage.snapshot_writer import replace_base
@@ -43,7 +43,7 @@ class Repair:
         self._meter = ProgressMeter(progress, total=self._catalog.stored_bytes())
         self._bucket_is_down = False
         # The end offset and lineage, by topic ID and partition.
-        self._end_positions: dict[tuple[str, int], tuple[int, int]] = {}
+        self._end_positions: dict[tuple[str, int], LogPosition] = {}
 
     def run(self) -> None:
         topics = self._catalog.topics()
@@ -69,7 +69,7 @@ class Repair:
         raise_prefix(self._catalog, *key, prefix_max_ts)
         end = self._repair_active(files)
         row, segments = self._catalog.segments(*key)
-        self._end_positions[key] = end, row.lineage
+        self._end_positions[key] = LogPosition(end, row.lineage)
         for gap in (segment for segment in segments if segment.kind == LOST):
             self._record_loss(files, gap.base, gap.end, gap.appended_at)
         if base_snapshot is not None:
@@ -217,15 +217,17 @@ class Repair:
                 if end := self._rewind_target(subscriber.topic_id, partition, *position):
                     self._catalog.set_cursors(subscriber.id, {partition: end}, only_forward=False)
                     self._report.notes.append(
-                        f"subscriber {subscriber.name!r} was beyond the end; moved to offset {end[0]}"
+                        f"subscriber {subscriber.name!r} was beyond the end; moved to offset {end.offset}"
                     )
         for channel in self._catalog.channels():
             for partition, position in self._catalog.channel_positions(channel.id).items():
                 if end := self._rewind_target(channel.topic_id, partition, *position):
                     self._catalog.channel_state(channel).rewind_position(partition, position, end)
-                    self._report.notes.append(f"channel {channel.name!r} was beyond the end; moved to offset {end[0]}")
+                    self._report.notes.append(
+                        f"channel {channel.name!r} was beyond the end; moved to offset {end.offset}"
+                    )
 
-    def _rewind_target(self, topic_id: str, partition: int, offset: int, lineage: int) -> tuple[int, int] | None:
+    def _rewind_target(self, topic_id: str, partition: int, offset: int, lineage: int) -> LogPosition | None:
         """Positions in an older lineage stay as they are, so that their consumers are told about the loss."""
         end = self._end_positions.get((topic_id, partition))
-        return end if end is not None and offset > end[0] and lineage >= end[1] else None
+        return end if end is not None and offset > end.offset and lineage >= end.lineage else None

@@ -14,7 +14,7 @@ from jjq.base.suggestions import which
 from jjq.engine.channels import dead_letter_topics
 from jjq.engine.consume.cursors import resolve_positions
 from jjq.errors import ChannelNotFound, Hint, InvalidArgument, TopicDeleted
-from jjq.model import ChannelRow, Place
+from jjq.model import ChannelRow, LogPosition
 from jjq.storage.context import Context
 
 MAX_ATTEMPTS = 5
@@ -71,7 +71,7 @@ def _find_or_create(context: Context, topic: Topic, name: str, create: bool, set
     return row
 
 
-def new(topic: Topic, name: str, settings: Mapping[str, Any]) -> tuple[ChannelRow, dict[int, Place]]:
+def new(topic: Topic, name: str, settings: Mapping[str, Any]) -> tuple[ChannelRow, dict[int, LogPosition]]:
     """The row and start positions of a new channel. Writes nothing."""
     dead_letter = dead_letter_name(topic.name, name, settings.get("dead_letter"))
     ordered = settings.get("ordered", False)

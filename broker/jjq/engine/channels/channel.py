@@ -29,7 +29,7 @@ from jjq.engine.channels.reader import FATAL_ERRORS, READ_ERRORS
 from jjq.engine.consume.cursors import lags_of
 from jjq.engine.topic_log import all_topics
 from jjq.errors import StoreClosed
-from jjq.model import ChannelCounts, ChannelRow, ConsumerInfo
+from jjq.model import ChannelCounts, ChannelRow, ConsumerInfo, LogPosition
 from jjq.storage.context import Context
 from jjq.storage.coordinator import Membership
 from jjq.storage.space import Purpose, writing_for
@@ -336,7 +336,9 @@ class EngineChannel(Channel):
 
     def empty(self) -> None:
         self._check_open(write=True)
-        self._state.empty({bounds.partition: (bounds.end, bounds.lineage) for bounds in self._topic.offsets()})
+        self._state.empty(
+            {bounds.partition: LogPosition(bounds.end, bounds.lineage) for bounds in self._topic.offsets()}
+        )
         self._coordinator.notify_channel(self.id)
 
     def revive(self) -> int:
@@ -359,7 +361,9 @@ class EngineChannel(Channel):
         self._check_open()
         end_offsets = {bounds.partition: bounds.end for bounds in self._topic.offsets()}
         lagging_positions = {
-            p: position for p, position in self._state.first_unfinished().items() if position[0] < end_offsets.get(p, 0)
+            p: position
+            for p, position in self._state.first_unfinished().items()
+            if position.offset < end_offsets.get(p, 0)
         }
         ages = [lag.seconds for lag in lags_of(self._topic, lagging_positions)]
         return None if None in ages else max(filter(None, ages), default=0.0)

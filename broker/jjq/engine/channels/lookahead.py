@@ -8,14 +8,14 @@ from hashlib import blake2b
 import pyarrow as pa
 
 from jjq.api.topic import Topic
-from jjq.catalog.leases import Lease, Offer, Place
+from jjq.catalog.leases import Lease, Offer
 from jjq.columns.buffers import integers
 from jjq.columns.deferral import deferred_rows
 from jjq.columns.records import bytes_of, max_bytes_of, to_records
 from jjq.engine.read import MAX_ROWS, Part, Wanted, read
 from jjq.engine.topic_log import context_of
 from jjq.format.sealed import BATCH_BYTES
-from jjq.model import Record
+from jjq.model import LogPosition, Record
 
 _FIRST_ROWS = 1024
 _MEASURE_ROWS = 64  # decoded at once to find their sizes
@@ -38,9 +38,13 @@ class Lookahead:
         self._max_bytes = 0
         self._sizes: dict[int, int] = {}  # by offset, filled on demand
 
-    def rows_from(self, position: Place) -> int:
+    def rows_from(self, position: LogPosition) -> int:
         """The number of buffered rows from a position on."""
-        return self.end - position[0] if self.start <= position[0] < self.end and self._lineage == position[1] else 0
+        return (
+            self.end - position.offset
+            if self.start <= position.offset < self.end and self._lineage == position.lineage
+            else 0
+        )
 
     def forget(self) -> None:
         if self._batch is not None:
@@ -51,13 +55,13 @@ class Lookahead:
         self._due_times = {}
         self._sizes = {}
 
-    def wanted(self, position: Place, rows: int, read_ahead_bytes: int) -> Wanted:
+    def wanted(self, position: LogPosition, rows: int, read_ahead_bytes: int) -> Wanted:
         """The next read from a position. It exceeds `read_ahead_bytes` only for the `rows` that are needed now."""
         max_bytes = min(BATCH_BYTES, max(read_ahead_bytes, rows * self._row_bytes))
         max_rows = max(16, min(MAX_ROWS, max_bytes // self._row_bytes))
         return Wanted(self._topic, self.partition, *position, max_rows, min(BATCH_BYTES, 2 * max_bytes))
 
-    def fill(self, position: Place, batch: pa.RecordBatch) -> None:
+    def fill(self, position: LogPosition, batch: pa.RecordBatch) -> None:
         """Buffers the rows that were read from a position."""
         offset, lineage = position
         self.forget()

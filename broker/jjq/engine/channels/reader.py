@@ -11,7 +11,7 @@ from jjq.api.topic import Topic
 from jjq.base.checks import counted
 from jjq.catalog.channel_requests import ChannelRequests
 from jjq.catalog.channels import ChannelState
-from jjq.catalog.leases import Address, Grant, Lease, Mark, Offer, Place
+from jjq.catalog.leases import Address, Grant, Lease, Mark, Offer
 from jjq.columns.records import bytes_of, to_records
 from jjq.engine.channels.live_offers import LiveOffer, live_offer
 from jjq.engine.channels.lookahead import Lookahead, rows_at
@@ -19,7 +19,7 @@ from jjq.engine.read import Loss, Part, read
 from jjq.engine.redaction_state import RedactionWatch
 from jjq.engine.topic_log import context_of, log_reader
 from jjq.errors import ChannelNotFound, JjqError, ObjectStoreUnavailable, StoreClosed, StoreError, TopicDeleted
-from jjq.model import ChannelRow, Record
+from jjq.model import ChannelRow, LogPosition, Record
 from jjq.storage.following.follower import Wait
 
 FATAL_ERRORS = (TopicDeleted, ChannelNotFound, StoreClosed)  # errors that end the consumer
@@ -40,17 +40,17 @@ class ChannelReader:
         self._state = state
         self._requests = requests
         self._lookaheads: list[Lookahead] = []
-        self._positions: dict[int, Place] = {}  # as last read from the catalog
+        self._positions: dict[int, LogPosition] = {}  # as last read from the catalog
         self._first_partition = 0  # the partition to try first; rotates for fairness
         self._redactions = RedactionWatch(topic)
         self._followers = context_of(topic).followers
         self._cache = context_of(topic).hot.decoded
         self._offered_lookaheads: list[Lookahead] = []  # in the current deal
         self._live_offers: dict[int, LiveOffer] = {}  # by partition, if the last offers came from the followers
-        self._end_positions: dict[int, Place] | None = None  # likewise
+        self._end_positions: dict[int, LogPosition] | None = None  # likewise
         self._has_buffers = False
 
-    def learn(self, positions: Mapping[int, Place]) -> bool:
+    def learn(self, positions: Mapping[int, LogPosition]) -> bool:
         """Updates the channel's positions. Returns whether they include new partitions."""
         self._positions.update(positions)
         known_count = len(self._lookaheads)
@@ -77,7 +77,7 @@ class ChannelReader:
 
     def count(self, offers: Sequence[Offer]) -> int:
         """The number of offered records that the channel has not yet fetched."""
-        return sum([offer.end - self._positions[offer.partition][0] for offer in offers])
+        return sum([offer.end - self._positions[offer.partition].offset for offer in offers])
 
     @property
     def is_live(self) -> bool:
@@ -111,7 +111,7 @@ class ChannelReader:
             offset, lineage = positions[partition]
             if unread is None:
                 return None
-            end_positions[partition] = unread.offsets.end, lineage
+            end_positions[partition] = LogPosition(unread.offsets.end, lineage)
             if unread.batches and wanted_rows > 0:
                 if (offer := live_offer(topic, unread, offset, wanted_rows, shared=shared)) is None:
                     return None
@@ -191,21 +191,23 @@ class ChannelReader:
             newest_lineage = max(lineage, pending_read.offsets.lineage)
             pending_read = None
             if outcome is None:
-                self._move_position(partition, position, (offset, newest_lineage), 0)
+                self._move_position(partition, position, LogPosition(offset, newest_lineage), 0)
             elif not isinstance(outcome, Loss):
                 lookahead.fill(position, outcome)
                 return True
             elif outcome.kind == "rewound":
-                self._move_back(partition, position, (outcome.error.earliest, newest_lineage))
+                self._move_back(partition, position, LogPosition(outcome.error.earliest, newest_lineage))
             else:
-                self._move_position(partition, position, (outcome.error.earliest, newest_lineage), outcome.error.lost)
+                self._move_position(
+                    partition, position, LogPosition(outcome.error.earliest, newest_lineage), outcome.error.lost
+                )
 
-    def _move_position(self, partition: int, position: Place, new_position: Place, lost_count: int) -> None:
+    def _move_position(self, partition: int, position: LogPosition, new_position: LogPosition, lost_count: int) -> None:
         if self._state.place(partition, position, new_position, lost_count) and lost_count:
             self._warn_of_loss(partition, lost_count)
         self.learn(self._state.places())
 
-    def _move_back(self, partition: int, position: Place, new_position: Place) -> None:
+    def _move_back(self, partition: int, position: LogPosition, new_position: LogPosition) -> None:
         lost_count = self._state.rewind_position(partition, position, new_position)
         if lost_count is not None:
             _log.warning(
@@ -213,7 +215,7 @@ class ChannelReader:
                 "sync or a restore; %s not acknowledged",
                 self._channel.name,
                 self._topic.name,
-                new_position[0],
+                new_position.offset,
                 partition,
                 counted(lost_count, "record beyond it was", "records beyond it were"),
             )

@@ -13,7 +13,7 @@ from jjq.catalog.rows import MAX_OFFSET
 from jjq.engine.bases import bases_of, seek_in_bases
 from jjq.engine.topic_log import log_reader
 from jjq.errors import DamagedSegment, DataLoss
-from jjq.model import PartitionLag, PartitionOffsets, Place, Slice
+from jjq.model import LogPosition, PartitionLag, PartitionOffsets, Slice
 from jjq.start import At, Edge, offset_of, parse_for
 from jjq.storage.bucket.reader import estimate_timestamp
 from jjq.storage.contracts import OffsetRange
@@ -21,7 +21,9 @@ from jjq.storage.many_topics import fetch_streams, pin_readers
 from jjq.storage.reader import LogReader
 
 
-def resolve_positions(topic: Topic, start: Any, on_data_loss: str, *, with_base: bool = False) -> dict[int, Place]:
+def resolve_positions(
+    topic: Topic, start: Any, on_data_loss: str, *, with_base: bool = False
+) -> dict[int, LogPosition]:
     """The offset and lineage of a start in each partition. Raises OffsetOutOfRange, or DataLoss if it has expired.
 
     `with_base` is for a consumer that reads with `Wanted.with_base`.
@@ -39,22 +41,22 @@ def resolve_positions(topic: Topic, start: Any, on_data_loss: str, *, with_base:
         for p in bases:
             if not isinstance(requested_start := starts.get(p, Edge.EARLIEST), (At, int)):
                 offsets[p] = offset_of(requested_start, bounds[p], topic.name, lambda _: None, False)
-    positions: dict[int, Place] = {}
+    positions: dict[int, LogPosition] = {}
     for partition, offset in offsets.items():
         earliest = bounds[partition].start
         if offset < earliest and on_data_loss != "skip":
             loss = log_reader(topic).lost(partition, offset, earliest, bounds[partition].end)
             raise DataLoss(f"{loss.message}; start at 'earliest' to read the remaining records", **loss.details)
-        positions[partition] = (max(offset, earliest), bounds[partition].lineage)
+        positions[partition] = LogPosition(max(offset, earliest), bounds[partition].lineage)
     return positions
 
 
-def lags_of(topic: Topic, positions: Mapping[int, Place]) -> list[PartitionLag]:
+def lags_of(topic: Topic, positions: Mapping[int, LogPosition]) -> list[PartitionLag]:
     """The lag from each position to the end of its partition, in the order of partitions."""
     sorted_positions = sorted(positions.items())
     reader = log_reader(topic)
     pinned_readers = pin_readers(
-        [(reader, OffsetRange(partition, position[0], MAX_OFFSET)) for partition, position in sorted_positions]
+        [(reader, OffsetRange(partition, position.offset, MAX_OFFSET)) for partition, position in sorted_positions]
     )
     reader = next(filter(None, pinned_readers), reader)
     if topic._switches == "to consume" and reader.pinned_name != topic.name:
@@ -62,7 +64,7 @@ def lags_of(topic: Topic, positions: Mapping[int, Place]) -> list[PartitionLag]:
     backlogs = [_plan_backlog(reader, partition, position) for partition, position in sorted_positions]
     fetch_streams((reader, _plan_oldest_record(backlog.slices)) for backlog in backlogs)
     return [
-        _measure_lag(topic, reader, position[0], backlog)
+        _measure_lag(topic, reader, position.offset, backlog)
         for (_, position), backlog in zip(sorted_positions, backlogs, strict=True)
     ]
 
@@ -73,10 +75,10 @@ class _Backlog(NamedTuple):
     lost: int
 
 
-def _plan_backlog(reader: LogReader, partition: int, cursor: Place) -> _Backlog:
+def _plan_backlog(reader: LogReader, partition: int, cursor: LogPosition) -> _Backlog:
     bounds = reader.offsets(partition)
-    position = cursor[0]
-    reused_offset = reader.check_lineage(partition, position, cursor[1])
+    position = cursor.offset
+    reused_offset = reader.check_lineage(partition, position, cursor.lineage)
     first_offset = min(max(position if reused_offset is None else reused_offset, bounds.start), bounds.end)
     slices = reader.plan(partition, first_offset, bounds.end, skip_lost=True)
     lost_before = max(0, bounds.start - position) if reused_offset is None else position - reused_offset

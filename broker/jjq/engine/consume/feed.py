@@ -21,7 +21,7 @@ from jjq.engine.consume.windows import DECODE_ROWS, Window, WindowReader
 from jjq.engine.redaction_state import RedactionWatch
 from jjq.engine.topic_log import context_of, log_reader
 from jjq.errors import DamagedSegment, DataLoss, JjqError, StoreError
-from jjq.model import TAKE_BYTES, Place, Record
+from jjq.model import TAKE_BYTES, LogPosition, Record
 from jjq.storage.cache import SegmentPins
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
@@ -89,12 +89,12 @@ class Feed:
     def __init__(
         self,
         topic: Topic,
-        places: Mapping[int, Place],
+        places: Mapping[int, LogPosition],
         columns: Sequence[str] | None = None,
         *,
         new_partitions: bool = True,
         pins: SegmentPins | None = None,
-        new_positions: Callable[[], Mapping[int, Place]] | None = None,
+        new_positions: Callable[[], Mapping[int, LogPosition]] | None = None,
         shared: bool = False,
     ) -> None:
         self._columns = columns
@@ -121,7 +121,8 @@ class Feed:
         self._raised_error: JjqError | None = None
 
     def __repr__(self) -> str:
-        return f"<Feed of {self._topic.name!r} at {self.places()}>"
+        positions = {partition: tuple(position) for partition, position in self.places().items()}
+        return f"<Feed of {self._topic.name!r} at {positions}>"
 
     def _add_new_partitions(self) -> bool:
         """Adds the topic's new partitions. Returns whether there were any, or the handle has switched to a successor."""
@@ -132,26 +133,29 @@ class Feed:
         self._reader.may_have_grown = False
         known_count = len(self._windows)
         if self._new_partitions and self._topic.partitions != known_count:
-            starts = dict.fromkeys(range(self._topic.partitions), (0, 0))
+            starts = dict.fromkeys(range(self._topic.partitions), LogPosition(0, 0))
             for partition, position in (starts if self._new_positions is None else self._new_positions()).items():
                 if partition not in self._windows:
                     self._add_window(partition, position)
         return len(self._windows) > known_count or self._topic.id != topic_id
 
-    def _add_window(self, partition: int, position: Place) -> None:
+    def _add_window(self, partition: int, position: LogPosition) -> None:
         self._windows[partition] = Window(partition, *position)
         self._index[partition] = len(self._order)
         self._order.append(partition)
         self._reader.share(len(self._windows))
 
-    def places(self) -> dict[int, Place]:
-        return {window.partition: (window.offset, window.lineage) for window in self._windows.values()}
+    def partitions(self) -> list[int]:
+        return list(self._windows)
 
-    def place(self, partition: int) -> Place:
+    def places(self) -> dict[int, LogPosition]:
+        return {window.partition: LogPosition(window.offset, window.lineage) for window in self._windows.values()}
+
+    def place(self, partition: int) -> LogPosition:
         window = self._windows[partition]
-        return window.offset, window.lineage
+        return LogPosition(window.offset, window.lineage)
 
-    def move(self, partition: int, position: Place) -> bool:
+    def move(self, partition: int, position: LogPosition) -> bool:
         """Sets a partition's position, keeping any usable read-ahead. Returns whether the position changed."""
         window = self._windows.get(partition)
         if window is None:
@@ -172,10 +176,10 @@ class Feed:
         window.checked = False
         return True
 
-    def skip_to(self, partition: int, position: Place) -> None:
+    def skip_to(self, partition: int, position: LogPosition) -> None:
         """Like `move`, but only forwards and only in a known partition."""
         window = self._windows.get(partition)
-        if window is not None and window.offset < position[0]:
+        if window is not None and window.offset < position.offset:
             self.move(partition, position)
 
     def is_drained(self) -> bool:
@@ -509,7 +513,7 @@ class Feed:
 def follow(
     context: Context,
     topic: Topic,
-    places: Mapping[int, Place],
+    places: Mapping[int, LogPosition],
     columns: Sequence[str] | None = None,
     *,
     new_partitions: bool = True,

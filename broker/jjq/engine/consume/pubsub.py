@@ -18,7 +18,7 @@ from jjq.engine.consume.feed import Feed
 from jjq.engine.topic_log import all_topics
 from jjq.engine.write import ephemeral
 from jjq.errors import DataLoss, JjqError, TopicDeleted
-from jjq.model import Place, TopicRow
+from jjq.model import LogPosition, TopicRow
 from jjq.storage.context import Context
 from jjq.storage.following.follower import Wait
 from jjq.storage.following.waiting import Waiting, wait_for_records
@@ -43,7 +43,9 @@ class EnginePubSub(PubSub):
         super().__init__(context, **settings)
         self._context = context
         self._readings: dict[str, _TopicReading] = {}  # by topic ID
-        self._departures: dict[str, tuple[TopicRow, dict[int, Place]]] = {}  # by name, topics that may have a successor
+        self._departures: dict[
+            str, tuple[TopicRow, dict[int, LogPosition]]
+        ] = {}  # by name, topics that may have a successor
         self._registration = context.coordinator.registration()
         self._first_index = 0  # the index of the topic to try first; rotates for fairness
         self._catalog_seen: tuple[tuple[str, str], ...] = ()
@@ -127,12 +129,14 @@ class EnginePubSub(PubSub):
         self._catalog_seen = tuple(names.items())
         self._departures = {name: departure for name, departure in self._departures.items() if name in missed_names}
 
-    def _start_positions(self, topic: Topic, is_new: bool) -> dict[int, Place]:
+    def _start_positions(self, topic: Topic, is_new: bool) -> dict[int, LogPosition]:
         offsets = topic.offsets()
         departure = self._departures.get(topic.name)
         if departure and topic.row.continues(departure[0]):
             return resumed(topic.row, offsets, *departure)
-        return {bounds.partition: (bounds.start if is_new else bounds.end, bounds.lineage) for bounds in offsets}
+        return {
+            bounds.partition: LogPosition(bounds.start if is_new else bounds.end, bounds.lineage) for bounds in offsets
+        }
 
     def _leave_topic(self, topic_id: str) -> None:
         reading = self._readings.pop(topic_id)
@@ -212,7 +216,9 @@ class EnginePubSub(PubSub):
                 return reading.feed.waiting(wait) if partition is None else partition
             except DataLoss as loss:
                 self.dropped += loss.lost
-                reading.feed.move(loss.partition, (loss.earliest, reading.feed.place(loss.partition)[1]))
+                reading.feed.move(
+                    loss.partition, LogPosition(loss.earliest, reading.feed.place(loss.partition).lineage)
+                )
 
     def close(self) -> None:
         self._listener.close()

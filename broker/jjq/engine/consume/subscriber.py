@@ -21,7 +21,7 @@ from jjq.engine.consume.feed import Feed
 from jjq.engine.consume.live import LiveRecords
 from jjq.engine.consume.live_delivery import take_live
 from jjq.errors import DataLoss, Hint, JjqError, StoreError, SubscriberBusy, SubscriberNotFound, TopicDeleted
-from jjq.model import TAKE_BYTES, PartitionLag, Place, Record, SubscriberRow
+from jjq.model import TAKE_BYTES, LogPosition, PartitionLag, Record, SubscriberRow
 from jjq.storage.context import Context
 from jjq.storage.coordinator import Lock
 from jjq.storage.following.follower import Wait
@@ -44,7 +44,7 @@ class EngineSubscriber(Subscriber):
         self._peeked_partition: int | None = None  # the partition that peek showed, for the next pop
         self._popping: Feed | None = None
         self._polling: Feed | None = None
-        self._committed_positions: dict[int, Place] = {}  # the last committed polling position
+        self._committed_positions: dict[int, LogPosition] = {}  # the last committed polling position
         self._recheck_at = 0.0  # when `_polling` is next compared with the cursor
         self.seeks = 0  # the subscriber's count of seeks, as known to `_polling`
         self._is_fenced = False  # `_polling` predates another handle's seek or takeover, and must not be committed
@@ -82,7 +82,7 @@ class EngineSubscriber(Subscriber):
                     self._peeked_partition = None
                     # This handle must not also poll the record.
                     if self._polling is not None:
-                        self._polling.skip_to(partition, (offset + 1, lineage))
+                        self._polling.skip_to(partition, LogPosition(offset + 1, lineage))
                     return fetcher.take(partition)
                 # Another consumer moved the cursor, or the lineage changed.
                 if not self._align_with_cursor(fetcher):
@@ -124,12 +124,13 @@ class EngineSubscriber(Subscriber):
         """
         positions = fetcher.places()
         has_moved = False
-        for partition, (offset, lineage) in self.cursors().items():
-            if partition not in positions or positions[partition][0] != offset or positions[partition][1] < lineage:
-                has_moved |= fetcher.move(partition, (offset, lineage))
+        for partition, cursor in self.cursors().items():
+            position = positions.get(partition)
+            if position is None or position.offset != cursor.offset or position.lineage < cursor.lineage:
+                has_moved |= fetcher.move(partition, cursor)
         return has_moved
 
-    def cursors(self) -> dict[int, Place]:
+    def cursors(self) -> dict[int, LogPosition]:
         positions = self._context.catalog.cursors(self.id)
         if not positions:
             self._cursor_checks.clear()
@@ -197,7 +198,7 @@ class EngineSubscriber(Subscriber):
         def read(fetcher: Feed) -> bool:
             if fetcher.buffered() is None and fetcher.waiting(wait) is None:
                 return False
-            for partition in fetcher.places() if max_records > 1 else ():
+            for partition in fetcher.partitions() if max_records > 1 else ():
                 with contextlib.suppress(JjqError):  # it recurs after the records of the other partitions
                     fetcher.has(partition)
             return True
@@ -235,11 +236,11 @@ class EngineSubscriber(Subscriber):
             with contextlib.suppress(StoreError):  # an outage does not withhold buffered records
                 positions = fetcher.places()
                 for partition, cursor in self.cursors().items():
-                    if partition in positions and cursor[1] == positions[partition][1]:
+                    if partition in positions and cursor.lineage == positions[partition].lineage:
                         fetcher.skip_to(partition, cursor)
         self._recheck_at = time.monotonic() + RECHECK_S
 
-    def _create_fetcher(self, positions: Mapping[int, Place]) -> Feed:
+    def _create_fetcher(self, positions: Mapping[int, LogPosition]) -> Feed:
         new_positions = functools.partial(self._context.catalog.cursors, self.id)  # must not keep this handle alive
         pins = self._context.hot.pins(self.name)
         return Feed(self._topic, positions, pins=pins, new_positions=new_positions, shared=self.shares_records)
@@ -249,7 +250,7 @@ class EngineSubscriber(Subscriber):
             self._commit_locked(self._polling.places())
         return bool(self._committed_positions) or self._popping is not None
 
-    def _commit_locked(self, positions: Mapping[int, Place]) -> None:
+    def _commit_locked(self, positions: Mapping[int, LogPosition]) -> None:
         if self._is_fenced:
             raise fenced()
         moved_positions = {
@@ -261,7 +262,9 @@ class EngineSubscriber(Subscriber):
             self._set_cursors(moved_positions, only_forward=True, seeks=self.seeks)
             self._committed_positions = {**self._committed_positions, **moved_positions}
 
-    def _set_cursors(self, positions: Mapping[int, Place], *, only_forward: bool, seeks: int | None = None) -> None:
+    def _set_cursors(
+        self, positions: Mapping[int, LogPosition], *, only_forward: bool, seeks: int | None = None
+    ) -> None:
         try:
             if not self._context.catalog.set_cursors(self.id, positions, only_forward=only_forward, seeks=seeks):
                 raise self._deleted_error()
@@ -269,12 +272,12 @@ class EngineSubscriber(Subscriber):
             self._is_fenced = True
             raise
 
-    def polled(self) -> dict[int, Place]:
+    def polled(self) -> dict[int, LogPosition]:
         with self._mutex:
             self._check_open()  # a closed handle has lost its positions
             return {} if self._polling is None else self._polling.places()
 
-    def poll_from(self, places: Mapping[int, Place], seeks: int | None = None) -> None:
+    def poll_from(self, places: Mapping[int, LogPosition], seeks: int | None = None) -> None:
         """`seeks` is that of the handle that reached these positions. If it is out of date, they are not used."""
         with self._mutex:
             self._check_open()
@@ -306,15 +309,15 @@ class EngineSubscriber(Subscriber):
             self.cursors()  # raises when the subscriber is gone
         return batches
 
-    def skip_delivered(self, places: Mapping[int, Place], seeks: int | None) -> None:
+    def skip_delivered(self, places: Mapping[int, LogPosition], seeks: int | None) -> None:
         """Advances the polling position past the records that a client got live, unless a seek has followed them."""
         with self._mutex:
             if (fetcher := self._polling) is not None and seeks == self.seeks:
                 for partition, (_, lineage) in fetcher.places().items():
-                    if partition in places and places[partition][1] == lineage:
+                    if partition in places and places[partition].lineage == lineage:
                         fetcher.skip_to(partition, places[partition])
 
-    def commit_to(self, places: Mapping[int, Place]) -> None:
+    def commit_to(self, places: Mapping[int, LogPosition]) -> None:
         with self._mutex:
             self._check_open()  # under the mutex, so that a concurrent close cannot look like a successful commit
             if self._polling is not None:
@@ -403,7 +406,7 @@ class EngineSubscriber(Subscriber):
         partition = loss.partition
         cursor = self.cursors()[partition]
         position = fetcher.place(partition)
-        if (cursor[1], cursor[0]) > (position[1], position[0]) or (durable and cursor != position):
+        if (cursor.lineage, cursor.offset) > (position.lineage, position.offset) or (durable and cursor != position):
             fetcher.move(partition, cursor)
             return
         if self.on_data_loss != "skip":
@@ -415,11 +418,11 @@ class EngineSubscriber(Subscriber):
                 )
                 raise DataLoss(loss.message, **loss.details | {"hint": hint}) from None
             return
-        target = (loss.earliest, self._topic.reader.offsets(partition).lineage)
+        target = LogPosition(loss.earliest, self._topic.reader.offsets(partition).lineage)
         if (
             durable
             and not self._context.read_only
-            and not self._context.catalog.move_cursor(self.id, partition, position[0], *target)
+            and not self._context.catalog.move_cursor(self.id, partition, position.offset, *target)
         ):
             self._align_with_cursor(fetcher)  # another consumer moved it first
             return

@@ -11,18 +11,18 @@ from jjq.api.topic import Topic
 from jjq.engine.read import LivePart, Loss, WaitingRead, Wanted
 from jjq.errors import JjqError
 from jjq.format.sealed import BATCH_BYTES
-from jjq.model import Place, Slice
+from jjq.model import LogPosition, Slice
 from jjq.storage.context import Context
 
 
 def tail(
     context: Context,
     topic: Topic,
-    places: Mapping[int, Place],
+    places: Mapping[int, LogPosition],
     columns: Sequence[str],
     metadata: Sequence[str],
     seconds: float,
-) -> Iterator[tuple[int, Place, list[Slice], pa.RecordBatch]]:
+) -> Iterator[tuple[int, LogPosition, list[Slice], pa.RecordBatch]]:
     """For `seconds`, yields each batch with its partition, the place after it and its plan.
 
     The plan shows the batch's schema, so it is empty for a live batch whose schema an earlier plan has shown.
@@ -46,5 +46,5 @@ def tail(
                     [shown_version, *(log_slice.segment.schema_version for log_slice in slices if log_slice.segment)]
                 )
                 for batch in batches:
-                    yield partition, (part.position, lineage), slices, batch
+                    yield partition, LogPosition(part.position, lineage), slices, batch
                 requests[partition] = Wanted(topic, partition, part.position, lineage)

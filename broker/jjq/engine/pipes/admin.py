@@ -24,7 +24,7 @@ from jjq.engine.pipes.source import source_offsets, start_positions
 from jjq.engine.pipes.stored_warnings import WARNINGS, clear_warnings
 from jjq.engine.topic_log import find_topic, open_topic
 from jjq.errors import Hint, InvalidArgument, PipeExists
-from jjq.model import Place, TopicOffsets, TopicRow, check_name
+from jjq.model import LogPosition, TopicOffsets, TopicRow, check_name
 from jjq.pipe_settings import Decoding, PipeInfo, PipeSettings
 from jjq.start import Edge, parse_for
 from jjq.storage.context import Context
@@ -91,7 +91,7 @@ class EnginePipes:
             _check_no_twin(pipes, source.id, settings)
         earliest_offsets = self._catalog.earliest(source.id)
         positions = start_positions(source, start)
-        resumed_positions: dict[int, Place] = {}
+        resumed_positions: dict[int, LogPosition] = {}
         if target is not None:
             resumed_positions = self._find_resume_positions(source, target, start, positions)
             settings = replace(settings, key=tuple(target.config.get("key") or ()))
@@ -113,8 +113,8 @@ class EnginePipes:
             positions = start_positions(source, start)
 
     def _find_resume_positions(
-        self, source: Topic, row: TopicRow, start: Any, positions: dict[int, Place]
-    ) -> dict[int, Place]:
+        self, source: Topic, row: TopicRow, start: Any, positions: dict[int, LogPosition]
+    ) -> dict[int, LogPosition]:
         """Returns where a deleted pipe into the target `row` ended, if the new pipe should continue from there.
 
         An empty result keeps `positions`, the positions that `start` gives. Raises InvalidArgument if rows would repeat.
@@ -149,7 +149,10 @@ class EnginePipes:
             return {}
         if last_progress and is_earliest:
             log.warning("%r has rows from %r, so the pipe continues where the deleted one ended", row.name, source.name)
-            return {partition: (progress.offset, progress.lineage) for partition, progress in last_progress.items()}
+            return {
+                partition: LogPosition(progress.offset, progress.lineage)
+                for partition, progress in last_progress.items()
+            }
         if target.key:  # a repeated row only replaces itself
             return {}
         end_offsets = {partition: progress.offset for partition, progress in last_progress.items()}
@@ -328,7 +331,7 @@ def default_name(pipes: list[PipeRow], settings: PipeSettings) -> str:
     return check_name(name, "pipe")
 
 
-def _check_starts_after(positions: dict[int, Place], end_offsets: dict[int, int], problem: str) -> None:
+def _check_starts_after(positions: dict[int, LogPosition], end_offsets: dict[int, int], problem: str) -> None:
     """Raises InvalidArgument, with a start that would work, if any position is before `end_offsets`."""
     start_offsets = {partition: offset for partition, (offset, _) in positions.items()}
     if any(start_offsets[partition] < end for partition, end in end_offsets.items() if partition in start_offsets):

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from jjq.columns import compute as pc
-from jjq.model import Place
+from jjq.model import LogPosition
 
 _DISORDER_US = 1_000_000  # batching and retries can put correct timestamps this far out of order
 _FEW_RECORDS = 64  # Python counts this many faster than Arrow does
@@ -25,7 +25,7 @@ class Batch(NamedTuple):
     """Records of a source, and the position in each partition after them."""
 
     records: pa.RecordBatch
-    ends: Mapping[int, Place]
+    ends: Mapping[int, LogPosition]
 
     def first(self, count: int) -> Batch:
         """Returns a batch of the first `count` records, whose ends leave the others to a later batch."""
@@ -37,7 +37,7 @@ class Batch(NamedTuple):
         end_positions = dict(self.ends)
         for partition, next_offset in zip(partitions.to_pylist(), offsets.to_pylist(), strict=True):
             _, lineage = end_positions[partition]
-            end_positions[partition] = (next_offset, lineage)
+            end_positions[partition] = LogPosition(next_offset, lineage)
         return Batch(self.records.slice(0, count), end_positions)
 
 

@@ -23,7 +23,7 @@ from jjq.engine.pipes.worker import METADATA, Worker
 from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of, read
 from jjq.engine.topic_log import open_topic
 from jjq.errors import InvalidArgument, JjqError, TopicDeleted, TopicInUse
-from jjq.model import Place
+from jjq.model import LogPosition
 from jjq.storage.context import Context
 from jjq.storage.following.follower import Wait
 from jjq.storage.space import draining
@@ -308,13 +308,13 @@ def _decode(context: Context, active_pipe: _Active, reads: list[Part]) -> bool:
     return not unfinished
 
 
-def _read_records(reads: list[Part]) -> tuple[list[pa.RecordBatch], dict[int, Place], dict[Part, Loss]]:
+def _read_records(reads: list[Part]) -> tuple[list[pa.RecordBatch], dict[int, LogPosition], dict[Part, Loss]]:
     """Returns the records of the readable parts, the positions after them, and the loss of each unreadable part.
 
     A part is a read of one source partition. Taking a batch from it advances `part.position` past that batch.
     """
     batches: list[pa.RecordBatch] = []
-    end_positions: dict[int, Place] = {}
+    end_positions: dict[int, LogPosition] = {}
     losses: dict[Part, Loss] = {}
     for part, outcome in zip(reads, batches_of(reads, METADATA), strict=True):
         if isinstance(outcome, JjqError):
@@ -328,7 +328,7 @@ def _read_records(reads: list[Part]) -> tuple[list[pa.RecordBatch], dict[int, Pl
             size += batch.nbytes
             if size >= part.max_bytes:
                 break
-        end_positions[part.wanted.partition] = part.position, part.offsets.lineage
+        end_positions[part.wanted.partition] = LogPosition(part.position, part.offsets.lineage)
     return batches, end_positions, losses
 
 

@@ -8,11 +8,11 @@ from typing import Any
 from jjq.api.topic import Topic
 from jjq.engine.consume.cursors import resolve_positions
 from jjq.errors import DamagedSegment
-from jjq.model import Place, TopicOffsets
+from jjq.model import LogPosition, TopicOffsets
 from jjq.storage.context import Context
 
 
-def start_positions(source: Topic, start: Any) -> dict[int, Place]:
+def start_positions(source: Topic, start: Any) -> dict[int, LogPosition]:
     """Resolves a pipe's `start` to an offset and lineage in each partition of its source."""
     return resolve_positions(source, start, "error", with_base=True)
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from jjq.catalog.rows import Statements, add_segments, update_partition
-from jjq.model import Segment
+from jjq.model import LogPosition, Segment
 from jjq.plans.copies import Records
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
@@ -33,7 +33,7 @@ def split_at_gaps(context: Context, draft_id: str, records: Records) -> Iterator
         end_positions = dict(records.ends)
         for partition, gap in next_gaps.items():
             _, lineage = end_positions[partition]
-            end_positions[partition] = (gap.base, lineage)
+            end_positions[partition] = LogPosition(gap.base, lineage)
         yield records._replace(starts=start_offsets, ends=end_positions)
         _append_gaps(context, draft_id, next_gaps)
         start_offsets = {partition: end for partition, (end, _) in end_positions.items()}

@@ -44,7 +44,7 @@ def check_compared(reads: Statements | Driver, point: OverwritePoint) -> list[Sp
         spans = [
             [p, max(start, point.compared[p]), end]
             for p, (start, end, lineage) in zip(map(int, overwrite), overwrite.values(), strict=True)
-            if end > point.compared[p] and lineage >= point.places[p][1]
+            if end > point.compared[p] and lineage >= point._end_position(p).lineage
         ]
         if spans:
             error = Precondition.NO_OVERLAPPING_OVERWRITE.failed(point.topic)
@@ -55,7 +55,10 @@ def check_compared(reads: Statements | Driver, point: OverwritePoint) -> list[Sp
 
 def record(tx: Statements, point: OverwritePoint, written: Mapping[int, tuple[int, int]]) -> None:
     """Checks again and adds an overwrite, in the transaction that commits it."""
-    overwrites = [*check_compared(tx, point), {str(p): [*span, point.places[p][1]] for p, span in written.items()}]
+    overwrites = [
+        *check_compared(tx, point),
+        {str(p): [*span, point._end_position(p).lineage] for p, span in written.items()},
+    ]
     if len(overwrites) > _MAX_OVERWRITES:
         overwrites[:2] = [{p: [0, *span[1:]] for p, span in (overwrites[0] | overwrites[1]).items()}]
     tx.run("set_meta", key=key_of(point), value=json.dumps(overwrites))

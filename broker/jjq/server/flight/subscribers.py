@@ -18,7 +18,7 @@ from jjq.api.consume.subscriber import Credit, Subscriber
 from jjq.api.topic import Topic
 from jjq.base.checks import check_int, flag, short_repr
 from jjq.errors import InvalidArgument, JjqError, StoreClosed, SubscriberNotFound, TopicNotFound
-from jjq.model import TAKE_BYTES, Record
+from jjq.model import TAKE_BYTES, LogPosition, Record
 from jjq.server.flight.actions import Call, action, texts
 from jjq.server.flight.sessions import envelope
 from jjq.server.memory import SMALL_BYTES
@@ -120,9 +120,9 @@ def typed_fields(fields: object, name: str, *kinds: type) -> Sequence[Any]:
     )
 
 
-def _parse_positions(triples: Sequence[Any]) -> dict[int, tuple[int, int]]:
+def _parse_positions(triples: Sequence[Any]) -> dict[int, LogPosition]:
     try:
-        return {int(partition): (int(offset), int(lineage)) for partition, offset, lineage in triples}
+        return {int(partition): LogPosition(int(offset), int(lineage)) for partition, offset, lineage in triples}
     except (TypeError, ValueError) as error:
         raise InvalidArgument(
             f"places must be a list of [partition, offset, lineage], not {short_repr(triples)}"
@@ -206,7 +206,7 @@ def deliver_live(call: Call, request: bytes) -> bytes:
 def _parse_credit(request: bytes) -> tuple[str, int, Credit]:
     try:
         session, handle, epoch, max_rows, max_bytes, seconds, pairs = wire.decode(request)
-        positions = [(index(offset), index(lineage)) for offset, lineage in pairs]
+        positions = [LogPosition(index(offset), index(lineage)) for offset, lineage in pairs]
         limits = min(MAX_RECORDS, max_rows), min(RESPONSE_BYTES, max_bytes), max(0.0, min(_LONGEST_CREDIT_S, seconds))
         return str(session), index(handle), Credit(epoch, *limits, positions)
     except (TypeError, ValueError) as error:

@@ -18,12 +18,12 @@ from typing import Any, NamedTuple
 from jjq.access.kept_offsets import resume_at
 from jjq.api.topic import Topic
 from jjq.errors import DataLoss, TopicDeleted
-from jjq.model import PartitionOffsets, Place, TopicRow
+from jjq.model import LogPosition, PartitionOffsets, TopicRow
 from jjq.server.http.errors import RequestError
 from jjq.server.http.records import start_in, start_of
 from jjq.server.operations.internals import Wanted, read, rewound
 
-Places = dict[int, Place]  # the next offset and its lineage by partition
+Places = dict[int, LogPosition]  # the next offset and its lineage by partition
 
 NO_TOPICS = "none"
 _ID_CHARACTERS = 12
@@ -53,7 +53,7 @@ def around_offsets(topic_id: str, lineages: Mapping[int, int]) -> tuple[str, str
     return f"{topic_key(topic_id)}=", "@" + ".".join(map(str, numbers[:1] if len(set(numbers)) == 1 else numbers))
 
 
-def format_cursor(topics: Mapping[str, Mapping[int, Place]]) -> str:
+def format_cursor(topics: Mapping[str, Mapping[int, LogPosition]]) -> str:
     """Format the positions of topics, given by ID."""
     topic_cursors = []
     for topic_id, positions in sorted(topics.items()):
@@ -77,13 +77,13 @@ def parse_cursor(text: str) -> dict[str, TopicCursor] | None:
     return cursors
 
 
-def offsets_of(positions: Mapping[int, Place]) -> dict[int, int]:
+def offsets_of(positions: Mapping[int, LogPosition]) -> dict[int, int]:
     return {partition: offset for partition, (offset, _) in positions.items()}
 
 
-def moved(positions: Mapping[int, Place], offsets: Mapping[int, int]) -> Places:
+def moved(positions: Mapping[int, LogPosition], offsets: Mapping[int, int]) -> Places:
     """Return other offsets in the lineages of `positions`."""
-    return {partition: (offset, positions[partition][1]) for partition, offset in offsets.items()}
+    return {partition: LogPosition(offset, positions[partition].lineage) for partition, offset in offsets.items()}
 
 
 def resolve(topic: Topic, start: Any, partitions: Sequence[int] | None = None) -> Places:
@@ -93,7 +93,7 @@ def resolve(topic: Topic, start: Any, partitions: Sequence[int] | None = None) -
         partitions = range(topic.partitions)
     lineages = {partition: topic.reader.offsets(partition).lineage for partition in partitions}
     offsets = topic.resolve(start, partitions=list(partitions))
-    return {partition: (offset, lineages[partition]) for partition, offset in offsets.items()}
+    return {partition: LogPosition(offset, lineages[partition]) for partition, offset in offsets.items()}
 
 
 class Resumption:
@@ -112,11 +112,11 @@ class Resumption:
             offset = cursor.offsets.get(bounds.partition, bounds.start)
             lineage = cursor.lineages.get(bounds.partition, bounds.lineage)
             if lineage != bounds.lineage or offset > bounds.end:
-                bounds, loss = check_place(topic(), bounds.partition, (offset, lineage))
+                bounds, loss = check_place(topic(), bounds.partition, LogPosition(offset, lineage))
                 if loss is not None:
                     offset = max(loss.earliest, bounds.start)
                     self._loss = self._loss or loss
-            positions[bounds.partition] = offset, bounds.lineage
+            positions[bounds.partition] = LogPosition(offset, bounds.lineage)
 
     def places(self) -> dict[str, Places]:
         """Raises DataLoss if the cursor has passed records that no longer exist."""
@@ -129,14 +129,14 @@ class Resumption:
         return self._positions
 
 
-def check_place(topic: Topic, partition: int, position: Place) -> tuple[PartitionOffsets, DataLoss | None]:
+def check_place(topic: Topic, partition: int, position: LogPosition) -> tuple[PartitionOffsets, DataLoss | None]:
     """Return a partition's current offsets, and the error for a position that its end has moved back over."""
     (partition_read,) = read([Wanted(topic, partition, *position, rows=0)])
     loss = partition_read.check()
     bounds = partition_read.offsets
-    if position[1] > bounds.lineage and position[0] > bounds.start:
+    if position.lineage > bounds.lineage and position.offset > bounds.start:
         # An older copy was restored, and the point where the histories diverge is unknown.
-        loss = rewound(topic, partition, position[0], bounds.start)
+        loss = rewound(topic, partition, position.offset, bounds.start)
     return bounds, loss.error if loss is not None and loss.kind == "rewound" else None
 
 

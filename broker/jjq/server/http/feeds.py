@@ -16,7 +16,7 @@ from jjq.api.topic import Topic
 from jjq.base.checks import MAX_INT
 from jjq.columns.records import to_records
 from jjq.errors import DataLoss, JjqError
-from jjq.model import Record
+from jjq.model import LogPosition, Record
 from jjq.server.http.cursors import offsets_text
 from jjq.server.http.errors import body_of
 from jjq.server.http.outbox import Outbox
@@ -201,7 +201,7 @@ class TopicFeed:
         async with self._start_lock:
             if self._task is None:
                 partitions = await asyncio.to_thread(self.topic.offsets)
-                end_positions = {bounds.partition: (bounds.end, bounds.lineage) for bounds in partitions}
+                end_positions = {bounds.partition: LogPosition(bounds.end, bounds.lineage) for bounds in partitions}
                 self.positions = {partition: end for partition, (end, _) in end_positions.items()}
                 self._fetcher = Feed(self.topic, end_positions, shared=True)
                 self._task = asyncio.ensure_future(self._poll_forever())
@@ -267,8 +267,8 @@ class TopicFeed:
         except DataLoss as loss:
             if loss.earliest < loss.asked:  # the log was truncated, so clients may hold records that no longer exist
                 raise
-            lineage = self._fetcher.place(loss.partition)[1]
-            self._fetcher.move(loss.partition, (loss.earliest, lineage))
+            lineage = self._fetcher.place(loss.partition).lineage
+            self._fetcher.move(loss.partition, LogPosition(loss.earliest, lineage))
             self._polled_chunks += self._encode_runs(records)
             self._polled_chunks.append(
                 Chunk(loss.partition, loss.asked, loss.earliest, [], [], [], loss.earliest, lineage)
@@ -286,7 +286,7 @@ class TopicFeed:
         chunks = []
         for partition, group in itertools.groupby(records, lambda record: record.partition):
             run = list(group)
-            lineage = self._fetcher.place(partition)[1]
+            lineage = self._fetcher.place(partition).lineage
             chunks.append(self._encode_chunk(partition, run[0].offset, run[-1].offset + 1, run, 0, lineage))
         return chunks
 

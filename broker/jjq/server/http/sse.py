@@ -17,7 +17,7 @@ from jjq.api.continued_reads import in_successor
 from jjq.api.topic import Topic
 from jjq.base.checks import counted
 from jjq.errors import JjqError, TopicDeleted
-from jjq.model import Place
+from jjq.model import LogPosition
 from jjq.server.http.cursors import around_offsets, check_place, offsets_of
 from jjq.server.http.errors import body_of
 from jjq.server.http.feeds import Chunk, Encoding, RecordFilter, TopicFeed
@@ -253,7 +253,7 @@ class TopicSource:
         self,
         topic: Topic,
         encoding: Encoding,
-        positions: Mapping[int, Place],
+        positions: Mapping[int, LogPosition],
         record_filter: RecordFilter | None = None,
     ) -> None:
         self._encoding = encoding
@@ -263,7 +263,7 @@ class TopicSource:
         self._stream: Stream | None = None
         self._feed: TopicFeed | None = None
 
-    def _move_to(self, topic: Topic, positions: Mapping[int, Place]) -> None:
+    def _move_to(self, topic: Topic, positions: Mapping[int, LogPosition]) -> None:
         self._topic, self.positions = topic, offsets_of(positions)
         self.lineages = {partition: lineage for partition, (_, lineage) in positions.items()}
         self._frame = around_offsets(topic.id, self.lineages)
@@ -299,7 +299,7 @@ class TopicSource:
             return
         partition = chunk.partition
         if chunk.lineage != self.lineages.get(partition):
-            position = self.positions.get(partition, 0), self.lineages.get(partition, 0)
+            position = LogPosition(self.positions.get(partition, 0), self.lineages.get(partition, 0))
             _, loss = await asyncio.to_thread(check_place, self._topic, partition, position)
             if loss is not None:
                 raise loss

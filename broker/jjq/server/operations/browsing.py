@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from jjq.api.topic import Topic
 from jjq.model import Record
-from jjq.scans.backdated import Span
+from jjq.scans.backdated import OffsetInterval
 from jjq.server.operations.limits import RESPONSE_BYTES, bytes_of
 
 _MAX_READ_ROWS = 64
@@ -23,7 +23,12 @@ class Page(NamedTuple):
 
 
 def browse(
-    topic: Topic, positions: Mapping[int, int], limit: int, *, backwards: bool, spans: Mapping[int, Sequence[Span]] = {}
+    topic: Topic,
+    positions: Mapping[int, int],
+    limit: int,
+    *,
+    backwards: bool,
+    spans: Mapping[int, Sequence[OffsetInterval]] = {},
 ) -> Page:
     """Read the records from `positions` on, or those before them. Each partition's records stay in offset order.
 

@@ -17,7 +17,7 @@ from jjq.columns.records import METADATA, to_records
 from jjq.columns.schema import RAW
 from jjq.errors import JjqError
 from jjq.model import Record, Slice
-from jjq.scans.backdated import Span
+from jjq.scans.backdated import OffsetInterval
 from jjq.server.operations.browsing import Page
 from jjq.server.operations.limits import RESPONSE_BYTES, bytes_of
 
@@ -44,7 +44,7 @@ def search(
     *,
     ignore_case: bool,
     backwards: bool = False,
-    spans: Mapping[int, Sequence[Span]] = {},
+    spans: Mapping[int, Sequence[OffsetInterval]] = {},
 ) -> Page:
     """Find records from `start` on, one partition at a time. With `backwards`, find those before it, newest first.
 
@@ -57,7 +57,7 @@ def search(
         if bounds.partition in start
     }
     if backwards:
-        partitions = (scan.backwards(p, spans.get(p, [(goal, start[p])])) for p, goal in goals.items())
+        partitions = (scan.backwards(p, spans.get(p, [OffsetInterval(goal, start[p])])) for p, goal in goals.items())
         steps = iter(heapq.merge(*partitions, key=attrgetter("timestamp"), reverse=True))
     else:
         steps = (step for p, goal in goals.items() for step in scan.forwards(p, start[p], goal))
@@ -99,7 +99,7 @@ class _TextScan:
                     yield _SearchStep(record.timestamp, partition, record.offset + 1, record)
             yield _SearchStep(0, partition, high)
 
-    def backwards(self, partition: int, offset_ranges: Sequence[Span]) -> Iterator[_SearchStep]:
+    def backwards(self, partition: int, offset_ranges: Sequence[OffsetInterval]) -> Iterator[_SearchStep]:
         for start, end in reversed(offset_ranges):
             yield from self._backwards_in(partition, start, end)
 

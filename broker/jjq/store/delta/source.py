@@ -13,6 +13,7 @@ from jjq.columns import compute as pc
 from jjq.columns.schema import METADATA_TYPES
 from jjq.config import has_bases
 from jjq.errors import CommitConflict
+from jjq.model import LogPosition
 from jjq.scans.change_feed import CHANGE_TYPE
 from jjq.scans.reading import open_scan
 from jjq.scans.scan import Scan
@@ -126,7 +127,8 @@ class Source:
         partitions: list[int] | None = None,
         where: str | None = None,
     ) -> Batches:
-        end_positions = dict(enumerate(zip(self.position.ends, self.position.lineages, strict=True)))
+        ends_with_lineages = zip(self.position.ends, self.position.lineages, strict=True)
+        end_positions = dict(enumerate(map(LogPosition._make, ends_with_lineages)))
         metadata = self._stored_metadata(schema)
         if self._omits_keys:
             metadata.append("_key")

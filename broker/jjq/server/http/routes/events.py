@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 from starlette.responses import Response
 
 from jjq.api.topic import Topic
-from jjq.model import Record
+from jjq.model import LogPosition, Record
 from jjq.server.http.batching import Item
 from jjq.server.http.errors import RequestError
 from jjq.server.http.event_ids import event_id, parse_event_id
@@ -183,7 +183,10 @@ async def follow_events(request: Request) -> Stream:
     first_id = await request.run(id_before, request.store, topic, position)
     check = functools.partial(request.allow, "read", topic.name)
     return Stream(
-        request, TopicSource(topic, EventEncoding(), {0: (position, lineage)}, record_filter), check, first_id
+        request,
+        TopicSource(topic, EventEncoding(), {0: LogPosition(position, lineage)}, record_filter),
+        check,
+        first_id,
     )
 
 

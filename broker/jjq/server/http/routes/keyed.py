@@ -13,7 +13,7 @@ from jjq.api.topic import Topic
 from jjq.base.checks import size_of
 from jjq.base.clock import iso
 from jjq.columns.records import METADATA, to_records
-from jjq.model import Positions, Record
+from jjq.model import LogPosition, Positions, Record
 from jjq.scans.backdated import times_of
 from jjq.scans.past import replaced_ids, resolve_scan
 from jjq.scans.reading import open_scan
@@ -156,7 +156,7 @@ def _read_page(request: Request, topic: Topic) -> dict[str, Any]:
 
 
 def _format_next_cursor(scan: Scan, tasks: list[Part], record: Record) -> str:
-    end_positions = {task.rows.partition: (task.rows.end, task.rows.lineage or 0) for task in tasks}
+    end_positions = {task.rows.partition: LogPosition(task.rows.end, task.rows.lineage or 0) for task in tasks}
     unread_starts = {task.rows.partition: task.first for task in tasks if task.rows.partition > record.partition}
     next_positions = end_positions | moved(end_positions, unread_starts | {record.partition: record.offset})
     cursors = [format_cursor({tasks[0].topic_id: positions}) for positions in (next_positions, end_positions)]

@@ -17,7 +17,7 @@ from jjq.api.continued_reads import resumed
 from jjq.api.topic import Topic
 from jjq.base.patterns import check_pattern, glob
 from jjq.errors import DataLoss, JjqError, OffsetOutOfRange, TopicDeleted
-from jjq.model import Record, TopicOffsets, TopicRow, check_name
+from jjq.model import LogPosition, Record, TopicOffsets, TopicRow, check_name
 from jjq.scans.planning import omitted_base_rows
 from jjq.server.http import cursors
 from jjq.server.http.cursors import Places, format_cursor
@@ -146,14 +146,14 @@ def _translate_cursor(
 ) -> cursors.TopicCursor | None:
     """Convert a client's cursor from before a correction to the topic's current offsets. Returns None if it has none."""
     for old_id, cursor in cursors.earlier_cursors(row, client_cursors):
-        old_positions = {partition: (offset, 0) for partition, offset in cursor.offsets.items()}
+        old_positions = {partition: LogPosition(offset, 0) for partition, offset in cursor.offsets.items()}
         positions = resumed(row, topic_offsets.partitions, old_id, old_positions)
         return cursors.TopicCursor({partition: offset for partition, (offset, _) in positions.items()}, {})
     return None
 
 
 def _first_positions(topic: TopicOffsets) -> Places:
-    return {bounds.partition: (bounds.start, bounds.lineage) for bounds in topic.partitions}
+    return {bounds.partition: LogPosition(bounds.start, bounds.lineage) for bounds in topic.partitions}
 
 
 def _check_range(topic: TopicOffsets, offsets: Mapping[int, int]) -> None:
@@ -332,7 +332,7 @@ class _MultiTopicSource:
         assert self._stream is not None
         member = self._members.pop(topic_id)
         self._cursors.pop(topic_id, None)
-        positions = {partition: (offset, 0) for partition, offset in member.positions.items()}
+        positions = {partition: LogPosition(offset, 0) for partition, offset in member.positions.items()}
         self._former_topics[member.topic.name] = member.topic.row, positions
         member.leave(self._stream)
         return member.holder
@@ -404,7 +404,10 @@ class _Page:
         ready_ids = [
             topic_id
             for topic_id, topic in sorted(topics.items())
-            if any(self.places[topic_id].get(bounds.partition, (0, 0))[0] < bounds.end for bounds in topic.partitions)
+            if any(
+                self.places[topic_id].get(bounds.partition, LogPosition(0, 0)).offset < bounds.end
+                for bounds in topic.partitions
+            )
         ]
         if not ready_ids:
             return False
@@ -457,7 +460,7 @@ class _Page:
             except DataLoss as loss:
                 if loss.earliest < loss.asked:  # the log was truncated
                     raise
-                fetcher.move(loss.partition, (loss.earliest, fetcher.place(loss.partition)[1]))
+                fetcher.move(loss.partition, LogPosition(loss.earliest, fetcher.place(loss.partition).lineage))
                 self.lost.append(
                     {"topic": topic.name, "partition": loss.partition, "lost": loss.lost, "earliest": loss.earliest}
                 )

@@ -11,7 +11,7 @@ from starlette.responses import Response
 from jjq.api.consume.subscriber import Subscriber
 from jjq.base.checks import short_repr
 from jjq.errors import TopicDeleted
-from jjq.model import Record
+from jjq.model import LogPosition, Record
 from jjq.server.http.bodies import NAME, NewSubscriber, PollCommit, Seek
 from jjq.server.http.cursors import checked_start, format_cursor, resumed
 from jjq.server.http.errors import RequestError
@@ -161,7 +161,7 @@ async def poll_records(request: Request) -> Any:
         return records
 
     subscriber = await request.run(_open_subscriber, request, "subscriber.use")
-    positions: dict[int, tuple[int, int]] = {}
+    positions: dict[int, LogPosition] = {}
     if arguments["after"] is not None:
         await request.run(_resume, subscriber, arguments["after"])
     records = await _poll_and_close(request, subscriber, poll)
@@ -190,7 +190,7 @@ async def commit_subscriber(request: Request) -> dict[str, Any]:
     return await request.run(commit)
 
 
-def _resume(subscriber: EngineSubscriber, text: str) -> dict[int, tuple[int, int]]:
+def _resume(subscriber: EngineSubscriber, text: str) -> dict[int, LogPosition]:
     """Continue from a poll's `next`. After a seek, it ends in `~` and the count of seeks, which fences its commit."""
     match = re.fullmatch(r"(.*)~(\d{1,18})", text, re.ASCII)
     positions = _parse_positions(subscriber, match[1] if match else text)
@@ -198,7 +198,7 @@ def _resume(subscriber: EngineSubscriber, text: str) -> dict[int, tuple[int, int
     return positions
 
 
-def _parse_positions(subscriber: Subscriber, text: str) -> dict[int, tuple[int, int]]:
+def _parse_positions(subscriber: Subscriber, text: str) -> dict[int, LogPosition]:
     """Parse a poll's `next` value and check it against the topic."""
     if (positions := resumed(subscriber.topic, text)) is not None:
         return positions
@@ -214,7 +214,7 @@ def _parse_positions(subscriber: Subscriber, text: str) -> dict[int, tuple[int, 
                 f"the position is beyond the end of partition {partition} of topic {subscriber.topic.name!r}; it "
                 "belongs to another subscriber, or the store was restored from an older copy"
             )
-        positions[partition] = offset, lineage
+        positions[partition] = LogPosition(offset, lineage)
     return positions
 
 

@@ -71,11 +71,15 @@ class ObjectCatalog:
     def restore(self, sizes: Mapping[str, int], records: Sequence[Mapping[str, Any]], now: int) -> None:
         """Adds objects, and replaces the placeholders with references to `records`, which also have `topic_id`."""
         with self._write() as tx:
-            tx.run_many("add_object", [{"hash": key, "bytes": size, "created_at": now} for key, size in sizes.items()])
             tx.run_many(
-                "add_found_reference", [{"id": uuid.uuid4().hex, "created_at": now, **each} for each in records]
+                "add_object", [{"hash": digest, "bytes": size, "created_at": now} for digest, size in sizes.items()]
             )
-            tx.run_many("drop_object_reference", [{"id": each} for (each,) in tx.rows("placeholder_references")])
+            tx.run_many(
+                "add_found_reference", [{"id": uuid.uuid4().hex, "created_at": now, **record} for record in records]
+            )
+            tx.run_many(
+                "drop_object_reference", [{"id": reference} for (reference,) in tx.rows("placeholder_references")]
+            )
 
     def topic_ids(self, digest: str) -> list[str]:
         return [topic_id for (topic_id,) in self._driver.rows("topics_of_object", hash=digest)]
@@ -127,7 +131,7 @@ class ObjectCatalog:
     @transaction
     def postpone_orphans(self, references: Iterable[str], now: int) -> None:
         with self._write() as tx:
-            tx.run_many("postpone_orphaned_reference", [{"id": each, "now": now} for each in references])
+            tx.run_many("postpone_orphaned_reference", [{"id": reference, "now": now} for reference in references])
 
     @transaction
     def resolve_orphans(
@@ -137,7 +141,7 @@ class ObjectCatalog:
         with self._write() as tx:
             for record in records:
                 tx.run("add_found_reference", id=uuid.uuid4().hex, topic_id=topic_id, created_at=now, **record)
-            tx.run_many("drop_object_reference", [{"id": each} for each in references])
+            tx.run_many("drop_object_reference", [{"id": reference} for reference in references])
 
 
 def object_scope(subject: str) -> str:
@@ -152,14 +156,16 @@ def copy_references(
 
     A hash counts only if the source topic has a reference to it, because any writer can forge the header.
     """
-    tx.run_many("lock_object", [{"hash": each} for each in sorted(set(filter(None, digests)))])
-    if any(digests) and (current := successor(tx, topic_id)) is not None:  # the commit has switched to a successor
-        topic_id = current.id
-    common = {"source_id": source_id, "topic_id": topic_id, "partition": partition, "created_at": now}
+    tx.run_many("lock_object", [{"hash": digest} for digest in sorted(set(filter(None, digests)))])
+    if (
+        any(digests) and (successor_topic := successor(tx, topic_id)) is not None
+    ):  # the commit has switched to a successor
+        topic_id = successor_topic.id
+    shared_parameters = {"source_id": source_id, "topic_id": topic_id, "partition": partition, "created_at": now}
     tx.run_many(
         "copy_object_reference",
         [
-            common | {"id": uuid.uuid4().hex, "hash": digest, "record_offset": offset}
+            shared_parameters | {"id": uuid.uuid4().hex, "hash": digest, "record_offset": offset}
             for offset, digest in enumerate(digests, start)
             if digest is not None
         ],

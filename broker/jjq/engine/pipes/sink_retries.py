@@ -25,14 +25,16 @@ from jjq.history.sink_letters import POSITION_HEADER, TRUNCATED_HEADER, TargetPo
 from jjq.model import Segment
 from jjq.storage.context import Context
 
-_TRUNCATED = "this dead letter was truncated, so only its large object has the row"
-_CHANGED = "this key was also written in the dead letter's commit or later, so a retry could replace a newer row"
-_FORGOTTEN = "the table's history no longer shows whether this key has changed since the letter"
+_TRUNCATED_REASON = "this dead letter was truncated, so only its large object has the row"
+_KEY_CHANGED_REASON = (
+    "this key was also written in the dead letter's commit or later, so a retry could replace a newer row"
+)
+_HISTORY_EXPIRED_REASON = "the table's history no longer shows whether this key has changed since the letter"
 
 Change = dict[str, Any]  # the origin, deletion flag and sequence value of a row
 
 
-class _Letter(NamedTuple):
+class _DeadLetter(NamedTuple):
     row_number: int  # among the decoded rows
     position: TargetPosition
 
@@ -41,26 +43,29 @@ def without_unsafe_letters(
     context: Context, target: Topic, decoded: Decoded, records: pa.RecordBatch, source: str
 ) -> Decoded:
     """Leaves out or rejects the sink's letters that are truncated, or whose key may have changed since."""
-    if not _has_letters(records["_headers"]):
+    if not _has_dead_letters(records["_headers"]):
         return decoded
     reasons: dict[int, str | None] = {}
-    letters = []
+    dead_letters = []
     for row_number, pairs in enumerate(records["_headers"].take(decoded.indices).to_pylist()):
         headers = {pair["key"]: pair["value"] for pair in pairs or ()}
         position = _position_in(target, headers)
         if TRUNCATED_HEADER in headers:
-            reasons[row_number] = _TRUNCATED
+            reasons[row_number] = _TRUNCATED_REASON
         elif position is not None and target.key:
-            letters.append(_Letter(row_number, position))
-    if letters:
-        reasons |= _conflicts(context, target, decoded, records, source, letters)
+            dead_letters.append(_DeadLetter(row_number, position))
+    if dead_letters:
+        reasons |= _find_conflicts(context, target, decoded, records, source, dead_letters)
     indices = decoded.indices.to_pylist()
-    rejected = {**decoded.rejected, **{indices[row_number]: reason for row_number, reason in reasons.items() if reason}}
-    keep = pa.array([row_number not in reasons for row_number in range(len(indices))], pa.bool_())
-    return decoded.only(keep, reason=None)._replace(rejected=rejected)
+    rejections = {
+        **decoded.rejected,
+        **{indices[row_number]: reason for row_number, reason in reasons.items() if reason},
+    }
+    is_safe = pa.array([row_number not in reasons for row_number in range(len(indices))], pa.bool_())
+    return decoded.only(is_safe, reason=None)._replace(rejected=rejections)
 
 
-def _has_letters(headers: pa.Array) -> bool:
+def _has_dead_letters(headers: pa.Array) -> bool:
     if headers.null_count == len(headers):
         return False
     return bool(pc.starts_with(headers.flatten().field(0), PREFIX).true_count)
@@ -79,34 +84,39 @@ def _position_in(target: Topic, headers: Mapping[str, bytes | None]) -> TargetPo
     return None
 
 
-def _conflicts(
-    context: Context, target: Topic, decoded: Decoded, records: pa.RecordBatch, source: str, letters: Sequence[_Letter]
+def _find_conflicts(
+    context: Context,
+    target: Topic,
+    decoded: Decoded,
+    records: pa.RecordBatch,
+    source: str,
+    dead_letters: Sequence[_DeadLetter],
 ) -> dict[int, str | None]:
     """Returns why each unsafe letter cannot be applied, by row number. None means that it is outdated."""
     assert target.key
     sequence = target.config.sequence_by
-    compared = [name for name in (DELETED, sequence) if name and name not in SOURCE.names]
+    compared_columns = [name for name in (DELETED, sequence) if name and name not in SOURCE.names]
     rows = records.select([*SOURCE.names, "_partition", "_offset"]).take(decoded.indices)
-    for name in compared:
+    for name in compared_columns:
         rows = rows.append_column(name, decoded.columns[decoded.schema.names.index(name)])
-    retried = rows.to_pylist()
+    retried_rows = rows.to_pylist()
     keys, _ = KeyFormat(decoded.schema, target.key).apply(decoded.columns)
-    changes = _stored_changes(context, target, keys, compared)
+    changes = _stored_changes(context, target, keys, compared_columns)
     partitions = target.offsets()
     commit_times = _CommitTimes(context, source)
 
     reasons: dict[int, str | None] = {}
-    for row_number, position in letters:
-        stored = changes.get(keys[row_number].as_py(), [])
-        later = [change for change in stored if change["_offset"] >= position.end_of(change["_partition"])]
+    for row_number, position in dead_letters:
+        key_changes = changes.get(keys[row_number].as_py(), [])
+        later_changes = [change for change in key_changes if change["_offset"] >= position.end_of(change["_partition"])]
         has_gap = any(bounds.start > position.end_of(bounds.partition) for bounds in partitions)
-        if position.topic_id != target.id or (has_gap and not stored):
-            reasons[row_number] = _FORGOTTEN
+        if position.topic_id != target.id or (has_gap and not key_changes):
+            reasons[row_number] = _HISTORY_EXPIRED_REASON
             continue
-        rivals = list(_rivals(later, retried[row_number], sequence))
-        if rivals:
-            is_outdated = commit_times.precedes_any(retried[row_number], rivals)
-            reasons[row_number] = None if is_outdated else _CHANGED
+        rival_changes = list(_find_rival_changes(later_changes, retried_rows[row_number], sequence))
+        if rival_changes:
+            is_outdated = commit_times.precedes_any(retried_rows[row_number], rival_changes)
+            reasons[row_number] = None if is_outdated else _KEY_CHANGED_REASON
     return reasons
 
 
@@ -120,17 +130,17 @@ def _stored_changes(context: Context, target: Topic, keys: pa.Array, columns: li
     return changes
 
 
-def _rivals(changes: Sequence[Change], letter: Change, sequence: str | None) -> Iterator[Change]:
+def _find_rival_changes(changes: Sequence[Change], dead_letter: Change, sequence: str | None) -> Iterator[Change]:
     """Yields each change that is neither the retry of an earlier letter nor ordered by `sequence_by`."""
     retried_offsets = set()
     for change in changes:
-        has_delete = change[DELETED] or letter[DELETED]
-        if sequence and not has_delete and change.get(sequence) != letter[sequence]:
+        has_delete = change[DELETED] or dead_letter[DELETED]
+        if sequence and not has_delete and change.get(sequence) != dead_letter[sequence]:
             continue
-        is_retry = all(change.get(name) == letter[name] for name in (SOURCE_TOPIC, SOURCE_PARTITION))
+        is_retry = all(change.get(name) == dead_letter[name] for name in (SOURCE_TOPIC, SOURCE_PARTITION))
         offset = change.get(SOURCE_OFFSET)
-        is_earlier_letter = is_retry and offset is not None and offset < letter[SOURCE_OFFSET]
-        if is_earlier_letter and offset not in retried_offsets:  # an UPDATE repeats the origin of a retried row
+        is_earlier_retry = is_retry and offset is not None and offset < dead_letter[SOURCE_OFFSET]
+        if is_earlier_retry and offset not in retried_offsets:  # an UPDATE repeats the origin of a retried row
             retried_offsets.add(offset)
         else:
             yield change
@@ -143,21 +153,21 @@ class _CommitTimes:
         self._topic = find_topic(context, source)
         self._last_segments: dict[int, Segment] = {}  # by partition
 
-    def precedes_any(self, letter: Change, changes: Sequence[Change]) -> bool:
+    def precedes_any(self, dead_letter: Change, changes: Sequence[Change]) -> bool:
         """Returns whether a change is dated after the letter's commit. A pipe's row may itself be a late retry."""
-        segment = self._segment(letter["_partition"], letter["_offset"])
+        segment = self._find_segment(dead_letter["_partition"], dead_letter["_offset"])
         if segment is None or not segment.appended_at:
             return False
         return any(
             change.get(SOURCE_TOPIC) is None and change["_timestamp"] > segment.appended_at for change in changes
         )
 
-    def _segment(self, partition: int, offset: int) -> Segment | None:
-        known = self._last_segments.get(partition)
-        if known is not None and known.base <= offset < known.end:
-            return known
-        for letter_slice in log_reader(self._topic).plan(partition, offset, offset + 1, skip_lost=True):
-            if letter_slice.segment is not None:
-                self._last_segments[partition] = letter_slice.segment
-                return letter_slice.segment
+    def _find_segment(self, partition: int, offset: int) -> Segment | None:
+        last_segment = self._last_segments.get(partition)
+        if last_segment is not None and last_segment.base <= offset < last_segment.end:
+            return last_segment
+        for log_slice in log_reader(self._topic).plan(partition, offset, offset + 1, skip_lost=True):
+            if log_slice.segment is not None:
+                self._last_segments[partition] = log_slice.segment
+                return log_slice.segment
         return None

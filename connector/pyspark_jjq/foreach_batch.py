@@ -13,7 +13,7 @@ from pyspark_jjq.minimum_spark import require_spark_4
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
 
-    from pyspark_jjq.write.identity import ConnectCaller, Run
+    from pyspark_jjq.write.identity import ConnectCaller, QueryRun
 
 # By query ID: the run and number of its current micro-batch, and the last write of each topic in it.
 _current_writes: dict[str, tuple[tuple[str, int], Counter[str]]] = {}
@@ -83,7 +83,7 @@ class BatchFunction:
         # Count the write only now, so that a retry of a failed write has the same IDs.
         write_counts[topic] = max(write_counts[topic], number)
 
-    def _current_run(self, frame: DataFrame) -> Run:
+    def _current_run(self, frame: DataFrame) -> QueryRun:
         from jjq import InvalidArgument
         from pyspark_jjq.write.identity import run_of_thread
 

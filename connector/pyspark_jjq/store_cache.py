@@ -19,7 +19,7 @@ UNUSED_S = 60.0
 
 
 @dataclass(eq=False)
-class Entry:
+class CacheEntry:
     store: Store
     identity: object  # of the files from which it was opened
     used_at: float = field(default_factory=time.monotonic)
@@ -27,11 +27,13 @@ class Entry:
 
 
 _lock = threading.RLock()
-_entries: dict[tuple[int, Hashable], Entry] = {}  # by process too, as a forked child must not use its parent's handles
-_in_use_by_thread: dict[int, set[Entry]] = {}  # by thread
+_entries: dict[
+    tuple[int, Hashable], CacheEntry
+] = {}  # by process too, as a forked child must not use its parent's handles
+_in_use_by_thread: dict[int, set[CacheEntry]] = {}  # by thread
 
 
-def find(key: Hashable) -> Entry | None:
+def find(key: Hashable) -> CacheEntry | None:
     """Return the entry, and hold it. A thread without a link, such as one that reads ahead, holds it for every link."""
     with _lock:
         if (entry := _entries.get((os.getpid(), key))) is not None:
@@ -44,14 +46,14 @@ def find(key: Hashable) -> Entry | None:
 def add(key: Hashable, identity: object, store: Store) -> Store:
     """Cache a store and return it. If another thread has opened it meanwhile, return that thread's instead."""
     with _lock:
-        cached_store = _entries.setdefault((os.getpid(), key), Entry(store, identity)).store
+        cached_store = _entries.setdefault((os.getpid(), key), CacheEntry(store, identity)).store
         find(key)
     if cached_store is not store:
         store.close()
     return cached_store
 
 
-def retire(key: Hashable, entry: Entry, *, close: bool) -> None:
+def retire(key: Hashable, entry: CacheEntry, *, close: bool) -> None:
     """Free the key for another store. Without `close`, the old one stays open for those who still use it."""
     with _lock:
         if _entries.get((os.getpid(), key)) is entry:
@@ -89,6 +91,6 @@ def close_unused() -> None:
         _close_store(entry)
 
 
-def _close_store(entry: Entry) -> None:
+def _close_store(entry: CacheEntry) -> None:
     with contextlib.suppress(JjqError, OSError):  # its files may be gone
         entry.store.close()

@@ -204,7 +204,7 @@ def _connect(broker: BrokerUrl) -> Store:
 
 
 def _interim_connection(
-    broker: BrokerUrl, cache_entry: store_cache.Entry | None, file_versions: Hashable, authorities: bytes
+    broker: BrokerUrl, cache_entry: store_cache.CacheEntry | None, file_versions: Hashable, authorities: bytes
 ) -> Store | None:
     """Return a connection for the time in which the TLS files do not work, or None.
 
@@ -242,7 +242,9 @@ def _new_connection(broker: BrokerUrl, tls_ca: str | None) -> Store:
     return store
 
 
-def _cache_connection(broker: BrokerUrl, old_entry: store_cache.Entry | None, identity: object, store: Store) -> Store:
+def _cache_connection(
+    broker: BrokerUrl, old_entry: store_cache.CacheEntry | None, identity: object, store: Store
+) -> Store:
     key = _connection_key(broker)
     if old_entry is not None:
         store_cache.retire(key, old_entry, close=False)

@@ -24,13 +24,13 @@ def write(store, topic, values, staged):
 
 
 def write_shifted(store, topic, values, staged):
-    def shifted(head, body, *rest, encoded=codec.Encoded):
+    def shifted(head, body, *rest, encoded=codec.EncodedMessage):
         data = bytes(body[1]).replace(struct.pack("<3i", 0, 2, 3), struct.pack("<3i", 1, 3, last))
         return encoded(head, (body[0], pa.py_buffer(data)), *rest)
 
     last = 3 if isinstance(values[0], str) else 4  # text stays within its buffer, so Arrow finds it valid
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(codec, "Encoded", shifted)
+        patch.setattr(codec, "EncodedMessage", shifted)
         write(store, topic, values, staged)
 
 

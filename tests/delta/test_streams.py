@@ -7,7 +7,7 @@ import pytest
 
 import jjq
 from jjq.store.delta.retention import FILES_PROPERTY, LOG_PROPERTY, choose_retention
-from jjq.store.delta.table import Table
+from jjq.store.delta.table import ExportTable
 from tests.support.delta import age, commits, copied, exported, files_with, opened, streamed
 from tests.support.generated_rows import MOMENT
 
@@ -136,7 +136,7 @@ def test_run_that_ends_before_rows_return_leaves_no_empty_file(store, topic, lak
     exported(store, lake)
     store.revert_topic("t")
     with monkeypatch.context() as patch:
-        patch.setattr(Table, "replace", lambda *_: 1 / 0)
+        patch.setattr(ExportTable, "replace", lambda *_: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             store.export_delta("t", lake)
     assert copied(lake)["id"].to_pylist() == [2]
@@ -162,7 +162,7 @@ def test_run_that_ends_between_its_commits_shows_the_whole_correction(store, lak
     push(store, 3)
     CHANGES["overwrite"](store)
     with monkeypatch.context() as patch:
-        patch.setattr(Table, "append", lambda *_: 1 / 0)
+        patch.setattr(ExportTable, "append", lambda *_: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             store.export_delta("t", lake)
     assert sorted(copied(lake)["id"].to_pylist()) == [-2, -1, 2]

@@ -22,7 +22,7 @@ def test_appends_are_forgotten_before_corrections(store):
     store.commit(staged(store, 3))
     store.delete_rows("t", "id = 1")
     with store.context.catalog.driver.write(durable=False) as tx:
-        last = versions.find(tx, topic.id, 1)[0]._replace(summary=versions.Summary("append"))
+        last = versions.find(tx, topic.id, 1)[0]._replace(summary=versions.VersionSummary("append"))
         tx.run_many("add_version", [versions._values(topic.row, last._replace(number=n)) for n in range(4, 1100)])
     store.commit(staged(store, 4))
     assert [version.version for version in topic.versions()] == [*range(1100, 100, -1), 3, 2, 0]

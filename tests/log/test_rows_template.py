@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from jjq.columns.headers import headers_array, null_headers
 from jjq.columns.schema import physical
-from jjq.format.codec import ActiveField, Encoded, check_active, fill_field
+from jjq.format.codec import ActiveField, EncodedMessage, check_active, fill_field
 from jjq.format.flatbuffers import PREFIX
 from jjq.format.template import RowsTemplate
 
@@ -17,7 +17,7 @@ ITEMS = st.lists(st.none() | st.binary(max_size=9), min_size=1, max_size=20)
 PAIRS = st.lists(st.tuples(st.text(max_size=5).filter(str.isprintable), st.none() | st.binary(max_size=9)), max_size=3)
 
 
-def read(message: Encoded) -> pa.RecordBatch:
+def read(message: EncodedMessage) -> pa.RecordBatch:
     head = fill_field(message, FIELD._replace(rows=message.rows))
     body = pa.py_buffer(b"".join(message.body))
     assert check_active(head, body).rows == message.rows

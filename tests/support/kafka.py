@@ -15,7 +15,7 @@ from kafka.record.default_records import DefaultRecordBatchBuilder
 from kafka.record.memory_records import MemoryRecords
 
 import jjq
-from jjq.server.kafka.fields import Input, reader, writer
+from jjq.server.kafka.fields import FrameReader, reader, writer
 from jjq.server.kafka.messages import APIS
 from jjq.server.kafka.records import decode_batch, open_batch
 from jjq.server.run import Broker
@@ -136,7 +136,7 @@ class Wire:
         parts = [struct.pack(">hhih4sx", api.key, version, 0, 4, b"test")]
         writer(api.request, version, True)(fields, parts)
         self.socket.sendall(sum(map(len, parts)).to_bytes(4) + b"".join(parts))
-        return reader(api.response, version, True)(Input(self.read_frame(), 5))
+        return reader(api.response, version, True)(FrameReader(self.read_frame(), 5))
 
     def is_closed(self):
         try:

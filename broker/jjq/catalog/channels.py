@@ -21,8 +21,8 @@ from jjq.catalog.leases import (
     NEVER,
     Lease,
     LeaseChanges,
+    LeaseState,
     Mark,
-    State,
     lease_of,
     part_of,
     runs,
@@ -37,7 +37,7 @@ _HANDOVER_US = 1_000_000  # twice the time for which a worker trusts a confirmed
 
 
 @dataclass(frozen=True, slots=True)
-class Load:
+class LeaseCounts:
     """Counts of leased records that are in flight, deferred, or waiting for a consumer."""
 
     in_flight: int
@@ -124,7 +124,7 @@ class ChannelState:
             tx.run_many("place_channel", moves)
 
     @transaction
-    def counts(self, now: int) -> tuple[dict[int, int], dict[str, int], Load]:
+    def counts(self, now: int) -> tuple[dict[int, int], dict[str, int], LeaseCounts]:
         """Returns the fetch offsets by partition, the lifetime counters by name, and the current load."""
         with self._driver.snapshot() as tx:
             rows = tx.rows("channel_counts", channel_id=self.id)
@@ -133,9 +133,9 @@ class ChannelState:
             load = tx.row("channel_load", channel_id=self.id, now=now, never=NEVER)
         assert load is not None
         sums = {name: sum(row[2 + i] for row in rows) for i, name in enumerate(COUNTERS)}
-        return {row[0]: row[1] for row in rows}, sums, Load(*load)
+        return {row[0]: row[1] for row in rows}, sums, LeaseCounts(*load)
 
-    def state(self, consumer: str, now: int) -> State:
+    def state(self, consumer: str, now: int) -> LeaseState:
         row = self._driver.row("channel_state", channel_id=self.id, consumer_id=consumer, now=now)
         if row is None:
             raise self.gone(self._driver)
@@ -385,12 +385,14 @@ class ChannelState:
             return True
 
 
-def state_of(row: tuple[Any, ...]) -> State:
+def state_of(row: tuple[Any, ...]) -> LeaseState:
     paused, max_attempts, ordered, registered, in_flight, ready, due, positions = row
     numbers = map(int, (positions or "").split())
     by_partition = {partition: LogPosition(next(numbers), next(numbers)) for partition in numbers}
     due = NEVER if due is None else due
-    return State(bool(paused), max_attempts, bool(ordered), bool(registered), in_flight, bool(ready), due, by_partition)
+    return LeaseState(
+        bool(paused), max_attempts, bool(ordered), bool(registered), in_flight, bool(ready), due, by_partition
+    )
 
 
 def find_leases(tx: Statements, marks: Sequence[tuple[int, Mark]]) -> list[Lease | None]:

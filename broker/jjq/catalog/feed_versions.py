@@ -18,7 +18,7 @@ _RECENT_VERSIONS = 4  # most searches end among this many versions
 _THINNED_AT_ONCE = 100_000
 
 
-class Row(NamedTuple):
+class FeedVersionRow(NamedTuple):
     number: int
     recorded_at: int
     operation: str
@@ -27,22 +27,24 @@ class Row(NamedTuple):
     current_until: int
 
 
-def _read_versions(reads: Statements | Driver, statement: str, topic: TopicRow, number: int, count: int) -> list[Row]:
+def _read_versions(
+    reads: Statements | Driver, statement: str, topic: TopicRow, number: int, count: int
+) -> list[FeedVersionRow]:
     """Oldest first. Of a version that is in both tables, it takes the row with `current_until`."""
     rows = reads.rows(statement, topic_id=topic.id, origin=topic.origin, number=number, count=count)
     by_number = {row[0]: row for row in sorted(rows, key=lambda row: (row[0], row[5]))}
-    return [Row(*row[:3], json.loads(row[3]), json.loads(row[4]), row[5]) for row in by_number.values()]  # type: ignore[call-arg]
+    return [FeedVersionRow(*row[:3], json.loads(row[3]), json.loads(row[4]), row[5]) for row in by_number.values()]  # type: ignore[call-arg]
 
 
-def up_to(reads: Driver, topic: TopicRow, number: int, count: int = 1) -> list[Row]:
+def up_to(reads: Driver, topic: TopicRow, number: int, count: int = 1) -> list[FeedVersionRow]:
     return _read_versions(reads, "feed_versions_up_to", topic, number, count)[-count:]
 
 
-def after(reads: Statements | Driver, topic: TopicRow, number: int, count: int) -> list[Row]:
+def after(reads: Statements | Driver, topic: TopicRow, number: int, count: int) -> list[FeedVersionRow]:
     return _read_versions(reads, "feed_versions_after", topic, number, count)[:count]
 
 
-def last_where(reads: Driver, topic: TopicRow, matches: Callable[[Row], bool]) -> Row | None:
+def last_where(reads: Driver, topic: TopicRow, matches: Callable[[FeedVersionRow], bool]) -> FeedVersionRow | None:
     """The last version that passes a test, which all earlier ones must pass too. It searches back from the newest."""
     recent_versions = up_to(reads, topic, MAX_OFFSET, _RECENT_VERSIONS)
     best_match = next(filter(matches, reversed(recent_versions)), None)
@@ -88,6 +90,6 @@ def maintain(driver: Driver) -> None:
             driver.run("thin_feed_versions", durable=False, topic_id=topic_id, after=after, number=last_old)
 
 
-def _last_expired(reads: Driver, topic: TopicRow) -> Row | None:
+def _last_expired(reads: Driver, topic: TopicRow) -> FeedVersionRow | None:
     start_offsets = {row[1]: row[2] for row in reads.rows("partitions", topic_id=topic.id)}
     return last_where(reads, topic, lambda row: is_within(row.ends, start_offsets))

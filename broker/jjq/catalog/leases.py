@@ -131,7 +131,7 @@ class Offer:
 
 
 @dataclass(slots=True)
-class State:
+class LeaseState:
     """A channel as one consumer sees it. `ready` means that a lease is due, and `next_due` is when another will be."""
 
     paused: bool
@@ -153,7 +153,7 @@ class Grant:
     `must_drain` means that the next record is a suspect, and the consumer holds too many others to get it.
     """
 
-    state: State
+    state: LeaseState
     fresh: list[Lease] = field(default_factory=list)
     redelivered: list[Lease] = field(default_factory=list)
     dead: list[Lease] = field(default_factory=list)

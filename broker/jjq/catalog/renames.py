@@ -98,7 +98,11 @@ def inherit_names(old_topic: TopicRow, new_topic: TopicRow) -> TopicRow:
 
 
 def record(
-    tx: Statements, old_topic: TopicRow, new_topic: TopicRow, before: versions.State, after: versions.State
+    tx: Statements,
+    old_topic: TopicRow,
+    new_topic: TopicRow,
+    before: versions.VersionState,
+    after: versions.VersionState,
 ) -> TopicRow:
     """Records the version of a rename, and returns the topic to save."""
     own_names = _former_names(old_topic)

@@ -24,7 +24,7 @@ _FOR_FEED = "#feed"  # stored as the writer of a version that only a change feed
 _LISTED_FOR_FEEDS = 100
 
 
-class State(NamedTuple):
+class VersionState(NamedTuple):
     topic_id: str
     schema_version: int
     starts: int  # the sum of the first offsets
@@ -32,7 +32,7 @@ class State(NamedTuple):
     lineages: list[int]
 
     @classmethod
-    def of(cls, topic: TopicRow, offsets: Sequence[PartitionOffsets]) -> State:
+    def of(cls, topic: TopicRow, offsets: Sequence[PartitionOffsets]) -> VersionState:
         starts = sum(bounds.start for bounds in offsets)
         ends = [bounds.end for bounds in offsets]
         return cls(topic.id, topic.schema_version, starts, ends, [bounds.lineage for bounds in offsets])
@@ -45,12 +45,12 @@ class State(NamedTuple):
     def records(self) -> int:
         return sum(self.ends) - max(self.starts, 0)
 
-    def includes(self, other: State) -> bool:
+    def includes(self, other: VersionState) -> bool:
         """Whether `other` has nothing new. A commit's version can have records that readers see only after their sync."""
         return self == other._replace(ends=self.ends) and all(map(operator.le, other.ends, self.ends))
 
 
-class Summary(NamedTuple):
+class VersionSummary(NamedTuple):
     operation: str
     added: int = 0
     removed: int | None = 0
@@ -60,8 +60,8 @@ class Summary(NamedTuple):
 class VersionRow(NamedTuple):
     number: int
     recorded_at: int
-    summary: Summary
-    state: State
+    summary: VersionSummary
+    state: VersionState
     is_for_feed: bool = False
 
 
@@ -84,8 +84,8 @@ def latest(reads: Statements | Driver, origin: str) -> VersionRow | None:
 
 def _version_row(row: Sequence[Any]) -> VersionRow:
     is_for_feed = row[5] == _FOR_FEED
-    summary = Summary(row[2], row[3], row[4], None if is_for_feed else row[5])
-    return VersionRow(row[0], row[1], summary, State(*row[6:9], *map(json.loads, row[9:])), is_for_feed)
+    summary = VersionSummary(row[2], row[3], row[4], None if is_for_feed else row[5])
+    return VersionRow(row[0], row[1], summary, VersionState(*row[6:9], *map(json.loads, row[9:])), is_for_feed)
 
 
 def _counts_rows(topic: TopicRow) -> bool:
@@ -95,46 +95,52 @@ def _counts_rows(topic: TopicRow) -> bool:
 
 def record_creation(tx: Statements, topic: TopicRow, lineage: int) -> None:
     if not (is_hidden(topic.name) or topic.config.get("ephemeral")):
-        state = State(topic.id, topic.schema_version, 0, [0] * topic.partitions, [lineage] * topic.partitions)
-        tx.run("add_version", **_values(topic, VersionRow(0, topic.created_at, Summary("create"), state)))
+        state = VersionState(topic.id, topic.schema_version, 0, [0] * topic.partitions, [lineage] * topic.partitions)
+        tx.run("add_version", **_values(topic, VersionRow(0, topic.created_at, VersionSummary("create"), state)))
 
 
 def record_commit(
-    tx: Statements, topic: TopicRow, before: State, after: State, change: Change, writer: str | None, now: int
+    tx: Statements,
+    topic: TopicRow,
+    before: VersionState,
+    after: VersionState,
+    change: Change,
+    writer: str | None,
+    now: int,
 ) -> None:
     removed_rows = change.removed if topic.config.get("key") else 0
     added_rows = max(0, after.records - before.records - (removed_rows or 0))
-    _record_version(tx, topic, before, after, Summary(change.operation, added_rows, removed_rows, writer), now)
+    _record_version(tx, topic, before, after, VersionSummary(change.operation, added_rows, removed_rows, writer), now)
 
 
 def record_swap(
     tx: Statements,
-    old: tuple[TopicRow, State] | None,
-    new: tuple[TopicRow, State],
+    old: tuple[TopicRow, VersionState] | None,
+    new: tuple[TopicRow, VersionState],
     change: Change,
     writer: str | None,
 ) -> None:
     """Unless the change has a count, it removed all rows of the old topic."""
     (topic, after) = new
     before = old and old[1]
-    summary = Summary(change.operation if old else "create", after.records, None if old else 0, writer)
+    summary = VersionSummary(change.operation if old else "create", after.records, None if old else 0, writer)
     if old and before and _counts_rows(old[0]):
         removed_rows = before.records if change.removed is None else min(change.removed, before.records)
         summary = summary._replace(added=max(0, after.records - before.records + removed_rows), removed=removed_rows)
     _record_version(tx, topic, before, after, summary, topic.named_at)
 
 
-def record_rename(tx: Statements, topic: TopicRow, before: State, after: State, lowest: int = 0) -> int:
+def record_rename(tx: Statements, topic: TopicRow, before: VersionState, after: VersionState, lowest: int = 0) -> int:
     """Returns the number of the new version, which is at least `lowest`."""
     last_version = latest(tx, topic.origin)
-    return _add_version(tx, topic, last_version, before, after, Summary("rename"), topic.named_at, lowest=lowest)
+    return _add_version(tx, topic, last_version, before, after, VersionSummary("rename"), topic.named_at, lowest=lowest)
 
 
 def record_found(
     tx: Statements,
     topic: TopicRow,
     last_version: VersionRow | None,
-    state: State,
+    state: VersionState,
     now: int,
     *,
     for_feed: bool = False,
@@ -168,17 +174,17 @@ def save_alteration(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, up
     rows = tx.rows("offsets_and_last_version", topic_id=new_topic.id, origin=new_topic.origin)
     offsets = [PartitionOffsets(*row[:4]) for row in rows]
     last_version = _version_row(rows[0][5:]) if rows[0][4] else None
-    before = State.of(old_topic, offsets[: old_topic.partitions])
-    summary = Summary("alter")
+    before = VersionState.of(old_topic, offsets[: old_topic.partitions])
+    summary = VersionSummary("alter")
     if is_emptied:  # the starts have moved already
         before = before._replace(starts=new_topic.config[EMPTIED]["removed_before"])
         now = new_topic.config[EMPTIED]["at"]
-        summary = Summary("empty", 0, before.records if _counts_rows(new_topic) else None)
-    _add_version(tx, new_topic, last_version, before, State.of(new_topic, offsets), summary, now, update)
+        summary = VersionSummary("empty", 0, before.records if _counts_rows(new_topic) else None)
+    _add_version(tx, new_topic, last_version, before, VersionState.of(new_topic, offsets), summary, now, update)
 
 
 def _record_version(
-    tx: Statements, topic: TopicRow, before: State | None, after: State, summary: Summary, now: int
+    tx: Statements, topic: TopicRow, before: VersionState | None, after: VersionState, summary: VersionSummary, now: int
 ) -> None:
     _add_version(tx, topic, latest(tx, topic.origin), before, after, summary, now)
 
@@ -187,9 +193,9 @@ def _add_version(
     tx: Statements,
     topic: TopicRow,
     last_version: VersionRow | None,
-    before: State | None,
-    after: State,
-    summary: Summary,
+    before: VersionState | None,
+    after: VersionState,
+    summary: VersionSummary,
     now: int,
     update: dict[str, Any] | None = None,
     lowest: int = 0,
@@ -203,7 +209,7 @@ def _add_version(
     return number
 
 
-def _catch_up_version(topic: TopicRow, last_version: VersionRow | None, state: State, now: int) -> VersionRow:
+def _catch_up_version(topic: TopicRow, last_version: VersionRow | None, state: VersionState, now: int) -> VersionRow:
     """The version of whatever has happened since `last_version` without recording one."""
     number = last_version.number + 1 if last_version else 0
     min_time = last_version.recorded_at if last_version else 0
@@ -212,7 +218,7 @@ def _catch_up_version(topic: TopicRow, last_version: VersionRow | None, state: S
     if may_have_lost_versions(earlier_lineage, state.lineages[0]):
         number = max(number, now // 1000)  # the clock is ahead of every number that was given out
     if last_version and not earlier_state:  # the last version is that of another topic
-        summary = Summary(UNKNOWN, state.records, None)
+        summary = VersionSummary(UNKNOWN, state.records, None)
     else:
         summary = _infer_summary(topic, earlier_state, state)
     return VersionRow(number, max(min_time, now), summary, state)
@@ -232,7 +238,7 @@ def may_have_lost_versions(last_lineage: int, lineage: int) -> bool:
     return lineage != last_lineage and (lineage >= ORIGIN_S or lineage - last_lineage >= REPAIR_LINEAGES)
 
 
-def _infer_summary(topic: TopicRow, old_state: State | None, new_state: State) -> Summary:
+def _infer_summary(topic: TopicRow, old_state: VersionState | None, new_state: VersionState) -> VersionSummary:
     """Infers the operation that led from `old_state` to `new_state`."""
     added_rows = max(0, sum(new_state.ends) - sum(old_state.ends)) if old_state else new_state.records
     trimmed_rows = max(0, new_state.starts - max(old_state.starts, 0)) if old_state else 0
@@ -247,7 +253,7 @@ def _infer_summary(topic: TopicRow, old_state: State | None, new_state: State) -
     else:
         operation = "alter"
     removed_rows = None if topic.config.get("key") else trimmed_rows
-    return Summary(operation, added_rows, removed_rows)
+    return VersionSummary(operation, added_rows, removed_rows)
 
 
 def _values(topic: TopicRow, row: VersionRow) -> dict[str, Any]:

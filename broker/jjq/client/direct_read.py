@@ -26,7 +26,7 @@ from jjq.model import Segment, Slice, is_id
 from jjq.storage.bucket.object_store import ObjectStore
 from jjq.storage.bucket.object_url import check_url
 from jjq.storage.bucket.reader import ColdReader, read_ahead
-from jjq.storage.decoded_cache import DecodedCache, Reading
+from jjq.storage.decoded_cache import CacheUse, DecodedCache
 from jjq.storage.probing import matching
 from jjq.system import files
 
@@ -163,7 +163,7 @@ class DirectReader:
             output = output_schema(user, metadata)
             next_offset = log_slice.start
             columns = columns_of(reader.schema, user, metadata)
-            reading = Reading((log_slice.topic_id, log_slice.partition))
+            reading = CacheUse((log_slice.topic_id, log_slice.partition))
             for base, batch in _DECODED_CACHE.scan(reader, log_slice.start, log_slice.end, columns, reading):
                 start, end = max(base, next_offset), min(base + batch.num_rows, log_slice.end)
                 if start == next_offset and start < end:

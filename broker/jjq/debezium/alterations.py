@@ -14,14 +14,14 @@ from jjq.columns.declared_key import DELETED
 from jjq.debezium.events import SNAPSHOT, Event, layout_of
 from jjq.debezium.history import TABLE_HEADER, header
 from jjq.debezium.notes import Notes
-from jjq.debezium.positions import Position, log_order, precedes
+from jjq.debezium.positions import ChangePosition, log_order, precedes
 
 
 class Columns(NamedTuple):
     """A table's columns, and the log position of the first event that had them."""
 
     names: Sequence[str]
-    position: Position | None = None
+    position: ChangePosition | None = None
 
 
 def in_log_order(events: Sequence[Event], *, is_ordered: bool) -> tuple[Sequence[Event], bool]:

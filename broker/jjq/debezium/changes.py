@@ -10,7 +10,7 @@ import pyarrow as pa
 
 from jjq.api.topic import Topic
 from jjq.columns.declared_key import DELETED
-from jjq.debezium.events import DELETE, ROUTED_TABLE, TOMBSTONE, TRUNCATE, Event, Key, Layout
+from jjq.debezium.events import DELETE, ROUTED_TABLE, TOMBSTONE, TRUNCATE, Event, Key, TableLayout
 from jjq.debezium.history import TABLE_HEADER, History, Origin, header
 from jjq.debezium.notes import Notes
 from jjq.errors import SchemaMismatch
@@ -88,7 +88,7 @@ def _expand_truncate(
     template = Event(DELETE, event.topic, event.partition, event.offset, table=event.table, index=event.index)
     if topic is not None:
         names = tuple(topic.key or ())
-        layout = Layout({})
+        layout = TableLayout({})
         layout.schema = key_schema(topic)
         for batch in topic.read(columns=names, metadata=["_headers"], latest_by_key=True):
             for row in batch.to_pylist():
@@ -129,6 +129,6 @@ def _is_after_truncate(row: Origin, truncate: Event) -> bool:
     return row.lsn > truncate.lsn
 
 
-def table_of(layout: Layout, events: Sequence[Event]) -> pa.Table:
+def table_of(layout: TableLayout, events: Sequence[Event]) -> pa.Table:
     rows = pa.Table.from_pylist([event.row for event in events], layout.schema)
     return rows.append_column(DELETED, pa.array([event.is_delete for event in events]))

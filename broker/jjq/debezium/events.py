@@ -16,7 +16,7 @@ from jjq.base.checks import short_repr
 from jjq.columns.declared_key import DELETED
 from jjq.debezium.columns import contradicts, converts
 from jjq.debezium.placeholder import Placeholder
-from jjq.debezium.positions import Position
+from jjq.debezium.positions import ChangePosition
 from jjq.decoding.connect_types import DECODING_ERRORS, ConnectSchema, column_of, type_name
 from jjq.decoding.declared import NEW, Declared
 from jjq.errors import SchemaMismatch
@@ -48,7 +48,7 @@ _WITH_PLACEHOLDER = (
 )
 
 
-class Layout:
+class TableLayout:
     """The columns of one version of a table."""
 
     def __init__(
@@ -92,7 +92,7 @@ class Event:
     topic: str
     partition: int
     offset: int
-    layout: Layout | None = None
+    layout: TableLayout | None = None
     row: dict[str, Any] = field(default_factory=dict)
     key_names: tuple[str, ...] = ()
     unchanged: Sequence[str] = ()
@@ -116,8 +116,8 @@ class Event:
         return key_of(self.row, self.key_names)
 
     @property
-    def position(self) -> Position | None:
-        return Position.of(self.source, self.sent_ms)
+    def position(self) -> ChangePosition | None:
+        return ChangePosition.of(self.source, self.sent_ms)
 
     @property
     def is_delete(self) -> bool:
@@ -167,7 +167,7 @@ def _is_filler(value: Any, default: Any) -> bool:
     )
 
 
-def layout_of(event: Event) -> Layout:
+def layout_of(event: Event) -> TableLayout:
     assert event.layout is not None  # only a truncate has none
     return event.layout
 
@@ -193,12 +193,14 @@ class Decoder:
         self._skip_invalid = skip_invalid
         self._absent_columns: set[str] = set()  # declared columns that an event has lacked, as it does generated ones
         self._declared = declared
-        self._declared_layout = Layout(declared, is_declared=True) if declared else None
-        self._layouts: list[tuple[Any, Layout]] = []
+        self._declared_layout = TableLayout(declared, is_declared=True) if declared else None
+        self._layouts: list[tuple[Any, TableLayout]] = []
         # A tombstone's key may lack a schema although values have one. It then takes the types of the last event.
         is_plain = all(pa.types.is_integer(kind) or pa.types.is_string(kind) for kind in stored_key.types)
         self._last_layout = (
-            Layout({column.name: {"type": str(column.type)} for column in stored_key}) if is_plain else Layout({})
+            TableLayout({column.name: {"type": str(column.type)} for column in stored_key})
+            if is_plain
+            else TableLayout({})
         )
         self._is_placeholder = Placeholder(placeholder).matches
         self._table: dict[str, pa.DataType] = {}
@@ -307,7 +309,7 @@ class Decoder:
             old_key = {name: before.get(name) for name in event.key_names}
             event.old_key = None if None in old_key.values() else self._decode_row(event, layout, old_key)
 
-    def _find_layout(self, event: Event, fields: Any) -> Layout:
+    def _find_layout(self, event: Event, fields: Any) -> TableLayout:
         if not fields:
             if self._declared_layout is None:
                 raise event.error(
@@ -324,7 +326,7 @@ class Decoder:
         schemas = {name: self._choose_field_schema(event, name, spec) for name, spec in sent_fields.items()}
         if DELETED in map(str.lower, schemas):
             raise event.error(f"a keyed topic reserves the column {DELETED}; add it to column.exclude.list")
-        self._layouts.append((fields, Layout(schemas, column=self._column_type, sent=sent_fields)))
+        self._layouts.append((fields, TableLayout(schemas, column=self._column_type, sent=sent_fields)))
         return self._layouts[-1][1]
 
     def _choose_field_schema(self, event: Event, name: str, sent_schema: dict[str, Any]) -> ConnectSchema:
@@ -346,7 +348,7 @@ class Decoder:
             raise event.error(f"--columns contradicts the event, in which column {name!r} is {description}")
         return {key: sent_schema[key] for key in ("optional", "default") if key in sent_schema} | dict(declaration)
 
-    def _decode_row(self, event: Event, layout: Layout, values: Mapping[str, Any]) -> dict[str, Any]:
+    def _decode_row(self, event: Event, layout: TableLayout, values: Mapping[str, Any]) -> dict[str, Any]:
         row = {}
         for name, value in values.items():
             if (column := layout.columns.get(name)) is None:

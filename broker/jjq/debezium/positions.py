@@ -9,13 +9,13 @@ from typing import Any, NamedTuple
 _BINLOG_FILE = re.compile(r"\.([0-9]{1,10})$")
 
 
-class Position(NamedTuple):
+class ChangePosition(NamedTuple):
     number: int
     time_ms: int | None = None  # of the change in the database
     sent_ms: int | None = None  # when Debezium processed it, which is later for a repeat
 
     @classmethod
-    def of(cls, source: Mapping[str, Any], sent_ms: int | None) -> Position | None:
+    def of(cls, source: Mapping[str, Any], sent_ms: int | None) -> ChangePosition | None:
         """From PostgreSQL's LSN, or from the binlog file and offset of MySQL and MariaDB."""
         lsn, offset, time = (
             value if type(value) is int else None for value in map(source.get, ("lsn", "pos", "ts_ms"))
@@ -26,7 +26,7 @@ class Position(NamedTuple):
         return cls((int(file[1]) << 40) + offset, time, sent_ms) if file and offset is not None else None
 
 
-def precedes(first: Position | None, second: Position | None) -> bool:
+def precedes(first: ChangePosition | None, second: ChangePosition | None) -> bool:
     """Return whether `first` is earlier in the database's log than `second`.
 
     A new server numbers its log from the start, so the numbers decide only if the times do not contradict them.
@@ -39,7 +39,7 @@ def precedes(first: Position | None, second: Position | None) -> bool:
     return was_sent_earlier and _is_earlier(first.time_ms, second.time_ms)
 
 
-def log_order(positions: Sequence[Position]) -> list[int]:
+def log_order(positions: Sequence[ChangePosition]) -> list[int]:
     """Return the indices of the positions, sorted by server and then by number.
 
     An event with a lower number than the one sent before it is a repeat, or comes from a new server.

@@ -19,7 +19,7 @@ from jjq.debezium.events import (
     Decoder,
     Event,
     Key,
-    Layout,
+    TableLayout,
     layout_of,
     unwrap_json,
 )
@@ -50,7 +50,7 @@ class RecordDecoder(Decoder):
         self._decoded_keys: dict[bytes | None, Key | None] = {}
         column_types = {name: kind for name, kind in self._types.items() if name not in _MARKERS}
         if fields := {name: _default_encoding(kind, settings) for name, kind in column_types.items()}:
-            self._declared_layout = Layout(fields, True, self._column_type)
+            self._declared_layout = TableLayout(fields, True, self._column_type)
             self._declared_layout.with_default.clear()  # the pipe has already stopped, until the new column was declared
 
     def _column_type(self, name: str, schema: ConnectSchema) -> Declared:

@@ -15,7 +15,7 @@ from jjq.columns.provisional import innermost
 from jjq.debezium.alterations import in_log_order, require_consent
 from jjq.debezium.events import SNAPSHOT, Event, layout_of
 from jjq.debezium.notes import Notes
-from jjq.debezium.positions import Position, precedes
+from jjq.debezium.positions import ChangePosition, precedes
 from jjq.decoding.connect_types import column_of
 
 
@@ -23,7 +23,7 @@ class Types(NamedTuple):
     """The types in a table's events, by column, and the log position of the first event that had them."""
 
     names: Mapping[str, str]
-    position: Position | None
+    position: ChangePosition | None
 
     @classmethod
     def of(cls, event: Event) -> Types:
@@ -35,7 +35,7 @@ def types_to_json(tables: Mapping[str, Types]) -> dict[str, Any]:
 
 
 def types_from_json(saved: Mapping[str, Any]) -> dict[str, Types]:
-    return {table: Types(names, position and Position(*position)) for table, (names, position) in saved.items()}
+    return {table: Types(names, position and ChangePosition(*position)) for table, (names, position) in saved.items()}
 
 
 class _Capacity(NamedTuple):

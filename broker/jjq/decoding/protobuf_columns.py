@@ -35,7 +35,7 @@ from jjq.decoding.rows import RECORD_ERRORS
 from jjq.decoding.sizes import fixed_bytes
 from jjq.decoding.values import json_text
 
-_TAG = b"jjq.protobuf"  # field metadata; see `Layout`
+_TAG = b"jjq.protobuf"  # field metadata; see `MessageLayout`
 _MAX_ITEM_BYTES = 256 << 20  # two bytes of a message can stand for a list item with hundreds of nulls
 _MAX_DURATION_S = 315_576_000_000
 _NANOS = 999_999_999
@@ -82,7 +82,7 @@ class _MappedField(NamedTuple):
     column: str
 
 
-class Layout:
+class MessageLayout:
     """The columns of a message type in a table. Raises ValueError if the type has no such form.
 
     A field's *tag*, such as `shop.Order/2m/1s`, has the numbers and kinds of the fields that lead to it. `names` has the

@@ -23,7 +23,7 @@ from jjq.decoding import protobuf_schemas as schemas
 from jjq.decoding.declared import Unasked, top_level
 from jjq.decoding.framing import PREFIX_BYTES, prefix_of, schema_name
 from jjq.decoding.narrow_integers import with_declared_integers
-from jjq.decoding.protobuf_columns import Layout, Misfits, TooManyItems, bytes_text
+from jjq.decoding.protobuf_columns import MessageLayout, Misfits, TooManyItems, bytes_text
 from jjq.decoding.protobuf_history import FieldHistory
 from jjq.decoding.protobuf_json import as_dict
 from jjq.decoding.registry import Registry
@@ -47,7 +47,7 @@ class Reader:
     ) -> None:
         self.table = table
         self.name = message.full_name
-        self.layout = Layout(message, table, names, history, unasked)
+        self.layout = MessageLayout(message, table, names, history, unasked)
         self.columns = check_schema(top_level(self.layout.type))
         self.parse = GetMessageClass(message).FromString
 
@@ -71,7 +71,7 @@ class Reader:
 
 
 class ProtobufFormat:
-    """See `Layout` for `names`."""
+    """See `MessageLayout` for `names`."""
 
     def __init__(
         self,
@@ -129,14 +129,16 @@ class ProtobufFormat:
             self.learn_versions(subject, self._registry.subject_ids(subject))
         self._history.prefixes.add(prefix_of(frame))
 
-    def _record_changes(self, layout: Layout) -> None:
+    def _record_changes(self, layout: MessageLayout) -> None:
         self._history.changes += [warning for warning in layout.warnings if warning not in self._history.changes]
 
     def learn_names(self, frame: bytes, subject: str | None, table: pa.Schema) -> None:
         """Notes the field names of all types in a schema, since records may have any of them. Raises ValueError."""
         for message in self._fetch_schema(frame, subject).main_messages():
             with contextlib.suppress(ValueError):  # a record of this type is rejected when it is read
-                self._record_changes(Layout(message, table, self._names_by_tag, self._history, self._new_field_mode))
+                self._record_changes(
+                    MessageLayout(message, table, self._names_by_tag, self._history, self._new_field_mode)
+                )
 
     def _get_reader(
         self, frame: bytes, subject: str | None, table: pa.Schema, unasked: Unasked, is_key: bool = False

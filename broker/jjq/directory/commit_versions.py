@@ -64,10 +64,12 @@ class CommitVersions:
                 tx, topic, old_state, new_state, change, batch.writer[0] if batch.writer else None, now
             )
 
-    def _read_state(self, tx: Statements, topic: TopicRow, base_offsets: _BaseOffsets) -> versions.State:
+    def _read_state(self, tx: Statements, topic: TopicRow, base_offsets: _BaseOffsets) -> versions.VersionState:
         rows = tx.rows("partitions", topic_id=topic.id)
         _, _, start_offsets, closed_ends, active_ids, _, lineages, *_ = zip(*rows, strict=True)
-        state = versions.State(topic.id, topic.schema_version, sum(start_offsets), list(closed_ends), list(lineages))
+        state = versions.VersionState(
+            topic.id, topic.schema_version, sum(start_offsets), list(closed_ends), list(lineages)
+        )
         for row in (PartitionRow(*row) for row, active_id in zip(rows, active_ids, strict=True) if active_id):
             key = topic.id, row.partition
             if (end := base_offsets[key] if key in base_offsets else self._active_end(row)) is None:

@@ -11,11 +11,11 @@ from collections.abc import Callable, Sequence
 
 from jjq.base.clock import now_us
 from jjq.catalog.rows import PartitionRow
-from jjq.format.codec import Entry
+from jjq.format.codec import IndexEntry
 from jjq.model import PartitionOffsets
 
 # The last index entry of a row's active file, or the last up to a time. None means that the row is out of date.
-LastEntry = Callable[[PartitionRow, int | None], Entry | None]
+LastEntry = Callable[[PartitionRow, int | None], IndexEntry | None]
 
 
 def consistent_ends(

@@ -19,7 +19,7 @@ from jjq.directory.inventory import in_use, uncatalogued_topics
 from jjq.directory.log.recovery import survey
 from jjq.directory.log.salvage import read_index
 from jjq.errors import DamagedSegment, StoreFormat, TopicDeleted
-from jjq.format.codec import BATCH, ENTRY_SIZE, Entry, valid_prefix
+from jjq.format.codec import BATCH, ENTRY_SIZE, IndexEntry, valid_prefix
 from jjq.format.stream import damaged
 from jjq.model import TopicRow
 from jjq.reports import RUN_REPAIR, Problem
@@ -164,7 +164,7 @@ def end_of(root: Path, catalog: Catalog, row: PartitionRow, *, recover: bool = T
     return row.end_offset
 
 
-def recovered_entries(root: Path, catalog: Catalog, row: PartitionRow) -> list[Entry]:
+def recovered_entries(root: Path, catalog: Catalog, row: PartitionRow) -> list[IndexEntry]:
     """The index that recovery will give an active file after a reboot, or [] if its own is right."""
     if row.boot_id == platform.boot_id():
         return []
@@ -178,7 +178,7 @@ def recovered_entries(root: Path, catalog: Catalog, row: PartitionRow) -> list[E
     )
 
 
-def last_entry(index: Path, size: int | None = None) -> Entry:
+def last_entry(index: Path, size: int | None = None) -> IndexEntry:
     """The last entry within `size` bytes of an index. Raises DamagedSegment or OSError."""
     fd = files.open_ro(index)
     try:

@@ -20,7 +20,7 @@ from jjq.directory.ends import consistent_ends
 from jjq.directory.log.live import LiveFiles
 from jjq.directory.log.recovery import fields_of, survey
 from jjq.errors import DamagedSegment, StoreError
-from jjq.format.codec import CLOSE, Entry
+from jjq.format.codec import CLOSE, IndexEntry
 from jjq.format.contracts import TopicMetadataSource
 from jjq.format.flatbuffers import NotAMessage
 from jjq.format.sealed import SealedReader
@@ -110,7 +110,7 @@ class DirectorySource:
         offsets = {bounds.partition: bounds for _, bounds in consistent_ends(read_rows, self.last_entry)}
         return TopicEnds(definitions[-1], offsets)
 
-    def last_entry(self, row: PartitionRow, until_us: int | None = None) -> Entry | None:
+    def last_entry(self, row: PartitionRow, until_us: int | None = None) -> IndexEntry | None:
         """Implements `ends.LastEntry`."""
         if row.boot_id != self._boot_id and self._recover is not None:
             self._recover(row.partition)

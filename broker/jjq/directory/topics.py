@@ -19,7 +19,7 @@ from jjq.directory.partitions import LockedPartitions, Logs
 from jjq.directory.reserve import Reserve
 from jjq.directory.source import DirectorySource
 from jjq.errors import DamagedSegment, JjqError, TopicDeleted
-from jjq.format.codec import NO_TS, Entry
+from jjq.format.codec import NO_TS, IndexEntry
 from jjq.format.stream import last_entry, stream_paths
 from jjq.model import TopicOffsets, TopicRow, is_hidden
 from jjq.storage.topic_cache import TopicCache
@@ -122,7 +122,7 @@ class DirectoryTopics:
             for topic_id, group in itertools.groupby(partition_offsets, key=lambda pair: pair[0])
         }
 
-    def _last_entry(self, name: str, row: PartitionRow, until_us: int | None) -> Entry | None:
+    def _last_entry(self, name: str, row: PartitionRow, until_us: int | None) -> IndexEntry | None:
         """Like `DirectorySource.last_entry`, but leaves no file open."""
         # Building the path with pathlib would cost more than reading the index.
         index = f"{self._topics_dir}/{row.topic_id}/{row.partition}/{row.active}.index"

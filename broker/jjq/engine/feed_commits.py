@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from jjq.base.clock import MINUTE_US
 from jjq.catalog import commit_times, feed_versions
-from jjq.catalog.feed_versions import Row
+from jjq.catalog.feed_versions import FeedVersionRow
 from jjq.catalog.rows import MAX_OFFSET
 from jjq.catalog.versions import may_have_lost_versions
 from jjq.engine.past import record_current
@@ -31,7 +31,7 @@ class FeedCommits:
         self._reader = context.reader(topic.id, topic.name)
         self._lineages = self._driver.rows("topic_lineage_starts", topic_id=topic.id)
 
-    def _valid_ends(self, row: Row) -> list[int]:
+    def _valid_ends(self, row: FeedVersionRow) -> list[int]:
         """Leaves out the offsets that were reused after the version lost its last records."""
         end_offsets = row.ends + [0] * (self._topic.partitions - len(row.ends))
         for partition, lineage, start in self._lineages:
@@ -39,7 +39,7 @@ class FeedCommits:
                 end_offsets[partition] = min(end_offsets[partition], start)
         return end_offsets
 
-    def _directly_follows(self, previous: Row | None, row: Row) -> bool:
+    def _directly_follows(self, previous: FeedVersionRow | None, row: FeedVersionRow) -> bool:
         """Whether no version with records was dropped between the two."""
         if may_have_lost_versions(previous.lineages[0] if previous else 0, row.lineages[0]):
             return True  # the numbers have jumped
@@ -75,7 +75,7 @@ class FeedCommits:
         ]
         return FeedPage(start_row and self._feed_version(start_row, True), later_versions, times)
 
-    def _feed_version(self, row: Row, is_exact: bool) -> FeedVersion:
+    def _feed_version(self, row: FeedVersionRow, is_exact: bool) -> FeedVersion:
         return FeedVersion(row.number, row.recorded_at, row.operation == "push", is_exact, self._valid_ends(row))
 
     def _thinned_until(self) -> int:

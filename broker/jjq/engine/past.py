@@ -78,7 +78,7 @@ def list_versions(context: Context, topic: TopicRow, count: int | None, newest: 
     topics_by_id = {row.id: row for row in retained_topics}
     completeness = functools.cache(lambda topic_id: _completeness_test(context, topics_by_id[topic_id]))
 
-    def is_readable(state: versions.State, recorded_at: int) -> bool:
+    def is_readable(state: versions.VersionState, recorded_at: int) -> bool:
         # A read may use the version's own topic or any copy of it.
         states = [own_state for holder in topics_by_id.values() if (own_state := _state_in(holder, state, recorded_at))]
         return bool(states) and all(completeness(own_state.topic_id)(own_state, recorded_at) for own_state in states)
@@ -89,7 +89,7 @@ def list_versions(context: Context, topic: TopicRow, count: int | None, newest: 
     ]
 
 
-def _state_in(topic: TopicRow, state: versions.State, recorded_at: int) -> versions.State | None:
+def _state_in(topic: TopicRow, state: versions.VersionState, recorded_at: int) -> versions.VersionState | None:
     """Returns a state in the offsets of a topic, if it is of that topic or a revert has copied it there."""
     if state.topic_id == topic.id:
         return state
@@ -126,7 +126,7 @@ def _record_current(context: Context, topic: TopicRow, for_feed: bool, ends: Map
     if row is None or row.origin != topic.origin:
         return True
     offsets = context.reader(row.id, row.name).source.offsets(range(row.partitions))
-    state = versions.State.of(row, offsets)
+    state = versions.VersionState.of(row, offsets)
     time = None
     if (
         last_version is not None
@@ -159,7 +159,7 @@ def _time_before(context: Context, topic: TopicRow, offsets: dict[int, int]) -> 
     return None
 
 
-def _completeness_test(context: Context, topic: TopicRow) -> Callable[[versions.State, int], bool]:
+def _completeness_test(context: Context, topic: TopicRow) -> Callable[[versions.VersionState, int], bool]:
     """Returns a test of whether the topic has all records of a state from a given time. It makes no requests."""
     try:
         offsets = context.reader(topic.id, topic.name).source.offsets(range(context.catalog.partition_count(topic.id)))
@@ -175,7 +175,7 @@ def _completeness_test(context: Context, topic: TopicRow) -> Callable[[versions.
     def find_reused_offset(partition: int, end: int, lineage: int) -> int | None:
         return min((start for number, start in lineages[partition] if number > lineage and start < end), default=None)
 
-    def is_complete(state: versions.State, recorded_at: int) -> bool:
+    def is_complete(state: versions.VersionState, recorded_at: int) -> bool:
         if recorded_at < last_emptied(topic) and any(state.ends):  # no offset moves if all rows were in the base
             return False
         return find_gap(topic, intact_offsets, state.places, state.starts, find_reused_offset)[1] is None

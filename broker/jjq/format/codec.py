@@ -45,7 +45,7 @@ MAGIC_ACTIVE = b"jjq"
 _MAGIC_SEALED = b"jjs"
 
 
-class Encoded(NamedTuple):
+class EncodedMessage(NamedTuple):
     """A record batch message that has no offset yet.
 
     `head` is the prefix and metadata, and `field_at` the position of the field in it. `layout` identifies a
@@ -62,7 +62,7 @@ class Encoded(NamedTuple):
     producer: bytes = b""
     sequence: int = 0
 
-    def stamped(self, ts: int) -> Encoded:
+    def stamped(self, ts: int) -> EncodedMessage:
         """Set all timestamps, which form the first part of the body, to `ts` microseconds."""
         stamps = struct.pack("<q", ts) * self.rows
         return self._replace(body=(stamps, *self.body[1:]), min_ts=ts, max_ts=ts)
@@ -107,7 +107,7 @@ def encode(
     max_ts: int,
     placeholder: bytes = _PLACEHOLDER,
     options: pa.ipc.IpcWriteOptions = _UNCOMPRESSED,
-) -> Encoded:
+) -> EncodedMessage:
     """A batch as an IPC message with room for its field."""
     schema = batch.schema
     batch = clipped(tight(batch))
@@ -127,10 +127,10 @@ def encode(
     # The first column has no nulls and eight bytes a row, so its data are the first bytes of the body.
     stamps_end = head_end + (8 * batch.num_rows if options is _UNCOMPRESSED else 0)
     body = (stream[head_end:stamps_end], stream[stamps_end:])
-    return Encoded(head, body, batch.num_rows, min_ts, max_ts, head.find(placeholder), 0)
+    return EncodedMessage(head, body, batch.num_rows, min_ts, max_ts, head.find(placeholder), 0)
 
 
-def fill_field(message: Encoded, field: ActiveField) -> bytes:
+def fill_field(message: EncodedMessage, field: ActiveField) -> bytes:
     """Write the field and checksum into the message's head, and return the head."""
     head = message.head
     field_start = message.field_at
@@ -186,7 +186,7 @@ def check_active(head: bytes, body: pa.Buffer) -> ActiveField:
     return ActiveField(topic, partition, base, rows, synced_to, appended_at, producer.rstrip(b"\0"), sequence)
 
 
-class Entry(NamedTuple):
+class IndexEntry(NamedTuple):
     """One entry of an index. The meaning of the fields depends on `kind`:
 
     OPEN   the head of the file: base = the file's base offset, length = bytes of the schema message
@@ -252,18 +252,18 @@ def entries_valid(data: bytes) -> bool:
 
 
 # Skips the NamedTuple's Python constructor, because an index may have a hundred thousand entries.
-make_entry: Callable[[tuple[int, ...]], Entry] = functools.partial(tuple.__new__, Entry)
+make_entry: Callable[[tuple[int, ...]], IndexEntry] = functools.partial(tuple.__new__, IndexEntry)
 
 
-def iter_entries(data: bytes) -> Iterator[Entry]:
+def iter_entries(data: bytes) -> Iterator[IndexEntry]:
     return map(make_entry, _ENTRY_WITH_CRC.iter_unpack(data))
 
 
-def unpack_entries(data: bytes) -> list[Entry]:
+def unpack_entries(data: bytes) -> list[IndexEntry]:
     return list(iter_entries(data))
 
 
-def valid_prefix(data: bytes) -> list[Entry]:
+def valid_prefix(data: bytes) -> list[IndexEntry]:
     """The entries before the first damaged or partial one."""
     entry_bytes = data[: len(data) - len(data) % ENTRY_SIZE]
     if entries_valid(entry_bytes):
@@ -274,14 +274,14 @@ def valid_prefix(data: bytes) -> list[Entry]:
     return unpack_entries(entry_bytes[:valid_end])
 
 
-def reuse(message: pa.Buffer, field: ActiveField, entry: Entry) -> Encoded:
+def reuse(message: pa.Buffer, field: ActiveField, entry: IndexEntry) -> EncodedMessage:
     """A verified message of an active file, ready to be appended to another one."""
     head_length = flatbuffers.PREFIX + flatbuffers.metadata_length(message[: flatbuffers.PREFIX])
     head = bytearray(message[:head_length])
     body = (message[head_length:],)
     field_at = _field_position(head, MAGIC_ACTIVE)
     push_id = (field.producer, field.sequence)
-    return Encoded(head, body, entry.rows, entry.min_ts, entry.max_ts, field_at, entry.layout, *push_id)
+    return EncodedMessage(head, body, entry.rows, entry.min_ts, entry.max_ts, field_at, entry.layout, *push_id)
 
 
 class SealedField(NamedTuple):
@@ -339,7 +339,7 @@ def column_ranges(head: Any, body_length: int, first_buffers: Sequence[int]) -> 
     return [(starts[first], starts[next_first]) for first, next_first in pairwise(first_buffers)]
 
 
-def fill_sealed_field(message: Encoded, first_row: int, first_buffers: Sequence[int]) -> None:
+def fill_sealed_field(message: EncodedMessage, first_row: int, first_buffers: Sequence[int]) -> None:
     """Writes the field of a sealed batch: a CRC for each column's bytes, and one over the metadata itself."""
     body = message.body[-1]
     crcs = tuple(crc32c(body[start:end]) for start, end in column_ranges(message.head, len(body), first_buffers))

@@ -69,14 +69,14 @@ class LocalWriter(SealedWriter):
         misses_large_values = 2 * _SAMPLE_SHARE * sample.nbytes < size
         return misses_large_values or self._compress(sample) is not None
 
-    def _compress(self, batch: pa.RecordBatch) -> codec.Encoded | None:
+    def _compress(self, batch: pa.RecordBatch) -> codec.EncodedMessage | None:
         """Return a batch as a compressed message, or None if that saves too little."""
         message = self._encode(batch, self._options)
         if len(message.body[-1]) > _MAX_COMPRESSED_RATIO * _plain_bytes(message):
             return None
         return message
 
-    def _write_message(self, batch: pa.RecordBatch, message: codec.Encoded) -> None:
+    def _write_message(self, batch: pa.RecordBatch, message: codec.EncodedMessage) -> None:
         self._admit(len(message.head) + len(message.body[-1]))
         super()._write_message(batch, message)
 
@@ -87,7 +87,7 @@ class LocalWriter(SealedWriter):
         super().finish(metadata)
 
 
-def _plain_bytes(message: codec.Encoded) -> int:
+def _plain_bytes(message: codec.EncodedMessage) -> int:
     return flatbuffers.unpacked_bytes(message.head[flatbuffers.PREFIX :], message.body[-1])
 
 

@@ -165,13 +165,13 @@ Request = Append | OneValue
 
 def encode_all(
     requests: Sequence[Request], metadata: TopicMetadataSource, version: int
-) -> tuple[list[list[Request]], list[fmt.Encoded]]:
+) -> tuple[list[list[Request]], list[fmt.EncodedMessage]]:
     """Group adjacent compatible requests and encode one message per group."""
     groups = [list(group) for _, group in groupby(requests, operator.attrgetter("group_key"))]
     return groups, [_encode(group, metadata, version) for group in groups]
 
 
-def _encode(group: list[Request], metadata: TopicMetadataSource, version: int) -> fmt.Encoded:
+def _encode(group: list[Request], metadata: TopicMetadataSource, version: int) -> fmt.EncodedMessage:
     single_values = [request for request in group if isinstance(request, OneValue)]
     if single_values:
         template = metadata.template(version)
@@ -189,7 +189,7 @@ def _encode(group: list[Request], metadata: TopicMetadataSource, version: int) -
     return message._replace(producer=producer, sequence=sequence) if producer else message
 
 
-def _encode_rows(requests: list[Append], metadata: TopicMetadataSource, version: int) -> fmt.Encoded:
+def _encode_rows(requests: list[Append], metadata: TopicMetadataSource, version: int) -> fmt.EncodedMessage:
     """Encodes the rows of the requests as one message, using a template or the row codec where possible."""
     first_request = requests[0]
     template = metadata.template(version)

@@ -18,7 +18,7 @@ import pyarrow as pa
 from jjq.columns.buffers import integers
 from jjq.columns.schema import SYSTEM_COLUMNS
 from jjq.format import flatbuffers
-from jjq.format.codec import Encoded, encode
+from jjq.format.codec import EncodedMessage, encode
 from jjq.format.row_template import EXACT, value_encoder
 from jjq.format.template import offsets_of, validity_of
 
@@ -43,7 +43,7 @@ class RowCodec:
         self._field_at = sample.field_at
         self._layout = flatbuffers.batch_layout(self._head)
 
-    def encode(self, columns: Sequence[Sequence[Any]]) -> Encoded:
+    def encode(self, columns: Sequence[Sequence[Any]]) -> EncodedMessage:
         """The topic's values must come from `RowFormat.check`."""
         nodes = list[int]()
         buffers = list[Any]()
@@ -62,7 +62,9 @@ class RowCodec:
         struct.pack_into(f"<{2 * layout.node_count}q", head, layout.nodes, *nodes)
         struct.pack_into(f"<{2 * layout.buffer_count}q", head, layout.buffers, *buffer_table)
         other_buffers = b"".join([buffer + bytes(-len(buffer) & 7) for buffer in buffers[2:] if buffer])
-        return Encoded(head, (buffers[1], other_buffers), len(stamps), min(stamps), max(stamps), self._field_at, 0)
+        return EncodedMessage(
+            head, (buffers[1], other_buffers), len(stamps), min(stamps), max(stamps), self._field_at, 0
+        )
 
     def decode(self, message: bytes) -> list[Sequence[Any]]:
         """Return the values that pyarrow gives for an uncompressed message, which this process must have encoded.

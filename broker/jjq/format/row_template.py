@@ -25,7 +25,7 @@ from jjq.format.codec import (
     MAGIC_ACTIVE,
     NO_CRC,
     NO_PRODUCER,
-    Encoded,
+    EncodedMessage,
     crc32c,
     encode,
 )
@@ -103,11 +103,11 @@ class SingleRowTemplate:
         crc = b2a_base64(ACTIVE_CRC.pack(crc32c(prefix + NO_CRC + suffix)), newline=False)
         return prefix + crc + suffix
 
-    def encode(self, ts: int, value: HeadersAndRow, key: bytes | None) -> Encoded:
+    def encode(self, ts: int, value: HeadersAndRow, key: bytes | None) -> EncodedMessage:
         """The message without its position, which `fill_field` adds later."""
         data = self.message(ts, value, b"", 0, 0, 0, 0, key, NO_PRODUCER)
         body_at = len(self._head)
-        return Encoded(
+        return EncodedMessage(
             bytearray(data[:body_at]), (data[body_at : body_at + 8], data[body_at + 8 :]), 1, ts, ts, self._field_at, 0
         )
 

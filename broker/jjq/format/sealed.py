@@ -124,11 +124,11 @@ class SealedWriter:
     def write(self, batch: pa.RecordBatch) -> None:
         self._write_message(batch, self._encode(batch, self._options))
 
-    def _encode(self, batch: pa.RecordBatch, options: pa.ipc.IpcWriteOptions) -> fmt.Encoded:
+    def _encode(self, batch: pa.RecordBatch, options: pa.ipc.IpcWriteOptions) -> fmt.EncodedMessage:
         stamps = pc.min_max(batch.column(0).view(pa.int64())).as_py()
         return fmt.encode(batch, stamps["min"], stamps["max"], self._placeholder, options)
 
-    def _write_message(self, batch: pa.RecordBatch, message: fmt.Encoded) -> None:
+    def _write_message(self, batch: pa.RecordBatch, message: fmt.EncodedMessage) -> None:
         fmt.fill_sealed_field(message, self.rows, self._layout.column_buffers)
         head = bytes(message.head)
         body = message.body[-1]

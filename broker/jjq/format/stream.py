@@ -20,7 +20,7 @@ from jjq.columns.headers import null_headers
 from jjq.errors import DamagedSegment
 from jjq.format import codec as fmt
 from jjq.format import verified
-from jjq.format.codec import BATCH, CLOSE, ENTRY_SIZE, NO_TS, Entry
+from jjq.format.codec import BATCH, CLOSE, ENTRY_SIZE, NO_TS, IndexEntry
 from jjq.format.mapping import mapped
 from jjq.format.shifted_arrays import find_damage
 from jjq.format.template import RowsTemplate
@@ -88,7 +88,7 @@ def is_torn(path: Path, end: int) -> bool:
             files.close(fd)
 
 
-def last_entry(index: str | Path) -> Entry | None:
+def last_entry(index: str | Path) -> IndexEntry | None:
     """Read an index's last entry and close the file. Returns None if it is missing or invalid."""
     try:
         with files.reading(index):
@@ -116,7 +116,7 @@ class StreamReader:
         uuid: str,
         schema: pa.Schema,
         template: RowsTemplate | None = None,
-        entries: Sequence[Entry] | None = None,
+        entries: Sequence[IndexEntry] | None = None,
         *,
         thorough: bool = False,
     ) -> None:
@@ -174,14 +174,14 @@ class StreamReader:
         except OSError as error:
             raise files.translate(error, "read", self.index_path) from error
 
-    def entries(self, first: int, last: int) -> list[Entry]:
+    def entries(self, first: int, last: int) -> list[IndexEntry]:
         """Entries `[first, last)`, verified."""
         entries, damage = self._entries_before_damage(first, last)
         if damage is not None:
             raise damage
         return entries
 
-    def _entries_before_damage(self, first: int, last: int) -> tuple[list[Entry], DamagedSegment | None]:
+    def _entries_before_damage(self, first: int, last: int) -> tuple[list[IndexEntry], DamagedSegment | None]:
         """Entries `[first, last)` up to the first damaged one, and the error for that one."""
         if self._supplied_entries is not None:
             return self._supplied_entries[first:last], None
@@ -211,7 +211,7 @@ class StreamReader:
         """The offset of the file's first record."""
         return self.entries(0, 1)[0].base
 
-    def last(self) -> Entry:
+    def last(self) -> IndexEntry:
         count = self.count()
         if not count:
             raise empty_index(self.index_path)
@@ -224,7 +224,7 @@ class StreamReader:
         except OSError as error:
             raise files.translate(error, "read", self.path) from error
 
-    def last_until(self, time_us: int) -> Entry:
+    def last_until(self, time_us: int) -> IndexEntry:
         """The last entry that was appended up to a time, or else the first entry."""
         next_number = self._find_entry(time_us + 1, self.count(), lambda entry: entry.appended_at)
         return self.entries(next_number - 1, next_number)[0]
@@ -246,7 +246,7 @@ class StreamReader:
         final_entry = self.last()
         return final_entry.end, final_entry.kind == CLOSE
 
-    def _find_entry(self, offset: int, count: int, key: Callable[[Entry], int]) -> int:
+    def _find_entry(self, offset: int, count: int, key: Callable[[IndexEntry], int]) -> int:
         """The number of the first entry after the head whose `key` is at least `offset`. Keys never decrease.
 
         The search skips damaged entries. A read from the result still needs the preceding entry to be valid.
@@ -316,7 +316,7 @@ class StreamReader:
         new_entries = entries[1:]
         if not new_entries or new_entries[-1].kind == CLOSE:  # closing may have discarded records
             return [], False
-        run: list[Entry] = []
+        run: list[IndexEntry] = []
         read_count = 0
         for number, entry in enumerate(new_entries, 1):
             if entry.kind == BATCH:
@@ -338,7 +338,7 @@ class StreamReader:
         keys, values = self._template.rows_at(data, [entry.position - run_start for entry in run])
         return list(zip([entry.min_ts for entry in run], keys, values, strict=True)), entry_number + read_count == count
 
-    def _read_runs(self, previous_entry: Entry, entries: list[Entry], start: int) -> Batches:
+    def _read_runs(self, previous_entry: IndexEntry, entries: list[IndexEntry], start: int) -> Batches:
         start_index = 0
         while start_index < len(entries):
             start_at = entries[start_index].position
@@ -357,7 +357,7 @@ class StreamReader:
             previous_entry = run[-1]
             start_index = end_index
 
-    def _verify(self, previous_entry: Entry, final_entry: Entry, data: pa.Buffer, start: int) -> bool:
+    def _verify(self, previous_entry: IndexEntry, final_entry: IndexEntry, data: pa.Buffer, start: int) -> bool:
         """Whether a run matches its checksum. A read that resumes inside a large message reuses a recent result."""
         is_large = final_entry.length > RUN_BYTES  # such a message is a run of its own
         if is_large and start > final_entry.base and verified.is_recent(self.path, final_entry):
@@ -369,7 +369,7 @@ class StreamReader:
             verified.remember(self.path, final_entry)
         return True
 
-    def _decode_joined(self, run: list[Entry], data: pa.Buffer) -> pa.RecordBatch | None:
+    def _decode_joined(self, run: list[IndexEntry], data: pa.Buffer) -> pa.RecordBatch | None:
         """A run of small messages with several rows each, as one batch. Returns None for any other run, or damage."""
         size = run[-1].end_position - run[0].position
         rows = run[-1].end - run[0].base
@@ -386,7 +386,7 @@ class StreamReader:
             return None
         return batch if batch.num_rows == rows else None
 
-    def _decode(self, run: list[Entry], data: pa.Buffer) -> Batches:
+    def _decode(self, run: list[IndexEntry], data: pa.Buffer) -> Batches:
         if not run:
             return
         if (joined_batch := self._decode_joined(run, data)) is not None:
@@ -425,7 +425,7 @@ class StreamReader:
             yield entry.base, batch
             index += 1
 
-    def bytes_of(self, entry: Entry) -> pa.Buffer:
+    def bytes_of(self, entry: IndexEntry) -> pa.Buffer:
         """The bytes of one message, not verified."""
         return self._read_region(entry.position, entry.length)
 
@@ -438,7 +438,7 @@ class StreamReader:
         [entry] = self.entries(number, number + 1)
         return entry.appended_at
 
-    def batches_from(self, start: int) -> list[Entry]:
+    def batches_from(self, start: int) -> list[IndexEntry]:
         """The entries of messages that hold offsets from `start` on, up to the end of the file as it is now."""
         count = self.count()
         entry_number = self._find_entry(start + 1, count, lambda entry: entry.end)
@@ -460,7 +460,7 @@ class StreamReader:
         start = min(position, data.size)  # a truncated file gives a short result, as a read would
         return data.slice(start, min(length, data.size - start))
 
-    def _damage_error(self, entry: Entry, why: str, end: int | None = None) -> DamagedSegment:
+    def _damage_error(self, entry: IndexEntry, why: str, end: int | None = None) -> DamagedSegment:
         return damaged(self.path, entry.position, (entry.base, entry.end if end is None else end), why)
 
     def seek_time(self, ts: int) -> int | None:
@@ -516,7 +516,7 @@ def first_at_least(batch: pa.RecordBatch, ts: int) -> int | None:
     return None
 
 
-def _damage_end(run: list[Entry], damaged_index: int, data: pa.Buffer) -> int:
+def _damage_end(run: list[IndexEntry], damaged_index: int, data: pa.Buffer) -> int:
     """The offset of the first intact message after a damaged one, found from the running checksums."""
     run_start = run[0].position
     for previous_entry, entry in itertools.pairwise(run[damaged_index:]):
@@ -527,7 +527,7 @@ def _damage_end(run: list[Entry], damaged_index: int, data: pa.Buffer) -> int:
     return run[-1].end
 
 
-def _count_intact(crc: int, run: list[Entry], data: pa.Buffer) -> int:
+def _count_intact(crc: int, run: list[IndexEntry], data: pa.Buffer) -> int:
     """How many messages of a run come before the first damaged one; `crc` is that of the file up to the run."""
     run_start = position = run[0].position
     for number, entry in enumerate(run[:-1]):

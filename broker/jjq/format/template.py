@@ -21,7 +21,7 @@ from jjq.format.codec import (
     MAGIC_ACTIVE,
     NO_CRC,
     NO_PRODUCER,
-    Encoded,
+    EncodedMessage,
     crc32c,
     encode,
 )
@@ -179,17 +179,17 @@ class RowsTemplate:
         keys: Sequence[bytes | None],
         values: Sequence[bytes | None],
         headers: Headers | None = None,
-    ) -> Encoded:
+    ) -> EncodedMessage:
         rows = len(stamps)
         packed = struct.pack(f"<{rows}q", *stamps)
         return self._encode(rows, packed, min(stamps), max(stamps), listed(keys), listed(values), headers)
 
-    def encode_values(self, keys: Sequence[bytes | None], values: Sequence[bytes | None]) -> Encoded:
+    def encode_values(self, keys: Sequence[bytes | None], values: Sequence[bytes | None]) -> EncodedMessage:
         """Encode rows with placeholder timestamps."""
         rows = len(values)
         return self._encode(rows, bytes(8 * rows), 0, 0, listed(keys), listed(values))
 
-    def encode_batch(self, batch: pa.RecordBatch) -> Encoded | None:
+    def encode_batch(self, batch: pa.RecordBatch) -> EncodedMessage | None:
         """Encode (key, headers, value) with placeholder timestamps. Returns None for headers or sliced columns."""
         keys, headers, values = batch.columns
         rows = batch.num_rows
@@ -199,7 +199,7 @@ class RowsTemplate:
             return None
         return self._encode(rows, bytes(8 * rows), 0, 0, key, value)
 
-    def encode_columns(self, stamps: Sequence[int] | None, keys: pa.Array | None, values: pa.Array) -> Encoded:
+    def encode_columns(self, stamps: Sequence[int] | None, keys: pa.Array | None, values: pa.Array) -> EncodedMessage:
         """Encode unsliced arrays. Omitted keys are null, and omitted timestamps are placeholders."""
         rows = len(values)
         key = _null_column(rows) if keys is None else _array_buffers(keys)
@@ -213,7 +213,7 @@ class RowsTemplate:
 
     def _encode(
         self, rows: int, stamps: Any, low: int, high: int, key: _Column, value: _Column, headers: Headers | None = None
-    ) -> Encoded:
+    ) -> EncodedMessage:
         header_count = 0
         rows_without_headers = rows
         null_header_values = 0
@@ -274,7 +274,7 @@ class RowsTemplate:
             value[0],
         )
         self._buffers.pack_into(head, layout.buffers, *buffers)
-        return Encoded(head, tuple(body), rows, low, high, self._field_at, self.layout if headers is None else 0)
+        return EncodedMessage(head, tuple(body), rows, low, high, self._field_at, self.layout if headers is None else 0)
 
     def message(
         self,

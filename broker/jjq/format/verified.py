@@ -9,25 +9,25 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
-from jjq.format.codec import Entry
+from jjq.format.codec import IndexEntry
 
 # Entries expire because the kernel may drop the verified pages and read them from disk again.
 _VALID_S = 10.0
 _MAX_ENTRIES = 8192
 
 # Each access is a single dict operation, so neither threads nor forks need a lock.
-_expiry: dict[tuple[Path, Entry], float] = {}
+_expiry: dict[tuple[Path, IndexEntry], float] = {}
 
 
-def is_recent(path: Path, entry: Entry) -> bool:
+def is_recent(path: Path, entry: IndexEntry) -> bool:
     return time.monotonic() < _expiry.get((path, entry), 0.0)
 
 
-def remember(path: Path, entry: Entry) -> None:
+def remember(path: Path, entry: IndexEntry) -> None:
     if len(_expiry) >= _MAX_ENTRIES:
         _expiry.clear()
     _expiry[path, entry] = time.monotonic() + _VALID_S
 
 
-def forget(path: Path, entry: Entry) -> None:
+def forget(path: Path, entry: IndexEntry) -> None:
     _expiry.pop((path, entry), None)

@@ -18,7 +18,7 @@ _EXCEL_DELIMITER = re.compile(rb'"?sep=([^\w"\r\n\x80-\xff])"?[\r\n]', re.IGNORE
 
 
 @dataclass(frozen=True)
-class Layout:
+class CsvLayout:
     """One interpretation of the sample. `rows` starts with the header, if the file has one."""
 
     dialect: Dialect
@@ -28,7 +28,7 @@ class Layout:
     titles_may_be_data: bool = False
 
 
-def detect_layout(source: Source, sample: bytes, known_names: Collection[str]) -> Layout:
+def detect_layout(source: Source, sample: bytes, known_names: Collection[str]) -> CsvLayout:
     """Choose the interpretation that best fits the `known_names` columns, or else yields rows of equal width."""
     layout = _choose_layout(source, sample, known_names)
     if layout.titles_may_be_data:
@@ -44,7 +44,7 @@ def detect_layout(source: Source, sample: bytes, known_names: Collection[str]) -
     return layout
 
 
-def _choose_layout(source: Source, sample: bytes, known_names: Collection[str]) -> Layout:
+def _choose_layout(source: Source, sample: bytes, known_names: Collection[str]) -> CsvLayout:
     """Try each possible delimiter, and return the layout with the best score. Raises InputError if that is ambiguous."""
     excel_declaration = _EXCEL_DELIMITER.match(sample)
     default_delimiter = "\t" if source.origin.suffix == ".tsv" else ","
@@ -76,7 +76,7 @@ def _choose_layout(source: Source, sample: bytes, known_names: Collection[str]) 
 
 def _try_delimiter(
     source: Source, sample: bytes, delimiter: str, known_names: Collection[str], first_line: int
-) -> Layout:
+) -> CsvLayout:
     options = source.options
     dialect = Dialect(delimiter, options.quoting or "double")
     if options.quoting is None and b'\\"' in sample:
@@ -88,7 +88,7 @@ def _try_delimiter(
         dialect = Dialect(delimiter, dialect.quoting, padded=True)
         rows = _sample_rows(sample, dialect, first_line)
     if not rows:
-        return Layout(dialect, [], [], (0, 0))
+        return CsvLayout(dialect, [], [], (0, 0))
     header_index = 0
     titles_may_be_data = False
     if options.no_header:
@@ -102,7 +102,7 @@ def _try_delimiter(
     table_rows = rows[header_index:]
     width = len(table_rows[0].cells)
     equal_width_share = sum(len(row.cells) == width for row in table_rows) / len(table_rows) if width > 1 else 0
-    return Layout(dialect, rows[:header_index], table_rows, (agreement, equal_width_share), titles_may_be_data)
+    return CsvLayout(dialect, rows[:header_index], table_rows, (agreement, equal_width_share), titles_may_be_data)
 
 
 def _is_padded(rows: list[Row], known_names: Collection[str]) -> bool:

@@ -21,7 +21,7 @@ from jjq.base.background import overlapped
 from jjq.columns.buffers import integers
 from jjq.columns.schema import TIMESTAMP
 from jjq.errors import JjqError
-from jjq.format.codec import NO_PRODUCER, Encoded, crc32c
+from jjq.format.codec import NO_PRODUCER, EncodedMessage, crc32c
 from jjq.format.requests import Append, MorePartitions, Request, TopicAppend, batch_for, encode_all, one_request
 from jjq.format.sequences import OutOfSequence, StaleEpoch, UnknownProducer
 from jjq.model import StagedFile, TopicRow, is_replaced
@@ -64,7 +64,7 @@ class _Batch:
 
     partition: int
     requests: list[Request]
-    message: Encoded
+    message: EncodedMessage
     receipt: str
 
 

@@ -29,7 +29,7 @@ from jjq.format.sealed import BATCH_BYTES, SealedReader
 from jjq.format.stream import StreamReader
 from jjq.model import Segment
 from jjq.storage.bucket.reader import READ_AHEAD_BYTES, ColdReader
-from jjq.storage.decoded_cache import DecodedCache, Reading, SegmentUsage
+from jjq.storage.decoded_cache import CacheUse, DecodedCache, SegmentUsage
 from jjq.storage.disk_cache import DISK
 from jjq.storage.reader import File, LogReader
 from jjq.storage.upkeep import Batches
@@ -87,10 +87,10 @@ class Access:
         self, log: Hashable, sealed: SealedReader, start: int, end: int, columns: Columns | None, target_bytes: int
     ) -> Batches:
         step_bytes = target_bytes if self._is_consumer else None
-        return self._hot.decoded.scan(sealed, start, end, columns, Reading(log, step_bytes, self._record_miss))
+        return self._hot.decoded.scan(sealed, start, end, columns, CacheUse(log, step_bytes, self._record_miss))
 
     def preload(self, log: Hashable, sealed: SealedReader, start: int, end: int) -> None:
-        self._hot.decoded.preload(sealed, start, end, Reading(log, BATCH_BYTES, self._record_miss))
+        self._hot.decoded.preload(sealed, start, end, CacheUse(log, BATCH_BYTES, self._record_miss))
 
     def _record_miss(self) -> None:
         self.missed = True

@@ -53,7 +53,7 @@ def _newest_by_address(brokers: Iterable[BrokerInfo]) -> list[BrokerInfo]:
     return [newest_brokers[address] for address in sorted(newest_brokers)]
 
 
-class Entry(Protocol):
+class RegistryEntry(Protocol):
     def update(self, body: object) -> None: ...
     def close(self) -> None: ...
 
@@ -61,7 +61,7 @@ class Entry(Protocol):
 class Registry(Protocol):
     """Entries that disappear when their process does."""
 
-    def join(self, scope: str, body: object) -> Entry: ...
+    def join(self, scope: str, body: object) -> RegistryEntry: ...
     def members(self, scope: str) -> dict[str, Any]: ...
 
 
@@ -150,7 +150,7 @@ class Cluster:
         for session_id in {session for body in bodies for session in body.get("retired", ())}:
             self.end_session(session_id)
 
-    def _run(self, entry: Entry, describe: Callable[[], BrokerInfo]) -> None:
+    def _run(self, entry: RegistryEntry, describe: Callable[[], BrokerInfo]) -> None:
         with contextlib.closing(entry):
             while not self._leaving.wait(_REFRESH_S):
                 with contextlib.suppress(JjqError):

@@ -39,7 +39,7 @@ _DOWNLOADS = 4  # consumers fetch and decode this many large batches at once, ou
 _IDLE_S = 60.0  # an unused batch leaves the disk within twice this time, since another process may have redacted it
 
 
-class Reading(NamedTuple):
+class CacheUse(NamedTuple):
     """How a scan uses the cache.
 
     `log` identifies its partition. A consumer gives `step_bytes`: it takes about that much at a time, may stop after any
@@ -189,7 +189,7 @@ class DecodedCache:
             self._on_growth()
         return chunk.rows
 
-    def preload(self, file: SealedReader, start: int, end: int, reading: Reading) -> None:
+    def preload(self, file: SealedReader, start: int, end: int, reading: CacheUse) -> None:
         """Decode the batches with the offsets `[start, end)`, which a consumer is about to read."""
         for number in file.batches_in(start, end):
             batch_id = _BatchId(file.segment.uuid, number, None)
@@ -203,13 +203,13 @@ class DecodedCache:
                 deque(file.scan(max(start, base_offset), min(end, end_offset)), maxlen=0)  # loads its pages
 
     def scan(
-        self, file: SealedReader, start: int, end: int, columns: Columns | None, reading: Reading
+        self, file: SealedReader, start: int, end: int, columns: Columns | None, reading: CacheUse
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
         """Like `file.scan`."""
         return file.scan(start, end, columns, functools.partial(self._read, file, start, end, columns, reading))
 
     def _read(
-        self, file: SealedReader, start: int, end: int, columns: Columns | None, reading: Reading, number: int
+        self, file: SealedReader, start: int, end: int, columns: Columns | None, reading: CacheUse, number: int
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
         """Yield the rows of one batch for a scan of `[start, end)`, with their first offsets."""
         batch_id = _BatchId(file.segment.uuid, number, columns)
@@ -264,7 +264,7 @@ class DecodedCache:
             return None
         return entry, chunk
 
-    def _load(self, file: SealedReader, batch_id: _BatchId, rows: range, reading: Reading) -> tuple[_Entry, Chunk]:
+    def _load(self, file: SealedReader, batch_id: _BatchId, rows: range, reading: CacheUse) -> tuple[_Entry, Chunk]:
         """Decode and add a batch for a read of `rows`, unless another thread is doing so."""
         _, number, columns = batch_id
         is_consumer = reading.step_bytes is not None

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from jjq import PartitionOffsets, ReadPoint, Topic
-from pyspark_jjq.read.layouts import Layout, Run
+from pyspark_jjq.read.layouts import Layout, OffsetRun
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,7 @@ class FirstUse:
             FixedTopic(**topic | {"offsets": [PartitionOffsets(**fields) for fields in topic["offsets"]]})
             for topic in moment.get("topics", ())
         ]
-        layout = [[Run(*run) for run in task] for task in moment.get("layout", ())]
+        layout = [[OffsetRun(*run) for run in task] for task in moment.get("layout", ())]
         return replace(cls(**moment), topics=topics, layout=layout)
 
     def points(self, topic: Topic) -> list[ReadPoint | None]:

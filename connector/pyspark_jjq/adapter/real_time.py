@@ -19,8 +19,8 @@ from pyspark_jjq.adapter.table import Table
 from pyspark_jjq.adapter.writes import check_defaults, check_update_mode, sink_options_of
 from pyspark_jjq.options.parse import parse_source
 from pyspark_jjq.read.rows import METADATA_TYPES, Rows
-from pyspark_jjq.real_time.sink import Sink
-from pyspark_jjq.real_time.source import Source
+from pyspark_jjq.real_time.sink import RealTimeSink
+from pyspark_jjq.real_time.source import RealTimeSource
 from pyspark_jjq.session_tables import to_read
 from pyspark_jjq.stores import open_store
 from pyspark_jjq.write.destination import destination
@@ -35,7 +35,7 @@ _MICRO_BATCH_READS = (
 _MICRO_BATCH_WRITES = ("writerId", "batchId", "txnAppId", "txnVersion", "deadLetter")
 
 
-def source(request: ReadRequest) -> tuple[dict[str, Any], Source]:
+def source(request: ReadRequest) -> tuple[dict[str, Any], RealTimeSource]:
     if "format" in request:
         read = FormatRead.of(request)
         raw_options = to_read(read.given, read.schema)
@@ -80,10 +80,10 @@ def source(request: ReadRequest) -> tuple[dict[str, Any], Source]:
             rows, StructType(list((used_fields | {name: schema[name] for name in position_types}).values()))
         )
     reply = {"topic": topic.name, "tasks": options.min_partitions or 1, "schema": sent_rows.schema.jsonValue()}
-    return reply, Source(options, rows, topic, sent_rows)
+    return reply, RealTimeSource(options, rows, topic, sent_rows)
 
 
-def sink(request: WriteRequest) -> Sink:
+def sink(request: WriteRequest) -> RealTimeSink:
     raw_options = sink_options_of(request)
     _refuse_options(raw_options, _MICRO_BATCH_WRITES, "writes at least once")
     schema = StructType.fromJson(request["schema"])
@@ -102,7 +102,7 @@ def sink(request: WriteRequest) -> Sink:
         warn_if_new(open_store(options.path).topic(request["table"]["topic"]))
     if "query_id" in request:
         _forget_unfinished_batch(open_store(options.path), request["query_id"], request["batch"])
-    return Sink(options, schema)
+    return RealTimeSink(options, schema)
 
 
 def _forget_unfinished_batch(store: Store, query_id: str, batch: int) -> None:

@@ -20,7 +20,7 @@ from jjq.debezium.columns import parse_columns
 from jjq.debezium.events import TRUNCATE, UNREADABLE, Decoder, Event, Key, layout_of
 from jjq.debezium.history import headers_of
 from jjq.debezium.placeholder import DEFAULT
-from jjq.debezium.positions import Position, precedes
+from jjq.debezium.positions import ChangePosition, precedes
 from jjq.debezium.snapshots import NEW_SNAPSHOT, SnapshotTracker
 from jjq.debezium.type_changes import TypeChanges, Types
 from jjq.integration import DELETED, QueryInfo, QueryRecord, RunId
@@ -205,7 +205,7 @@ class Replica:
                 if set(event.sent_columns) == stored_names
             }
             for table, note in {row["table"]: row for row in notes.stored_columns(topic)}.items():
-                noted_position = None if note["lsn"] is None else Position(note["lsn"])
+                noted_position = None if note["lsn"] is None else ChangePosition(note["lsn"])
                 event = next(self._events_before(note["partition"], note["offset"] + 1, 1), None)
                 is_same = event is not None and (event.table, event.lsn) == (table, note["lsn"])
                 tables[table] = Columns(note["columns"], event.position if event and is_same else noted_position)

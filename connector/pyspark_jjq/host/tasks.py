@@ -11,7 +11,7 @@ from pyspark import TaskContext
 
 from pyspark_jjq.adapter.messages import TaskRequest
 from pyspark_jjq.host.link import Link, Message
-from pyspark_jjq.real_time.sink import Sink
+from pyspark_jjq.real_time.sink import RealTimeSink
 
 _MESSAGE_BYTES = 1 << 20  # a message is copied twice, which is faster within the CPU's cache
 _MESSAGE_ROWS = 1 << 15  # Spark notices a cancellation only between batches
@@ -40,7 +40,7 @@ class TaskCalls:
                 return Message(None, [pickle.dumps(message.load(0).write(self._received_rows()))])
             case "begin":
                 self._real_time = self._real_time or message.load(0)
-                if request["index"] or not isinstance(self._real_time, Sink):
+                if request["index"] or not isinstance(self._real_time, RealTimeSink):
                     TaskContext._getOrCreate()  # without it, a query's first writer runs maintenance
                 self._real_time.begin(**message.value)
             case "poll":

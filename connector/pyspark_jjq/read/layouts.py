@@ -26,7 +26,7 @@ _FILTERED_RECORD_BYTES = 32  # a filter may leave most tasks empty, so there are
 TABLE_DIVISOR = 1000
 
 
-class Run(NamedTuple):
+class OffsetRun(NamedTuple):
     """The offsets of a partition from `start` up to its next run."""
 
     topic_id: str
@@ -34,10 +34,10 @@ class Run(NamedTuple):
     start: int
 
 
-Layout = Sequence[Sequence[Run]]  # the runs of each task
+Layout = Sequence[Sequence[OffsetRun]]  # the runs of each task
 
 
-def partition_of(offsets: Slice | Run) -> tuple[str, int]:
+def partition_of(offsets: Slice | OffsetRun) -> tuple[str, int]:
     return offsets.topic_id, offsets.partition
 
 
@@ -47,7 +47,7 @@ def layout_of(task_slices: Iterable[Sequence[Slice]]) -> Layout:
     for task in task_slices:
         runs = []
         for (topic_id, partition), slices in itertools.groupby(task, partition_of):
-            runs.append(Run(topic_id, partition, next(slices).start))
+            runs.append(OffsetRun(topic_id, partition, next(slices).start))
         layout.append(runs)
     return layout
 
@@ -148,7 +148,7 @@ def fill(
     extra_partitions = sorted(logs.keys() - map(partition_of, run_ranges))
     if extra_partitions:
         last_task = list(layout[-1]) if layout else []
-        last_task += [Run(topic_id, partition, start=0) for topic_id, partition in extra_partitions]
+        last_task += [OffsetRun(topic_id, partition, start=0) for topic_id, partition in extra_partitions]
         layout = [*layout[:-1], last_task]
     for task in layout:
         slices = list[Slice]()
@@ -168,9 +168,9 @@ def fill(
         yield slices, parts
 
 
-def _run_ranges(layout: Layout) -> dict[Run, tuple[int, int]]:
+def _run_ranges(layout: Layout) -> dict[OffsetRun, tuple[int, int]]:
     """Return the start and end of each run. The runs of a partition together cover all of its offsets."""
-    run_ranges: dict[Run, tuple[int, int]] = {}
+    run_ranges: dict[OffsetRun, tuple[int, int]] = {}
     for _, (first_run, *later_runs) in itertools.groupby(sorted(itertools.chain(*layout)), partition_of):
         edges = [0, *(run.start for run in later_runs), LONG_MAX]
         run_ranges.update(zip([first_run, *later_runs], itertools.pairwise(edges), strict=True))

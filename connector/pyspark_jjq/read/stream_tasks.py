@@ -131,7 +131,7 @@ def _parse_layouts(tasks_json: Any, end: Offsets, count: int) -> list[layouts.La
     """Parse the `count` layouts of a checkpoint's offsets. Raises InvalidArgument."""
     try:
         task_layouts: list[layouts.Layout] = [
-            [[layouts.Run(end.topics[name].id, int(p), int(first)) for name, p, first in task] for task in layout]
+            [[layouts.OffsetRun(end.topics[name].id, int(p), int(first)) for name, p, first in task] for task in layout]
             for layout in tasks_json
         ]
         if len(task_layouts) == count:

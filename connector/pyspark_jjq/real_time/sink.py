@@ -13,7 +13,7 @@ from pyspark_jjq.write.destination import Staging, destination
 from pyspark_jjq.write.writer import warn_of_null_rows
 
 
-class Sink:
+class RealTimeSink:
     """Created on the driver, and pickled for the children."""
 
     def __init__(self, options: SinkOptions, schema: StructType) -> None:

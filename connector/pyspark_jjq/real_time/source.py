@@ -38,7 +38,7 @@ _MAX_AWAITED = 256  # the partitions that a broker watches for one request
 _POLL_S = 0.02  # for the others
 
 
-class Source(BaseStreamReader):
+class RealTimeSource(BaseStreamReader):
     """Created on the driver, and pickled for the children. Spark gets the columns in `sent`."""
 
     def __init__(self, options: SourceOptions, rows: Rows, topic: Topic, sent: Rows) -> None:

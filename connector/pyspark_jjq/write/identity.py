@@ -28,7 +28,7 @@ WAIT_S = 600.0
 _PAUSE_S = 0.1
 
 
-class Run(NamedTuple):
+class QueryRun(NamedTuple):
     """The query ID belongs to the checkpoint. The run ID changes with every start."""
 
     query_id: str
@@ -50,7 +50,7 @@ def run_id_of(group: str | None) -> str | None:
         return None
 
 
-def run_of_thread(context: SparkContext) -> Run:
+def run_of_thread(context: SparkContext) -> QueryRun:
     """The run that called this thread's foreachBatch function, without Spark Connect."""
     query_id = context.getLocalProperty(QUERY_ID)
     if query_id is None:
@@ -60,7 +60,7 @@ def run_of_thread(context: SparkContext) -> Run:
         )
     run_id = context.getLocalProperty(_OWN_RUN_ID) or run_id_of(context.getLocalProperty(RUN_ID)) or str(uuid.uuid4())
     context.setLocalProperty(_OWN_RUN_ID, run_id)
-    return Run(query_id, run_id)
+    return QueryRun(query_id, run_id)
 
 
 class ConnectCaller:
@@ -72,14 +72,14 @@ class ConnectCaller:
     def __init__(self, session: SparkSession) -> None:
         self._session = session
         self._earlier = {str(query.runId) for query in session.streams.active}
-        self._found: Run | None = None
+        self._found: QueryRun | None = None
 
-    def run(self, query_name: str | None) -> Run:
+    def run(self, query_name: str | None) -> QueryRun:
         """Return the calling query's run. That query waits for the function, so others are ruled out as they move on."""
         if self._found is None:
             new_queries = [query for query in self._session.streams.active if str(query.runId) not in self._earlier]
             caller = _find_blocked_query([query for query in new_queries if query_name in (None, query.name)])
-            self._found = Run(str(caller.id), str(caller.runId))
+            self._found = QueryRun(str(caller.id), str(caller.runId))
         return self._found
 
 

@@ -44,7 +44,7 @@ from pyspark_jjq.versions import DataSourceStreamArrowWriter
 from pyspark_jjq.write.checkpoints import LoggedBatch, default_checkpoint, read_local
 from pyspark_jjq.write.dead_letters import LetterOrigin, check_appends, find_dead_letter_topic
 from pyspark_jjq.write.destination import Destination, destination
-from pyspark_jjq.write.identity import BATCH_ID, QUERY_ID, RUN_ID, RUN_OPTION, SOURCE_OPTION, Run, run_id_of
+from pyspark_jjq.write.identity import BATCH_ID, QUERY_ID, RUN_ID, RUN_OPTION, SOURCE_OPTION, QueryRun, run_id_of
 from pyspark_jjq.write.partition_columns import SESSION_MODE, is_dynamic
 from pyspark_jjq.write.planning import Statement, plan_batch, with_plan
 from pyspark_jjq.write.query_records import describe, names_in_task, record_progress, with_output, written_topic
@@ -301,9 +301,9 @@ class BatchWriter(DataSourceArrowWriter):
         statement: Statement | None = None,
     ) -> None:
         # `write_batches` names the run, which the tasks of Spark Connect do not know.
-        self.run: Run | None = None
+        self.run: QueryRun | None = None
         if RUN_OPTION in raw_options:
-            self.run = Run(*raw_options[RUN_OPTION].split(maxsplit=1))
+            self.run = QueryRun(*raw_options[RUN_OPTION].split(maxsplit=1))
         options = sink_options(raw_options, schema)
         self.options = options
         self.logged = LoggedBatch.from_option(raw_options.get(SOURCE_OPTION))

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from jjq.config import DAY_US, TopicConfig
-from jjq.engine.maintenance.compaction import FAN_IN, MAX_INPUTS, Run, plan, plan_partition
+from jjq.engine.maintenance.compaction import FAN_IN, MAX_INPUTS, SegmentRun, plan, plan_partition
 from jjq.format.codec import NO_TS
 from jjq.model import Segment
 from jjq.storage.reader import LOST
@@ -23,7 +23,7 @@ def segment(base: int, length: int = 10, kind: str = "arrow", rows: int = 1, **m
     return Segment(f"{base:032x}", kind, base, base + rows, length, 0, 0, values.pop("version", 1), **values)
 
 
-def bases(runs: list[Run]) -> list[list[int]]:
+def bases(runs: list[SegmentRun]) -> list[list[int]]:
     return [[each.base for each in run.inputs] for run in runs]
 
 
@@ -81,7 +81,7 @@ def test_the_highest_timestamp_before_a_run_is_that_of_the_file_before_it() -> N
     assert plan([segment(5, kind="arrows")], FULL)[0].prefix_max_ts == NO_TS
 
 
-def merged(segments: list[Segment], run: Run) -> list[Segment]:
+def merged(segments: list[Segment], run: SegmentRun) -> list[Segment]:
     first = segments.index(run.inputs[0])
     last = run.inputs[-1]
     output = replace(

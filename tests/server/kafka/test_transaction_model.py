@@ -10,7 +10,14 @@ import pytest
 from jjq.catalog.transactions import Phase, TransactionRow
 from jjq.format.sequences import Sequenced
 from jjq.server.kafka.codes import Code, KafkaError
-from jjq.server.kafka.transactions.transaction import MAX_EPOCH, NO_PRODUCER, Batch, Held, Transaction, Unconfirmed
+from jjq.server.kafka.transactions.transaction import (
+    MAX_EPOCH,
+    NO_PRODUCER,
+    Held,
+    Transaction,
+    TransactionBatch,
+    Unconfirmed,
+)
 from tests.support.kafka_transactions import RETRIED
 
 TIMEOUT = 150
@@ -39,7 +46,7 @@ class Coordinator:
                 self.seen[connection] = value.serial
             elif kind == "produce":
                 partition, sequence, record = argument
-                value, (result,) = value.holding([Batch(partition, Sequenced(*sender, sequence), 1, 1)], 3)
+                value, (result,) = value.holding([TransactionBatch(partition, Sequenced(*sender, sequence), 1, 1)], 3)
                 if not isinstance(result, Held):
                     return result.code
                 self.records += [(partition, record)] * result.is_new
@@ -155,5 +162,5 @@ def test_last_epoch_is_followed_by_a_new_producer_id():
 def test_sequence_numbers_wrap_around():
     highest, partition = (1 << 31) - 1, PARTITIONS[0]
     value = Transaction(1, 0, sequences={partition: highest}).begun((1, 0), PARTITIONS, 0)
-    batches = [Batch(partition, Sequenced(1, 0, sequence), 2, 1) for sequence in (highest, 1, highest)]
+    batches = [TransactionBatch(partition, Sequenced(1, 0, sequence), 2, 1) for sequence in (highest, 1, highest)]
     assert value.holding(batches, 10)[1] == [(0, True), (2, True), (0, False)]

@@ -22,7 +22,7 @@ from jjq.directory.outdated import last_entry, recovered_entries
 from jjq.directory.repair.catalog_rows import replace_segment
 from jjq.directory.sqlite import SqliteDriver, connect_exclusively
 from jjq.errors import DamagedSegment, StoreError
-from jjq.format.codec import CLOSE, ENTRY_SIZE, Entry, pack_entry
+from jjq.format.codec import CLOSE, ENTRY_SIZE, IndexEntry, pack_entry
 from jjq.model import Segment
 from jjq.system import files
 
@@ -189,7 +189,7 @@ class Contents:
         self.data |= {_file_key(row, name, layout.STREAM): stream, _file_key(row, name, layout.INDEX): index}
         return replace(row, active=name), final_entry.end
 
-    def _find_unchanged_copy(self, row: PartitionRow, final_entry: Entry) -> str | None:
+    def _find_unchanged_copy(self, row: PartitionRow, final_entry: IndexEntry) -> str | None:
         name = self._previous_active_ids.get((row.topic_id, row.partition))
         with contextlib.suppress(FileNotFoundError, DamagedSegment):
             if name is not None and last_entry(self._target / _file_key(row, name, layout.INDEX)) == final_entry:

@@ -18,7 +18,18 @@ from jjq.directory.log import last_write
 from jjq.directory.log.rounds import Steps, run
 from jjq.errors import DamagedSegment
 from jjq.format import codec as fmt
-from jjq.format.codec import BATCH, CLOSE, ENTRY_SIZE, NO_TS, OPEN, SYNC, SYNCED, ActiveField, Encoded, Entry
+from jjq.format.codec import (
+    BATCH,
+    CLOSE,
+    ENTRY_SIZE,
+    NO_TS,
+    OPEN,
+    SYNC,
+    SYNCED,
+    ActiveField,
+    EncodedMessage,
+    IndexEntry,
+)
 from jjq.format.row_template import SingleRowTemplate
 from jjq.format.stream import NOTHING, empty_index, stream_paths
 from jjq.format.template import RowsTemplate
@@ -108,7 +119,7 @@ class ActiveFile:
         """Create the data file and index, and sync them and their directory."""
         path, index_path = stream_paths(directory, uuid)
         head = fmt.stream_head(schema)
-        entry = Entry(OPEN, SYNCED, 0, 0, base, 0, 0, len(head), NO_TS, floor_ts, NO_TS, now, fmt.crc32c(head))
+        entry = IndexEntry(OPEN, SYNCED, 0, 0, base, 0, 0, len(head), NO_TS, floor_ts, NO_TS, now, fmt.crc32c(head))
         packed_entry = fmt.pack_entry(entry)
         fd = files.create(path)
         index_fd = -1
@@ -224,7 +235,7 @@ class ActiveFile:
 
     def _apply_packed_entries(self, entries: bytes) -> None:
         """Apply the entries that follow the known ones."""
-        # Other processes are waiting for the lock, so the common case avoids building an `Entry` for each.
+        # Other processes are waiting for the lock, so the common case avoids building an `IndexEntry` for each.
         kind, flags, _, _, base_offset, rows, position, length, _, _, run_max, appended_at, crc = fmt.ENTRY.unpack_from(
             entries, len(entries) - ENTRY_SIZE
         )
@@ -244,7 +255,7 @@ class ActiveFile:
         self.appended_at = appended_at
         self.run_max_ts = run_max
 
-    def _apply_entries(self, entries: Sequence[Entry]) -> None:
+    def _apply_entries(self, entries: Sequence[IndexEntry]) -> None:
         for entry in entries:
             if entry.kind == OPEN:
                 self.base = entry.base
@@ -299,14 +310,16 @@ class ActiveFile:
         """Whether a writer failed or died between writing data and completing its index entry."""
         return not self._has_clean_end_locked() or self._index_size % ENTRY_SIZE != 0
 
-    def append_locked(self, topic: bytes, partition: int, messages: Sequence[Encoded], now: int, sync: bool) -> int:
+    def append_locked(
+        self, topic: bytes, partition: int, messages: Sequence[EncodedMessage], now: int, sync: bool
+    ) -> int:
         return run(self.append_steps(topic, partition, messages, now, sync))
 
     def append_steps(
         self,
         topic: bytes,
         partition: int,
-        messages: Sequence[Encoded],
+        messages: Sequence[EncodedMessage],
         now: int,
         sync: bool,
         on_entries: EntriesCallback | None = None,
@@ -467,7 +480,7 @@ class ActiveFile:
         yield from self._sync_data_steps()
         # Add an entry: rewriting the last one could tear an entry that readers rely on.
         self._add_entry(
-            Entry(
+            IndexEntry(
                 SYNC,
                 SYNCED,
                 0,
@@ -546,7 +559,7 @@ class ActiveFile:
                     self._mark_failed_locked()
             raise
 
-    def _build_close_entry(self, reason: str, end: int) -> Entry:
+    def _build_close_entry(self, reason: str, end: int) -> IndexEntry:
         position = self.length
         crc = self.crc
         run_max = self.run_max_ts
@@ -556,15 +569,15 @@ class ActiveFile:
             crc = last_entry.file_crc
             run_max = last_entry.run_max_ts
         code = fmt.CLOSE_REASONS.index(reason)
-        return Entry(CLOSE, SYNCED, 0, 0, end, code, position, 0, NO_TS, NO_TS, run_max, self.appended_at, crc)
+        return IndexEntry(CLOSE, SYNCED, 0, 0, end, code, position, 0, NO_TS, NO_TS, run_max, self.appended_at, crc)
 
-    def _add_entry(self, entry: Entry) -> None:
+    def _add_entry(self, entry: IndexEntry) -> None:
         packed_entry = fmt.pack_entry(entry)
         self._write_entries(packed_entry, () if entry.kind == SYNC else None)
         self._apply_packed_entries(packed_entry)
         self._entry_count += 1
 
-    def _entry_ending_at(self, end: int) -> Entry:
+    def _entry_ending_at(self, end: int) -> IndexEntry:
         entries = fmt.unpack_entries(files.pread(self._index_fd, self._entry_count * ENTRY_SIZE, 0))
         return next(entry for entry in reversed(entries) if entry.kind != CLOSE and entry.end <= end)
 

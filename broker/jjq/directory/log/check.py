@@ -19,7 +19,7 @@ from jjq.errors import DamagedSegment
 from jjq.format import codec as fmt
 from jjq.format import flatbuffers
 from jjq.format.check import Tick, check_row, check_sealed, ignore_bytes, prefix_crc, time_range
-from jjq.format.codec import BATCH, CLOSE, NO_TS, OPEN, Entry
+from jjq.format.codec import BATCH, CLOSE, NO_TS, OPEN, IndexEntry
 from jjq.format.contracts import TopicMetadataSource
 from jjq.format.mapping import mapped
 from jjq.format.shifted_arrays import find_damage
@@ -114,7 +114,7 @@ def check_active(
 class StreamTotals:
     """Running totals over the checked entries of a stream file."""
 
-    def __init__(self, head: Entry) -> None:
+    def __init__(self, head: IndexEntry) -> None:
         self.head = head
         self.end = head.base
         self.position = head.length
@@ -169,7 +169,7 @@ def check_stream(
 
 
 def _check_entry(
-    reader: StreamReader, entry: Entry, stream: pa.Buffer, totals: StreamTotals, topic: bytes, partition: int
+    reader: StreamReader, entry: IndexEntry, stream: pa.Buffer, totals: StreamTotals, topic: bytes, partition: int
 ) -> None:
     try:
         message, field = message_at(stream, entry.position)

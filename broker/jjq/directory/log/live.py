@@ -14,7 +14,7 @@ from jjq.catalog.rows import PartitionRow
 from jjq.columns.schema import SYSTEM_COLUMNS
 from jjq.directory.log.recovery import lacks_entries, truncated_index
 from jjq.errors import JjqError
-from jjq.format.codec import CLOSE, Entry
+from jjq.format.codec import CLOSE, IndexEntry
 from jjq.format.projection import output_schema, project
 from jjq.format.sealed import rebatch
 from jjq.format.stream import StreamReader
@@ -43,7 +43,7 @@ class LiveFiles:
         self._mutex = threading.Lock()
         self._readers: dict[int, StreamReader] = {}
         # By partition, an entry that was followed by only one unindexed write.
-        self._checked_entries: dict[int, Entry] = {}
+        self._checked_entries: dict[int, IndexEntry] = {}
 
     @contextlib.contextmanager
     def reader(self, row: PartitionRow) -> Iterator[StreamReader]:
@@ -61,7 +61,7 @@ class LiveFiles:
                 READERS.add(self, row.partition)
             yield reader
 
-    def last_entry(self, row: PartitionRow) -> Entry:
+    def last_entry(self, row: PartitionRow) -> IndexEntry:
         """Return the last index entry of an active file. Raises DamagedSegment if later ones have been cut off."""
         with self.reader(row) as reader:
             entry = reader.last()

@@ -21,7 +21,7 @@ from jjq.directory.log.rolling import Partition
 from jjq.directory.log.rounds import Steps, run
 from jjq.directory.space import Disk
 from jjq.errors import StoreError
-from jjq.format.codec import ENTRY_SIZE, NO_PRODUCER, Encoded
+from jjq.format.codec import ENTRY_SIZE, NO_PRODUCER, EncodedMessage
 from jjq.format.contracts import LogSettings, TopicMetadataSource
 from jjq.format.requests import Append, MorePartitions, Request, encode_all, one_request
 from jjq.format.row_template import MAX_ROW_BYTES, SingleRowTemplate
@@ -41,7 +41,7 @@ class Encoding(NamedTuple):
     version: int
     requests: int
     groups: list[list[Request]]
-    messages: list[Encoded]
+    messages: list[EncodedMessage]
 
 
 def _acknowledge(requests: list[Request], offset: int, timestamp: int) -> None:
@@ -388,7 +388,7 @@ class PartitionLog(Partition):
         active: ActiveFile,
         requests: list[Request],
         groups: list[list[Request]],
-        messages: list[Encoded],
+        messages: list[EncodedMessage],
         peers: list[PeerRequest],
         now: int,
         sync: bool,

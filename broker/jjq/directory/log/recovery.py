@@ -18,24 +18,24 @@ from jjq.directory.log.active import ActiveFile
 from jjq.errors import DamagedSegment
 from jjq.format import codec as fmt
 from jjq.format import flatbuffers
-from jjq.format.codec import BATCH, NO_TS, OPEN, ActiveField, Entry
+from jjq.format.codec import BATCH, NO_TS, OPEN, ActiveField, IndexEntry
 from jjq.format.mapping import mapped
 from jjq.format.stream import StreamReader, missing_active, stream_paths
 from jjq.system import files
 
 
 @dataclass(frozen=True, slots=True)
-class Survey:
+class FileSurvey:
     """The intact part of an active file. `clean` means that index and data agree and nothing follows them."""
 
-    entries: list[fmt.Entry]
+    entries: list[fmt.IndexEntry]
     end: int
     index_end: int
     clean: bool
     closed: bool
 
 
-def survey(directory: Path, row: PartitionRow, schema: pa.Schema, topic: bytes, partition: int) -> Survey:
+def survey(directory: Path, row: PartitionRow, schema: pa.Schema, topic: bytes, partition: int) -> FileSurvey:
     """Scan all messages of an active file. Raises DamagedSegment if durable records are damaged."""
     assert row.active is not None
     path, index_path = stream_paths(directory, row.active)
@@ -49,7 +49,9 @@ def survey(directory: Path, row: PartitionRow, schema: pa.Schema, topic: bytes, 
     if not entries:
         crc = fmt.crc32c(head)
         floor = row.prefix_max_ts
-        entries = [fmt.Entry(fmt.OPEN, 0, 0, 0, row.end_offset, 0, 0, len(head), fmt.NO_TS, floor, fmt.NO_TS, 0, crc)]
+        entries = [
+            fmt.IndexEntry(fmt.OPEN, 0, 0, 0, row.end_offset, 0, 0, len(head), fmt.NO_TS, floor, fmt.NO_TS, 0, crc)
+        ]
     end = entries[-1].end
     position = entries[-1].end_position
     close_entry = next((entry for entry in index if entry.kind == fmt.CLOSE), None)
@@ -81,11 +83,11 @@ def survey(directory: Path, row: PartitionRow, schema: pa.Schema, topic: bytes, 
         and [(entry.base, entry.position, entry.file_crc) for entry in index if entry.kind == fmt.BATCH]
         == [(entry.base, entry.position, entry.file_crc) for entry in entries if entry.kind == fmt.BATCH]
     )
-    return Survey(entries, end, index_end, is_clean, close_entry is not None)
+    return FileSurvey(entries, end, index_end, is_clean, close_entry is not None)
 
 
 def copy_intact(
-    directory: Path, row: PartitionRow, schema: pa.Schema, topic: bytes, partition: int, file_survey: Survey
+    directory: Path, row: PartitionRow, schema: pa.Schema, topic: bytes, partition: int, file_survey: FileSurvey
 ) -> ActiveFile:
     """Copy the intact messages to a new, synced file. The caller holds the partition lock.
 
@@ -117,7 +119,7 @@ def copy_intact(
     return copy
 
 
-def scan_messages(path: Path, schema: pa.Schema, topic: bytes, partition: int) -> tuple[list[Entry], str]:
+def scan_messages(path: Path, schema: pa.Schema, topic: bytes, partition: int) -> tuple[list[IndexEntry], str]:
     """Rebuild index entries from a stream file, stopping at the first invalid message.
 
     Also returns the reason for stopping, which is empty if nothing or only preallocated zeros follow.
@@ -127,7 +129,7 @@ def scan_messages(path: Path, schema: pa.Schema, topic: bytes, partition: int) -
     if bytes(stream[: len(head)]) != head:
         return [], "the file header does not match the topic's schema"
     crc = fmt.crc32c(head)
-    entries: list[Entry] = []
+    entries: list[IndexEntry] = []
     position = len(head)
     run_max = NO_TS
     while position < len(stream):
@@ -140,7 +142,7 @@ def scan_messages(path: Path, schema: pa.Schema, topic: bytes, partition: int) -
             return entries, "the message belongs to another topic, partition or offset"
         if not entries:
             entries.append(
-                Entry(OPEN, 0, 0, 0, field.base, 0, 0, len(head), NO_TS, NO_TS, NO_TS, field.appended_at, crc)
+                IndexEntry(OPEN, 0, 0, 0, field.base, 0, 0, len(head), NO_TS, NO_TS, NO_TS, field.appended_at, crc)
             )
         batch = pa.ipc.read_record_batch(message, schema)
         timestamps = batch.column(0).cast(pa.int64())
@@ -148,7 +150,7 @@ def scan_messages(path: Path, schema: pa.Schema, topic: bytes, partition: int) -
         run_max = max(run_max, max_ts)
         crc = fmt.crc32c(message, crc)
         entries.append(
-            Entry(
+            IndexEntry(
                 BATCH,
                 0,
                 0,
@@ -186,7 +188,7 @@ def message_at(stream: pa.Buffer, position: int) -> tuple[pa.Buffer, ActiveField
     )
 
 
-def fields_of(reader: StreamReader, entries: Sequence[Entry]) -> Iterator[ActiveField]:
+def fields_of(reader: StreamReader, entries: Sequence[IndexEntry]) -> Iterator[ActiveField]:
     """Verify the messages of these entries and yield their fields."""
     for entry in entries:
         if entry.kind == BATCH:

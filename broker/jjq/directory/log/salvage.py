@@ -14,7 +14,7 @@ from jjq.base.shortages import raise_if_shortage
 from jjq.directory.log.recovery import message_at
 from jjq.format import codec as fmt
 from jjq.format import flatbuffers
-from jjq.format.codec import CLOSE, ENTRY_SIZE, Entry
+from jjq.format.codec import CLOSE, ENTRY_SIZE, IndexEntry
 from jjq.format.shifted_arrays import find_damage
 from jjq.system import files
 
@@ -170,11 +170,11 @@ def runs(messages: Sequence[IntactMessage]) -> Iterator[list[IntactMessage]]:
 class Index:
     """The valid entries of an index. `prefix` holds those before the first damaged entry."""
 
-    prefix: list[Entry]
-    entries: list[Entry]
+    prefix: list[IndexEntry]
+    entries: list[IndexEntry]
 
     @property
-    def closing(self) -> Entry | None:
+    def closing(self) -> IndexEntry | None:
         return next((entry for entry in self.entries if entry.kind == CLOSE), None)
 
     @property

@@ -13,7 +13,7 @@ from jjq.base.blocking import WouldBlock
 from jjq.base.checks import MAX_INT
 from jjq.base.clock import monotonic
 from jjq.catalog.channel_requests import LeaseRequest
-from jjq.catalog.leases import NEVER, Address, Grant, Lease, Offer, SizesNeeded, State
+from jjq.catalog.leases import NEVER, Address, Grant, Lease, LeaseState, Offer, SizesNeeded
 from jjq.engine.channels.dealing import shares
 from jjq.engine.channels.open_channels import open_channels
 from jjq.engine.channels.reader import ChannelReader
@@ -85,7 +85,7 @@ class Deal:
 class _CachedState(NamedTuple):
     """A state without due records. It holds until the listener is woken, `next_due` passes or a survey differs."""
 
-    state: State
+    state: LeaseState
     token: int  # the listener's, before the state was read
     at: float  # the `time.monotonic` before it was read
 
@@ -187,13 +187,13 @@ class ChannelLeaser:
             summary.holders.clear()
         return surveyed_at >= wait.began or not wait.is_last
 
-    def _valid_cached_state(self) -> State | None:
+    def _valid_cached_state(self) -> LeaseState | None:
         cached_state = self._cached_state
         if cached_state is None or self.listener.woken(cached_state.token) or not self.listener.is_notified:
             return None
         return cached_state.state if cached_state.state.paused or cached_state.state.next_due > self._clock() else None
 
-    def _read_state(self, deal: Deal) -> State | None:
+    def _read_state(self, deal: Deal) -> LeaseState | None:
         """Returns None if the deal must start again, because there are new partitions to follow and read."""
         self._cached_state, self._before_request = None, (self.listener.token, monotonic())
         consumer = deal.receives[0].consumer
@@ -201,14 +201,14 @@ class ChannelLeaser:
         self.is_outdated = False
         return None if self._apply_state(deal, state) else state
 
-    def _apply_state(self, deal: Deal, state: State) -> bool:
+    def _apply_state(self, deal: Deal, state: LeaseState) -> bool:
         """Returns whether the state has new partitions."""
         is_stable = deal.wait is not None and (state.paused or not state.ready)
         self._cached_state = _CachedState(state, *self._before_request) if is_stable else None
         self.next_due = state.next_due
         return self.reader.learn(state.places)
 
-    def _reach_end(self, deal: Deal, state: State) -> None:
+    def _reach_end(self, deal: Deal, state: LeaseState) -> None:
         for receive in deal.receives:
             receive.measured = None
         deal.at_end, self.is_behind, self.next_due = True, False, NEVER if state.paused else state.next_due

@@ -18,7 +18,7 @@ from jjq.engine.channels.dealer import Dealer, Owner
 from jjq.errors import JjqError
 
 
-class Summary(NamedTuple):
+class ChannelSummary(NamedTuple):
     """What can change in a channel without a notification, or if one is lost."""
 
     paused: bool
@@ -27,9 +27,9 @@ class Summary(NamedTuple):
     holders: set[str]  # consumers with records in flight; emptied once they have been checked
 
 
-class Survey(NamedTuple):
+class ChannelSurvey(NamedTuple):
     began: float  # a `time.monotonic`
-    channels: dict[int, Summary]
+    channels: dict[int, ChannelSummary]
 
 
 class OpenChannels:
@@ -42,11 +42,11 @@ class OpenChannels:
         self.owners: weakref.WeakValueDictionary[Hashable, Owner] = weakref.WeakValueDictionary()
         self.registry = threading.RLock()  # guards `owners` and their consumers
         self._mutex = threading.RLock()
-        self._survey = Survey(-math.inf, {})
+        self._survey = ChannelSurvey(-math.inf, {})
         self._ids = range(0)
         self._failure: JjqError | None = None
 
-    def survey(self, channel_id: int, max_age_s: float) -> Survey:
+    def survey(self, channel_id: int, max_age_s: float) -> ChannelSurvey:
         """The summaries of all the channels that have been asked for, except deleted ones."""
         stale_before = monotonic() - max_age_s
         earlier_failure = self._failure
@@ -63,12 +63,12 @@ class OpenChannels:
                 self._failure = copy.copy(error)
                 raise
             channels = {
-                channel_id: Summary(
+                channel_id: ChannelSummary(
                     bool(paused), partitions, NEVER if due_at is None else due_at, set((holders or "").split())
                 )
                 for channel_id, paused, partitions, due_at, holders in rows
             }
-            self._survey, self._ids = Survey(began_at, channels), range(min(bounds), max(bounds) + 1)
+            self._survey, self._ids = ChannelSurvey(began_at, channels), range(min(bounds), max(bounds) + 1)
             return self._survey
 
 

@@ -21,7 +21,7 @@ _SMALL_ROLLED_BYTES = 1 << 20  # a larger segment leaves the database without wa
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class SegmentRun:
     """Adjacent segments of one schema version to rewrite together. Rolled files may take several steps.
 
     `level` is the level of the output. `prefix_max_ts` is the partition's maximum timestamp before the inputs.
@@ -42,7 +42,7 @@ class Run:
 
 def plan_with_sizes(
     segments: Sequence[Segment], sizes: Sequence[int], config: TopicConfig, skip: frozenset[str], *, fewest_files: bool
-) -> list[Run]:
+) -> list[SegmentRun]:
     """Plans a partition as if its segments had these sizes, such as those before compression."""
     segments_by_id = {segment.uuid: segment for segment in segments}
     resized_segments = [
@@ -55,18 +55,18 @@ def plan_with_sizes(
     ]
 
 
-def plan_alone(segments: Sequence[Segment], to_rewrite: Sequence[Segment]) -> list[Run]:
+def plan_alone(segments: Sequence[Segment], to_rewrite: Sequence[Segment]) -> list[SegmentRun]:
     """Plans a rewrite of each chosen segment by itself."""
     segments_by_end = {segment.end: segment for segment in segments}
     return [
-        Run((segment,), segment.level, _max_ts_before(segments_by_end.get(segment.base), segment))
+        SegmentRun((segment,), segment.level, _max_ts_before(segments_by_end.get(segment.base), segment))
         for segment in to_rewrite
     ]
 
 
 def plan_partition(
     segments: Sequence[Segment], config: TopicConfig, skip: frozenset[str], *, fewest_files: bool
-) -> list[Run]:
+) -> list[SegmentRun]:
     """Plans each period separately, because a segment expires only with its last record."""
     planner = plan_fewest_files if fewest_files else plan
     segments_by_end = {segment.end: segment for segment in segments}
@@ -92,7 +92,7 @@ def _group_by_period(segments: Sequence[Segment], config: TopicConfig) -> Iterat
 
 def plan(
     segments: Sequence[Segment], segment_bytes: int, skip: frozenset[str] = frozenset(), *, ended: bool = False
-) -> list[Run]:
+) -> list[SegmentRun]:
     """Returns the next runs to rewrite, in order. Plan again after them.
 
     Segments whose IDs are in `skip` are left alone. `ended` means that no more will join, so even two are merged.
@@ -118,7 +118,7 @@ def plan(
     segments_by_end = {segment.end: segment for segment in segments}
     # Sealing comes first, so that a rolled file does not divide the neighbours that it can then be merged with.
     return [
-        Run(
+        SegmentRun(
             tuple(inputs),
             0 if seals else _merged_level(inputs),
             _max_ts_before(segments_by_end.get(inputs[0].base), inputs[0]),
@@ -129,7 +129,7 @@ def plan(
 
 def plan_fewest_files(
     segments: Sequence[Segment], segment_bytes: int, skip: frozenset[str], *, ended: bool = False
-) -> list[Run]:
+) -> list[SegmentRun]:
     """Like `plan`, but merges small rolled segments directly with their small sealed neighbours where there are enough.
 
     Every committed file closes the active segment, so a mix of files and pushes leaves many tiny rolled ones.

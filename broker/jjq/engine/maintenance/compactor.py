@@ -41,7 +41,7 @@ _CLAIM_BYTES = 64 << 20  # one claim covers jobs with about this much input
 class _Job(NamedTuple):
     row: PartitionRow
     files: PartitionSegments
-    run: compaction.Run
+    run: compaction.SegmentRun
 
     @property
     def name(self) -> str:

@@ -38,7 +38,7 @@ _OFFSET_BITS = 48
 _ZONE_DAYS = 2  # UTC offsets differ by up to 26 hours, which can move a date this far
 
 
-class Output(NamedTuple):
+class PipeOutput(NamedTuple):
     """What a pipe has written. A topic is None if it does not exist."""
 
     settings: PipeSettings
@@ -95,8 +95,8 @@ class Comparison:
     """
 
     context: Context
-    old: Output
-    new: Output
+    old: PipeOutput
+    new: PipeOutput
     progress: Mapping[int, Progress]
     was_replaced: bool
     retried: int

@@ -23,7 +23,7 @@ from jjq.debezium.events import DELETE, TRUNCATE, Event, Key, layout_of
 from jjq.debezium.history import header, headers_of
 from jjq.debezium.notes import Note, Notes
 from jjq.debezium.placeholder import Placeholder
-from jjq.debezium.positions import Position
+from jjq.debezium.positions import ChangePosition
 from jjq.debezium.records import OLD_KEY_HEADER, SOFT_DELETE, RecordDecoder
 from jjq.debezium.snapshots import RepeatedSnapshot, SnapshotTracker
 from jjq.debezium.type_changes import TypeChanges, types_from_json, types_to_json
@@ -354,7 +354,7 @@ def _last_columns(
     sent_times = state.get("sent", {})
     table_columns: dict[str, Columns] = {}
     for table, (names, number) in state.get("tables", {}).items():
-        position = None if number is None else Position(number, times.get(table), sent_times.get(table))
+        position = None if number is None else ChangePosition(number, times.get(table), sent_times.get(table))
         table_columns[table] = Columns(names, position)
     for event in events:
         if event.table in table_columns:

@@ -21,13 +21,13 @@ _FEW_RECORDS = 64  # Python counts this many faster than Arrow does
 _LOOKAHEAD = 8  # the last eighth of a partial read is held back; it shows whether earlier timestamps are wrong
 
 
-class Batch(NamedTuple):
+class SourceBatch(NamedTuple):
     """Records of a source, and the position in each partition after them."""
 
     records: pa.RecordBatch
     ends: Mapping[int, LogPosition]
 
-    def first(self, count: int) -> Batch:
+    def first(self, count: int) -> SourceBatch:
         """Returns a batch of the first `count` records, whose ends leave the others to a later batch."""
         if count >= len(self.records):
             return self
@@ -38,10 +38,10 @@ class Batch(NamedTuple):
         for partition, next_offset in zip(partitions.to_pylist(), offsets.to_pylist(), strict=True):
             _, lineage = end_positions[partition]
             end_positions[partition] = LogPosition(next_offset, lineage)
-        return Batch(self.records.slice(0, count), end_positions)
+        return SourceBatch(self.records.slice(0, count), end_positions)
 
 
-def merged(batch: Batch, unfinished: Collection[int], earlier_ends: Mapping[int, int] | None) -> Batch:
+def merged(batch: SourceBatch, unfinished: Collection[int], earlier_ends: Mapping[int, int] | None) -> SourceBatch:
     """Merges the partitions by timestamp, keeping the order of each, as far as no unread record can belong in between.
 
     Each partition's records are adjacent. The `unfinished` partitions have more. If the partitions' ends were not all
@@ -81,7 +81,7 @@ def merged(batch: Batch, unfinished: Collection[int], earlier_ends: Mapping[int,
         earlier_indices = pc.indices_nonzero(existed)
         safe_count = earlier_indices[-1].as_py() + 1 if len(earlier_indices) else 0
         count = min(count, safe_count)
-    return Batch(records, batch.ends).first(count)
+    return SourceBatch(records, batch.ends).first(count)
 
 
 def _make_monotonic(times: pa.Array) -> pa.Array:

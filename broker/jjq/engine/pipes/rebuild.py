@@ -26,7 +26,7 @@ from jjq.columns.evolution import schema_to_text
 from jjq.decoding.names import SOURCE, column_name
 from jjq.engine import topics
 from jjq.engine.pipes import target as targets
-from jjq.engine.pipes.comparison import Comparison, Output
+from jjq.engine.pipes.comparison import Comparison, PipeOutput
 from jjq.engine.pipes.gaps import LOST
 from jjq.engine.pipes.origin_columns import SOURCE_OFFSET, SOURCE_TOPIC
 from jjq.engine.pipes.source import start_positions
@@ -108,7 +108,7 @@ def begin(context: Context, pipe: PipeRow, changes: dict[str, Any], accept_loss:
 
 
 def _newly_described_columns(pipe: PipeRow, hidden_pipe: PipeRow) -> set[str]:
-    """The columns with a field that only the rebuild's `proto` has. See `protobuf_columns.Layout` for the tags."""
+    """The columns with a field that only the rebuild's `proto` has. See `protobuf_columns.MessageLayout` for the tags."""
     old_fields = pipe.notes.get("fields", {})
     new_fields = hidden_pipe.notes.get("fields", {})
     if not old_fields or pipe.settings.proto == hidden_pipe.settings.proto:
@@ -419,8 +419,8 @@ def _compare_outputs(
     }
     check_reached(context.catalog.driver, hidden_pipe, unreachable)
     table = None if hidden_pipe.target_id is None else open_topic(context, context.topic_row(hidden_pipe.target_id))
-    old = Output(pipe.settings, *present_topics)
-    new = Output(settings, table, letter_draft)
+    old = PipeOutput(pipe.settings, *present_topics)
+    new = PipeOutput(settings, table, letter_draft)
     report = {"before": old.summary(), "after": new.summary()}
     # A rebuild also leaves inherited positions, but the pipe has then written all of its table.
     was_replaced = "rebuilt" not in pipe.notes and bool(old.table and catalog.inherited(pipe.source_id, old.table.id))

@@ -18,7 +18,7 @@ from jjq.decoding.extras import MissingExtra
 from jjq.decoding.registry import SchemaPending
 from jjq.decoding.values import reason_of
 from jjq.engine.pipes import rebuild
-from jjq.engine.pipes.order import Batch, counts, merged
+from jjq.engine.pipes.order import SourceBatch, counts, merged
 from jjq.engine.pipes.worker import METADATA, Worker
 from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of, read
 from jjq.engine.topic_log import open_topic
@@ -300,7 +300,7 @@ def _decode(context: Context, active_pipe: _Active, reads: list[Part]) -> bool:
         }
         worker.move(new_progress)
         return not unfinished
-    batch = Batch(pa.concat_batches(batches), end_positions)
+    batch = SourceBatch(pa.concat_batches(batches), end_positions)
     if len(active_pipe.partitions) > 1:
         batch = merged(batch, unfinished, earlier_ends)
         active_pipe.shares = counts(batch.records) if unfinished else Counter()

@@ -30,7 +30,7 @@ from jjq.engine.channels.dead_letter_topics import record_source
 from jjq.engine.pipes import gaps, rebuild
 from jjq.engine.pipes import target as targets
 from jjq.engine.pipes.mirror import Blocked, Mirror, without_placeholders
-from jjq.engine.pipes.order import Batch, counts
+from jjq.engine.pipes.order import SourceBatch, counts
 from jjq.engine.pipes.origin_columns import SOURCE_TOPIC
 from jjq.engine.pipes.retries import LetterKeys, without_superseded
 from jjq.engine.pipes.stored import replace_types
@@ -135,7 +135,7 @@ class Worker:
         if move.problem is not None:
             self.pipe = self.pipe._replace(state="stopped", problem=move.problem)
 
-    def write(self, batch: Batch) -> None:
+    def write(self, batch: SourceBatch) -> None:
         """Commits the records, which have a value and `METADATA`, up to the first that stops the pipe."""
         records = targets.with_origins(_without_redacted(batch.records), self._settings.source)
         refusals = {_position_at(records, index): _IS_OBJECT for index in targets.large_objects(records)}
@@ -146,7 +146,7 @@ class Worker:
                 starts_mirror = self._mirror and self.pipe.target_id is None and self.pipe.partitions == 1
                 limit = _FIRST_EVENTS if starts_mirror else max_records
                 size = min(limit, len(records))
-                head = Batch(records, batch.ends).first(size)
+                head = SourceBatch(records, batch.ends).first(size)
                 if not self._try_commit(head, refusals):
                     continue
                 records = records.slice(size)
@@ -191,7 +191,7 @@ class Worker:
             self._target_handle = open_topic(context, row)
         return self._target_handle
 
-    def _try_commit(self, batch: Batch, refusals: dict[tuple[int, int], str]) -> bool:
+    def _try_commit(self, batch: SourceBatch, refusals: dict[tuple[int, int], str]) -> bool:
         """Decodes a batch and commits it. Returns False if the caller must try the same batch again.
 
         That happens after creating the target, or after adding a record to `refusals`. This has the reason, by partition
@@ -257,8 +257,8 @@ class Worker:
         return True
 
     def _decode_until_stop(
-        self, batch: Batch, target: Topic | None, refusals: dict[tuple[int, int], str]
-    ) -> tuple[Batch, _Stop | None, _DecodeOutcome]:
+        self, batch: SourceBatch, target: Topic | None, refusals: dict[tuple[int, int], str]
+    ) -> tuple[SourceBatch, _Stop | None, _DecodeOutcome]:
         """Decodes the records before the first one that stops the pipe. Returns them, the stop, and their result."""
         decode = self._decode_events if self._mirror else self._decode
         stop = None
@@ -441,7 +441,7 @@ class Worker:
 
     def _plan_move(
         self,
-        batch: Batch,
+        batch: SourceBatch,
         stop: _Stop | None,
         row_sources: pa.RecordBatch,
         rejects: pa.RecordBatch,

@@ -21,7 +21,7 @@ from jjq.model import Slice, TableSnapshot
 from jjq.scans.latest import numbers_of
 from jjq.storage.bucket.reader import ColdReader
 from jjq.storage.context import Context
-from jjq.storage.decoded_cache import Reading
+from jjq.storage.decoded_cache import CacheUse
 
 _indexes: weakref.WeakKeyDictionary[SealedReader, SnapshotIndex] = weakref.WeakKeyDictionary()
 
@@ -78,7 +78,7 @@ class SnapshotFile:
 
         A consumer may stop within a batch, so its batches stay in the cache.
         """
-        reading = Reading(self.snapshot.uuid, SEALED_BATCH_BYTES if is_consumer else None)
+        reading = CacheUse(self.snapshot.uuid, SEALED_BATCH_BYTES if is_consumer else None)
         columns = columns_of(self._file.schema, user, metadata)
         output = output_schema(user, metadata)
         with self._translate_errors():

@@ -536,11 +536,13 @@ def _take_name(
         new_topic, new_offsets = succession.begin(tx, new_topic, new_offsets, was_draft=was_draft, issued_s=issued_s)
     if reverted_topic is not None:
         new_topic = reverted_copies.take_over(tx, reverted_topic, new_topic, new_offsets)
-    new_state = versions.State.of(new_topic, new_offsets)
+    new_state = versions.VersionState.of(new_topic, new_offsets)
     if label is None:
-        new_topic = renames.record(tx, source, new_topic, versions.State.of(source, offsets_of(source.id)), new_state)
+        new_topic = renames.record(
+            tx, source, new_topic, versions.VersionState.of(source, offsets_of(source.id)), new_state
+        )
     else:
-        old_version = (old_topic, versions.State.of(old_topic, offsets_of(old_topic.id))) if old_topic else None
+        old_version = (old_topic, versions.VersionState.of(old_topic, offsets_of(old_topic.id))) if old_topic else None
         change = label.change or Change(source.swap.mode or "replace")
         versions.record_swap(tx, old_version, (new_topic, new_state), change, label.writer)
     return new_topic, new_offsets

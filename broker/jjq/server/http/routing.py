@@ -175,7 +175,7 @@ def segment(raw: str) -> str:
         raise RequestError("a name in the path is not UTF-8") from error
 
 
-class Table:
+class RouteTable:
     """The routes that one module declares."""
 
     def __init__(self, group: str) -> None:

@@ -52,7 +52,7 @@ def notice(event: str, content: dict[str, Any]) -> bytes:
     return f"event: {event}\n".encode() + field_lines("data", json.dumps(content, ensure_ascii=False)) + b"\n"
 
 
-class Source(Protocol):
+class StreamSource(Protocol):
     """Produces a stream's events."""
 
     async def enter(self, stream: Stream) -> None:
@@ -68,7 +68,9 @@ class Source(Protocol):
 class Stream:
     """An ASGI response that continues until either side ends it."""
 
-    def __init__(self, request: Request, source: Source, check: Callable[[], object], begins_at: str = "") -> None:
+    def __init__(
+        self, request: Request, source: StreamSource, check: Callable[[], object], begins_at: str = ""
+    ) -> None:
         """`check` raises if the caller has lost access, and runs once per heartbeat interval.
 
         `begins_at` is the resume ID for a client that disconnects before its first event.

@@ -73,7 +73,7 @@ def _group_fields(fields: tuple[Field, ...], version: int) -> Iterator[tuple[str
             yield from ((None, [field]) for field in run)
 
 
-class Input:
+class FrameReader:
     """A position in a frame. Reading beyond its end raises ValueError, IndexError or struct.error."""
 
     __slots__ = ("data", "elements", "position")
@@ -112,7 +112,7 @@ class Input:
             self.take(self.varint())
 
 
-Reader = Callable[[Input], Any]
+Reader = Callable[[FrameReader], Any]
 
 
 def reader(fields: tuple[Field, ...], version: int, flexible: bool) -> Reader:
@@ -125,7 +125,7 @@ def reader(fields: tuple[Field, ...], version: int, flexible: bool) -> Reader:
         for layout, run in _group_fields(fields, version)
     ]
 
-    def read(source: Input) -> Any:
+    def read(source: FrameReader) -> Any:
         instance = struct_class()
         values = instance.__dict__
         for names, step, size in steps:
@@ -157,7 +157,7 @@ def _value_reader(field: Field, version: int, flexible: bool) -> Reader:
 
     read_rows = None if flexible else _rows_reader(field.fields, version)
 
-    def read(source: Input) -> Any:
+    def read(source: FrameReader) -> Any:
         if flexible:
             length = source.varint() - 1
         else:
@@ -180,7 +180,7 @@ def _value_reader(field: Field, version: int, flexible: bool) -> Reader:
     return read
 
 
-def _rows_reader(fields: tuple[Field, ...], version: int) -> Callable[[Input, int], list[Any]] | None:
+def _rows_reader(fields: tuple[Field, ...], version: int) -> Callable[[FrameReader, int], list[Any]] | None:
     """For an array of structs with a fixed size, such as the partitions of a fetch. They are read as named tuples."""
     runs = list(_group_fields(fields, version))
     if len(runs) != 1 or (layout := runs[0][0]) is None:

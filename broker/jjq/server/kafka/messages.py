@@ -48,7 +48,7 @@ def decode(frame: bytes) -> Request:
             return Request(API_VERSIONS, 0, correlation_id, "", None)
         if api is None or not api.min_version <= version <= api.max_version:
             raise ProtocolError(f"version {version} of API {key if api is None else api.name} is not supported")
-        source = fields.Input(frame, _HEADER.size)
+        source = fields.FrameReader(frame, _HEADER.size)
         client_id = source.take(max(length, 0)).decode(errors="replace")
         if version >= api.first_flexible:
             source.skip_tags()
@@ -94,7 +94,10 @@ def _response_writer(api: Api, version: int) -> fields.Writer:
 def assigned_partitions(assignment: bytes) -> dict[str, list[int]]:
     """The partitions in a consumer's assignment, by topic. Only clients rely on it, so a malformed one has none."""
     try:
-        return {topic.topic: sorted(topic.partitions) for topic in _read_assignment(fields.Input(assignment, 0)).topics}
+        return {
+            topic.topic: sorted(topic.partitions)
+            for topic in _read_assignment(fields.FrameReader(assignment, 0)).topics
+        }
     except _DECODE_ERRORS:
         return {}
 
@@ -102,7 +105,7 @@ def assigned_partitions(assignment: bytes) -> dict[str, list[int]]:
 def owns_partitions(subscription: bytes) -> bool:
     """Whether a consumer's JoinGroup metadata lists partitions that it still holds. Version 0 has no such list."""
     try:
-        return any(topic.partitions for topic in _read_owned_partitions(fields.Input(subscription, 0)).owned)
+        return any(topic.partitions for topic in _read_owned_partitions(fields.FrameReader(subscription, 0)).owned)
     except _DECODE_ERRORS:
         return False
 
@@ -110,6 +113,6 @@ def owns_partitions(subscription: bytes) -> bool:
 def subscribed_topics(subscription: bytes) -> frozenset[str]:
     """The topics in a consumer's JoinGroup metadata, which begins with a version and that list. Raises ValueError."""
     try:
-        return frozenset(_read_subscription(fields.Input(subscription, 0)).topics)
+        return frozenset(_read_subscription(fields.FrameReader(subscription, 0)).topics)
     except _DECODE_ERRORS as error:
         raise ValueError(f"malformed subscription: {error}") from error

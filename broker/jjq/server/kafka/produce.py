@@ -32,9 +32,9 @@ from jjq.server.kafka.messages import PRODUCE, Reply, Request, api_of, decode
 from jjq.server.kafka.record_arrays import Columns
 from jjq.server.kafka.records import (
     NO_TIMESTAMP,
-    Batch,
     Budget,
-    Opened,
+    DecodedBatch,
+    OpenedBatch,
     decode_batch,
     decode_together,
     open_batch,
@@ -75,7 +75,7 @@ class _ReceivedBatch(NamedTuple):
 
     topic: Topic
     partition: int
-    batch: Opened
+    batch: OpenedBatch
     sequenced: Sequenced | None
     budget: Budget
     reply: Reply
@@ -289,7 +289,7 @@ class ProduceGroup:
             self._writes.append(_PartitionWrite(topic, first_batch.partition, request, replies))
         return True
 
-    def _prepare_append(self, topic: Topic, partition: int, batch: Batch) -> tuple[Topic, Append]:
+    def _prepare_append(self, topic: Topic, partition: int, batch: DecodedBatch) -> tuple[Topic, Append]:
         """Clients do not retry a refused record, so a cached topic refuses one only if it is still current."""
         now = store_time_us(self._client.state.store)
         try:
@@ -461,7 +461,7 @@ def _error_of(request: Append, failure: KafkaError | None) -> KafkaError | None:
     return failure if request.offset < 0 else None
 
 
-def _check_sizes(batch: Batch, limit: int) -> None:
+def _check_sizes(batch: DecodedBatch, limit: int) -> None:
     if batch.size <= limit:
         return
     records = batch.listed()
@@ -474,7 +474,7 @@ def _check_sizes(batch: Batch, limit: int) -> None:
             raise KafkaError(Code.MESSAGE_TOO_LARGE, error.message, index) from error
 
 
-def _build_append(topic: Topic, partition: int, batch: Batch, now: int) -> Append:
+def _build_append(topic: Topic, partition: int, batch: DecodedBatch, now: int) -> Append:
     topic.refresh_before_rounding()
     records = batch.records
     request = None

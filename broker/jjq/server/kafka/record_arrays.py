@@ -35,7 +35,7 @@ class Columns(NamedTuple):
     headers: pa.Array
 
 
-class Run(NamedTuple):
+class RecordRun(NamedTuple):
     """The records of one Kafka batch. Timestamps are in milliseconds."""
 
     records: int
@@ -44,7 +44,7 @@ class Run(NamedTuple):
     data: memoryview
 
 
-def encode(columns: Columns, append_time: bool, max_bytes: int, overhead: int) -> Iterator[Run]:
+def encode(columns: Columns, append_time: bool, max_bytes: int, overhead: int) -> Iterator[RecordRun]:
     """Encode as many records as fit `max_bytes`, but at least one. Each run costs `overhead` bytes.
 
     With `append_time`, each change of the timestamp starts another run.
@@ -70,7 +70,7 @@ def encode(columns: Columns, append_time: bool, max_bytes: int, overhead: int) -
     max_timestamps = np.maximum.reduceat(timestamps[:count], run_starts).tolist()
     byte_bounds = record_bounds[run_bounds].tolist()
     run_bodies = (data[start:end] for start, end in itertools.pairwise(byte_bounds))
-    return map(Run, np.diff(run_bounds).tolist(), timestamps[run_starts].tolist(), max_timestamps, run_bodies)
+    return map(RecordRun, np.diff(run_bounds).tolist(), timestamps[run_starts].tolist(), max_timestamps, run_bodies)
 
 
 def milliseconds(timestamps: pa.Array) -> pa.Array:

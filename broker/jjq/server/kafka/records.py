@@ -59,7 +59,7 @@ class Budget:
             self.use_memory(blocks * _ITEMS_BYTES)
 
 
-class Listed(NamedTuple):
+class RecordLists(NamedTuple):
     """Records as Python values. Timestamps are in milliseconds."""
 
     keys: list[bytes | None]
@@ -68,7 +68,7 @@ class Listed(NamedTuple):
     timestamps: list[int]
 
 
-class Opened(NamedTuple):
+class OpenedBatch(NamedTuple):
     """A batch whose header and checksum are valid, with its decompressed records."""
 
     body: bytes
@@ -76,19 +76,19 @@ class Opened(NamedTuple):
     first_ts: int
 
 
-class Batch(NamedTuple):
+class DecodedBatch(NamedTuple):
     """Decoded records."""
 
-    records: Listed | Columns
+    records: RecordLists | Columns
     size: int  # decompressed
 
-    def listed(self) -> Listed:
+    def listed(self) -> RecordLists:
         return _columns_to_lists(self.records) if isinstance(self.records, Columns) else self.records
 
 
-def _columns_to_lists(columns: Columns) -> Listed:
+def _columns_to_lists(columns: Columns) -> RecordLists:
     keys, values, timestamps = (column.to_pylist() for column in (columns.keys, columns.values, columns.timestamps))
-    return Listed(keys, values, _headers_to_lists(columns.headers), timestamps)
+    return RecordLists(keys, values, _headers_to_lists(columns.headers), timestamps)
 
 
 def _headers_to_lists(column: pa.ListArray) -> list[Headers | None] | None:
@@ -109,7 +109,7 @@ def sequence_of(data: bytes | None) -> Sequenced | None:
     return sequence if sequence.producer >= 0 else None
 
 
-def open_batch(data: bytes, budget: Budget, in_transaction: bool = False) -> Opened:
+def open_batch(data: bytes, budget: Budget, in_transaction: bool = False) -> OpenedBatch:
     """Check the single batch that a produce request has for a partition. Raises KafkaError."""
     if len(data) > _FORMAT_AT and data[_FORMAT_AT] != 2:
         raise KafkaError(Code.UNSUPPORTED_FOR_MESSAGE_FORMAT, "only record format 2, of Kafka 0.11, is supported")
@@ -139,23 +139,23 @@ def open_batch(data: bytes, budget: Budget, in_transaction: bool = False) -> Ope
         body = decompress(attributes & _CODEC, body, limit, budget.use_memory)
     check_size(len(body), limit)
     budget.bytes = limit - len(body)
-    return Opened(body, count, first_ts)
+    return OpenedBatch(body, count, first_ts)
 
 
-def decode_batch(batch: Opened, budget: Budget) -> Batch:
+def decode_batch(batch: OpenedBatch, budget: Budget) -> DecodedBatch:
     """Raises KafkaError."""
-    return decode_together([batch], budget) or Batch(_decode_records(*batch, budget), len(batch.body))
+    return decode_together([batch], budget) or DecodedBatch(_decode_records(*batch, budget), len(batch.body))
 
 
-def decode_together(batches: Sequence[Opened], budget: Budget) -> Batch | None:
+def decode_together(batches: Sequence[OpenedBatch], budget: Budget) -> DecodedBatch | None:
     """Decode batches as one. Returns None if they have too few records, or must be checked by `decode_batch`."""
     if sum(batch.rows for batch in batches) < ARRAY_ROWS:
         return None
     columns = record_arrays.decode(batches, budget.take_items)
-    return columns and Batch(columns, sum(len(batch.body) for batch in batches))
+    return columns and DecodedBatch(columns, sum(len(batch.body) for batch in batches))
 
 
-def _decode_records(data: bytes, count: int, first_ts: int, budget: Budget) -> Listed:
+def _decode_records(data: bytes, count: int, first_ts: int, budget: Budget) -> RecordLists:
     keys: list[bytes | None] = []
     values: list[bytes | None] = []
     timestamps: list[int] = []
@@ -218,7 +218,7 @@ def _decode_records(data: bytes, count: int, first_ts: int, budget: Budget) -> L
         raise KafkaError(Code.INVALID_RECORD, f"record {index} is malformed: {reason}", index) from error
     if position != len(data):
         raise KafkaError(Code.INVALID_RECORD, f"the batch has data after its {count} records")
-    return Listed(keys, values, headers, timestamps)
+    return RecordLists(keys, values, headers, timestamps)
 
 
 def _decode_headers(data: bytes, position: int, budget: Budget) -> tuple[Headers, int]:
@@ -281,7 +281,7 @@ _VARINTS = _Varints()
 _NULL = _VARINTS[-1]
 
 
-class Encoded(NamedTuple):
+class EncodedBatches(NamedTuple):
     data: bytes
     records: int
 
@@ -293,7 +293,7 @@ def encode_batches(
     append_time: bool,
     max_bytes: int,
     offsets: Sequence[int] | None = None,
-) -> Encoded:
+) -> EncodedBatches:
     """Encode (timestamp, key, value, headers) as far as they fit `max_bytes`, but at least one.
 
     With `append_time`, a batch has only one timestamp, so each change of it starts another batch. `offsets` are
@@ -337,7 +337,7 @@ def encode_batches(
             count += index
         if free_bytes < 0:
             break
-    return Encoded(b"".join(batches), count)
+    return EncodedBatches(b"".join(batches), count)
 
 
 def encode_columns(
@@ -357,7 +357,9 @@ def encode_columns(
     return chunks, count
 
 
-def encode_sparse(offsets: Sequence[int], epoch: int, columns: Columns, append_time: bool, max_bytes: int) -> Encoded:
+def encode_sparse(
+    offsets: Sequence[int], epoch: int, columns: Columns, append_time: bool, max_bytes: int
+) -> EncodedBatches:
     """Like `encode_batches`, for records at ascending offsets with gaps, as Kafka's compaction leaves them."""
     keys, values, headers, timestamps = _columns_to_lists(columns)
     records = zip(timestamps, keys, values, headers or itertools.repeat(None), strict=False)

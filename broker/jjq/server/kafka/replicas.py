@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from jjq.server.kafka.codes import Code, KafkaError
-from jjq.server.kafka.state import Nodes, State
+from jjq.server.kafka.state import Nodes, ServerState
 
 FACTOR = "replication.factor"  # in a topic's `kafka_settings`, if it is not 1
 _MAX_LISTED_REPLICAS = 16  # replicas of one partition in a response
@@ -19,7 +19,7 @@ _MAX_CACHED_FACTORS = 100_000
 _cached_factors: dict[str, int] = {}  # by topic ID; a factor never changes
 
 
-def check_placement(state: State, topic: Any) -> tuple[int, int]:
+def check_placement(state: ServerState, topic: Any) -> tuple[int, int]:
     """Returns the partition count and the replication factor of a topic in a CreateTopics request."""
     if topic.assignments:
         if (topic.num_partitions, topic.replication_factor) != (-1, -1):
@@ -41,7 +41,7 @@ def check_placement(state: State, topic: Any) -> tuple[int, int]:
     return partitions, max(topic.replication_factor, 1)
 
 
-def check_assignments(state: State, assignments: Sequence[Any], factor: int) -> None:
+def check_assignments(state: ServerState, assignments: Sequence[Any], factor: int) -> None:
     brokers = {node.id for node in state.nodes().by_id.values()}
     for ids in (assignment.broker_ids for assignment in assignments):
         if not ids or len(ids) != factor or not brokers.issuperset(ids) or len(set(ids)) < factor:
@@ -56,7 +56,7 @@ def factor_of(settings: Mapping[str, str]) -> int:
     return max(int(text), 1) if text.isdecimal() and len(text) < 6 else 1
 
 
-def factors(state: State, ids: Sequence[str]) -> dict[str, int]:
+def factors(state: ServerState, ids: Sequence[str]) -> dict[str, int]:
     """The factors of topics by ID. Those not seen before cost one query together."""
     if not state.settings.is_shared:
         return {}

@@ -17,7 +17,7 @@ from jjq.server.kafka.connection import Connection
 from jjq.server.kafka.groups.coordinator import Coordinator
 from jjq.server.kafka.groups.expiry import start_expiry
 from jjq.server.kafka.session import Handler, Session, handlers
-from jjq.server.kafka.state import Address, Client, Node, State, log
+from jjq.server.kafka.state import Address, Client, Node, ServerState, log
 from jjq.server.protocols import ProtocolServer
 from jjq.server.settings import ServerSettings
 from jjq.server.shared_core import SharedCore
@@ -70,11 +70,11 @@ class KafkaServer(TcpServer[Connection, Session]):
             self._shared[0].close()
 
     @cached_property
-    def _shared(self) -> tuple[State, dict[str, Handler]]:
+    def _shared(self) -> tuple[ServerState, dict[str, Handler]]:
         """Created for the first client, when the port is known."""
         settings = self._settings
         node = Node.at(settings.advertised_host, settings.advertise_kafka_port or self.port)
-        state = State(self._store, settings, self._guard, node, self.requests)
+        state = ServerState(self._store, settings, self._guard, node, self.requests)
         return state, handlers(Coordinator(state))
 
     def _new_connection(self, tls: ssl.SSLContext | None) -> Connection:

@@ -34,7 +34,7 @@ _INLINE_BYTES = 16 << 10  # larger frames are decoded in a thread
 _LOOP_BYTES = LARGE_WRITE_BYTES  # of produce requests that the event loop decodes
 
 
-class Input(Protocol):
+class PendingInput(Protocol):
     """The bytes that a connection receives while it executes a request."""
 
     @property
@@ -125,7 +125,7 @@ class Session:
         """Whether a request may wait for other clients. It can then be abandoned."""
         return (api := api_of(frame)) is not None and api.name in ("Fetch", "JoinGroup", "SyncGroup")
 
-    async def step(self, frames: deque[bytes], source: Input) -> list[bytearray]:
+    async def step(self, frames: deque[bytes], source: PendingInput) -> list[bytearray]:
         """Take at least one frame and return the responses. Raises ProtocolError, or JjqError if the store fails."""
         if self._sasl_version == 0:  # the token follows without a header, and success is an empty frame
             self.failed = (await asyncio.to_thread(self._authenticate, frames.popleft())).get("error_code", 0) != 0
@@ -149,7 +149,7 @@ class Session:
             self._requests.end(name, last_outcome, time.monotonic() - start_time)
         return [encode(*exchange) for exchange in replies if api is not PRODUCE or self._is_acknowledged(*exchange)]
 
-    async def _answer_request(self, frame: bytes, source: Input) -> list[tuple[Request, Reply]]:
+    async def _answer_request(self, frame: bytes, source: PendingInput) -> list[tuple[Request, Reply]]:
         request = decode(frame) if len(frame) <= _INLINE_BYTES else await asyncio.to_thread(decode, frame)
         name = request.api.name
         if name == "ApiVersions":
@@ -191,7 +191,7 @@ class Session:
             raise ProtocolError("this broker needs a token; use SASL PLAIN with the token as the password")
         self.established = True
 
-    async def _produce(self, frames: deque[bytes], source: Input) -> list[tuple[Request, Reply]]:
+    async def _produce(self, frames: deque[bytes], source: PendingInput) -> list[tuple[Request, Reply]]:
         self._check_established()
         group = produce.ProduceGroup(self._client, self._memory)
         state = self._client.state
@@ -223,7 +223,7 @@ class Session:
         return None
 
     async def _read_and_write(
-        self, group: produce.ProduceGroup, frames: deque[bytes], source: Input
+        self, group: produce.ProduceGroup, frames: deque[bytes], source: PendingInput
     ) -> TooManyRequests | None:
         """Decode and write in the connection's own threads. Requests that arrive while a group is decoded join it.
 

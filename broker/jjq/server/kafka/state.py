@@ -92,7 +92,7 @@ class Nodes(NamedTuple):
         return not self.replaced and self.coordinator(group) == self.own
 
 
-class State:
+class ServerState:
     """Thread-safe. Its methods may block."""
 
     def __init__(self, store: Store, settings: ServerSettings, guard: Guard, node: Node, requests: Requests) -> None:
@@ -216,7 +216,7 @@ class Failed(NamedTuple):
 class Client:
     """Used by one request at a time."""
 
-    state: State
+    state: ServerState
     host: str
     responses: Hold  # the memory of those that are being built or sent
     second_address: Address | None = None  # this broker's, if the client came through the second listener

@@ -12,13 +12,13 @@ from jjq.errors import JjqError, SchemaMismatch
 from jjq.server.http.errors import RequestError
 from jjq.server.http.requests import Request
 from jjq.server.http.routes.push import push_value, values_as_bytes
-from jjq.server.http.routing import BINARY, BYTES, TEXT, Parameter, Table, query
+from jjq.server.http.routing import BINARY, BYTES, TEXT, Parameter, RouteTable, query
 from jjq.server.nsq.protocol import MAX_DELAY_MS, Parser, ProtocolError, is_name
 from jjq.server.operations.messages import push_bodies
 from jjq.server.operations.rights import get_channel
 from jjq.store import Store
 
-table = Table("NSQ")
+table = RouteTable("NSQ")
 
 _NSQ_NAME = r"^[.a-zA-Z0-9_-]{1,64}(#ephemeral)?$"  # for OpenAPI
 _ERROR_NAMES = {

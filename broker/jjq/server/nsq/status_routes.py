@@ -13,7 +13,7 @@ from jjq.errors import InvalidName, TopicNotFound
 from jjq.server.http.errors import RequestError
 from jjq.server.http.parameters import TOPIC_FILTER
 from jjq.server.http.requests import Json, Request
-from jjq.server.http.routing import JSON, TEXT, Table, query
+from jjq.server.http.routing import JSON, TEXT, RouteTable, query
 from jjq.server.nsq.identify import VERSION
 from jjq.server.nsq.protocol import is_name
 from jjq.server.nsq.routes import name_parameter
@@ -21,7 +21,7 @@ from jjq.server.nsq.server import NsqServer
 from jjq.server.nsq.session import Session
 from jjq.server.operations.internals import Damaged, internals
 
-table = Table("NSQ")
+table = RouteTable("NSQ")
 
 _NO_LATENCIES = {"count": 0, "percentiles": None}  # as from an nsqd that does not measure them
 _MESSAGE_STATES = ("depth", "in_flight", "deferred", "acked", "dead", "lost")

@@ -24,9 +24,9 @@ from jjq.history.continuation import Moved
 from jjq.history.versions import ANY_VERSION, Version
 from jjq.model import TopicRow
 from jjq.store.delta.copied_rows import CopiedRows
-from jjq.store.delta.position import Position
-from jjq.store.delta.source import Ranges, Source
-from jjq.store.delta.table import Table
+from jjq.store.delta.position import ExportPosition
+from jjq.store.delta.source import ExportSource, Ranges
+from jjq.store.delta.table import ExportTable
 
 _log = logging.getLogger("jjq.topic")
 
@@ -48,7 +48,7 @@ class _Stretch(NamedTuple):
     has_records: bool
 
 
-def replaced_with_new_records(saved_position: Position, source: Source) -> list[str]:
+def replaced_with_new_records(saved_position: ExportPosition, source: ExportSource) -> list[str]:
     """Return the IDs of the topics whose last records were replaced before the export saw them, oldest first."""
     return [
         stretch.end.topic_id
@@ -57,7 +57,7 @@ def replaced_with_new_records(saved_position: Position, source: Source) -> list[
     ]
 
 
-def may_have_returned_rows(saved_position: Position, source: Source) -> bool:
+def may_have_returned_rows(saved_position: ExportPosition, source: ExportSource) -> bool:
     """Return whether a topic without a key may have regained rows that streams got before they left the copy."""
     if not _is_streamed(saved_position, source):
         return False
@@ -65,7 +65,7 @@ def may_have_returned_rows(saved_position: Position, source: Source) -> bool:
     return not swaps or _undoes_writes(swaps)
 
 
-def warn_of_missed_rows(table: Table, source: Source) -> None:
+def warn_of_missed_rows(table: ExportTable, source: ExportSource) -> None:
     """Warn if the next rewrite may hold appended rows that the copy has never had."""
     saved_position = table.position
     if not _is_streamed(saved_position, source):
@@ -82,7 +82,7 @@ def warn_of_missed_rows(table: Table, source: Source) -> None:
     _log.warning("%s gets the right rows, but a stream that reads it skips %s", table.location.name, missed_rows)
 
 
-def appended_ranges(table: Table, source: Source) -> Ranges:
+def appended_ranges(table: ExportTable, source: ExportSource) -> Ranges:
     """Return the current offsets of the appended records. Where that is uncertain, it includes too many and warns."""
     saved_position = table.position
     source_position = source.position
@@ -113,7 +113,7 @@ def appended_ranges(table: Table, source: Source) -> Ranges:
     }
 
 
-def _is_streamed(saved_position: Position, source: Source) -> bool:
+def _is_streamed(saved_position: ExportPosition, source: ExportSource) -> bool:
     """Return whether a stream can continue from the saved position with the source's records."""
     return not source.key and bool(saved_position.topic_id) and saved_position.origin == source.position.origin
 
@@ -122,7 +122,7 @@ def _undoes_writes(swaps: Sequence[tuple[Version, Version]]) -> bool:
     return any(after.operation in ("restore", "revert") for _, after in swaps)
 
 
-def _find_stretches(saved_position: Position, source: Source) -> list[_Stretch]:
+def _find_stretches(saved_position: ExportPosition, source: ExportSource) -> list[_Stretch]:
     source_position = source.position
     if not _is_streamed(saved_position, source):
         return []
@@ -147,7 +147,7 @@ def _find_stretches(saved_position: Position, source: Source) -> list[_Stretch]:
     return [*stretches, _Stretch(start, end, has_records)]
 
 
-def _swaps_since(saved_position: Position, source: Source) -> list[tuple[Version, Version]]:
+def _swaps_since(saved_position: ExportPosition, source: ExportSource) -> list[tuple[Version, Version]]:
     """Return the versions before and after each swap from the saved topic to the source's, if they are still listed."""
     source_id = source.position.topic_id
     if saved_position.topic_id == source_id:
@@ -161,7 +161,7 @@ def _swaps_since(saved_position: Position, source: Source) -> list[tuple[Version
     return []
 
 
-def _is_continued(source: Source, topic_id: str) -> bool:
+def _is_continued(source: ExportSource, topic_id: str) -> bool:
     """Return whether the source is this topic, or has its records apart from corrections."""
     if topic_id == source.position.topic_id:
         return True
@@ -169,7 +169,7 @@ def _is_continued(source: Source, topic_id: str) -> bool:
     return continuation is not None and continuation.distance(topic_id) is not None
 
 
-def _translate_offsets(source: Source, point: _TopicEnds) -> list[Moved]:
+def _translate_offsets(source: ExportSource, point: _TopicEnds) -> list[Moved]:
     old_topic: TopicRow | str = point.topic_id
     if point.topic_id != source.position.topic_id:
         with contextlib.suppress(TopicDeleted, Forbidden):  # its ID alone gives a wider range
@@ -181,7 +181,7 @@ def _translate_offsets(source: Source, point: _TopicEnds) -> list[Moved]:
     ]
 
 
-def _locate_saved_position(table: Table, source: Source, estimates: list[Moved]) -> list[Moved]:
+def _locate_saved_position(table: ExportTable, source: ExportSource, estimates: list[Moved]) -> list[Moved]:
     """Make the saved position exact, by looking for the rows around it in the copy."""
     saved_position = table.position
     source_position = source.position
@@ -214,7 +214,7 @@ def _locate_saved_position(table: Table, source: Source, estimates: list[Moved])
     return positions
 
 
-def _may_hide_new_rows(copied_rows: CopiedRows, saved_position: Position, source: Source) -> bool:
+def _may_hide_new_rows(copied_rows: CopiedRows, saved_position: ExportPosition, source: ExportSource) -> bool:
     """Return whether a new record may count as copied, because an equal one has left the topic."""
     swaps = _swaps_since(saved_position, source)
     start_offsets = saved_position.ends

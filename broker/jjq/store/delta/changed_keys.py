@@ -16,8 +16,8 @@ from jjq.loading.delta_files import DataFile
 from jjq.scans.change_feed import CHANGE_TYPE
 from jjq.store.delta.file_writer import chunks
 from jjq.store.delta.partition_values import partition_of
-from jjq.store.delta.position import Position
-from jjq.store.delta.source import Batches, Source
+from jjq.store.delta.position import ExportPosition
+from jjq.store.delta.source import Batches, ExportSource
 
 MAX_REMOVAL_BYTES = 32 << 20
 _CHUNK_BYTES = 16 << 20
@@ -28,7 +28,7 @@ class ChangedKeys:
     """The changes since a position. After `new_rows` has ended, `stale_rows` is the number that the copy must lose."""
 
     def __init__(
-        self, source: Source, saved_position: Position, removals: pa.Table, partition_values: set[Any]
+        self, source: ExportSource, saved_position: ExportPosition, removals: pa.Table, partition_values: set[Any]
     ) -> None:
         self._source = source
         self._saved_position = saved_position
@@ -39,7 +39,7 @@ class ChangedKeys:
         self._last_removed_at = last_removals["offset_max"].combine_chunks()
 
     @classmethod
-    def read(cls, source: Source, saved_position: Position) -> ChangedKeys | None:
+    def read(cls, source: ExportSource, saved_position: ExportPosition) -> ChangedKeys | None:
         """Read the keys of the feed. Returns None if the topic has no such feed, or they are too many for memory."""
         if not source.has_feed:
             return None

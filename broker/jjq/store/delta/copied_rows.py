@@ -13,8 +13,8 @@ import pyarrow as pa
 from jjq.columns import compute as pc
 from jjq.columns.row_bytes import row_hashes
 from jjq.store.delta.file_writer import chunks
-from jjq.store.delta.source import Ranges, Source
-from jjq.store.delta.table import Table
+from jjq.store.delta.source import ExportSource, Ranges
+from jjq.store.delta.table import ExportTable
 
 _HASH_BYTES = 8 << 20  # compared at a time
 _HASH_SCHEMA = pa.schema({"_partition": pa.int32(), "_offset": pa.int64(), "hash": pa.int64()})
@@ -23,7 +23,7 @@ _HASH_SCHEMA = pa.schema({"_partition": pa.int32(), "_offset": pa.int64(), "hash
 class CopiedRows:
     """Compares one range of each partition. `missing` has the partition and offset of the records that the copy lacks."""
 
-    def __init__(self, table: Table, source: Source, ranges: Ranges) -> None:
+    def __init__(self, table: ExportTable, source: ExportSource, ranges: Ranges) -> None:
         self.may_repeat = source.topic.config.timestamps == "producer"
         names = ["_partition", "_timestamp"]
         if self.may_repeat:
@@ -38,19 +38,19 @@ class CopiedRows:
         self._copied_hashes = hashes.filter(is_copied)
         self.missing = records.filter(pc.invert(is_copied))
 
-    def equal_any(self, source: Source, ranges: Ranges) -> bool:
+    def equal_any(self, source: ExportSource, ranges: Ranges) -> bool:
         """Return whether a record that counts as copied equals one of these records."""
         counts = _count_occurrences(self._copied_hashes, source.rows_within(self._compared_columns, ranges))
         return bool(pc.sum(counts).as_py())
 
-    def _hash_records(self, source: Source, ranges: Ranges) -> pa.Table:
+    def _hash_records(self, source: ExportSource, ranges: Ranges) -> pa.Table:
         batches = []
         for rows in source.rows_within(self._compared_columns.append(_HASH_SCHEMA.field("_offset")), ranges):
             hashes = row_hashes(rows.select(self._compared_columns.names))
             batches.append(pa.record_batch([rows["_partition"], rows["_offset"], hashes], schema=_HASH_SCHEMA))
         return pa.Table.from_batches(batches, _HASH_SCHEMA)
 
-    def _count_earlier_equals(self, source: Source, ranges: Ranges, sorted_hashes: pa.Array) -> pa.Array:
+    def _count_earlier_equals(self, source: ExportSource, ranges: Ranges, sorted_hashes: pa.Array) -> pa.Array:
         """Return for each record in the ranges how many equal ones precede it in its partition."""
         ranks = pc.subtract(pc.arange(0, len(sorted_hashes)), pc.index_in(sorted_hashes, sorted_hashes))
         prefixes = {partition: [range(offsets.start)] for partition, (offsets,) in ranges.items() if offsets.start}

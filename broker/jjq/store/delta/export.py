@@ -22,10 +22,10 @@ from jjq.reports import DeltaExport, Progress, no_progress
 from jjq.store.delta import maintenance, pacing
 from jjq.store.delta.appended import replaced_with_new_records
 from jjq.store.delta.location import Location
-from jjq.store.delta.position import Position
+from jjq.store.delta.position import ExportPosition
 from jjq.store.delta.retention import Retention, choose_retention
-from jjq.store.delta.source import Source, position_of
-from jjq.store.delta.table import Table
+from jjq.store.delta.source import ExportSource, position_of
+from jjq.store.delta.table import ExportTable
 from jjq.store.delta.update import Outcome, Update
 
 _log = logging.getLogger("jjq.topic")
@@ -40,7 +40,7 @@ _REST_FACTOR = 3  # after a rewrite, a follower waits this many times as long as
 class _ExportedState(NamedTuple):
     """The state of the topic that the last run copied, and the last time at which that was current."""
 
-    position: Position
+    position: ExportPosition
     schema: pa.Schema | None
     current_at: float
 
@@ -149,7 +149,7 @@ class Exporter:
         )
         if time.monotonic() >= self._vacuum_at:
             with self._location.errors():
-                table = Table.open(self._location)
+                table = ExportTable.open(self._location)
                 if table is not None and not table.foreign_change:
                     retention = choose_retention(table.properties, self._grace_hours)
                     table.configure(retention.properties)
@@ -157,14 +157,14 @@ class Exporter:
 
     def _try_export(self, outcome: Outcome, start_time: float, *, may_repeat: bool) -> DeltaExport | None:
         """Update the table. Returns None if records were removed in place meanwhile, since it may have seen half of that."""
-        table = Table.open(self._location)  # first, so that no competing run has saved a later position
+        table = ExportTable.open(self._location)  # first, so that no competing run has saved a later position
         self._check_location(is_new=table is None)
         read_at = time.monotonic()
         source = self._open_source(table)
         properties = table.properties if table else {}
         retention = choose_retention(properties, self._grace_hours)
         if table is None:
-            table = Table.create(self._location, source.position.origin, source.layout, retention.properties)
+            table = ExportTable.create(self._location, source.position.origin, source.layout, retention.properties)
         update = self._update_table(table, source, retention, outcome)
         copy_position = source.position
         topic_position = position_of(self._open_topic().pinned())
@@ -194,7 +194,7 @@ class Exporter:
         )
         return self._with_lag(report, topic_position)
 
-    def _with_lag(self, report: DeltaExport, topic_position: Position) -> DeltaExport:
+    def _with_lag(self, report: DeltaExport, topic_position: ExportPosition) -> DeltaExport:
         copy_position = self._last_export.position
         if topic_position == copy_position:
             return replace(report, lag_records=0, lag_seconds=0.0)
@@ -215,7 +215,7 @@ class Exporter:
                 raise InvalidArgument(f"{self._location.name} {problem}; choose a folder outside the store")
             self._warn_once(f"this table {problem}; move its folder out of the store")
 
-    def _open_source(self, table: Table | None) -> Source:
+    def _open_source(self, table: ExportTable | None) -> ExportSource:
         """Open the topic. Unless it is overwritten, the table supplies the settings that the caller left out."""
         partition_by = self._partition_by
         metadata = self._metadata
@@ -225,9 +225,9 @@ class Exporter:
             if metadata is None:
                 metadata = [name for name in table.schema.names if name in METADATA_TYPES]
         topic = self._open_topic()
-        return Source(topic.pinned(), topic.name, partition_by, metadata or (), skip=self._skips_loss)
+        return ExportSource(topic.pinned(), topic.name, partition_by, metadata or (), skip=self._skips_loss)
 
-    def _update_table(self, table: Table, source: Source, retention: Retention, outcome: Outcome) -> Update:
+    def _update_table(self, table: ExportTable, source: ExportSource, retention: Retention, outcome: Outcome) -> Update:
         if self._overwrite:
             update = Update(table, source, outcome, self._progress)
             update.overwrite()
@@ -249,7 +249,7 @@ class Exporter:
             )
         return update
 
-    def _finish_replaced_topics(self, table: Table, source: Source, outcome: Outcome) -> None:
+    def _finish_replaced_topics(self, table: ExportTable, source: ExportSource, outcome: Outcome) -> None:
         """Copy the records that were appended before a replacement, so that streams get them."""
         for topic_id in replaced_with_new_records(table.position, source):
             try:
@@ -257,7 +257,7 @@ class Exporter:
             except (TopicDeleted, DataLoss, Forbidden, InvalidArgument) as error:
                 self._warn_once(f"a stream misses the last rows before the topic was replaced: {error.message}")
 
-    def _vacuum(self, table: Table, retention: Retention) -> None:
+    def _vacuum(self, table: ExportTable, retention: Retention) -> None:
         maintenance.vacuum(table, retention)
         self._vacuum_at = time.monotonic() + _VACUUM_EVERY_S
 
@@ -276,7 +276,7 @@ def _check_metadata(metadata: object) -> list[str]:
     return names
 
 
-def _check_updatable(table: Table, source: Source) -> None:
+def _check_updatable(table: ExportTable, source: ExportSource) -> None:
     """Raise InvalidArgument unless the table can be updated from this source without an overwrite."""
     column = source.layout.partition
     if table.foreign_change:

@@ -43,7 +43,7 @@ class PartitionColumn(NamedTuple):
         return records[self.day_of].cast(pa.timestamp("us")).cast(pa.date32())
 
 
-class Layout:
+class ExportLayout:
     """Chooses the columns of a copy. Raises InvalidArgument if the topic cannot be partitioned as asked."""
 
     def __init__(self, topic: Topic, partition_by: str | None, added_metadata: Collection[str]) -> None:

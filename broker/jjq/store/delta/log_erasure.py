@@ -18,12 +18,12 @@ from jjq.columns import compute as pc
 from jjq.loading.delta_folder import LOG, commit_versions, read_actions
 from jjq.store.delta.location import Location
 from jjq.store.delta.position import SavedState
-from jjq.store.delta.table import Table
+from jjq.store.delta.table import ExportTable
 
 _VERSIONED_FILE = re.compile(r"\.?(?P<version>\d{20})\.(?P<checkpoint>checkpoint\.)?.*")
 
 
-def erase_ended_values(table: Table, before: float) -> bool:
+def erase_ended_values(table: ExportTable, before: float) -> bool:
     """Erase the values that ended before a time, and return whether there were any. It is safe to interrupt and repeat."""
     due_times = [end_time for end_time in table.saved.ended_at if end_time <= before]
     if not due_times:

@@ -15,7 +15,7 @@ from jjq.store.delta.file_writer import FILE_BYTES, FileWriter
 from jjq.store.delta.log_erasure import erase_ended_values
 from jjq.store.delta.partition_values import partition_of
 from jjq.store.delta.retention import Retention
-from jjq.store.delta.table import Table
+from jjq.store.delta.table import ExportTable
 
 
 class _Tier(NamedTuple):
@@ -31,7 +31,7 @@ _DATA_FILE = re.compile(r"(_change_data/)?([^/]+=[^/]*/)?part-\d+-[-0-9a-f]{36}[
 _UNFINISHED_COMMIT = re.compile(r"_delta_log/\d{20}\.json#\d+")
 
 
-def compact(table: Table, writer: FileWriter) -> None:
+def compact(table: ExportTable, writer: FileWriter) -> None:
     """Merge the small files of each Delta partition that has many."""
     by_value: dict[object, list[DataFile]] = {}
     for file in table.files():
@@ -55,7 +55,7 @@ def _files_to_merge(files: list[DataFile], file_bytes: int) -> list[DataFile]:
     return []
 
 
-def vacuum(table: Table, retention: Retention) -> None:
+def vacuum(table: ExportTable, retention: Retention) -> None:
     """Delete what has outlived its retention.
 
     `deltalake` only lists the files. Its own vacuum would add two versions, and delete files that are not the table's.

@@ -11,7 +11,7 @@ from jjq.access.read_point import ReadPoint
 _STATE_KEY = "jjq.position"
 
 
-class Position(NamedTuple):
+class ExportPosition(NamedTuple):
     """It is stored as JSON in each commit, so a new field needs a default. The sequences are by partition."""
 
     origin: str  # identifies the table across corrections, replacements and renames
@@ -27,17 +27,17 @@ class Position(NamedTuple):
     def records(self) -> int:
         return sum(self.ends) - sum(self.starts)
 
-    def outdated(self) -> Position:
+    def outdated(self) -> ExportPosition:
         """Return these offsets for a copy whose rows must be compared again. No topic extends it, in any release."""
         return self._replace(redacted_at=-1)
 
-    def has_moved_back(self, earlier: Position, partition: int) -> bool:
+    def has_moved_back(self, earlier: ExportPosition, partition: int) -> bool:
         """Whether a recovery may have given some offsets of `earlier` to other records."""
         if self.topic_id != earlier.topic_id or partition >= len(earlier.ends):
             return False
         return self.lineages[partition] != earlier.lineages[partition] or self.ends[partition] < earlier.ends[partition]
 
-    def extends(self, earlier: Position) -> bool:
+    def extends(self, earlier: ExportPosition) -> bool:
         """Whether records have only been appended or have expired since `earlier`."""
         return (
             (self.topic_id, self.emptied_at, self.redacted_at)
@@ -47,7 +47,7 @@ class Position(NamedTuple):
             and all(new >= old for new, old in zip(self.ends, earlier.ends, strict=False))
         )
 
-    def expired_since(self, earlier: Position) -> dict[int, int]:
+    def expired_since(self, earlier: ExportPosition) -> dict[int, int]:
         """The new start of each partition that has lost some of the records of `earlier`."""
         bounds = enumerate(zip(self.starts, earlier.starts, earlier.ends, strict=False))
         return {partition: start for partition, (start, old_start, end) in bounds if old_start < min(start, end)}
@@ -64,7 +64,7 @@ class SavedState(NamedTuple):
     `exact_removals` is false for releases up to 0.13.0, whose removals could miss a file; see `direct_commit`.
     """
 
-    position: Position
+    position: ExportPosition
     version: int
     ended_at: Sequence[float] = ()
     exact_removals: bool = True
@@ -75,7 +75,7 @@ class SavedState(NamedTuple):
         if _STATE_KEY not in description:
             return None
         document = json.loads(description[_STATE_KEY])
-        position = Position(**{name: document[name] for name in Position._fields if name in document})
+        position = ExportPosition(**{name: document[name] for name in ExportPosition._fields if name in document})
         return cls(position, document["version"], document.get("ended_at", ()), document.get("exact_removals", False))
 
     def description(self) -> dict[str, str]:

@@ -14,7 +14,7 @@ from jjq.loading.delta_files import DataFile
 from jjq.loading.delta_folder import read_ahead
 from jjq.store.delta.file_writer import chunks
 from jjq.store.delta.source import Batches
-from jjq.store.delta.table import Table
+from jjq.store.delta.table import ExportTable
 
 RowTest = Callable[[pa.RecordBatch], pa.Array]
 Matches = dict[DataFile, pa.BooleanArray]  # for each file with a matching row, whether each of its rows matches
@@ -22,7 +22,7 @@ _TESTED_BYTES = 8 << 20
 
 
 def find_matches(
-    table: Table,
+    table: ExportTable,
     files: Sequence[DataFile],
     columns: pa.Schema,
     test: RowTest,
@@ -49,7 +49,7 @@ def count_matches(matches: Matches) -> int:
     return sum(mask.true_count for mask in matches.values())
 
 
-def read_other_rows(table: Table, schema: pa.Schema, matches: Matches) -> Batches:
+def read_other_rows(table: ExportTable, schema: pa.Schema, matches: Matches) -> Batches:
     """Yield the rows of these files that do not match, oldest first."""
     files = [file for file in table.files() if file in matches and matches[file].false_count]
     rows_read = dict.fromkeys(files, 0)
@@ -73,7 +73,7 @@ def _group_files(files: Sequence[DataFile], group_rows: int) -> Iterator[list[Da
         yield group
 
 
-def _test_group(table: Table, columns: pa.Schema, test: RowTest, files: Sequence[DataFile]) -> Matches:
+def _test_group(table: ExportTable, columns: pa.Schema, test: RowTest, files: Sequence[DataFile]) -> Matches:
     row_counts = dict.fromkeys(files, 0)
 
     def read_and_count() -> Batches:

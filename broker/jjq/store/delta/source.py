@@ -17,18 +17,18 @@ from jjq.model import LogPosition
 from jjq.scans.change_feed import CHANGE_TYPE
 from jjq.scans.reading import open_scan
 from jjq.scans.scan import Scan
-from jjq.store.delta.layout import Layout, delta_type
-from jjq.store.delta.position import Position
+from jjq.store.delta.layout import ExportLayout, delta_type
+from jjq.store.delta.position import ExportPosition
 
 Batches = Iterator[pa.RecordBatch]
 Ranges = Mapping[int, Sequence[range]]  # ascending offsets by partition; no entry or range is empty
 
 
-def position_of(topic: Topic) -> Position:
+def position_of(topic: Topic) -> ExportPosition:
     """Return the state of a fresh handle. Its metadata is older than the offsets, so no redaction is recorded too early."""
     row = topic.row
     offsets = topic.offsets()
-    return Position(
+    return ExportPosition(
         origin=row.origin,
         topic_id=row.id,
         emptied_at=last_emptied(row),
@@ -40,7 +40,7 @@ def position_of(topic: Topic) -> Position:
     )
 
 
-class Source:
+class ExportSource:
     """Reads a pinned topic, which is known as `name`. It registers no consumer, and its reads outlast a correction.
 
     `has_omitted_keys` becomes true when it reads a record key for which the copy has no column.
@@ -52,7 +52,7 @@ class Source:
         self.topic = topic
         self.position = position_of(topic)._replace(name=name)
         topic.refresh()  # its columns now hold every record before the ends
-        self.layout = Layout(topic, partition_by, metadata)
+        self.layout = ExportLayout(topic, partition_by, metadata)
         self.schema = self.layout.schema
         self.key = list(topic.key or ())
         self.has_base = has_bases(topic.row.config)
@@ -63,10 +63,10 @@ class Source:
         self._metadata = metadata
         self._skips_loss = skip
 
-    def of_replaced(self, topic_id: str) -> Source:
+    def of_replaced(self, topic_id: str) -> ExportSource:
         """Return the source for a topic that this one has replaced. Raises TopicDeleted."""
         old_topic = self.topic.pinned(topic_id)
-        return Source(old_topic, self.position.name, self._partition_by, self._metadata, skip=self._skips_loss)
+        return ExportSource(old_topic, self.position.name, self._partition_by, self._metadata, skip=self._skips_loss)
 
     def rows(self, schema: pa.Schema, excluded: Ranges) -> Batches:
         """Yield some columns of the table, without the records at some offsets."""
@@ -93,7 +93,7 @@ class Source:
         for records in self._scan_topic(schema, start=scan_start, partitions=list(ranges)):
             yield self.convert(records.filter(_is_within(records, ranges)), schema)
 
-    def changes(self, schema: pa.Schema, saved_position: Position) -> Batches:
+    def changes(self, schema: pa.Schema, saved_position: ExportPosition) -> Batches:
         """Yield the change feed from `saved_position` to the current position, for each partition of the latter.
 
         The batches have the stored columns and metadata from which the copy's `schema` is built.

@@ -27,10 +27,10 @@ from jjq.loading.delta_folder import LOG, read_ahead
 from jjq.store.delta.column_changes import column_types, has_renamed_fields, only_adds_fields, with_comments
 from jjq.store.delta.direct_commit import Action, file_actions, has_foreign_spelling, schema_action, write_commit
 from jjq.store.delta.file_writer import WITH_STATISTICS, NewFile
-from jjq.store.delta.layout import Layout, PartitionColumn
+from jjq.store.delta.layout import ExportLayout, PartitionColumn
 from jjq.store.delta.location import Location
 from jjq.store.delta.partition_values import partition_of
-from jjq.store.delta.position import Position, SavedState
+from jjq.store.delta.position import ExportPosition, SavedState
 
 _BATCH_BYTES = 8 << 20
 _MAX_ENDINGS = 100  # beyond these, only the latest is kept
@@ -41,7 +41,7 @@ _KEEP_ROWS = (
 )  # fmt: skip
 
 
-class Table:
+class ExportTable:
     """One version of a copy, which its own commits advance. Discard it after an error, because a commit may have happened.
 
     If another engine has changed the table since `saved`, `foreign_change` says how. `replaced_bytes` counts the files
@@ -53,7 +53,7 @@ class Table:
     def __init__(self, location: Location, delta: DeltaTable) -> None:
         self.location = location
         self.delta = delta
-        self.saved = SavedState(Position(""), version=-1)
+        self.saved = SavedState(ExportPosition(""), version=-1)
         self.replaced_bytes = 0
         self._files: list[DataFile] | None = None
         self._read_history()
@@ -70,7 +70,7 @@ class Table:
             self._require_no_mapping()
 
     @classmethod
-    def open(cls, location: Location) -> Table | None:
+    def open(cls, location: Location) -> ExportTable | None:
         """Open a copy, or return None if the location is empty. Raises InvalidArgument if it holds anything else."""
         entries = location.entries()
         if LOG in entries:
@@ -84,7 +84,9 @@ class Table:
         return None
 
     @classmethod
-    def create(cls, location: Location, origin: str, layout: Layout, properties: Mapping[str, str]) -> Table:
+    def create(
+        cls, location: Location, origin: str, layout: ExportLayout, properties: Mapping[str, str]
+    ) -> ExportTable:
         """Commit an empty first version, so that the next run recognises the files of a killed one."""
         delta = DeltaTable.create(
             location.uri,
@@ -93,13 +95,13 @@ class Table:
             configuration=_with_statistics(properties, layout.schema),
             storage_options=location.options,
             raise_if_key_not_exists=False,
-            **_commit_options(SavedState(Position(origin), version=0)),
+            **_commit_options(SavedState(ExportPosition(origin), version=0)),
         )
         delta.load_as_version(0)  # a competing run may already have saved a later position
         return cls(location, delta)
 
     @property
-    def position(self) -> Position:
+    def position(self) -> ExportPosition:
         return self.saved.position
 
     @property
@@ -156,10 +158,10 @@ class Table:
             self._commit(self.position, partial(self.delta.alter.add_columns, new_fields))
         return True
 
-    def append(self, position: Position, added: Sequence[NewFile]) -> None:
+    def append(self, position: ExportPosition, added: Sequence[NewFile]) -> None:
         self._commit_files(position, added, [], data_change=True)
 
-    def replace(self, position: Position, added: Sequence[NewFile], removed: Sequence[DataFile]) -> None:
+    def replace(self, position: ExportPosition, added: Sequence[NewFile], removed: Sequence[DataFile]) -> None:
         self._record_ended_values(added, removed)
         self._commit_files(position, added, removed, data_change=True)
 
@@ -167,7 +169,7 @@ class Table:
         """Replace files with others that have the same rows. Streams ignore such a commit."""
         self._commit_files(self.position, added, removed, data_change=False)
 
-    def overwrite(self, position: Position, added: Sequence[NewFile], layout: Layout) -> None:
+    def overwrite(self, position: ExportPosition, added: Sequence[NewFile], layout: ExportLayout) -> None:
         """Replace all rows, and change the columns to those of `layout`."""
         if layout.partition != self.partition or column_types(layout.schema) != column_types(self.schema):
             self._require_no_mapping()
@@ -183,10 +185,10 @@ class Table:
         names = _partition_names(layout)
         if names != self.delta.metadata().partition_columns:  # a commit of files cannot change them
             if has_foreign_spelling(self.files()):
-                self._commit_directly(Position(position.origin), file_actions([], self.files(), data_change=True))
+                self._commit_directly(ExportPosition(position.origin), file_actions([], self.files(), data_change=True))
             no_rows = pa.RecordBatchReader.from_batches(layout.schema, [])
             options: dict[str, Any] = {"mode": "overwrite", "schema_mode": "overwrite", "partition_by": names}
-            self._commit(Position(position.origin), partial(write_deltalake, self.delta, no_rows, **options))
+            self._commit(ExportPosition(position.origin), partial(write_deltalake, self.delta, no_rows, **options))
         if has_foreign_spelling(self.files()):
             schema_actions = [] if columns == self.delta.schema() else [schema_action(self.delta, columns)]
             self._commit_directly(position, schema_actions + file_actions(added, self.files(), data_change=True))
@@ -236,7 +238,7 @@ class Table:
             self.saved = self.saved._replace(ended_at=[*self.saved.ended_at[:_MAX_ENDINGS], time.time()])
 
     def _commit_files(
-        self, position: Position, added: Sequence[NewFile], removed: Sequence[DataFile], *, data_change: bool
+        self, position: ExportPosition, added: Sequence[NewFile], removed: Sequence[DataFile], *, data_change: bool
     ) -> None:
         if has_foreign_spelling(removed):
             self._commit_directly(position, file_actions(added, removed, data_change=data_change))
@@ -249,17 +251,17 @@ class Table:
             self._commit(position, write)
         self.replaced_bytes += sum(file.size for file in removed)
 
-    def _commit(self, position: Position, operation: Callable[..., object]) -> None:
+    def _commit(self, position: ExportPosition, operation: Callable[..., object]) -> None:
         state = self._next_state(position)
         operation(**_commit_options(state))
         self._advance_to(state)
 
-    def _commit_directly(self, position: Position, actions: Sequence[Action]) -> None:
+    def _commit_directly(self, position: ExportPosition, actions: Sequence[Action]) -> None:
         state = self._next_state(position)
         write_commit(self.location, self.delta, state, actions)
         self._advance_to(state)
 
-    def _next_state(self, position: Position) -> SavedState:
+    def _next_state(self, position: ExportPosition) -> SavedState:
         return SavedState(position, self.delta.version() + 1, self.saved.ended_at)
 
     def _advance_to(self, state: SavedState) -> None:
@@ -269,7 +271,7 @@ class Table:
         self._files = None
 
 
-def _partition_names(layout: Layout) -> list[str]:
+def _partition_names(layout: ExportLayout) -> list[str]:
     return [layout.partition.name] if layout.partition else []
 
 

@@ -24,10 +24,10 @@ from jjq.store.delta.appended import appended_ranges, may_have_returned_rows, wa
 from jjq.store.delta.changed_keys import ChangedKeys
 from jjq.store.delta.digests import differing_values
 from jjq.store.delta.file_writer import FileWriter, NewFile
-from jjq.store.delta.position import Position
+from jjq.store.delta.position import ExportPosition
 from jjq.store.delta.row_matches import Matches, count_matches, find_matches, read_other_rows
-from jjq.store.delta.source import Batches, Source
-from jjq.store.delta.table import Table
+from jjq.store.delta.source import Batches, ExportSource
+from jjq.store.delta.table import ExportTable
 
 
 @dataclass
@@ -50,7 +50,7 @@ class Outcome:
 class Update:
     """Call either `apply_changes` or `overwrite`, once."""
 
-    def __init__(self, table: Table, source: Source, outcome: Outcome, progress: Progress) -> None:
+    def __init__(self, table: ExportTable, source: ExportSource, outcome: Outcome, progress: Progress) -> None:
         self._table = table
         self._source = source
         self._outcome = outcome
@@ -111,7 +111,7 @@ class Update:
         else:
             self._rewrite_differing_values(self._column, self._source.schema, self._after_rewrite)
 
-    def _rewrite_differing_values(self, column: str, schema: pa.Schema, position: Position) -> None:
+    def _rewrite_differing_values(self, column: str, schema: pa.Schema, position: ExportPosition) -> None:
         old_files = self._table.files()
         copy_rows = self._with_progress(
             self._table.rows(schema, old_files), self._old_position.records, "reading the copy"

@@ -66,7 +66,7 @@ class HashedKeys:
         return pc.shift_left(_unsigned(self.hashes), _scalar(_ROW_BITS)).sort()
 
 
-class Run:
+class KeyRun:
     """`files` has the run's keys in the disk cache, and is empty for a run in memory."""
 
     def __init__(self, chunks: Sequence[pa.RecordBatch], index: pa.Buffer, files: Sequence[str] = ()) -> None:
@@ -132,12 +132,12 @@ def _bytes_of(entries: pa.Array) -> pa.Buffer:
     return entries.buffers()[1][: 8 * len(entries)]
 
 
-def run_in_memory(records: pa.RecordBatch) -> Run:
+def run_in_memory(records: pa.RecordBatch) -> KeyRun:
     entries = _index_entries(records, 0).sort()
-    return Run([records], pa.py_buffer(b"".join((_bytes_of(entries), _SENTINEL))))
+    return KeyRun([records], pa.py_buffer(b"".join((_bytes_of(entries), _SENTINEL))))
 
 
-def run_on_disk(batches: Iterable[pa.RecordBatch], on_evicted: Callable[[str], None]) -> Run:
+def run_on_disk(batches: Iterable[pa.RecordBatch], on_evicted: Callable[[str], None]) -> KeyRun:
     """Writes records to the disk cache, holding one chunk in memory. Raises NoRoom.
 
     `on_evicted` gets the key of a file that leaves the cache, under the cache's lock.
@@ -174,7 +174,7 @@ def run_on_disk(batches: Iterable[pa.RecordBatch], on_evicted: Callable[[str], N
     except BaseException:
         drop_files(files)
         raise
-    return Run(chunks, index, files)
+    return KeyRun(chunks, index, files)
 
 
 def _write_chunk(chunk: pa.RecordBatch, file: BinaryIO) -> None:

@@ -22,7 +22,7 @@ import pyarrow as pa
 from jjq.columns import compute as pc
 from jjq.columns.buffers import binaries
 from jjq.config import EMPTIED
-from jjq.engine.snapshots.copies.runs import HashedKeys, Run, run_in_memory
+from jjq.engine.snapshots.copies.runs import HashedKeys, KeyRun, run_in_memory
 from jjq.format.snapshots import erased
 from jjq.model import PartitionOffsets, TopicRow
 
@@ -46,8 +46,8 @@ class TableCopy:
     metadata: tuple[str, ...]
     built_at: Mapping[int, PartitionOffsets]  # by partition
     offsets: Mapping[int, PartitionOffsets]
-    disk_runs: tuple[Run, ...]  # oldest first
-    memory_runs: tuple[Run, ...] = ()
+    disk_runs: tuple[KeyRun, ...]  # oldest first
+    memory_runs: tuple[KeyRun, ...] = ()
     has_erased_keys: bool = False  # with `sequence_by`, a snapshot has only a digest of each deleted key
 
     @functools.cached_property

@@ -16,12 +16,12 @@ from jjq.server.http.parameters import MAX_BYTES, TIMEOUT, TOPIC, TOPIC_FILTER, 
 from jjq.server.http.records import instant, record_json
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import CHANNEL, DAMAGE, DELIVERY, shape
-from jjq.server.http.routing import Table, path, query
+from jjq.server.http.routing import RouteTable, path, query
 from jjq.server.operations.jobs import visible_channel
 from jjq.server.operations.limits import response_bytes
 from jjq.server.operations.rights import get_channel
 
-table = Table("Channels")
+table = RouteTable("Channels")
 
 _AUTHORIZE_S = 1.0  # how often a waiting request checks that its token has not been revoked
 _PATH = "/api/topics/{topic}/channels/{channel}"

@@ -8,9 +8,9 @@ from typing import Any
 from jjq.server.http.records import instant
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import OBJECTS, shape
-from jjq.server.http.routing import Table
+from jjq.server.http.routing import RouteTable
 
-table = Table("Cluster")
+table = RouteTable("Cluster")
 
 
 @table.operation(

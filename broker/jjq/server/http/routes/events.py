@@ -23,12 +23,12 @@ from jjq.server.http.event_ids import event_id, parse_event_id
 from jjq.server.http.parameters import LAST_EVENT_ID, TICKET
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import shape
-from jjq.server.http.routing import BINARY, BYTES, EVENTS, JSON, TEXT, Table, as_integer, query
+from jjq.server.http.routing import BINARY, BYTES, EVENTS, JSON, TEXT, RouteTable, as_integer, query
 from jjq.server.http.sse import Stream, TopicSource, field_lines
 from jjq.server.operations.internals import store_time_us
 from jjq.store import Store
 
-table = Table("Events")
+table = RouteTable("Events")
 
 BASE64 = "base64"
 _HEADER = "encoding"  # marks records that the sender declared binary

@@ -10,10 +10,10 @@ from jjq.server.http.parameters import TOPIC_FILTER
 from jjq.server.http.records import instant, start_in
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import OBJECTS, shape
-from jjq.server.http.routing import Table, path, query
+from jjq.server.http.routing import RouteTable, path, query
 from jjq.server.operations import groups
 
-table = Table("Kafka groups")
+table = RouteTable("Kafka groups")
 
 NAME = path("group", "Group ID.")
 GROUP = shape(

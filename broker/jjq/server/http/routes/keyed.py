@@ -28,11 +28,11 @@ from jjq.server.http.responses import PUSHED, RECORD, shape
 from jjq.server.http.routes.push import pushed
 from jjq.server.http.routes.read import names_in, topic_of_table
 from jjq.server.http.routes.topics import described_columns
-from jjq.server.http.routing import JSON, Table, query
+from jjq.server.http.routing import JSON, RouteTable, query
 from jjq.server.operations.json_rows import row_for
 from jjq.server.operations.limits import RESPONSE_BYTES, bytes_of
 
-table = Table("Records")
+table = RouteTable("Records")
 # Joins the parts of a page's `next`: where to continue, where the table ends, and any end and start times that still matter.
 _CURSOR_SEPARATOR = "~"
 _DECODED_ROWS = 256  # at a time, since a page may end early

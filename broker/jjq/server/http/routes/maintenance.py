@@ -11,11 +11,11 @@ from jjq.server.http.bodies import Redaction
 from jjq.server.http.parameters import TOPIC
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import shape
-from jjq.server.http.routing import Table, query
+from jjq.server.http.routing import RouteTable, query
 from jjq.server.operations.internals import internals
 from jjq.server.operations.reports import hide_location
 
-table = Table("Maintenance")
+table = RouteTable("Maintenance")
 
 
 @table.operation("POST", "/api/maintain", "maintain", "Run maintenance now.", returns=dict)

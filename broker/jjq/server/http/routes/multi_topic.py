@@ -28,13 +28,13 @@ from jjq.server.http.parameters import LAST_EVENT_ID, TICKET, TIMEOUT, max_recor
 from jjq.server.http.records import RecordEncoding, record_json, start_of
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import MULTI_PAGE
-from jjq.server.http.routing import EVENTS, Table, query
+from jjq.server.http.routing import EVENTS, RouteTable, query
 from jjq.server.http.sse import Stream, TopicSource
 from jjq.server.operations.internals import Feed, Holder, internals
 from jjq.server.operations.limits import RESPONSE_BYTES, bytes_of
 from jjq.store import Store
 
-table = Table("Records")
+table = RouteTable("Records")
 
 _MAX_PARTITIONS = 1024  # the same limit as for one topic
 _MAX_TERMS = 100

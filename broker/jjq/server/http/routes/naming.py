@@ -15,10 +15,10 @@ from jjq.server.http.parameters import TOPIC
 from jjq.server.http.requests import Json, Request
 from jjq.server.http.responses import TOPIC_INFO, shape
 from jjq.server.http.routes.topics import columns_of, described, described_after_change
-from jjq.server.http.routing import Table, path, query
+from jjq.server.http.routing import RouteTable, path, query
 from jjq.server.operations import rights
 
-table = Table("Replacing topics")
+table = RouteTable("Replacing topics")
 _NAMESPACE = path("name", "A prefix of topic names.", pattern=TOPIC_NAME)
 
 

@@ -22,12 +22,12 @@ from jjq.server.http.records import instant, record_json, value_for
 from jjq.server.http.requests import Json, Receive, Request, Scope, Send
 from jjq.server.http.responses import OBJECTS, RECORD, shape
 from jjq.server.http.routes.read import one_record
-from jjq.server.http.routing import BINARY, BYTES, Table, header, query
+from jjq.server.http.routing import BINARY, BYTES, RouteTable, header, query
 from jjq.server.operations.internals import internals
 from jjq.server.operations.objects import open_object
 from jjq.system import files
 
-table = Table("Objects")
+table = RouteTable("Objects")
 
 _PIECE_BYTES = 256 << 10
 _RANGE = re.compile(r"bytes=(\d{0,18})-(\d{0,18})")

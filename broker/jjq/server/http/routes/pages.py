@@ -21,10 +21,10 @@ from jjq.server.http.openapi import document
 from jjq.server.http.parameters import TICKET
 from jjq.server.http.requests import SHARED_COOKIE, Json, Request
 from jjq.server.http.responses import shape
-from jjq.server.http.routing import HTML, Table, path, query
+from jjq.server.http.routing import HTML, RouteTable, path, query
 from jjq.server.operations.internals import cluster_of
 
-table = Table("Pages")
+table = RouteTable("Pages")
 
 _MEDIA_TYPES = {
     "html": "text/html; charset=utf-8",

@@ -15,10 +15,10 @@ from jjq.server.http.records import instant
 from jjq.server.http.requests import Json, Request
 from jjq.server.http.responses import OBJECTS, shape
 from jjq.server.http.routes.topics import columns_of
-from jjq.server.http.routing import Table, path, query
+from jjq.server.http.routing import RouteTable, path, query
 from jjq.server.operations import pipes
 
-table = Table("Pipes")
+table = RouteTable("Pipes")
 
 _PIPE = path("pipe", "Pipe name.")
 _PIPE_INFO = shape(

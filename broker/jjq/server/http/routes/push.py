@@ -25,14 +25,14 @@ from jjq.server.http.parameters import TARGET_PARTITION, TOPIC
 from jjq.server.http.records import headers_for, plain_bytes, position_json, timestamp_for, value_for
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import PUSHED, shape
-from jjq.server.http.routing import ARROW, BINARY, BYTES, JSON, LINES, TEXT, Table, query
+from jjq.server.http.routing import ARROW, BINARY, BYTES, JSON, LINES, TEXT, RouteTable, query
 from jjq.server.http.state import if_any
 from jjq.server.operations.batches import check_batch, check_rows
 from jjq.server.operations.internals import store_time_us
 from jjq.server.operations.rights import check_may_write_as
 from jjq.server.settings import ServerSettings
 
-table = Table("Records")
+table = RouteTable("Records")
 _MAX_POSITIONS = 1000
 
 

@@ -29,7 +29,7 @@ from jjq.server.http.parameters import LAST_EVENT_ID, OFFSET, PARTITION, PARTITI
 from jjq.server.http.records import RecordEncoding, record_json, start_of
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import PAGE, RECORD, SEARCH
-from jjq.server.http.routing import ARROW, BINARY, BYTES, EVENTS, JSON, Table, query
+from jjq.server.http.routing import ARROW, BINARY, BYTES, EVENTS, JSON, RouteTable, query
 from jjq.server.http.sse import Stream, TopicSource
 from jjq.server.operations.avro_values import decoded_values
 from jjq.server.operations.browsing import Page, browse
@@ -38,7 +38,7 @@ from jjq.server.operations.limits import RESPONSE_BYTES
 from jjq.server.operations.rights import check_former_name
 from jjq.server.operations.search import search
 
-table = Table("Records")
+table = RouteTable("Records")
 
 _STARTS = (
     "An offset, -N for the last N records, `earliest`, `latest`, an ISO-8601 time with a zone, `-10 minutes`, "

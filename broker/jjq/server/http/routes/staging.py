@@ -17,11 +17,11 @@ from jjq.server.http.parameters import TARGET_PARTITION, TOPIC
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import shape
 from jjq.server.http.routes.push import arrow_body
-from jjq.server.http.routing import ARROW, BINARY, Table, query
+from jjq.server.http.routing import ARROW, BINARY, RouteTable, query
 from jjq.server.operations import staging
 from jjq.server.operations.batches import check_rows
 
-table = Table("Writers")
+table = RouteTable("Writers")
 
 
 @table.operation(

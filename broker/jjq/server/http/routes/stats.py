@@ -18,7 +18,7 @@ from jjq.server.http.records import instant
 from jjq.server.http.requests import Json, Request
 from jjq.server.http.responses import DAMAGE, HEALTH, OBJECTS, shape
 from jjq.server.http.routes.pipes import with_instant
-from jjq.server.http.routing import EVENTS, TEXT, Table, query
+from jjq.server.http.routing import EVENTS, TEXT, RouteTable, query
 from jjq.server.http.shared_call import in_own_thread
 from jjq.server.http.sse import Stream
 from jjq.server.operations.jobs import visible_jobs, visible_readers
@@ -26,7 +26,7 @@ from jjq.server.operations.json_rows import encode_json
 from jjq.server.operations.pipes import visible_pipes
 from jjq.server.operations.reports import hide_location
 
-table = Table("Monitoring")
+table = RouteTable("Monitoring")
 
 Result = TypeVar("Result")
 

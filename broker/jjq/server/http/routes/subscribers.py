@@ -20,11 +20,11 @@ from jjq.server.http.parameters import MAX_BYTES, TIMEOUT, TOPIC_FILTER, max_rec
 from jjq.server.http.records import instant, record_json
 from jjq.server.http.requests import Json, Request
 from jjq.server.http.responses import DAMAGE, PAGE, RECORDS, SUBSCRIBER, shape
-from jjq.server.http.routing import Table, path, query
+from jjq.server.http.routing import RouteTable, path, query
 from jjq.server.operations.internals import EngineSubscriber
 from jjq.server.operations.limits import pop_many, response_bytes
 
-table = Table("Subscribers")
+table = RouteTable("Subscribers")
 
 SUBSCRIBER_NAME = path("subscriber", "Subscriber name.", pattern=NAME)
 _LEGACY_CURSOR = re.compile(r"\d{1,4}:\d{1,19}:\d{1,19}(,\d{1,4}:\d{1,19}:\d{1,19})*", re.ASCII)  # up to 0.2.0

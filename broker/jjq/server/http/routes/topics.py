@@ -24,10 +24,10 @@ from jjq.server.http.parameters import TOPIC
 from jjq.server.http.records import instant
 from jjq.server.http.requests import Json, Request
 from jjq.server.http.responses import DAMAGE, OBJECTS, TOPIC_INFO, shape
-from jjq.server.http.routing import Table, query
+from jjq.server.http.routing import RouteTable, query
 from jjq.store import Store
 
-table = Table("Topics")
+table = RouteTable("Topics")
 
 
 def columns_of(columns: dict[str, str]) -> pa.Schema:

@@ -10,9 +10,9 @@ from jjq.server.http.errors import RequestError
 from jjq.server.http.records import instant
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import OBJECTS, shape
-from jjq.server.http.routing import Table, path
+from jjq.server.http.routing import RouteTable, path
 
-table = Table("Writers")
+table = RouteTable("Writers")
 
 
 @table.operation(

@@ -25,7 +25,7 @@ from jjq.server.kafka.groups.saved_groups import AnyGroup, SavedConsumerGroup, S
 from jjq.server.kafka.groups.subscriptions import TopicList, check_size
 from jjq.server.kafka.listeners import broker_addresses
 from jjq.server.kafka.messages import Reply, Request, assigned_partitions, subscribed_topics
-from jjq.server.kafka.state import Client, Nodes, State
+from jjq.server.kafka.state import Client, Nodes, ServerState
 from jjq.server.operations.internals import GroupState
 
 _KEY_TYPES = (0, 1)  # of FindCoordinator: a group and a transactional ID
@@ -53,7 +53,7 @@ def find_coordinator(client: Client, request: Request) -> Reply:
 class Coordinator:
     """Answers the requests about groups. Used from the event loop."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: ServerState) -> None:
         self._state = state
         self._groups = SavedGroups(state)
         self._catalog = self._groups.catalog

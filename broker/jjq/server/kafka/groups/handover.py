@@ -10,14 +10,14 @@ import contextlib
 import time
 from collections.abc import Collection
 
-from jjq.server.kafka.state import State, log
+from jjq.server.kafka.state import ServerState, log
 from jjq.server.operations.internals import Overtaken, Phase
 
 WAIT_S = 25.0  # clients wait 30 s for an assignment
 POLL_S = 0.1
 
 
-def is_held(state: State, group: str, partitions: Collection[tuple[str, int]], is_overdue: bool) -> bool:
+def is_held(state: ServerState, group: str, partitions: Collection[tuple[str, int]], is_overdue: bool) -> bool:
     """Whether transactions hold offsets of the partitions. If overdue, it also ends them for the next call. It blocks."""
     transactions = state.transactions
 
@@ -38,7 +38,7 @@ def is_held(state: State, group: str, partitions: Collection[tuple[str, int]], i
 
 
 def withheld(
-    state: State, group: str, withheld_since: dict[tuple[str, int], float], free_partitions: set[tuple[str, int]]
+    state: ServerState, group: str, withheld_since: dict[tuple[str, int], float], free_partitions: set[tuple[str, int]]
 ) -> set[tuple[str, int]]:
     """Return the partitions that the consumer protocol must grant later, and record when each began to wait."""
     unstable_partitions = free_partitions.intersection(state.transactions.unstable_offsets(group))

@@ -20,7 +20,7 @@ from jjq.server.kafka.groups.consumer_group import ConsumerGroup
 from jjq.server.kafka.groups.consumer_membership import from_state, to_membership
 from jjq.server.kafka.groups.group import STABLE, Application, Group, Member
 from jjq.server.kafka.messages import assigned_partitions
-from jjq.server.kafka.state import State
+from jjq.server.kafka.state import ServerState
 from jjq.server.operations.internals import GroupState, Membership, SavedMember, cluster_of, internals
 
 Result = TypeVar("Result")
@@ -242,7 +242,7 @@ AnyGroup = SavedGroup | SavedConsumerGroup
 class SavedGroups:
     """Keeps the groups that have members in memory. Used from the event loop."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: ServerState) -> None:
         self.state = state
         self.catalog = internals(state.store).groups
         self.active: dict[str, AnyGroup] = {}

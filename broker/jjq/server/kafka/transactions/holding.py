@@ -13,7 +13,7 @@ from jjq.format.sequences import Sequenced
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.state import Client
 from jjq.server.kafka.transactions.coordinator import change, fence_after_failover
-from jjq.server.kafka.transactions.transaction import Batch, Held, Transaction
+from jjq.server.kafka.transactions.transaction import Held, Transaction, TransactionBatch
 from jjq.server.operations.internals import Spill, StaleSpill, TransactionRow, store_time_us
 
 Write = tuple[Topic, int, Append]
@@ -50,7 +50,9 @@ def _buffer_writes(client: Client, name: str, writes: Sequence[Write]) -> list[K
         transactions.encode(topic_rows[topic.name], partition, request, now) for topic, partition, request in writes
     ]
     batches = [
-        Batch((topic.name, partition), request.sequenced or Sequenced(-1, -1, 0), request.rows, len(frame.data))
+        TransactionBatch(
+            (topic.name, partition), request.sequenced or Sequenced(-1, -1, 0), request.rows, len(frame.data)
+        )
         for (topic, partition, request), frame in zip(writes, frames, strict=True)
     ]
     spills: dict[object, Spill] = {}  # kept across attempts, so that small requests cannot starve an upload

@@ -23,7 +23,7 @@ Producer = tuple[int, int]  # its ID and epoch
 Serial = tuple[int, int, int]  # identifies one transaction
 
 
-class Batch(NamedTuple):
+class TransactionBatch(NamedTuple):
     partition: Partition
     sequenced: Sequenced
     records: int
@@ -158,7 +158,9 @@ class Transaction:
             transaction, held=record_counts, topics=sorted({topic for topic, _ in record_counts}) or self.topics
         )
 
-    def holding(self, batches: Iterable[Batch], max_bytes: int) -> tuple[Transaction, list[Held | KafkaError]]:
+    def holding(
+        self, batches: Iterable[TransactionBatch], max_bytes: int
+    ) -> tuple[Transaction, list[Held | KafkaError]]:
         """Accept, recognise or refuse each batch."""
         record_counts = dict(self.held)
         sequences = dict(self.sequences)

@@ -6,7 +6,7 @@ import threading
 import pytest
 
 import jjq
-from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of, read
+from jjq.engine.read import Loss, PartitionRead, PartitionRequest, WaitingRead, batches_of, read
 from tests.support.shared import LARGE
 
 
@@ -30,7 +30,9 @@ def test_each_position_gets_its_batch_end_loss_or_error(store):
     emptied.empty()
     store.delete_topic("deleted")
     offsets = [(deleted, 0), (full, 1), (full, 3), (full, 5), (full, 1 << 63), (emptied, 1)]
-    gone, records, end, beyond, far, expired = read([Wanted(topic, 0, offset, 0) for topic, offset in offsets])
+    gone, records, end, beyond, far, expired = read(
+        [PartitionRequest(topic, 0, offset, 0) for topic, offset in offsets]
+    )
     assert [each.has_news() for each in (gone, records, end, beyond, far, expired)] == [True, True, False, *[True] * 3]
     with pytest.raises(jjq.TopicDeleted):
         gone.read()
@@ -45,7 +47,9 @@ def test_a_batch_keeps_to_its_limits_but_has_at_least_one_record(store):
     topic = store.create_topic("t", compression=None)
     topic.push_many([bytes(1000)] * 100)
     limits = [{"rows": 7}, {"max_bytes": 10_000}, {"max_bytes": 1}]
-    by_rows, by_bytes, least = (each.read().num_rows for each in read([Wanted(topic, 0, 0, **each) for each in limits]))
+    by_rows, by_bytes, least = (
+        each.read().num_rows for each in read([PartitionRequest(topic, 0, 0, **each) for each in limits])
+    )
     assert (by_rows, least) == (7, 1)
     assert 5 <= by_bytes <= 15
 
@@ -53,7 +57,7 @@ def test_a_batch_keeps_to_its_limits_but_has_at_least_one_record(store):
 def test_records_that_expire_after_the_check_are_a_loss(store):
     topic = store.create_topic("t")
     topic.push(LARGE)
-    (part,) = read([Wanted(topic, 0, 0, 0)])
+    (part,) = read([PartitionRequest(topic, 0, 0, 0)])
     assert part.check() is None
     topic.empty()
     store.maintain(grace_us=0)
@@ -65,21 +69,21 @@ def test_records_that_expire_after_the_check_are_a_loss(store):
 def test_a_newer_schema_refreshes_the_handle(store):
     stale = store.create_topic("t", schema={"a": "int64"})
     store.alter_topic("t", add_columns={"b": "string"}).push({"a": 1, "b": "x"})
-    assert Part(Wanted(stale, 0, 0)).read().select(["a", "b"]).to_pylist() == [{"a": 1, "b": "x"}]
+    assert PartitionRead(PartitionRequest(stale, 0, 0)).read().select(["a", "b"]).to_pylist() == [{"a": 1, "b": "x"}]
 
 
 def test_batches_of_several_parts_come_in_order(store):
     topic = store.create_topic("t", partitions=3)
     for partition in range(3):
         topic.push(b"%d" % partition + LARGE, partition=partition)
-    found = batches_of(read([Wanted(topic, partition, 0) for partition in (2, 0, 1)]), ())
+    found = batches_of(read([PartitionRequest(topic, partition, 0) for partition in (2, 0, 1)]), ())
     assert [values(batch)[0][:1] for batches in found for batch in batches] == [b"2", b"0", b"1"]
 
 
 @pytest.mark.parametrize("how", ["sync", "async"])
 @pytest.mark.parametrize("event", ["push", "stop", "delete"])
 def test_a_wait_ends_early(store, how, event):
-    wanted = [Wanted(store.create_topic(name, partitions=2), 1, 0, 0) for name in "ab"]
+    wanted = [PartitionRequest(store.create_topic(name, partitions=2), 1, 0, 0) for name in "ab"]
 
     def attempt(wait):
         parts = reading.poll(wanted, 1 << 20, wait)

@@ -129,7 +129,7 @@ def test_records_that_arrive_between_two_partitions_checks_keep_their_order(stor
     source = source_of(store, partitions=2)
     push(source, {"id": 2, "v": 1}, timestamp=TIME)
     store.create_pipe("orders", "table", key="id")
-    offsets, checks = read.Part.offsets.fget, []
+    offsets, checks = read.PartitionRead.offsets.fget, []
 
     def late(part):
         if part.wanted.partition == 1 and part not in checks:
@@ -139,7 +139,7 @@ def test_records_that_arrive_between_two_partitions_checks_keep_their_order(stor
                 push(source, {"id": 1, "v": 2}, partition=1, timestamp=TIME + 2)
         return offsets(part)
 
-    monkeypatch.setattr(read.Part, "offsets", property(late))
+    monkeypatch.setattr(read.PartitionRead, "offsets", property(late))
     store.run_pipes()
     assert (progress(store), versions(store)) == (("running", 0, 3, 0), {1: 2, 2: 1})
 

@@ -113,7 +113,8 @@ def test_spark_tasks_fetch_only_their_parts(relayed, tmp_path, through_broker):
         server.stop(30)
     assert store.stats()["hot"]["segments"] == []  # the broker read nothing
     ranges = {
-        f"bytes={part.start}-{part.start + part.length - 1}" for part in map(packs.part_of, map(staged_key, staged))
+        f"bytes={part.start}-{part.start + part.length - 1}"
+        for part in map(packs.locate_member, map(staged_key, staged))
     }
     assert Counter(each.headers["Range"] for each in relay.requests if ".pack" in each.path) == {None: 4} | Counter(
         ranges
@@ -127,7 +128,7 @@ def test_parts_are_arrow_files_and_each_topic_has_its_own_pack(store, objects):
     assert [each.suffix for each in objects()] == [".pack"] * 2
     assert len({each.uuid[:8] for each in staged}) == 8
     for each in topics[0].segments():
-        part = packs.part_of(each.path)
+        part = packs.locate_member(each.path)
         (path,) = (path for path in objects() if part.pack.endswith(path.name))
         table = pa.ipc.open_file(path.read_bytes()[part.start :][: part.length]).read_all()
         assert table["value"].to_pylist() == values(topics[0], partitions=[each.partition])

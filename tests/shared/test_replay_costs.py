@@ -8,7 +8,7 @@ import pytest
 
 import jjq
 from jjq.base.environment import DISK_CACHE_BYTES
-from jjq.engine.read import Part, Wanted
+from jjq.engine.read import PartitionRead, PartitionRequest
 from jjq.storage import decoded_cache, disk_cache
 from jjq.storage.disk_cache import DISK
 from tests.support.layouts import fetches
@@ -46,7 +46,7 @@ def fetching(_, topic):
     for _ in range(COUNT // 2000):
         for partition, start in enumerate(positions):
             while (at := positions[partition]) < start + 2000:
-                batch = Part(Wanted(topic, partition, at, rows=start + 2000 - at)).read()
+                batch = PartitionRead(PartitionRequest(topic, partition, at, rows=start + 2000 - at)).read()
                 assert pa.table(batch.select(ROWS.column_names)) == ROWS.slice(at, len(batch))
                 positions[partition] += len(batch)
         yield

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from jjq.engine.read import WaitingRead, Wanted, read
+from jjq.engine.read import PartitionRequest, WaitingRead, read
 from jjq.postgres import notifications
 from jjq.storage.following.follower import Wait
 from tests.support.costs import counting
@@ -32,7 +32,7 @@ def test_a_read_of_many_topics_takes_two_statements(shared):
         store.create_topic(f"t{number}", partitions=2).push(b"%d" % number, partition=1)
     topics = shared.open().engine.topics_named({f"t{number}" for number in range(50)})
     with counting() as costs:
-        parts = read([Wanted(topic, partition, 0, 0) for topic in topics for partition in (0, 1)], 1 << 20)
+        parts = read([PartitionRequest(topic, partition, 0, 0) for topic in topics for partition in (0, 1)], 1 << 20)
         found = list(map(values, parts))
     assert found == [each for topic in topics for each in ([], [topic.name[1:].encode()])]
     assert costs.round_trips == 2
@@ -40,7 +40,7 @@ def test_a_read_of_many_topics_takes_two_statements(shared):
 
 def test_idle_reads_share_one_statement(shared, monkeypatch):
     store = shared.open()
-    wanted = [Wanted(store.create_topic(f"t{number}"), 0, 0, 0) for number in range(20)]
+    wanted = [PartitionRequest(store.create_topic(f"t{number}"), 0, 0, 0) for number in range(20)]
     monkeypatch.setattr(notifications.Notifications, "add", lambda *_: None)  # LISTEN would wake them all once
     monkeypatch.setattr(store.context.coordinator.notifications, "poll_s", 3600)
     _listener = following(store, wanted)
@@ -58,7 +58,7 @@ def test_idle_reads_share_one_statement(shared, monkeypatch):
 @pytest.mark.parametrize("change", ["push", "delete"])
 def test_the_last_poll_sees_an_earlier_change_whose_notification_was_lost(shared, monkeypatch, change):
     store, other = shared.open(), shared.open()
-    wanted = [Wanted(store.create_topic("t"), 0, 0, 0)]
+    wanted = [PartitionRequest(store.create_topic("t"), 0, 0, 0)]
     monkeypatch.setattr(notifications.Notifications, "_flush", lambda _: None)
     _listener = following(store, wanted)
     other.topic("t").push(b"a") if change == "push" else other.delete_topic("t")
@@ -71,7 +71,7 @@ def test_the_last_poll_sees_an_earlier_change_whose_notification_was_lost(shared
 
 def test_a_push_from_another_process_ends_the_wait(shared):
     store, other = shared.open(), shared.open()
-    wanted = [Wanted(store.create_topic(name), 0, 0, 0) for name in "ab"]
+    wanted = [PartitionRequest(store.create_topic(name), 0, 0, 0) for name in "ab"]
     _listener = following(store, wanted)
     pushing = threading.Timer(0.05, other.topic("b").push, [b"x"])
     pushing.start()

@@ -6,7 +6,7 @@ import pytest
 
 import jjq
 from jjq.directory import plain_lengths
-from jjq.engine.read import Wanted, read
+from jjq.engine.read import PartitionRequest, read
 from jjq.format.sealed import SealedReader
 from tests.support.cold import maintain, values
 from tests.support.space import commit, noise, push_and_roll, repetitive
@@ -77,7 +77,7 @@ def test_small_fetches_keep_their_budget_and_decompress_a_batch_once(store):
     fetched = []
     with mock.patch.object(SealedReader, "batch", autospec=True, side_effect=SealedReader.batch) as decode:
         while len(fetched) < len(records):
-            (part,) = read([Wanted(topic, 0, len(fetched), max_bytes=50_000)])
+            (part,) = read([PartitionRequest(topic, 0, len(fetched), max_bytes=50_000)])
             batch = next(part.batches(metadata=()))
             assert batch.nbytes < 75_000
             fetched += batch["value"].to_pylist()

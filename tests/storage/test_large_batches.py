@@ -7,7 +7,7 @@ import pytest
 
 import jjq
 from jjq.columns.compute import arange
-from jjq.engine.read import Part, Wanted
+from jjq.engine.read import PartitionRead, PartitionRequest
 from jjq.format.sealed import SealedReader
 
 ROWS = 64_000  # about 14 MiB
@@ -54,7 +54,7 @@ def test_consumers_decode_each_batch_once(store, decoded):
     topic, positions = fill(store, partitions=2, filled=2), [0, 0]
     while positions[0] < ROWS:
         for partition, at in enumerate(positions):
-            batch = Part(Wanted(topic, partition, at, rows=3000)).read()
+            batch = PartitionRead(PartitionRequest(topic, partition, at, rows=3000)).read()
             assert batch["n"] == batch["_offset"] == arange(at, at + len(batch))
             positions[partition] += len(batch)
     assert decoded.call_count == 2

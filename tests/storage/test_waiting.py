@@ -8,7 +8,7 @@ import pytest
 
 import jjq
 from jjq.base.blocking import WouldBlock
-from jjq.engine.read import WaitingRead, Wanted
+from jjq.engine.read import PartitionRequest, WaitingRead
 from jjq.storage.following.follower import Wait
 from jjq.storage.following.waiting import Waiting
 from jjq.system import notification
@@ -64,11 +64,11 @@ def test_a_read_listens_to_the_partitions_of_its_latest_poll(store):
     old, new = store.create_topic("old"), store.create_topic("new")
 
     def attempt(wait):
-        reading.poll([Wanted(new, 0, 0)], 1, wait)
+        reading.poll([PartitionRequest(new, 0, 0)], 1, wait)
         return [follower.key for follower in store.context.followers.all()]
 
     with WaitingRead(store.context, 3600) as reading:
-        reading.poll([Wanted(old, 0, 0)], 1, reading.next_attempt())
+        reading.poll([PartitionRequest(old, 0, 0)], 1, reading.next_attempt())
         assert asyncio.run(reading.until_in_thread(attempt)) == [(new.id, 0)]
 
 

@@ -6,7 +6,7 @@ import random
 import pyarrow as pa
 
 from jjq.engine.consume.feed import Feed
-from jjq.engine.read import Wanted, read
+from jjq.engine.read import PartitionRequest, read
 from jjq.server.operations.browsing import browse
 
 PARTITIONS = 100
@@ -68,7 +68,7 @@ def fetches(store, topic):
     """Read as pipes and Kafka's consumers do."""
     positions = dict.fromkeys(range(topic.partitions), 0)
     while positions:
-        for part in read([Wanted(topic, *position, max_bytes=256 << 10) for position in positions.items()]):
+        for part in read([PartitionRequest(topic, *position, max_bytes=256 << 10) for position in positions.items()]):
             batch = part.read()
             if batch is None:
                 del positions[part.wanted.partition]

@@ -24,8 +24,8 @@ from jjq.catalog.leases import (
     LeaseState,
     Mark,
     lease_of,
-    part_of,
     runs,
+    subset_of,
     waiting_lease,
 )
 from jjq.catalog.meta_keys import Meta, Owner, owned_by
@@ -311,7 +311,7 @@ class ChannelState:
             lease.due = due
             lease.reason = reason
             changes.save(lease)
-            yield part_of(bitmap, bits, shift), lease
+            yield subset_of(bitmap, bits, shift), lease
             return
         for run_start, run_end in runs(bits):
             run = ((1 << (run_end - run_start)) - 1) << run_start
@@ -331,7 +331,7 @@ class ChannelState:
             changes.add(new_lease)
             lease.done |= run
             lease.pending -= run_end - run_start
-            yield part_of(bitmap, run, shift), new_lease
+            yield subset_of(bitmap, run, shift), new_lease
         if bits:
             changes.save(lease)
 

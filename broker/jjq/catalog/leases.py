@@ -469,7 +469,7 @@ class LeaseChanges:
     def finish(self, lease: Lease, mark: Mark, now: int) -> int:
         """Finishes records of a lease. Returns the bits of the mark that were unfinished."""
         bits = mark.within(lease)
-        finished_bits = part_of(mark, bits, lease.start - mark.base).bits
+        finished_bits = subset_of(mark, bits, lease.start - mark.base).bits
         lease.done |= bits
         lease.pending -= bits.bit_count()
         self.save(lease)
@@ -555,7 +555,7 @@ def runs(bits: int) -> Iterator[tuple[int, int]]:
         start = end
 
 
-def part_of(mark: Mark, bits: int, shift: int) -> Mark:
+def subset_of(mark: Mark, bits: int, shift: int) -> Mark:
     """Returns the subset of `mark` selected by `bits`, which are relative to its lease."""
     shifted_bits = bits << shift if shift >= 0 else bits >> -shift
     return Mark(mark.lease, mark.attempts, mark.partition, mark.base, shifted_bits)

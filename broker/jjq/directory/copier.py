@@ -40,7 +40,7 @@ class DirectoryCopier:
                 source = sealed_path(self._sink.location(source_id, file.partition), file.source.uuid)
                 if self._link(source, file):
                     linked_files.append(file)
-                elif file.source.key is not None and packs.part_of(file.source.key) is None:
+                elif file.source.key is not None and packs.locate_member(file.source.key) is None:
                     evicted_files.append(replace(file, key=cold.staged_key(file)))
             with files.translated("sync", self._root / layout.TOPICS):  # the contents are durable already
                 sync_all([Directory(self._path(file).parent) for file in linked_files])

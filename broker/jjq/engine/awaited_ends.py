@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from jjq.engine.read import Part, WaitingRead, Wanted
+from jjq.engine.read import PartitionRead, PartitionRequest, WaitingRead
 from jjq.engine.topic_log import open_topic
 from jjq.model import check_named
 from jjq.storage.context import Context
@@ -28,7 +28,7 @@ class _PartitionWatch:
                 raise context.catalog.deleted(topic_id)
         self.listener = context.listen_to(lambda: partitions)
 
-    def has_moved(self, parts: Sequence[Part]) -> bool:
+    def has_moved(self, parts: Sequence[PartitionRead]) -> bool:
         """Raises TopicDeleted also for a replaced topic, whose ends never move. A live part still has its name."""
         for topic_id in {part.wanted.topic.id for part in parts if not part.is_live}:
             row = self._context.topic_row(topic_id)
@@ -37,7 +37,7 @@ class _PartitionWatch:
         return _have_moved(parts)
 
 
-def _have_moved(parts: Sequence[Part]) -> bool:
+def _have_moved(parts: Sequence[PartitionRead]) -> bool:
     return any(part.offsets.end != part.wanted.offset for part in parts)
 
 
@@ -55,7 +55,9 @@ class AwaitedEnds:
         watch = self._watches.setdefault(partitions, watch)
         watch.used_at = time.monotonic() + seconds
         watch.listener.arm()
-        positions = [Wanted(watch.topics[topic_id], partition, end, rows=0) for topic_id, partition, end in ends]
+        positions = [
+            PartitionRequest(watch.topics[topic_id], partition, end, rows=0) for topic_id, partition, end in ends
+        ]
         with WaitingRead(self._context, seconds) as waiting:
             return _have_moved(waiting.parts(positions, 1, watch.has_moved))
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import pyarrow as pa
 
 from jjq.columns.records import METADATA
-from jjq.engine.read import Loss, Part
+from jjq.engine.read import Loss, PartitionRead
 from jjq.errors import JjqError
 from jjq.format.type_index import Matcher
 from jjq.model import Slice
@@ -15,7 +15,9 @@ from jjq.model import Slice
 _NEAR_ROWS = 4096  # matches this close are read together
 
 
-def read_matching(part: Part, column: str, matches: Matcher, max_bytes: int) -> tuple[list[pa.RecordBatch], int] | Loss:
+def read_matching(
+    part: PartitionRead, column: str, matches: Matcher, max_bytes: int
+) -> tuple[list[pa.RecordBatch], int] | Loss:
     """The matching records with METADATA, and the offset at which the search stopped.
 
     Sealed batches without a match are skipped, and away from the matches only `column` is read. An error is raised only

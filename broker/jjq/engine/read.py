@@ -1,6 +1,6 @@
 """Reads from positions in a log, for subscribers, channels, pipes, Kafka's fetches and HTTP's polls and streams.
 
-`read` takes positions in any topics and partitions, and returns a `Part` for each. A part has its partition's offsets,
+`read` takes positions in any topics and partitions, and returns a `PartitionRead` for each. A part has its partition's offsets,
 and gives a batch, nothing at the end of the log, or a `Loss`. `WaitingRead` repeats a read until something arrives.
 A caller that accepts gaps in the offsets can have a partition's base too, as the beginning of its log.
 
@@ -43,10 +43,10 @@ _POLL_S = 0.05  # without notifications
 Result = TypeVar("Result")
 
 
-class Wanted(NamedTuple):
+class PartitionRequest(NamedTuple):
     """A position to read from, and the limits of its batch. Without a lineage, reused offsets go unnoticed.
 
-    `with_base` makes `Part.batches` give the rows of the partition's base, where the position would have expired.
+    `with_base` makes `PartitionRead.batches` give the rows of the partition's base, where the position would have expired.
     """
 
     topic: Topic
@@ -69,13 +69,13 @@ class Loss(NamedTuple):
     error: DataLoss
 
 
-class Part:
+class PartitionRead:
     """The result for one position. Its members raise TopicDeleted, DamagedSegment or StoreError for it alone."""
 
     __slots__ = ("_bases", "_name", "_offsets", "_slices", "max_bytes", "position", "reader", "wanted")
     is_live = False
 
-    def __init__(self, wanted: Wanted, pinned: LogReader | None = None) -> None:
+    def __init__(self, wanted: PartitionRequest, pinned: LogReader | None = None) -> None:
         self.wanted = wanted
         self.max_bytes = wanted.max_bytes
         self.reader = pinned or log_reader(wanted.topic)
@@ -267,13 +267,13 @@ class Part:
         return self.reader.read(slices, self.schema(slices), METADATA, max_bytes, cache=cache)
 
 
-class LivePart(Part):
+class LivePartitionRead(PartitionRead):
     """A part whose offsets and records come from the partition's follower. Only its `slices` need the store."""
 
     __slots__ = ("recent",)
     is_live = True
 
-    def __init__(self, wanted: Wanted, unread: Unread) -> None:
+    def __init__(self, wanted: PartitionRequest, unread: Unread) -> None:
         super().__init__(wanted)
         self._offsets = unread.offsets
         self._name = wanted.topic.name
@@ -308,8 +308,8 @@ def rewound(topic: Topic, partition: int, offset: int, resume: int) -> Loss:
 
 
 def read(
-    wanted: Sequence[Wanted], max_bytes: int = MAX_INT, *, max_rows: int = MAX_INT, wait: Wait | None = None
-) -> list[Part]:
+    wanted: Sequence[PartitionRequest], max_bytes: int = MAX_INT, *, max_rows: int = MAX_INT, wait: Wait | None = None
+) -> list[PartitionRead]:
     """A part for each position, all in one store. Raises StoreError.
 
     Where records are fetched at once, the parts that have any share `max_bytes`, and those after the first `max_rows`
@@ -319,7 +319,7 @@ def read(
     live_parts = {} if wait is None else _live_parts(wanted, wait)
     store_positions = [position for number, position in enumerate(wanted) if number not in live_parts]
     store_parts = map(
-        Part,
+        PartitionRead,
         store_positions,
         pin_readers([(log_reader(position.topic), _offset_range(position)) for position in store_positions]),
     )
@@ -349,23 +349,27 @@ def read(
     return parts
 
 
-def _live_parts(wanted: Sequence[Wanted], wait: Wait) -> dict[int, Part]:
+def _live_parts(wanted: Sequence[PartitionRequest], wait: Wait) -> dict[int, PartitionRead]:
     positions = [(request.topic.row, request.partition, request.offset, request.lineage) for request in wanted]
     unread_tails = context_of(wanted[0].topic).followers.unread(positions, wait) if wanted else ()
     return {
-        number: LivePart(wanted[number], unread) for number, unread in enumerate(unread_tails) if unread is not None
+        number: LivePartitionRead(wanted[number], unread)
+        for number, unread in enumerate(unread_tails)
+        if unread is not None
     }
 
 
-def _offset_range(wanted: Wanted) -> OffsetRange:
+def _offset_range(wanted: PartitionRequest) -> OffsetRange:
     start = min(wanted.offset, MAX_INT)  # a client may send any offset
     return OffsetRange(wanted.partition, start, start + wanted.rows)
 
 
-def batches_of(parts: Sequence[Part], metadata: Sequence[str]) -> Iterator[Iterator[pa.RecordBatch] | Loss | JjqError]:
-    """`Part.batches`, or its error, for each part in turn. The requests for archived records overlap."""
+def batches_of(
+    parts: Sequence[PartitionRead], metadata: Sequence[str]
+) -> Iterator[Iterator[pa.RecordBatch] | Loss | JjqError]:
+    """`PartitionRead.batches`, or its error, for each part in turn. The requests for archived records overlap."""
 
-    def start(part: Part) -> Iterator[pa.RecordBatch] | Loss | JjqError:
+    def start(part: PartitionRead) -> Iterator[pa.RecordBatch] | Loss | JjqError:
         try:
             return part.batches(None, metadata)
         except JjqError as error:
@@ -380,7 +384,7 @@ def batches_of(parts: Sequence[Part], metadata: Sequence[str]) -> Iterator[Itera
     return overlapped(start, parts) if archived_count > 1 else map(start, parts)
 
 
-def _have_news(parts: Sequence[Part]) -> bool:
+def _have_news(parts: Sequence[PartitionRead]) -> bool:
     return any(part.has_news() for part in parts)
 
 
@@ -392,7 +396,7 @@ class WaitingRead(Waiting):
     """
 
     def __init__(self, context: Context, seconds: float) -> None:
-        positions = self._wanted = list[Wanted]()
+        positions = self._wanted = list[PartitionRequest]()
         listener = context.listen_to(lambda: [(position.topic.id, position.partition) for position in positions])
         super().__init__(listener, seconds, _POLL_S)
         self._may_wait = seconds > 0
@@ -405,17 +409,20 @@ class WaitingRead(Waiting):
         self._listener.close()
 
     def parts(
-        self, wanted: Sequence[Wanted], max_bytes: int, suffice: Callable[[list[Part]], bool] = _have_news
-    ) -> list[Part]:
+        self,
+        wanted: Sequence[PartitionRequest],
+        max_bytes: int,
+        suffice: Callable[[list[PartitionRead]], bool] = _have_news,
+    ) -> list[PartitionRead]:
         """Returns as soon as the parts `suffice`, and otherwise at the end of the wait."""
 
-        def attempt(wait: Wait) -> list[Part]:
+        def attempt(wait: Wait) -> list[PartitionRead]:
             parts = self.poll(wanted, max_bytes, wait)
             return parts if suffice(parts) or wait.is_last else []
 
         return self.until(attempt) if self.left_s else attempt(self.next_attempt())
 
-    def poll(self, wanted: Sequence[Wanted], max_bytes: int, wait: Wait) -> list[Part]:
+    def poll(self, wanted: Sequence[PartitionRequest], max_bytes: int, wait: Wait) -> list[PartitionRead]:
         self._wanted[:] = wanted
         if self._should_arm:
             super()._arm()

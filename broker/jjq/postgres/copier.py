@@ -21,7 +21,7 @@ class PostgresCopier:
         self._bucket = bucket
 
     def copy(self, source_id: str, wanted: Sequence[KeptFile]) -> list[KeptFile]:
-        unpacked_files = [file for file in wanted if packs.part_of(file.source.key) is None]
+        unpacked_files = [file for file in wanted if packs.locate_member(file.source.key) is None]
         copies = unpacked_files + self._members_of_complete_packs(wanted)
         if not copies:
             return []
@@ -45,14 +45,14 @@ class PostgresCopier:
         """Returns the files that fill a pack, as members of new packs. Other packs may hold removed values."""
         members_by_pack: dict[str, dict[int, KeptFile]] = {}
         for file in files:
-            if (member := packs.part_of(file.source.key)) is not None:
+            if (member := packs.locate_member(file.source.key)) is not None:
                 members_by_pack.setdefault(member.pack, {})[member.start] = file
         sizes = self._bucket.objects().sizes(members_by_pack) if members_by_pack else {}
         return [
             file
             for pack, members in members_by_pack.items()
             if sum(member.length for member in members.values()) == sizes[pack]
-            for file in packs.as_parts([members[start] for start in sorted(members)])
+            for file in packs.as_members([members[start] for start in sorted(members)])
         ]
 
     def committed(self, copies: Sequence[KeptFile]) -> None:

@@ -67,7 +67,7 @@ class Bucket:
         """Like `upload`, but small files share packs if the store's format allows. Returns those by their former IDs."""
         groups = packs.groups(staged)
         members = {
-            file.uuid: member for group in groups for file, member in zip(group, packs.as_parts(group), strict=True)
+            file.uuid: member for group in groups for file, member in zip(group, packs.as_members(group), strict=True)
         }
         stored_files = [members.get(file.uuid, file) for file in staged]
         keys = _keys_by_id(stored_files)

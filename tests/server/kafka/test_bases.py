@@ -7,7 +7,7 @@ import pytest
 from confluent_kafka import OFFSET_BEGINNING, TopicPartition
 
 from jjq.engine.maintenance.run import Maintenance
-from jjq.engine.read import Wanted, read
+from jjq.engine.read import PartitionRequest, read
 from jjq.server.kafka.codes import Code
 from jjq.server.kafka.configs import SET
 from tests.support.costs import counting
@@ -75,7 +75,7 @@ def test_a_read_continues_in_the_base_that_replaces_its_own(broker):
     topic = compacted(broker.store)
     topic.push_many([b"1", b"2"], keys=["a", "b"])
     pass_history(broker.store)
-    (part,) = read([Wanted(topic, 0, 0, with_base=True)])
+    (part,) = read([PartitionRequest(topic, 0, 0, with_base=True)])
     assert part.base.end == 2
     topic.push_many([b"3", None], keys=["c", "a"])
     pass_history(broker.store)
@@ -101,7 +101,7 @@ def test_the_parts_of_a_read_share_one_query_for_their_bases(shared):
     pass_history(store)
     for _ in range(2):  # the first opens the files
         with counting() as costs:
-            parts = read([Wanted(topic, each, 0, with_base=True) for each in range(8)])
+            parts = read([PartitionRequest(topic, each, 0, with_base=True) for each in range(8)])
             assert sum(len(rows) for each in parts for rows in each.batches()) == 80
     assert costs.round_trips == 2
 

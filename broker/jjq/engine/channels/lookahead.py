@@ -12,7 +12,7 @@ from jjq.catalog.leases import Lease, Offer
 from jjq.columns.buffers import integers
 from jjq.columns.deferral import deferred_rows
 from jjq.columns.records import bytes_of, max_bytes_of, to_records
-from jjq.engine.read import MAX_ROWS, Part, Wanted, read
+from jjq.engine.read import MAX_ROWS, PartitionRead, PartitionRequest, read
 from jjq.engine.topic_log import context_of
 from jjq.format.sealed import BATCH_BYTES
 from jjq.model import LogPosition, Record
@@ -55,11 +55,11 @@ class Lookahead:
         self._due_times = {}
         self._sizes = {}
 
-    def wanted(self, position: LogPosition, rows: int, read_ahead_bytes: int) -> Wanted:
+    def wanted(self, position: LogPosition, rows: int, read_ahead_bytes: int) -> PartitionRequest:
         """The next read from a position. It exceeds `read_ahead_bytes` only for the `rows` that are needed now."""
         max_bytes = min(BATCH_BYTES, max(read_ahead_bytes, rows * self._row_bytes))
         max_rows = max(16, min(MAX_ROWS, max_bytes // self._row_bytes))
-        return Wanted(self._topic, self.partition, *position, max_rows, min(BATCH_BYTES, 2 * max_bytes))
+        return PartitionRequest(self._topic, self.partition, *position, max_rows, min(BATCH_BYTES, 2 * max_bytes))
 
     def fill(self, position: LogPosition, batch: pa.RecordBatch) -> None:
         """Buffers the rows that were read from a position."""
@@ -118,13 +118,15 @@ def rows_at(topic: Topic, runs: Iterable[tuple[int, Sequence[int]]]) -> list[Ite
     """For each partition and its ascending offsets, the rows with METADATA. Missing rows are omitted."""
     grouped_runs = [(partition, list(_group_nearby_offsets(offsets))) for partition, offsets in runs]
     requests = [
-        Wanted(topic, p, group[0], rows=group[-1] + 1 - group[0]) for p, groups in grouped_runs for group in groups
+        PartitionRequest(topic, p, group[0], rows=group[-1] + 1 - group[0])
+        for p, groups in grouped_runs
+        for group in groups
     ]
     reads = iter(read(requests, _FETCH_BYTES))
     return [_select_rows([(group, next(reads)) for group in groups]) for _, groups in grouped_runs]
 
 
-def _select_rows(groups: Sequence[tuple[list[int], Part]]) -> Iterator[pa.RecordBatch]:
+def _select_rows(groups: Sequence[tuple[list[int], PartitionRead]]) -> Iterator[pa.RecordBatch]:
     for offsets, group_read in groups:
         offset_set = set(offsets)
         for batch in group_read.read_surviving():

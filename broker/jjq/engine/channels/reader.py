@@ -15,7 +15,7 @@ from jjq.catalog.leases import Address, Grant, Lease, Mark, Offer
 from jjq.columns.records import bytes_of, to_records
 from jjq.engine.channels.live_offers import LiveOffer, live_offer
 from jjq.engine.channels.lookahead import Lookahead, rows_at
-from jjq.engine.read import Loss, Part, read
+from jjq.engine.read import Loss, PartitionRead, read
 from jjq.engine.redaction_state import RedactionWatch
 from jjq.engine.topic_log import context_of, log_reader
 from jjq.errors import ChannelNotFound, JjqError, ObjectStoreUnavailable, StoreClosed, StoreError, TopicDeleted
@@ -136,7 +136,7 @@ class ChannelReader:
         rows = size = 0
         count = len(self._lookaheads)
         order = self._lookaheads[self._first_partition :] + self._lookaheads[: self._first_partition]
-        reads_by_partition: dict[int, Part] | None = None
+        reads_by_partition: dict[int, PartitionRead] | None = None
         if self._channel.ordered:  # it delivers one record of a key at a time
             wanted_rows *= log_reader(self._topic).source.read_ahead.ordered_surplus
         step = 0
@@ -176,13 +176,13 @@ class ChannelReader:
         self._first_partition = (self._first_partition + 1) % count
         return offers, error
 
-    def _read_ahead(self, lookahead: Lookahead, pending_read: Part | None, wanted_rows: int) -> bool:
+    def _read_ahead(self, lookahead: Lookahead, pending_read: PartitionRead | None, wanted_rows: int) -> bool:
         """Reads ahead from the channel's position. Returns False at the end of the partition."""
         partition = lookahead.partition
         while True:
             position = offset, lineage = self._positions[partition]
             if pending_read is None or (pending_read.wanted.offset, pending_read.wanted.lineage) != position:
-                pending_read = Part(lookahead.wanted(position, wanted_rows, self._cache.read_ahead_bytes()))
+                pending_read = PartitionRead(lookahead.wanted(position, wanted_rows, self._cache.read_ahead_bytes()))
             outcome: pa.RecordBatch | Loss | None = pending_read.check()
             if outcome is None and pending_read.offsets.lineage <= lineage:
                 if lookahead.rows_from(position) >= pending_read.offsets.end - offset:

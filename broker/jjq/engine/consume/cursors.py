@@ -26,7 +26,7 @@ def resolve_positions(
 ) -> dict[int, LogPosition]:
     """The offset and lineage of a start in each partition. Raises OffsetOutOfRange, or DataLoss if it has expired.
 
-    `with_base` is for a consumer that reads with `Wanted.with_base`.
+    `with_base` is for a consumer that reads with `PartitionRequest.with_base`.
     """
     bounds = {offsets.partition: offsets for offsets in topic.offsets()}
     offsets = topic.resolve(start, partitions=list(bounds))

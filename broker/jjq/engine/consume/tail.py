@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 import pyarrow as pa
 
 from jjq.api.topic import Topic
-from jjq.engine.read import LivePart, Loss, WaitingRead, Wanted
+from jjq.engine.read import LivePartitionRead, Loss, PartitionRequest, WaitingRead
 from jjq.errors import JjqError
 from jjq.format.sealed import BATCH_BYTES
 from jjq.model import LogPosition, Slice
@@ -29,7 +29,7 @@ def tail(
 
     It ends early at an error or loss, or if the record before a place is gone. A planned read then tells the reason.
     """
-    requests = {partition: Wanted(topic, partition, *position) for partition, position in places.items()}
+    requests = {partition: PartitionRequest(topic, partition, *position) for partition, position in places.items()}
     shown_version = -1
     with WaitingRead(context, seconds) as waiting_read, contextlib.suppress(JjqError):
         while waiting_read.left_s:
@@ -41,10 +41,14 @@ def tail(
                 ):
                     return
                 partition, lineage = part.wanted.partition, part.offsets.lineage
-                slices = [] if isinstance(part, LivePart) and part.recent[-1].version <= shown_version else part.slices
+                slices = (
+                    []
+                    if isinstance(part, LivePartitionRead) and part.recent[-1].version <= shown_version
+                    else part.slices
+                )
                 shown_version = max(
                     [shown_version, *(log_slice.segment.schema_version for log_slice in slices if log_slice.segment)]
                 )
                 for batch in batches:
                     yield partition, LogPosition(part.position, lineage), slices, batch
-                requests[partition] = Wanted(topic, partition, part.position, lineage)
+                requests[partition] = PartitionRequest(topic, partition, part.position, lineage)

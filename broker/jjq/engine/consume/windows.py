@@ -12,7 +12,7 @@ from jjq.api.topic import Topic
 from jjq.base.checks import MAX_INT
 from jjq.columns.records import METADATA, plain_records, to_records
 from jjq.engine.consume.live import LiveRecords
-from jjq.engine.read import MAX_ROWS, Loss, Part, Wanted, read
+from jjq.engine.read import MAX_ROWS, Loss, PartitionRead, PartitionRequest, read
 from jjq.engine.topic_log import context_of, log_reader
 from jjq.model import Record
 from jjq.storage.cache import SegmentPins
@@ -45,7 +45,9 @@ class Window:
     wants_prefetch: bool = False  # the next take should start a prefetch
     at_end: bool = False  # `ready` reached the end of the partition when it was read
     crossed: bool = False  # the read-ahead includes segments other than the active one
-    part: Part | None = None  # from the last refresh; once it is used up, the window stays empty until the next one
+    part: PartitionRead | None = (
+        None  # from the last refresh; once it is used up, the window stays empty until the next one
+    )
     charged_to: DecodedCache | None = None  # the cache that counts the read-ahead
 
     def has_records(self) -> bool:
@@ -123,8 +125,8 @@ class WindowReader:
         window.ready.extend(records)
         self._pin_active(window)
 
-    def _read_request(self, window: Window, max_bytes: int) -> Wanted:
-        return Wanted(self._topic, window.partition, window.offset, window.lineage, window.rows, max_bytes)
+    def _read_request(self, window: Window, max_bytes: int) -> PartitionRequest:
+        return PartitionRequest(self._topic, window.partition, window.offset, window.lineage, window.rows, max_bytes)
 
     def _decode(self, window: Window, rows: int) -> bool:
         while window.batch is not None and not window.ready:
@@ -188,14 +190,14 @@ class WindowReader:
                 return self._buffer(window, live_batch, self._window_bytes)
         # Adding partitions closes all active files, so every reader passes here afterwards.
         self.may_have_grown = True
-        part = Part(self._read_request(window, min(self._window_bytes, self._cache.read_ahead_bytes())))
+        part = PartitionRead(self._read_request(window, min(self._window_bytes, self._cache.read_ahead_bytes())))
         part.offsets  # noqa: B018 - opens the active file
         if not self._is_on_checked_file(window) and (active_segments := reader.live.segments(partition)):
             window.checked, window.file = False, active_segments[0].uuid
-            part = Part(part.wanted)  # the lineage must be read after the file is noted
+            part = PartitionRead(part.wanted)  # the lineage must be read after the file is noted
         return self._read(window, part)
 
-    def _read(self, window: Window, part: Part) -> bool:
+    def _read(self, window: Window, part: PartitionRead) -> bool:
         """Buffers a part's batch. Returns False if there is none, and raises DataLoss."""
         # Later archived segments are left to prefetching, which a peek does not start.
         outcome = part.read(self._columns, max_objects=1, pins=self._pins)

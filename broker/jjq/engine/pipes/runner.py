@@ -20,7 +20,7 @@ from jjq.decoding.values import reason_of
 from jjq.engine.pipes import rebuild
 from jjq.engine.pipes.order import SourceBatch, counts, merged
 from jjq.engine.pipes.worker import METADATA, Worker
-from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of, read
+from jjq.engine.read import Loss, PartitionRead, PartitionRequest, WaitingRead, batches_of, read
 from jjq.engine.topic_log import open_topic
 from jjq.errors import InvalidArgument, JjqError, TopicDeleted, TopicInUse
 from jjq.model import LogPosition
@@ -57,7 +57,7 @@ class _Active:
         self.failed = False
         self.backoff = Backoff(0.2, 10.0)
 
-    def wanted(self) -> list[Wanted]:
+    def wanted(self) -> list[PartitionRequest]:
         """Returns what to read from each partition. During a backlog, busier partitions get more bytes."""
         shares = self.shares or Counter(self.partitions)
         bytes_per_share = _PIPE_BYTES / shares.total()
@@ -66,7 +66,9 @@ class _Active:
             progress = self.worker.at(partition)
             size = max(int(bytes_per_share * shares[partition]), _MIN_PARTITION_BYTES)
             requests.append(
-                Wanted(self.source, partition, progress.offset, progress.lineage, max_bytes=size, with_base=True)
+                PartitionRequest(
+                    self.source, partition, progress.offset, progress.lineage, max_bytes=size, with_base=True
+                )
             )
         return requests
 
@@ -217,7 +219,7 @@ class Runner:
                 except Overtaken:
                     self._mark_stale()
 
-    def _advance(self, active_pipe: _Active, reads: list[Part]) -> None:
+    def _advance(self, active_pipe: _Active, reads: list[PartitionRead]) -> None:
         """Runs one batch of a pipe, finishes a rebuild that has caught up, and schedules the next batch."""
         worker = active_pipe.worker
         began_at = time.monotonic()
@@ -242,7 +244,7 @@ class Runner:
         if worker.pipe.problem is not None:
             log.warning("%s has stopped: %s", _label(worker.pipe), worker.pipe.problem)
 
-    def _handle_failure(self, active_pipe: _Active, reads: list[Part], error: Exception) -> None:
+    def _handle_failure(self, active_pipe: _Active, reads: list[PartitionRead], error: Exception) -> None:
         """Stops the pipe if trying again cannot help, and otherwise delays it."""
         worker = active_pipe.worker
         reason = reason_of(error)
@@ -269,7 +271,7 @@ def _label(pipe: PipeRow) -> str:
     return f"{kind} {pipe.visible_name!r}"
 
 
-def _decode(context: Context, active_pipe: _Active, reads: list[Part]) -> bool:
+def _decode(context: Context, active_pipe: _Active, reads: list[PartitionRead]) -> bool:
     """Commits the parts' records, or handles their losses. Returns whether it has reached their ends."""
     worker = active_pipe.worker
     earlier_ends = None
@@ -308,14 +310,16 @@ def _decode(context: Context, active_pipe: _Active, reads: list[Part]) -> bool:
     return not unfinished
 
 
-def _read_records(reads: list[Part]) -> tuple[list[pa.RecordBatch], dict[int, LogPosition], dict[Part, Loss]]:
+def _read_records(
+    reads: list[PartitionRead],
+) -> tuple[list[pa.RecordBatch], dict[int, LogPosition], dict[PartitionRead, Loss]]:
     """Returns the records of the readable parts, the positions after them, and the loss of each unreadable part.
 
     A part is a read of one source partition. Taking a batch from it advances `part.position` past that batch.
     """
     batches: list[pa.RecordBatch] = []
     end_positions: dict[int, LogPosition] = {}
-    losses: dict[Part, Loss] = {}
+    losses: dict[PartitionRead, Loss] = {}
     for part, outcome in zip(reads, batches_of(reads, METADATA), strict=True):
         if isinstance(outcome, JjqError):
             raise outcome
@@ -332,7 +336,7 @@ def _read_records(reads: list[Part]) -> tuple[list[pa.RecordBatch], dict[int, Lo
     return batches, end_positions, losses
 
 
-def _handle_losses(worker: Worker, losses: dict[Part, Loss]) -> None:
+def _handle_losses(worker: Worker, losses: dict[PartitionRead, Loss]) -> None:
     """Skips lost records where the user has allowed that, and otherwise stops the pipe."""
     new_progress = {}
     problems = []

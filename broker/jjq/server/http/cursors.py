@@ -21,7 +21,7 @@ from jjq.errors import DataLoss, TopicDeleted
 from jjq.model import LogPosition, PartitionOffsets, TopicRow
 from jjq.server.http.errors import RequestError
 from jjq.server.http.records import start_in, start_of
-from jjq.server.operations.internals import Wanted, read, rewound
+from jjq.server.operations.internals import PartitionRequest, read, rewound
 
 Places = dict[int, LogPosition]  # the next offset and its lineage by partition
 
@@ -131,7 +131,7 @@ class Resumption:
 
 def check_place(topic: Topic, partition: int, position: LogPosition) -> tuple[PartitionOffsets, DataLoss | None]:
     """Return a partition's current offsets, and the error for a position that its end has moved back over."""
-    (partition_read,) = read([Wanted(topic, partition, *position, rows=0)])
+    (partition_read,) = read([PartitionRequest(topic, partition, *position, rows=0)])
     loss = partition_read.check()
     bounds = partition_read.offsets
     if position.lineage > bounds.lineage and position.offset > bounds.start:

@@ -23,11 +23,11 @@ from jjq.server.http.outbox import Outbox
 from jjq.server.operations.internals import (
     Feed,
     Loss,
-    Part,
+    PartitionRead,
+    PartitionRequest,
     RedactionWatch,
     Wait,
     Waiting,
-    Wanted,
     internals,
     read,
     read_matching,
@@ -342,7 +342,7 @@ class TopicFeed:
         """Read one chunk from `start`. Where records are lost, it is empty and ends after them."""
         topic = self.topic
         max_bytes = _BYTES if record_filter is None else MAX_INT
-        (partition_read,) = read([Wanted(topic, partition, start, rows=end - start, max_bytes=max_bytes)])
+        (partition_read,) = read([PartitionRequest(topic, partition, start, rows=end - start, max_bytes=max_bytes)])
         outcome = (
             _next_batch(partition_read)
             if record_filter is None
@@ -451,7 +451,7 @@ def _covers_offset(chunk_future: asyncio.Future[Chunk], offset: int) -> bool:
     return chunk.start <= offset < chunk.end
 
 
-def _next_batch(partition_read: Part) -> tuple[list[pa.RecordBatch], int] | Loss:
+def _next_batch(partition_read: PartitionRead) -> tuple[list[pa.RecordBatch], int] | Loss:
     outcome = partition_read.read()
     start = partition_read.wanted.offset
     if outcome is None:

@@ -26,10 +26,10 @@ from jjq.server.kafka.state import Client, Served, check_partition
 from jjq.server.memory import SMALL_BYTES
 from jjq.server.operations.internals import (
     Loss,
-    Part,
+    PartitionRead,
+    PartitionRequest,
     Wait,
     WaitingRead,
-    Wanted,
     batches_of,
     internals,
     keep_offsets,
@@ -136,7 +136,7 @@ class _Fetch:
         free_memory = memory.limit - memory.used
         self._free_bytes = min(self._free_bytes, max(SMALL_BYTES - self._response_bytes, free_memory // _MEMORY_SHARE))
 
-    def _fill_response(self, due_reads: list[tuple[_Cursor, Part]], encoding_slot: _Slot) -> None:
+    def _fill_response(self, due_reads: list[tuple[_Cursor, PartitionRead]], encoding_slot: _Slot) -> None:
         """Add the records of each read in turn. Those that a full response has no room for are not read."""
         self._limit_room()
         initial_bytes = self._response_bytes
@@ -156,7 +156,7 @@ class _Fetch:
             cursor.offset < read.offsets.end and not cursor.failed for cursor, read in due_reads
         )
 
-    def _poll_partitions(self, wait: Wait, *, retry: bool = True) -> list[tuple[_Cursor, Part]]:
+    def _poll_partitions(self, wait: Wait, *, retry: bool = True) -> list[tuple[_Cursor, PartitionRead]]:
         """Read at every cursor that has not failed."""
         state = self._client.state
         read_requests = []
@@ -184,7 +184,7 @@ class _Fetch:
     def _open_cursors(self) -> list[_Cursor]:
         return [cursor for cursor in self._cursors if not cursor.failed]
 
-    def _plan_read(self, cursor: _Cursor, topics: Mapping[str, Topic]) -> Wanted:
+    def _plan_read(self, cursor: _Cursor, topics: Mapping[str, Topic]) -> PartitionRequest:
         if (topic := topics.get(cursor.name)) is None:
             raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION)
         if cursor.partition >= topic.partitions:
@@ -198,7 +198,7 @@ class _Fetch:
         # Records that turn out not to fit have been read and encoded for nothing, so expect the size of the last ones.
         record_bytes = max(_MIN_RECORD_BYTES, last_fetch.record_bytes if last_fetch else 0)
         rows = min((room - room // 16) // record_bytes + 1, _MAX_ROWS)
-        return Wanted(topic, cursor.partition, cursor.offset, lineage, rows, room, with_base=True)
+        return PartitionRequest(topic, cursor.partition, cursor.offset, lineage, rows, room, with_base=True)
 
     def _switch_to_successor(self, cursor: _Cursor, topic: Topic) -> None:
         last_fetch = self._served_position(cursor)
@@ -235,7 +235,7 @@ class _Fetch:
                     cursor.reply["error_code"] = error.code
                 cursor.failed = True
 
-    def _check_cursor(self, cursor: _Cursor, read: Part) -> None:
+    def _check_cursor(self, cursor: _Cursor, read: PartitionRead) -> None:
         topic = read.wanted.topic
         offsets = read.offsets
         last_fetch = self._served_position(cursor)
@@ -267,7 +267,7 @@ class _Fetch:
     def _encode_records(
         self,
         cursor: _Cursor,
-        read: Part,
+        read: PartitionRead,
         batches: Iterator[pa.RecordBatch] | Loss | JjqError,
         encoding_slot: _Slot,
     ) -> None:
@@ -305,7 +305,7 @@ class _Fetch:
         return client.withheld is not None
 
     def _add_chunks(
-        self, cursor: _Cursor, read: Part, chunks: list[Buffer], record_count: int, end_offset: int
+        self, cursor: _Cursor, read: PartitionRead, chunks: list[Buffer], record_count: int, end_offset: int
     ) -> None:
         size = sum(map(len, chunks))
         cursor.chunks += chunks
@@ -339,7 +339,7 @@ def _pin_topic(topic: Topic) -> Topic:
     return copy.copy(topic).stay()
 
 
-def _is_local(read: Part) -> bool:
+def _is_local(read: PartitionRead) -> bool:
     if read.is_live or read.reader.is_remote:
         return read.is_live
     try:
@@ -348,7 +348,7 @@ def _is_local(read: Part) -> bool:
         return True
 
 
-def _is_deleted(read: Part) -> bool:
+def _is_deleted(read: PartitionRead) -> bool:
     try:
         read.check_name()
     except JjqError as error:

@@ -36,7 +36,7 @@ from jjq.engine.event_search import read_matching
 from jjq.engine.jobs.queries import record_progress
 from jjq.engine.maintenance.scheduler import MaintenanceScheduler
 from jjq.engine.pipes.admin import EnginePipes
-from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of, read, rewound
+from jjq.engine.read import Loss, PartitionRead, PartitionRequest, WaitingRead, batches_of, read, rewound
 from jjq.engine.redaction_state import RedactionWatch
 from jjq.engine.stats import save_small_batches
 from jjq.engine.swaps.correction_drafts import mark
@@ -80,7 +80,8 @@ __all__ = [
     "Loss",
     "Membership",
     "Overtaken",
-    "Part",
+    "PartitionRead",
+    "PartitionRequest",
     "Phase",
     "PipeShare",
     "ReaderPosition",
@@ -97,7 +98,6 @@ __all__ = [
     "Wait",
     "Waiting",
     "WaitingRead",
-    "Wanted",
     "background_work",
     "bases_of",
     "batches_of",

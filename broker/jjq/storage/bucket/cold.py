@@ -50,7 +50,7 @@ def segment_key(topic_id: str, partition: int, attempt: str) -> str:
 
 
 def staged_key(file: StagedFile) -> str:
-    name = packs.part_name(file)
+    name = packs.member_name(file)
     return segment_key(file.topic_id, file.partition, file.uuid) if name is None else f"{DATA}/{name}"
 
 

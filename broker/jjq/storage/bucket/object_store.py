@@ -26,7 +26,7 @@ from jjq.base.activity import BUCKET
 from jjq.errors import ObjectStoreUnavailable
 from jjq.storage.bucket import object_url, request_pool
 from jjq.storage.bucket.object_client import Client, Fetch
-from jjq.storage.bucket.packs import object_of, part_of
+from jjq.storage.bucket.packs import locate_member, object_of
 from jjq.system import files
 
 Item = TypeVar("Item")
@@ -144,7 +144,7 @@ class ObjectStore:
             raise self.unavailable("write", key, f"`{OWNER}` is missing, so the location is unmounted or was removed")
 
     def open(self, key: str) -> ObjectFile:
-        if (member := part_of(key)) is not None:
+        if (member := locate_member(key)) is not None:
             pack = self.open(member.pack)
             start = member.start
             return ObjectFile(
@@ -267,7 +267,7 @@ class ObjectFile:
 
 
 def _size_of(key: str, object_size: int | None) -> int | None:
-    member = part_of(key)
+    member = locate_member(key)
     return object_size if member is None or object_size is None else member.stored_length(object_size)
 
 

@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from jjq.model import Segment
 from jjq.storage.bucket.object_store import CHUNK_BYTES, ObjectFile, ObjectStore
-from jjq.storage.bucket.packs import Part, part_of
+from jjq.storage.bucket.packs import PackMember, locate_member
 from jjq.system import files
 
 SPOOL_BYTES = 1 << 30  # of temporary disk space. Further parts are fetched one by one.
@@ -34,8 +34,8 @@ class PackDownloads:
     """Thread-safe. A pack is downloaded when its first part is opened, to a file that has no name."""
 
     def __init__(self, objects: Callable[[], ObjectStore], segments: Iterable[Segment]) -> None:
-        parts_by_pack: dict[str, list[Part]] = {}
-        for part in filter(None, (part_of(segment.key) for segment in segments)):
+        parts_by_pack: dict[str, list[PackMember]] = {}
+        for part in filter(None, (locate_member(segment.key) for segment in segments)):
             parts_by_pack.setdefault(part.pack, []).append(part)
         self._pack_ranges: dict[str, _PackRange] = {}
         used_bytes = 0
@@ -51,11 +51,11 @@ class PackDownloads:
             self._spool = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 - see `close`
 
     def has(self, segment: Segment) -> bool:
-        return (part := part_of(segment.key)) is not None and part.pack in self._pack_ranges
+        return (part := locate_member(segment.key)) is not None and part.pack in self._pack_ranges
 
     def open(self, key: str) -> ObjectFile:
         """Like `ObjectStore.open`, for the key of a segment that `has` accepts."""
-        part = part_of(key)
+        part = locate_member(key)
         assert part is not None
         pack_range = self._pack_ranges[part.pack]
         with pack_range.mutex:

@@ -23,7 +23,7 @@ _VERSION = "8"
 _PART = re.compile(r"([^#]+)#\d+:(\d+)\+(\d+)")
 
 
-class Part(NamedTuple):
+class PackMember(NamedTuple):
     pack: str  # the object's key
     start: int
     length: int
@@ -33,10 +33,10 @@ class Part(NamedTuple):
         return max(0, min(self.length, pack_length - self.start))
 
 
-def part_of(key: str | None) -> Part | None:
+def locate_member(key: str | None) -> PackMember | None:
     """Where a key's bytes are, or None if it names an entire object."""
     match = _PART.fullmatch(key or "")
-    return match and Part(match[1], int(match[2]), int(match[3]))
+    return match and PackMember(match[1], int(match[2]), int(match[3]))
 
 
 def object_of(key: str) -> str:
@@ -59,7 +59,7 @@ def groups(files: Iterable[StagedFile]) -> list[list[StagedFile]]:
     return [group for group in all_groups if len(group) > 1]
 
 
-def as_parts(files: Sequence[File]) -> list[File]:
+def as_members(files: Sequence[File]) -> list[File]:
     """The files with the IDs that they have in a new pack."""
     random = uuid.uuid4().hex
     pack = random[8:_VERSION_AT] + _VERSION + random[_VERSION_AT + 1 :]
@@ -71,7 +71,7 @@ def as_parts(files: Sequence[File]) -> list[File]:
     return parts
 
 
-def part_name(file: StagedFile) -> str | None:
+def member_name(file: StagedFile) -> str | None:
     """The last component of a part's key, or None for another file. It binds the part to its topic and partition."""
     if file.uuid[_VERSION_AT : _VERSION_AT + 1] != _VERSION:
         return None

@@ -29,7 +29,7 @@ from jjq.format.shifted_arrays import find_damage
 from jjq.format.stream import damaged
 from jjq.model import Segment, Slice
 from jjq.storage.bucket.object_store import ObjectFile, ObjectStore
-from jjq.storage.bucket.packs import part_of
+from jjq.storage.bucket.packs import locate_member
 from jjq.storage.bucket.range_cache import CACHE
 from jjq.storage.bucket.request_pool import WIDTH
 from jjq.storage.disk_cache import DISK
@@ -88,7 +88,7 @@ class ColdReader(SealedReader):
         # A cache can limit the read-ahead of large batches. It gets this file, a batch's number and the columns.
         self.may_prefetch: Callable[[ColdReader, int, Columns | None], bool] | None = None
         self._check_size(self._file.size)
-        is_small = segment.length <= (_SMALL_PART_BYTES if part_of(segment.key) else layout.SMALL_FILE_BYTES)
+        is_small = segment.length <= (_SMALL_PART_BYTES if locate_member(segment.key) else layout.SMALL_FILE_BYTES)
         self._tail_at = 0 if is_small else segment.length - _TAIL_BYTES
         self._tail = DISK.read(self._file, self._tail_at, segment.length - self._tail_at)
         self._load_footer(schema)

@@ -165,7 +165,7 @@ def test_sizes_are_readable(bytes_: int | None, text: str) -> None:
     [(0, "0 s"), (0.25, "0.2 s"), (30, "30 s"), (150, "2 min"), (7300, "2 h"), (86_400 * 7, "7 d"), (None, "-")],
 )
 def test_durations_are_readable(seconds: float | None, text: str) -> None:
-    assert output.span(seconds) == text
+    assert output.format_seconds(seconds) == text
 
 
 def test_tables_are_aligned_and_escape_control_characters(capsys: pytest.CaptureFixture[str]) -> None:

@@ -144,7 +144,7 @@ def show(cli: Invocation, topic: str, name: str) -> None:
         "created": info["created_at"],
         "state": _describe_state(info),
         "attempts": "no limit" if info["max_attempts"] is None else f"up to {info['max_attempts']}",
-        "ack timeout": output.span(info["ack_timeout"]),
+        "ack timeout": output.format_seconds(info["ack_timeout"]),
         "ordered by key": "yes" if info["ordered"] else "no",
         "dead letters": info["dead_letter"],
         "waiting": output.number(info["depth"]),

@@ -74,6 +74,6 @@ def _summarize_run(run: DeltaExport, *, with_lag: bool) -> str:
     if run.action != "none":
         text = (
             f"{output.count(run.records, 'row')} {'appended' if run.action == 'append' else 'written'} to "
-            f"{run.location} in {output.span(run.seconds)} (version {run.version})"
+            f"{run.location} in {output.format_seconds(run.seconds)} (version {run.version})"
         )
     return f"{text}; lag {output.count(run.lag_records, 'record')}, {run.lag_seconds:.1f} s" if with_lag else text

@@ -34,7 +34,7 @@ def reader_blocks(readers: Sequence[Reader], empty: str) -> list[output.Block]:
             "SOURCES": _join_names([source_name(source) for source in reader["sources"]]),
             "TARGETS": _join_names(reader["targets"]),
             "LAG": output.number(reader["lag"]),
-            "WAITING": output.span(reader["waiting_seconds"]) if reader["waiting_seconds"] else None,
+            "WAITING": output.format_seconds(reader["waiting_seconds"]) if reader["waiting_seconds"] else None,
             "STATE": reader["state"],
         }
         for reader in readers
@@ -73,7 +73,7 @@ def _query_row(job: Job) -> dict[str, object]:
         "TARGETS": _join_names(job["targets"]),
         "LAG": output.number(job["lag"]),
         "DEAD": output.number(job["dead"]),
-        "COMMITTED": f"{output.span(job['seconds'])} ago",
+        "COMMITTED": f"{output.format_seconds(job['seconds'])} ago",
         "STATE": job["state"],
         "WRITER": job["id"],
     }
@@ -85,7 +85,7 @@ def _export_row(job: Job) -> dict[str, object]:
         "DELTA EXPORT": job["location"],
         "TOPIC": source["topic"],
         "LAG": output.number(job["lag"]),
-        "LAST RUN": f"{output.span(job['seconds'])} ago",
+        "LAST RUN": f"{output.format_seconds(job['seconds'])} ago",
         "STATE": job["state"],
         "ID": job["id"],
     }

@@ -40,7 +40,7 @@ def number(count: int | None) -> str:
 count = counted
 
 
-def span(seconds: float | None) -> str:
+def format_seconds(seconds: float | None) -> str:
     """Format a duration in a suitable unit: `3 min`."""
     if seconds is None:
         return "-"
@@ -53,7 +53,7 @@ def span(seconds: float | None) -> str:
 
 
 def ago(us: int | None) -> str:
-    return "-" if us is None else f"{span(max(0, now_us() - us) / 1_000_000)} ago"
+    return "-" if us is None else f"{format_seconds(max(0, now_us() - us) / 1_000_000)} ago"
 
 
 def instant(us: int | None) -> str | None:

@@ -136,7 +136,7 @@ def _heading_lines(stats: Stats) -> list[str]:
         work = ", ".join(f"{name.replace('_', ' ')} {_format_count(value)}" for name, value in last_run["did"].items())
         lines.append(
             f"maintenance {output.ago(last_run['at'])} by {last_run['host']}:{last_run['pid']}, "
-            f"{output.span(last_run['took_us'] / 1_000_000)}: {work or 'nothing was due'}"
+            f"{output.format_seconds(last_run['took_us'] / 1_000_000)}: {work or 'nothing was due'}"
         )
         wait_reasons = last_run["did"].get("waiting", [])
         lines += [f"retention of {reason}" for reason in wait_reasons]
@@ -203,7 +203,7 @@ def lag_columns(lag: Stats) -> dict[str, str]:
     return {
         "LAG": output.number(lag["records"]),
         "SIZE": output.size(lag["bytes"]),
-        "OLDEST": output.span(lag["seconds"]) if lag["records"] else "-",
+        "OLDEST": output.format_seconds(lag["seconds"]) if lag["records"] else "-",
         "LOST": output.number(lag["lost"]),
     }
 
@@ -229,7 +229,7 @@ def _transaction_row(transaction: Stats) -> dict[str, object]:
         "TOPICS": ", ".join(transaction["topics"]) or None,
         "RECORDS": output.number(transaction["records"]),
         "SIZE": output.size(transaction["bytes"]),
-        "AGE": output.span(transaction["seconds"]),
+        "AGE": output.format_seconds(transaction["seconds"]),
     }
 
 

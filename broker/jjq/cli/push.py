@@ -152,7 +152,7 @@ def _summarize_load(totals: dict[str, Any]) -> str:
     dropped_text = f", which is full and dropped {totals['dropped']:,}," if totals["dropped"] else ""
     return (
         f"{output.count(records, 'record')} pushed to {totals['topic']}{dropped_text} in "
-        f"{output.span(seconds)} ({rate}{output.size(totals['bytes'])})"
+        f"{output.format_seconds(seconds)} ({rate}{output.size(totals['bytes'])})"
     )
 
 

@@ -462,9 +462,9 @@ def _show_outcome(cli: Invocation, topic: jjq.Topic, outcome: str) -> None:
 def _format_retention(config: dict[str, Any]) -> str:
     limits = []
     if config.get("history_us") is not None:
-        limits.append(f"current rows, and {output.span(config['history_us'] / 1_000_000)} of history")
+        limits.append(f"current rows, and {output.format_seconds(config['history_us'] / 1_000_000)} of history")
     if config["retention_us"] is not None:
-        limits.append(output.span(config["retention_us"] / 1_000_000))
+        limits.append(output.format_seconds(config["retention_us"] / 1_000_000))
     if config["retention_bytes"] is not None:
         limits.append(f"{output.size(config['retention_bytes'])} per partition")
     if config["retention_segments"] is not None:
@@ -477,7 +477,7 @@ def _format_retention(config: dict[str, Any]) -> str:
 def _local_retention(config: dict[str, Any]) -> dict[str, str]:
     age_us = config.get("local_retention_us")
     max_bytes = config.get("local_retention_bytes")
-    limits = [] if age_us is None else [output.span(age_us / 1_000_000)]
+    limits = [] if age_us is None else [output.format_seconds(age_us / 1_000_000)]
     limits += [] if max_bytes is None else [f"{output.size(max_bytes)} per partition"]
     return {"local retention": " or ".join(limits)} if limits else {}
 
@@ -487,5 +487,5 @@ def _segment_limits(config: dict[str, Any]) -> str:
     if config["segment_rows"] is not None:
         limits.append(output.count(config["segment_rows"], "record"))
     if config["segment_age_us"] is not None:
-        limits.append(output.span(config["segment_age_us"] / 1_000_000))
+        limits.append(output.format_seconds(config["segment_age_us"] / 1_000_000))
     return "up to " + " or ".join(limits)

@@ -30,7 +30,7 @@ from jjq.columns.schema import physical
 from jjq.config import loaded_settings
 from jjq.errors import BrokerUnavailable, Forbidden, InvalidArgument, JjqError, TopicNotFound
 from jjq.filters.probe import Probe
-from jjq.filters.pruning import decide, intersect, spans_of
+from jjq.filters.pruning import decide, intersect, offset_ranges_of
 from jjq.format.fields import path_of
 from jjq.format.projection import output_schema
 from jjq.format.requests import Append, TopicAppend, batch_for
@@ -485,7 +485,10 @@ def _slices_inside(whole_slice: Slice, spans: Sequence[tuple[int, int]]) -> list
 def _slices_outside(whole_slice: Slice, holes: Sequence[tuple[int, int]]) -> Iterator[Slice]:
     """The parts of a slice outside the ordered ranges `holes`."""
     offset = whole_slice.start
-    for hole_start, hole_end in [*spans_of(_slices_inside(whole_slice, holes)), (whole_slice.end, whole_slice.end)]:
+    for hole_start, hole_end in [
+        *offset_ranges_of(_slices_inside(whole_slice, holes)),
+        (whole_slice.end, whole_slice.end),
+    ]:
         if offset < min(hole_start, whole_slice.end):
             yield whole_slice.part(offset, min(hole_start, whole_slice.end))
         offset = max(offset, hole_end)

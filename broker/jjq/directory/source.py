@@ -324,7 +324,7 @@ class DirectorySource:
         with self._open_stream(part.partition, segment.uuid, segment.schema_version) as stream:
             return stream.appended_at(part.start)
 
-    def stream_spans(self, part: Slice, segment: Segment, since: int, until: int) -> list[tuple[int, int]]:
+    def stream_ranges(self, part: Slice, segment: Segment, since: int, until: int) -> list[tuple[int, int]]:
         if self._recover is None and not segment.appended_at:
             return [(part.start, part.end)]  # a read-only store's index may predate a reboot
         with self._open_stream(part.partition, segment.uuid, segment.schema_version) as stream:

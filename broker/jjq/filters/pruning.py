@@ -132,7 +132,7 @@ def _prune_term(
         return [
             log_slice
             for partition, partition_slices in partitions.items()
-            for log_slice in intersect(partition_slices, spans_of(matching_slices.get(partition, ())))
+            for log_slice in intersect(partition_slices, offset_ranges_of(matching_slices.get(partition, ())))
         ]
     if isinstance(term, Compare | OneOf) and term.column.type != pa.float64():
         if column == "_offset":
@@ -174,7 +174,7 @@ def intersect(slices: Sequence[Slice], offset_ranges: Sequence[tuple[int, int]])
     return overlaps
 
 
-def spans_of(slices: Iterable[Slice]) -> tuple[tuple[int, int], ...]:
+def offset_ranges_of(slices: Iterable[Slice]) -> tuple[tuple[int, int], ...]:
     """Return the offset ranges of ordered slices, with adjacent ones joined."""
     ranges: list[tuple[int, int]] = []
     for log_slice in slices:

@@ -24,7 +24,7 @@ from jjq.format import codec as fmt
 from jjq.format import flatbuffers, layout, statistics, type_index
 from jjq.format.layout import Columns
 from jjq.format.mapping import mapped
-from jjq.format.stream import add_span, damaged, first_at_least
+from jjq.format.stream import add_offset_range, damaged, first_at_least
 from jjq.model import Segment, StagedFile
 from jjq.system import files
 
@@ -482,7 +482,7 @@ class SealedReader:
 
         return self._matching_ranges(start, end, may_have)
 
-    def spans_where(self, start: int, end: int, tests: Sequence[statistics.Test]) -> list[tuple[int, int]]:
+    def ranges_where(self, start: int, end: int, tests: Sequence[statistics.Test]) -> list[tuple[int, int]]:
         """The ranges of `[start, end)` whose batches may have a row that passes all tests."""
         statistics_in = {name: self.bounds(name) for name in {test.column for test in tests}}
 
@@ -493,7 +493,7 @@ class SealedReader:
 
         return self._matching_ranges(start, end, may_have)
 
-    def spans_of_types(self, start: int, end: int, matches: type_index.Matcher) -> list[tuple[int, int]]:
+    def ranges_of_types(self, start: int, end: int, matches: type_index.Matcher) -> list[tuple[int, int]]:
         """The ranges of `[start, end)` whose batches may have a matching event type."""
         batch_matches = type_index.matching_batches(self.footer_metadata(), len(self), matches)
         return self._matching_ranges(start, end, batch_matches.__getitem__) if any(batch_matches) else []
@@ -507,7 +507,7 @@ class SealedReader:
             if batch_start >= end:
                 break
             if may_have(number):
-                add_span(ranges, max(start, batch_start), min(end, batch_start + field.rows))
+                add_offset_range(ranges, max(start, batch_start), min(end, batch_start + field.rows))
         return ranges
 
     def column_bounds(self, name: str) -> statistics.Bounds | None:

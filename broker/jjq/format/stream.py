@@ -496,11 +496,11 @@ class StreamReader:
                 if entry.base >= end:
                     return ranges
                 if entry.kind == BATCH and entry.max_ts >= since and entry.min_ts < until:
-                    add_span(ranges, max(start, entry.base), min(end, entry.end))
+                    add_offset_range(ranges, max(start, entry.base), min(end, entry.end))
         return ranges
 
 
-def add_span(spans: list[tuple[int, int]], first: int, last: int) -> None:
+def add_offset_range(spans: list[tuple[int, int]], first: int, last: int) -> None:
     """Append `[first, last)` to ordered spans, merging it with an adjacent one."""
     if spans and spans[-1][1] == first:
         spans[-1] = (spans[-1][0], last)

@@ -159,7 +159,7 @@ class PostgresSource:
     def stream_appended_at(self, part: Slice, segment: Segment) -> int | None:
         return None
 
-    def stream_spans(self, part: Slice, segment: Segment, since: int, until: int) -> list[tuple[int, int]]:
+    def stream_ranges(self, part: Slice, segment: Segment, since: int, until: int) -> list[tuple[int, int]]:
         return [(part.start, part.end)]
 
     def find_append(self, partition: int, producer: bytes, sequence: int, since: int) -> tuple[int, int] | None:

@@ -71,7 +71,9 @@ def spans_by_time(
     return ranges_to_read
 
 
-def spans_before(topic: TableSource, time_us: int, limits: Mapping[int, int]) -> dict[int, list[OffsetInterval]]:
+def offset_ranges_before(
+    topic: TableSource, time_us: int, limits: Mapping[int, int]
+) -> dict[int, list[OffsetInterval]]:
     """Returns the offsets before a time and below the `limits`, including those of backdated rows."""
     time = iso(time_us)
     end_offsets = topic.resolve(time, partitions=list(limits))
@@ -88,7 +90,7 @@ def end_of(spans: Sequence[OffsetInterval]) -> int:
     return max((end for _, end in spans), default=0)
 
 
-def plan_spans(log: LogAccess, wanted: Mapping[int, Sequence[OffsetInterval]]) -> dict[int, list[Slice]]:
+def plan_offset_ranges(log: LogAccess, wanted: Mapping[int, Sequence[OffsetInterval]]) -> dict[int, list[Slice]]:
     """Plans the ordered spans of all partitions together."""
     ranges = []
     for partition, offset_ranges in wanted.items():
@@ -140,7 +142,7 @@ def _find_older_rows(
             if overlap_start < overlap_end:
                 candidates.setdefault(partition, []).append(OffsetInterval(overlap_start, overlap_end))
     slices_by_time: dict[int, list[Slice]] = {}
-    for partition, slices in plan_spans(log, candidates).items():
+    for partition, slices in plan_offset_ranges(log, candidates).items():
         slices_by_time.setdefault(times[partition], []).extend(slices)
     older_ranges: dict[int, list[OffsetInterval]] = {}
     for time_us, slices in slices_by_time.items():

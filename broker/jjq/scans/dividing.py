@@ -17,7 +17,7 @@ from jjq.access import row_keys
 from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import DamagedSegment, DataLoss, InvalidArgument
 from jjq.filters.predicates import OneOf, paths
-from jjq.filters.pruning import Filter, conjuncts, intersect, spans_of
+from jjq.filters.pruning import Filter, conjuncts, intersect, offset_ranges_of
 from jjq.format.fields import leaf_paths, name_of
 from jjq.format.statistics import Bounds, Outline, Test
 from jjq.model import Slice, TablePart, TableSnapshot
@@ -45,7 +45,7 @@ class Divided:
     def only(self, pieces: Sequence[Slice]) -> Part:
         """The part for consecutive pieces, of which the first and last may have been cut."""
         part = self.part
-        spans = spans_of(pieces)
+        spans = offset_ranges_of(pieces)
         if part.rows.keys is not None:
             return part
         first_offset = spans[0][0] if spans else part.rows.end

@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from jjq.access.topic_state import TopicState
 from jjq.errors import DamagedSegment, DataLoss, TopicDeleted
-from jjq.filters.pruning import intersect, spans_of
+from jjq.filters.pruning import intersect, offset_ranges_of
 from jjq.format.projection import output_schema
 from jjq.format.sealed import BATCH_BYTES, rebatch
 from jjq.model import Slice, TableRead
@@ -220,7 +220,7 @@ def read_latest(
     for field in filter(None, (latest.integer_key(topic), latest.sequence_field(topic))):
         columns = columns if field.name in columns.names else columns.append(field)
     slice_runs = itertools.groupby(slices if candidates is None else candidates, lambda log_slice: log_slice.partition)
-    ranges = {partition: spans_of(run) for partition, run in slice_runs}
+    ranges = {partition: offset_ranges_of(run) for partition, run in slice_runs}
     merge_metadata = tuple(dict.fromkeys((*metadata, "_offset")))
     for tail, read_tail in latest.by_partition(slices, read, columns, (*metadata, "_key")):
         report = functools.partial(erased_keys.report_keyless, topic, tail, read, skip=skip_keyless)

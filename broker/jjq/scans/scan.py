@@ -10,7 +10,7 @@ import pyarrow as pa
 
 from jjq.base.checks import list_of
 from jjq.errors import InvalidArgument
-from jjq.filters.pruning import spans_of
+from jjq.filters.pruning import offset_ranges_of
 from jjq.model import LogPosition, Slice, TablePart
 from jjq.scans import latest
 from jjq.scans.source import TableSource
@@ -78,7 +78,7 @@ class Part:
 
     @classmethod
     def of_records(cls, log: Sequence[Slice]) -> Part:
-        rows = TablePart(log[0].partition, log[0].start, log[-1].end, log[0].lineage, spans_of(log))
+        rows = TablePart(log[0].partition, log[0].start, log[-1].end, log[0].lineage, offset_ranges_of(log))
         return cls(log[0].topic_id, rows, current=False, log=log)
 
     @classmethod

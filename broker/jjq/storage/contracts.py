@@ -271,7 +271,7 @@ class SegmentSource(Protocol):
     def stream_appended_at(self, part: Slice, segment: Segment) -> int | None:
         """When the first record of `part` was appended to its stream, or None if that is not recorded."""
 
-    def stream_spans(self, part: Slice, segment: Segment, since: int, until: int) -> list[tuple[int, int]]:
+    def stream_ranges(self, part: Slice, segment: Segment, since: int, until: int) -> list[tuple[int, int]]:
         """The offset ranges of `part` that may have a timestamp in `[since, until)`."""
 
     def find_append(self, partition: int, producer: bytes, sequence: int, since: int) -> tuple[int, int] | None:

@@ -10,7 +10,7 @@ from jjq.filters.probe import Probe, is_worth_probing
 from jjq.format import layout
 from jjq.format.projection import columns_of, output_schema, project
 from jjq.format.sealed import SealedReader
-from jjq.format.stream import add_span
+from jjq.format.stream import add_offset_range
 from jjq.model import Slice
 from jjq.storage.bucket.reader import OpenFile, read_ahead
 
@@ -68,8 +68,8 @@ class _Search:
                     self._tried_batches += 1
                     if self._probe.mask(rows).true_count:
                         self._matched_batches += 1
-                        add_span(ranges, offset, offset + len(rows))
+                        add_offset_range(ranges, offset, offset + len(rows))
                     offset += len(rows)
         if offset < log_slice.end:
-            add_span(ranges, offset, log_slice.end)
+            add_offset_range(ranges, offset, log_slice.end)
         return ranges

@@ -344,7 +344,7 @@ class LogReader:
         def matching_ranges(log_slice: Slice, segment: Segment) -> list[tuple[int, int]]:
             if segment.kind == "arrow":
                 return self._open(log_slice.partition, segment).spans(log_slice.start, log_slice.end, since, until)
-            return self.source.stream_spans(log_slice, segment, since, until)
+            return self.source.stream_ranges(log_slice, segment, since, until)
 
         return narrow(slices, keeps, matching_ranges)
 
@@ -354,7 +354,7 @@ class LogReader:
         return narrow(
             slices,
             lambda segment: segment.kind != "arrow" or decide(tests, bounds_by_file[segment.uuid]),
-            lambda log_slice, segment: self._open(log_slice.partition, segment).spans_where(
+            lambda log_slice, segment: self._open(log_slice.partition, segment).ranges_where(
                 log_slice.start, log_slice.end, tests
             ),
         )
@@ -369,7 +369,7 @@ class LogReader:
                     sealed = self._sealed_reader(log_slice.partition, log_slice.segment, self._cache)
                     return [
                         log_slice.part(*bounds)
-                        for bounds in sealed.spans_of_types(log_slice.start, log_slice.end, matches)
+                        for bounds in sealed.ranges_of_types(log_slice.start, log_slice.end, matches)
                     ]
             return [log_slice]
 

@@ -17,7 +17,7 @@ from pyspark_jjq.stores import TopicView, pinned_topic
 _log = logging.getLogger("jjq.spark")
 
 
-def batch_spans(
+def batch_offset_ranges(
     options: SourceOptions, view: TopicView, start: TopicPositions, end: TopicPositions, policy: ranges.LossPolicy
 ) -> dict[int, list[OffsetInterval]]:
     """Return the offsets of a batch read by time, for the partitions in which backdated rows change them."""

@@ -208,7 +208,7 @@ def _read_topic(
     else:
         batches = log.read(slices, columns, converter.metadata)
     if rows.commit_columns:
-        batches = map(CommitColumns(log, feed_ranges.spans_of(slices)).add_to, batches)
+        batches = map(CommitColumns(log, feed_ranges.offset_ranges_of(slices)).add_to, batches)
     for batch in batches:
         spark_batch = converter.convert(batch)
         if spark_batch.num_rows:
@@ -400,7 +400,7 @@ class BatchReader(DataSourceReader):
         self, topic: TopicView, start: TopicPositions, end: TopicPositions, policy: ranges.LossPolicy
     ) -> dict[int, list[Slice]]:
         """Plan each partition. A range of time can have backdated rows after its end, and lack some before that."""
-        time_ranges = backdated.batch_spans(self.options, topic, start, end, policy)
+        time_ranges = backdated.batch_offset_ranges(self.options, topic, start, end, policy)
         end_positions = dict(end.partitions)
         for p, offset_ranges in time_ranges.items():
             if offset_ranges:

@@ -17,7 +17,7 @@ from jjq.engine.snapshots.copies import key_reads
 from jjq.engine.snapshots.files import SnapshotFile
 from jjq.engine.snapshots.locator import Locator
 from jjq.engine.snapshots.tail_index import TailIndex, scan
-from jjq.filters.pruning import intersect, spans_of
+from jjq.filters.pruning import intersect, offset_ranges_of
 from jjq.format.snapshots import erased
 from jjq.model import Slice, TablePart, TableSnapshot
 from jjq.scans import latest, merging
@@ -152,7 +152,7 @@ class EarlierRecords:
     def _starting_index(self, partition: int, tail: Sequence[Slice]) -> tuple[TailIndex, int]:
         """The index to start from, and the size to which it may grow. Sorting would not pay for a single lookup."""
         name = (self._topic.id, partition)
-        starts = [start for start, _ in spans_of(tail)]
+        starts = [start for start, _ in offset_ranges_of(tail)]
         basis = (starts, tail[-1].lineage, self._key_columns, self._locator.skip)
         if (
             (index := self._current_index.get(partition)) is not None

@@ -107,7 +107,7 @@ class SnapshotFile:
                     rows = batch.take(integers(matches, pa.int32()))
                     yield project(rows, self._file.schema, 0, self._slice, user, metadata, output)
 
-    def spans_since(self, ts: int) -> list[tuple[int, int]]:
+    def ranges_since(self, ts: int) -> list[tuple[int, int]]:
         """The offset ranges of the batches that have a timestamp of at least `ts`."""
         ranges = itertools.pairwise([*self._index.offsets, self.snapshot.end])
         with self._translate_errors():

@@ -33,7 +33,7 @@ def without_future_rows(
 
     It searches beyond the part's spans, because a filter might have matched the earlier value.
     """
-    if file is None or part.before is None or not (spans := file.spans_since(part.before)):
+    if file is None or part.before is None or not (spans := file.ranges_since(part.before)):
         return rows
     topic = locator.topic
     future_batches = []

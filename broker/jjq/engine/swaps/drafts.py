@@ -15,7 +15,7 @@ from jjq.api.topic import Topic
 from jjq.engine.swaps.swap_state import SwapState, check_state
 from jjq.engine.write import staging
 from jjq.errors import DataLoss, InvalidArgument, JjqError, SchemaMismatch
-from jjq.filters.pruning import intersect, spans_of
+from jjq.filters.pruning import intersect, offset_ranges_of
 from jjq.model import DRAFT, Slice, StagedFile, TablePart, TopicRow, visible_name
 from jjq.plans.copies import CARRIED, stage_records
 from jjq.plans.keeping import age_group, passes
@@ -154,7 +154,7 @@ def _plan_by_partition(log: LogAccess, parts: Sequence[_FileOrSlice]) -> list[li
     def replan_slices(partition_parts: Sequence[_FileOrSlice], plan: Sequence[Slice]) -> Iterator[_FileOrSlice]:
         for is_slice, group in itertools.groupby(partition_parts, lambda part: isinstance(part, Slice)):
             run = list(group)
-            yield from intersect(plan, spans_of(cast(list[Slice], run))) if is_slice else run
+            yield from intersect(plan, offset_ranges_of(cast(list[Slice], run))) if is_slice else run
 
     return [
         list(replan_slices(partition_parts, plan))

@@ -231,7 +231,7 @@ async def _answer_page(request: Request, find: Callable[..., Page], *arguments: 
         continuation = {}
         if before_us is not None:
             limits = offsets if start_us is None else dict.fromkeys(offsets, MAX_INT)
-            offset_ranges = backdated.spans_before(topic, before_us, limits)
+            offset_ranges = backdated.offset_ranges_before(topic, before_us, limits)
             offsets |= {partition: backdated.end_of(ranges) for partition, ranges in offset_ranges.items() if ranges}
             continuation["before"] = iso(before_us)
         page = find(topic, offsets, *arguments, backwards=backwards, spans=offset_ranges)

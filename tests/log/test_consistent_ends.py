@@ -25,10 +25,10 @@ def store(tmp_path):
 
 def before_each_index(monkeypatch, action):
     def take(read_rows, last_entry):
-        return ends.consistent_ends(read_rows, lambda row, until_us: action() or last_entry(row, until_us))
+        return ends.consistent_end_offsets(read_rows, lambda row, until_us: action() or last_entry(row, until_us))
 
     for module in (source, topics):
-        monkeypatch.setattr(module, "consistent_ends", take)
+        monkeypatch.setattr(module, "consistent_end_offsets", take)
 
 
 @pytest.mark.parametrize("read", READS)

@@ -18,7 +18,7 @@ from jjq.model import PartitionOffsets
 LastEntry = Callable[[PartitionRow, int | None], IndexEntry | None]
 
 
-def consistent_ends(
+def consistent_end_offsets(
     read_rows: Callable[[], Sequence[PartitionRow]], last_entry: LastEntry
 ) -> list[tuple[str, PartitionOffsets]]:
     """Returns the topic ID and offsets of each row. `read_rows` must take one snapshot of the catalog."""

@@ -81,7 +81,7 @@ def record_rebuild(root: Path, catalog: Catalog, older_catalog: Catalog | None, 
     record(catalog, new_events)
 
 
-def copied_ends(catalog: Catalog) -> dict[str, int]:
+def copied_end_offsets(catalog: Catalog) -> dict[str, int]:
     """By partition key. If they are damaged, all records count as the copy's own."""
     with contextlib.suppress(ValueError, TypeError):
         return dict(json.loads(catalog.meta(ENDS) or "{}"))
@@ -90,7 +90,7 @@ def copied_ends(catalog: Catalog) -> dict[str, int]:
 
 def written_topic(root: Path, catalog: Catalog) -> str | None:
     """The name of a topic that has gained records since the store was copied to `root`."""
-    end_offsets = copied_ends(catalog)
+    end_offsets = copied_end_offsets(catalog)
     for name, row in catalog.partitions_by_topic():
         copied_end = end_offsets.get(layout.partition_key(row.topic_id, row.partition), 0)
         if end_of(root, catalog, row, recover=False) > copied_end:
@@ -100,7 +100,7 @@ def written_topic(root: Path, catalog: Catalog) -> str | None:
 
 def added_topic(catalog: Catalog) -> str | None:
     """The name of a topic that was created, or has gained partitions, since the store was copied."""
-    end_offsets = copied_ends(catalog)
+    end_offsets = copied_end_offsets(catalog)
     ephemeral_names = {name for name, _ in catalog.ephemeral_topics()}
     for name, row in catalog.partitions_by_topic():
         is_temporary = is_hidden(name) or name in ephemeral_names

@@ -16,7 +16,7 @@ from jjq.base.clock import await_instant, host, now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import MAX_OFFSET, PartitionRow
 from jjq.directory.dropped_segments import find_dropped
-from jjq.directory.ends import consistent_ends
+from jjq.directory.ends import consistent_end_offsets
 from jjq.directory.log.live import LiveFiles
 from jjq.directory.log.recovery import fields_of, survey
 from jjq.errors import DamagedSegment, StoreError
@@ -35,7 +35,7 @@ from jjq.storage.contracts import (
     ReadAhead,
     SegmentLocation,
     StreamCache,
-    TopicEnds,
+    TopicEndOffsets,
 )
 from jjq.storage.reader import LOST
 from jjq.storage.topic_cache import DefinitionParser
@@ -93,9 +93,9 @@ class DirectorySource:
                 for partition in partitions
             ]
 
-        return [offsets for _, offsets in consistent_ends(read_rows, self.last_entry)]
+        return [offsets for _, offsets in consistent_end_offsets(read_rows, self.last_entry)]
 
-    def state(self, partitions: Sequence[int]) -> TopicEnds:
+    def state(self, partitions: Sequence[int]) -> TopicEndOffsets:
         first = partitions[0]
         last = partitions[-1]
         definitions = []  # one for each attempt
@@ -107,8 +107,8 @@ class DirectorySource:
             definitions.append(self._definitions.parse(rows[0][_PARTITION_COLUMNS:]))
             return [PartitionRow(*rows[partition - first][:_PARTITION_COLUMNS]) for partition in partitions]
 
-        offsets = {bounds.partition: bounds for _, bounds in consistent_ends(read_rows, self.last_entry)}
-        return TopicEnds(definitions[-1], offsets)
+        offsets = {bounds.partition: bounds for _, bounds in consistent_end_offsets(read_rows, self.last_entry)}
+        return TopicEndOffsets(definitions[-1], offsets)
 
     def last_entry(self, row: PartitionRow, until_us: int | None = None) -> IndexEntry | None:
         """Implements `ends.LastEntry`."""

@@ -13,7 +13,7 @@ from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow, Statements
 from jjq.directory import layout, topic_file
-from jjq.directory.ends import consistent_ends
+from jjq.directory.ends import consistent_end_offsets
 from jjq.directory.log import linking
 from jjq.directory.partitions import LockedPartitions, Logs
 from jjq.directory.reserve import Reserve
@@ -114,7 +114,7 @@ class DirectoryTopics:
                     name_of[rows[-1].topic_id] = name
             return rows
 
-        partition_offsets = consistent_ends(
+        partition_offsets = consistent_end_offsets(
             read_rows, lambda row, until_us: self._last_entry(name_of[row.topic_id], row, until_us)
         )
         return {

@@ -41,7 +41,7 @@ def _have_moved(parts: Sequence[PartitionRead]) -> bool:
     return any(part.offsets.end != part.wanted.offset for part in parts)
 
 
-class AwaitedEnds:
+class AwaitedEndOffsets:
     """Callers repeat their waits, so partitions stay followed for a while after each one. Thread-safe."""
 
     def __init__(self, context: Context) -> None:

@@ -27,7 +27,7 @@ from jjq.catalog.groups import GroupCatalog
 from jjq.catalog.views import ViewCatalog
 from jjq.catalog.writers import described_writers, writer_lookup
 from jjq.engine import conditions, topics
-from jjq.engine.awaited_ends import AwaitedEnds
+from jjq.engine.awaited_ends import AwaitedEndOffsets
 from jjq.engine.channels import admin as channel_admin
 from jjq.engine.channels.channel import EngineChannel, all_channels
 from jjq.engine.consume import feed, groups, subscriber_admin, warming
@@ -75,7 +75,7 @@ class Engine(Backend):
         self.listen = context.listen
         self.probe = storage.probe
         self.temporary_file = storage.temporary_file
-        self._awaited_ends = AwaitedEnds(context)
+        self._awaited_ends = AwaitedEndOffsets(context)
         storage.set_maintainer(lambda: reduce_backlog(context), lambda: is_attended(context))
         if storage.space is not None:
             storage.space.reclaim = reclaimer(context)

@@ -21,7 +21,7 @@ from jjq.postgres.driver import PostgresDriver
 from jjq.postgres.tails import Tails
 from jjq.storage.bucket.cold import ColdStore
 from jjq.storage.bucket.reader import ColdReader
-from jjq.storage.contracts import Coverage, OffsetRange, ReadAhead, SegmentLocation, StreamCache, TopicEnds
+from jjq.storage.contracts import Coverage, OffsetRange, ReadAhead, SegmentLocation, StreamCache, TopicEndOffsets
 from jjq.storage.reader import LOST
 from jjq.storage.topic_cache import DefinitionParser, TopicMetadata
 from jjq.storage.upkeep import Batches
@@ -75,7 +75,7 @@ class PostgresSource:
     def offsets(self, partitions: Sequence[int]) -> list[PartitionOffsets]:
         return [end.offsets for end in self._tails.ends(self._topic_id, partitions)]
 
-    def state(self, partitions: Sequence[int]) -> TopicEnds:
+    def state(self, partitions: Sequence[int]) -> TopicEndOffsets:
         return self._tails.state(self._topic_id, partitions, self._definitions)
 
     def cover(self, ranges: Sequence[OffsetRange]) -> list[Coverage]:

@@ -9,7 +9,7 @@ from jjq.catalog.base import Catalog
 from jjq.format.codec import NO_TS
 from jjq.model import PartitionOffsets, Segment
 from jjq.postgres.driver import PostgresDriver, Row
-from jjq.storage.contracts import OffsetRange, TopicEnds
+from jjq.storage.contracts import OffsetRange, TopicEndOffsets
 from jjq.storage.following.follower import Key, Tail
 from jjq.storage.topic_cache import DefinitionParser, TopicCache
 
@@ -43,11 +43,11 @@ class Tails:
     def ends(self, topic_id: str, partitions: Sequence[int]) -> list[End]:
         return [self._parse_end(row) for row in self._fetch_by_partition("ends", topic_id, partitions)]
 
-    def state(self, topic_id: str, partitions: Sequence[int], definitions: DefinitionParser) -> TopicEnds:
+    def state(self, topic_id: str, partitions: Sequence[int], definitions: DefinitionParser) -> TopicEndOffsets:
         """See `SegmentSource.state`."""
         rows = self._fetch_by_partition("ends_and_topic", topic_id, partitions, first=partitions[0])
         offsets = {end.offsets.partition: end.offsets for end in map(self._parse_end, rows)}
-        return TopicEnds(definitions.parse(rows[0][_END_COLUMNS:]), offsets)
+        return TopicEndOffsets(definitions.parse(rows[0][_END_COLUMNS:]), offsets)
 
     def first_with(self, topic_id: str, partitions: Sequence[int], ts: int) -> list[tuple[End, Segment | None]]:
         """Each partition's end, and its first closed segment with a timestamp of at least `ts`."""

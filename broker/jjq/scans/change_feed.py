@@ -34,7 +34,7 @@ from jjq.scans.feed_commits import (
 from jjq.scans.feed_removals import Seen, warn_of_removals
 from jjq.scans.originals import point_in_copy
 from jjq.scans.past import Gap, locate
-from jjq.scans.reading import base_ends, check_base_stays, in_order_of, read_parts
+from jjq.scans.reading import base_snapshot_end_offsets, check_base_stays, in_order_of, read_parts
 from jjq.scans.scan import Part, Scan
 from jjq.scans.source import LogAccess, TableSource
 
@@ -159,7 +159,7 @@ def read_feed(
     if not topic.key:
         yield from _as_inserts(read_parts(log, parts, user, request.metadata, target_bytes), schema)
         return
-    current_base_ends = base_ends(topic, parts)
+    current_base_ends = base_snapshot_end_offsets(topic, parts)
     base_parts = []
     change_parts = []
     for part in parts:

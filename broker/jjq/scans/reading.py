@@ -97,7 +97,7 @@ def _read_records(log: LogAccess, parts: Sequence[Part], request: TableRead) -> 
     has_failed = False
     request = request._replace(metadata=tuple(dict.fromkeys((*request.metadata, "_partition", "_offset"))))
     unread_parts = {part.rows.partition: part for part in parts}
-    current_ends = base_ends(log.topic, parts)
+    current_ends = base_snapshot_end_offsets(log.topic, parts)
     while True:
         unread_parts |= {
             p: _switch_to_base(log, unread_parts[p], end, is_forced=has_failed) for p, end in current_ends.items()
@@ -111,7 +111,7 @@ def _read_records(log: LogAccess, parts: Sequence[Part], request: TableRead) -> 
                     )
             return
         except (DataLoss, DamagedSegment):
-            previous_ends, current_ends, has_failed = current_ends, base_ends(log.topic, parts), True
+            previous_ends, current_ends, has_failed = current_ends, base_snapshot_end_offsets(log.topic, parts), True
             if current_ends == previous_ends and all(
                 unread_parts[p].base_end == end for p, end in current_ends.items()
             ):
@@ -120,7 +120,7 @@ def _read_records(log: LogAccess, parts: Sequence[Part], request: TableRead) -> 
                 access = log  # no base has the missing records, so they may be skipped
 
 
-def base_ends(topic: TableSource, parts: Sequence[Part]) -> dict[int, int]:
+def base_snapshot_end_offsets(topic: TableSource, parts: Sequence[Part]) -> dict[int, int]:
     """Where the parts' bases end now, unless that is beyond their ranges."""
     limits = {part.rows.partition: part.rows.end for part in parts if part.base_end is not None}
     return {p: base.end for p, base in topic._bases().items() if base.end <= limits.get(p, -1)} if limits else {}

@@ -202,7 +202,7 @@ class ReadAhead(NamedTuple):
     ordered_surplus: int  # how many times the wanted records an ordered channel reads, to find enough keys
 
 
-class TopicEnds(NamedTuple):
+class TopicEndOffsets(NamedTuple):
     definition: TopicRow
     offsets: dict[int, PartitionOffsets]  # by partition, in ascending order
 
@@ -230,7 +230,7 @@ class SegmentSource(Protocol):
     def offsets(self, partitions: Sequence[int]) -> list[PartitionOffsets]:
         """The current offsets and lineage of each partition."""
 
-    def state(self, partitions: Sequence[int]) -> TopicEnds:
+    def state(self, partitions: Sequence[int]) -> TopicEndOffsets:
         """Like `offsets` for one or more ascending partitions, with the topic's definition from the same query."""
 
     def cover(self, ranges: Sequence[OffsetRange]) -> list[Coverage]:

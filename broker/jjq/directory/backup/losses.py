@@ -44,11 +44,11 @@ def refuse_losses(path: Path, backup: Catalog, catalog: Catalog, end_offsets: di
 def _find_losses(backup: Catalog, catalog: Catalog, end_offsets: dict[str, int]) -> Iterator[tuple[str, int, int, int]]:
     backup_events = provenance.events(backup)
     events = provenance.events(catalog)
-    backup_end_offsets = provenance.copied_ends(backup)
+    backup_end_offsets = provenance.copied_end_offsets(backup)
     gaps: dict[str, list[_OffsetRange]] = {}
     resume_offsets: dict[str, int] = {}  # where the store continued after an accident
     if _was_restored(events - backup_events):  # the store's later records are not those of the backup
-        resume_offsets = provenance.copied_ends(catalog)
+        resume_offsets = provenance.copied_end_offsets(catalog)
         end_offsets = {key: min(end, resume_offsets.get(key, 0)) for key, end in end_offsets.items()}
     for event in events - backup_events:
         if event.kind == provenance.LOST:

@@ -119,7 +119,7 @@ class EnginePipes:
 
         An empty result keeps `positions`, the positions that `start` gives. Raises InvalidArgument if rows would repeat.
         """
-        from jjq.engine.pipes.stored import has_origins, source_ends
+        from jjq.engine.pipes.stored import has_origins, source_end_offsets
 
         target = open_topic(self._context, row)
         twin_pipes = [
@@ -158,7 +158,7 @@ class EnginePipes:
         end_offsets = {partition: progress.offset for partition, progress in last_progress.items()}
         if not last_progress and not twin_pipes and is_earliest and source.row.created_at <= row.created_at:
             # The pipe was lost, or deleted by version 0.4.0.
-            end_offsets = source_ends(self._context, target, source.name)
+            end_offsets = source_end_offsets(self._context, target, source.name)
             # A replacement by version 0.5.0 inherited no positions, and may have deleted the last rows.
             if end_offsets:
                 for former_id in {row.origin, *row.swap.names}:

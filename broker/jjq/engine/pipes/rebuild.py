@@ -34,7 +34,7 @@ from jjq.engine.pipes.stored import has_origins, stored_rows, updated_rows
 from jjq.engine.pipes.stored_warnings import add_warnings
 from jjq.engine.redaction_state import REDACTED
 from jjq.engine.swaps import swap
-from jjq.engine.swaps.correction_drafts import reuses_offsets, start_at, used_ends
+from jjq.engine.swaps.correction_drafts import reuses_offsets, start_at, used_end_offsets
 from jjq.engine.swaps.drafts import fill
 from jjq.engine.swaps.hidden_topics import draft_name
 from jjq.engine.topic_log import open_topic
@@ -352,7 +352,9 @@ def _move_past_used_offsets(context: Context, draft: TopicRow, gap: int, cleanup
     name = visible_name(draft.name)
     old_topic = context.catalog.topic(name)
     end_offsets = (
-        used_ends(context.catalog.driver, old_topic, open_topic(context, old_topic).offsets()) if old_topic else []
+        used_end_offsets(context.catalog.driver, old_topic, open_topic(context, old_topic).offsets())
+        if old_topic
+        else []
     )
     if not reuses_offsets(draft, end_offsets):
         return draft

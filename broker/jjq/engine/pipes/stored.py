@@ -77,7 +77,7 @@ def replace_types(context: Context, topic: Topic, new_fields: Mapping[Path, pa.F
     context.catalog.retry(change_schema)
 
 
-def source_ends(context: Context, target: Topic, source: str) -> dict[int, int]:
+def source_end_offsets(context: Context, target: Topic, source: str) -> dict[int, int]:
     """By partition of a source, the offset after the last record that has a row in the target."""
     if not has_origins(target.schema):
         return {}

@@ -118,7 +118,7 @@ class Locator(LogAccess):
                 catalog.snapshots.drop([snapshot], self.context.now_us() + GRACE_US)
 
 
-def with_ends(context: Context, topic: Topic, parts: Sequence[TablePart]) -> Sequence[TablePart]:
+def with_end_offsets(context: Context, topic: Topic, parts: Sequence[TablePart]) -> Sequence[TablePart]:
     """Gives the parts that ask for the current table their partitions' ends."""
     partitions = [part.partition for part in parts if part.end == NOW]
     if not partitions:

@@ -17,7 +17,7 @@ from jjq.base.background import overlapped
 from jjq.base.forks import register_at_fork
 from jjq.engine.snapshots import tail_index
 from jjq.engine.snapshots.files import SnapshotFile, Unusable
-from jjq.engine.snapshots.locator import Locator, Plan, with_ends
+from jjq.engine.snapshots.locator import Locator, Plan, with_end_offsets
 from jjq.engine.snapshots.tail_index import Change, TailIndex, TailIndexes
 from jjq.errors import DataLoss
 from jjq.format.snapshots import erased
@@ -37,7 +37,7 @@ def find(
     """The winning records of each part's keys, including deletes, with their partitions."""
     while True:
         try:
-            plans = locator.choose(with_ends(locator.context, locator.topic, parts))
+            plans = locator.choose(with_end_offsets(locator.context, locator.topic, parts))
             return iter(_find(locator, plans, user, metadata))
         except (Unusable, DataLoss) as error:
             locator.recover(error, parts)

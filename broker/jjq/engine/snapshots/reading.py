@@ -15,7 +15,7 @@ from jjq.columns import compute as pc
 from jjq.engine.snapshots import lookups
 from jjq.engine.snapshots.files import SnapshotFile, Unusable
 from jjq.engine.snapshots.future_rows import without_future_rows
-from jjq.engine.snapshots.locator import Locator, Plan, with_ends
+from jjq.engine.snapshots.locator import Locator, Plan, with_end_offsets
 from jjq.errors import DataLoss
 from jjq.format.projection import output_schema
 from jjq.format.sealed import rebatch
@@ -40,7 +40,7 @@ def read(context: Context, topic: Topic, request: TableRead) -> Iterator[pa.Reco
         user = user.append(topic.select(topic.key).field(0))
     if is_lookup(request):
         return _filter_visible_rows(topic, request, lookups.find(locator, request.parts, user, metadata))
-    parts = with_ends(context, topic, request.parts)
+    parts = with_end_offsets(context, topic, request.parts)
     rows = resuming(locator, parts, plan(locator, parts), user, metadata)
     return rebatch(_filter_visible_rows(topic, request, rows), request.target_bytes)
 

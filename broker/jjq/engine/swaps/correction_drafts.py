@@ -94,7 +94,7 @@ def begin_copy(context: Context, draft_id: str, copied: Sequence[Copied], remove
 
 
 def start_at(context: Context, draft: TopicRow, end_offsets: Sequence[int]) -> TopicRow:
-    """Makes the new draft of a replacement start at the `used_ends` of the topic that it replaces."""
+    """Makes the new draft of a replacement start at the `used_end_offsets` of the topic that it replaces."""
     start_offsets = [end_offsets[p] if p < len(end_offsets) else 0 for p in range(draft.partitions)]
     state = draft.swap._replace(continues=Continuation.starting_at(start_offsets)._asdict())
     row = replace(draft, config=draft.config | {SWAP: state.stored()})
@@ -108,7 +108,7 @@ def start_at(context: Context, draft: TopicRow, end_offsets: Sequence[int]) -> T
     return row
 
 
-def used_ends(reads: Statements | Driver, old: TopicRow, offsets: Sequence[PartitionOffsets]) -> list[int]:
+def used_end_offsets(reads: Statements | Driver, old: TopicRow, offsets: Sequence[PartitionOffsets]) -> list[int]:
     """The offsets up to which readers may hold positions in a marked topic, including its removed partitions."""
     end_offsets = [*(bounds.end for bounds in offsets), *old.swap.former_ends[len(offsets) :]]
     return end_offsets if any(end_offsets) and is_marked(reads, old) else []
@@ -119,11 +119,11 @@ def reuses_offsets(draft: TopicRow, end_offsets: Sequence[int]) -> bool:
     return any(start < end for start, end in zip(start_offsets, end_offsets, strict=False))
 
 
-def with_former_ends(tx: Statements, old: TopicRow, new: TopicRow) -> TopicRow:
+def with_former_end_offsets(tx: Statements, old: TopicRow, new: TopicRow) -> TopicRow:
     """Remembers the ends of the partitions that a replacement lacks, for a later one that has them again."""
     if max(old.partitions, len(old.swap.former_ends)) <= new.partitions:
         return new
-    state = new.swap._replace(former_ends=used_ends(tx, old, closed_offsets(tx, old.id)))
+    state = new.swap._replace(former_ends=used_end_offsets(tx, old, closed_offsets(tx, old.id)))
     return replace(new, config=new.config | {SWAP: state.stored()})
 
 

@@ -37,7 +37,13 @@ from jjq.engine.swaps import (
     succession,
 )
 from jjq.engine.swaps.continuation import Handover
-from jjq.engine.swaps.correction_drafts import has_consumers, reuses_offsets, start_at, used_ends, with_former_ends
+from jjq.engine.swaps.correction_drafts import (
+    has_consumers,
+    reuses_offsets,
+    start_at,
+    used_end_offsets,
+    with_former_end_offsets,
+)
 from jjq.engine.swaps.drafts import OpenTopic, staged_for
 from jjq.engine.swaps.hidden_topics import draft_to_swap, earlier_name, erase_after_rename
 from jjq.engine.swaps.swap_state import SwapState, check_state
@@ -149,7 +155,7 @@ def draft(
         context.catalog.driver.run(
             "copy_earlier_schemas", durable=True, old=old_topic.id, new=draft_row.id, version=version
         )
-    if old_topic and mode != CORRECT and (end_offsets := used_ends(context.catalog.driver, old_topic, offsets)):
+    if old_topic and mode != CORRECT and (end_offsets := used_end_offsets(context.catalog.driver, old_topic, offsets)):
         return start_at(context, draft_row, [end + gap for end in end_offsets])
     return draft_row
 
@@ -180,7 +186,9 @@ def swap(
             elif check_unchanged:
                 _check_unchanged(offsets_of, draft_row, topics_by_name.get(name), expected)
             if old_topic := topics_by_name.get(name):
-                if handover is None and reuses_offsets(draft_row, used_ends(tx, old_topic, offsets_of(old_topic.id))):
+                if handover is None and reuses_offsets(
+                    draft_row, used_end_offsets(tx, old_topic, offsets_of(old_topic.id))
+                ):
                     raise Precondition.SAME_READERS.failed(name)
                 if label is None or label.change != _COPY_OF_REPLACED:
                     inherit_positions(tx, old_topic.id, draft_row.id)
@@ -508,7 +516,7 @@ def _take_name(
         )
         new_topic = _record_changed_settings(old_topic, new_topic)
         new_topic = inherit_redaction_time(old_topic, new_topic)
-        new_topic = with_former_ends(tx, old_topic, new_topic)
+        new_topic = with_former_end_offsets(tx, old_topic, new_topic)
         new_topic = renames.inherit_names(old_topic, new_topic)
         is_undo = not was_draft or bool(labelled_change and labelled_change.operation in _UNDO_OPERATIONS)
         if handover:

@@ -15,7 +15,7 @@ from jjq.directory import layout, sidecars
 from jjq.format.sealed import sealed_path
 from jjq.storage.bucket import cold, packs
 from jjq.storage.contracts import SegmentSink
-from jjq.storage.kept_files import KeptFile, copy_objects
+from jjq.storage.reused_files import ReusedFile, copy_objects
 from jjq.system import files
 from jjq.system.syncs import Directory, sync_all
 
@@ -32,9 +32,9 @@ class DirectoryCopier:
         self._sink = sink
         self._cold = cold_store
 
-    def copy(self, source_id: str, wanted: Sequence[KeptFile]) -> list[KeptFile]:
-        linked_files = list[KeptFile]()
-        evicted_files = list[KeptFile]()
+    def copy(self, source_id: str, wanted: Sequence[ReusedFile]) -> list[ReusedFile]:
+        linked_files = list[ReusedFile]()
+        evicted_files = list[ReusedFile]()
         try:
             for file in wanted:
                 source = sealed_path(self._sink.location(source_id, file.partition), file.source.uuid)
@@ -49,10 +49,10 @@ class DirectoryCopier:
             self.discard([*wanted, *evicted_files])
             raise
 
-    def _path(self, file: KeptFile) -> Path:
+    def _path(self, file: ReusedFile) -> Path:
         return sealed_path(self._sink.location(file.topic_id, file.partition), file.uuid)
 
-    def _link(self, source: Path, file: KeptFile) -> bool:
+    def _link(self, source: Path, file: ReusedFile) -> bool:
         """Returns False if the source is missing or has the wrong length."""
         path = self._path(file)
         note = {"staged": file.uuid, "topic": file.topic_id, "partition": file.partition, "owner": None}
@@ -74,7 +74,7 @@ class DirectoryCopier:
                 return False
         return True
 
-    def _copy_evicted(self, evicted_files: list[KeptFile]) -> list[KeptFile]:
+    def _copy_evicted(self, evicted_files: list[ReusedFile]) -> list[ReusedFile]:
         if not evicted_files or self._cold.ownership_problem():
             return []
         with self._catalog.driver.write(durable=True) as tx:
@@ -85,7 +85,7 @@ class DirectoryCopier:
         self.discard([file for file in evicted_files if sizes.get(str(file.key)) != file.length])
         return [file for file in evicted_files if sizes.get(str(file.key)) == file.length]
 
-    def committed(self, copies: Sequence[KeptFile]) -> None:
+    def committed(self, copies: Sequence[ReusedFile]) -> None:
         """An evicted copy gets the two sidecars of an archived segment."""
         from jjq.directory.archive.archiver import bucket_sidecar, stamped  # slow to import
 
@@ -100,7 +100,7 @@ class DirectoryCopier:
         if bucket_sidecars:
             self._cold.objects().put_many(bucket_sidecars)
 
-    def discard(self, copies: Sequence[KeptFile]) -> None:
+    def discard(self, copies: Sequence[ReusedFile]) -> None:
         self._sink.discard(copies)
         if evicted_files := [file for file in copies if file.key is not None]:
             with self._catalog.driver.write(durable=True) as tx:
@@ -120,7 +120,7 @@ class DirectoryCopier:
         return bytes_by_topic
 
 
-def _add_uploads(tx: Statements, copies: Sequence[KeptFile], state: str, changed_at: int) -> None:
+def _add_uploads(tx: Statements, copies: Sequence[ReusedFile], state: str, changed_at: int) -> None:
     """Leaves existing rows unchanged."""
     common_fields = {"state": state, "evicted": 1, "now": changed_at}
     tx.run_many(

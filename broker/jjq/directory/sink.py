@@ -30,7 +30,7 @@ from jjq.format.sealed import SealedWriter, file_crc, sealed_path
 from jjq.format.stream import missing_directory
 from jjq.model import Segment, StagedFile, TableSnapshot, TopicRow, segment_to_json
 from jjq.storage.contracts import CommitBatch, Committed
-from jjq.storage.kept_files import KeptFile, append_times
+from jjq.storage.reused_files import ReusedFile, append_times
 from jjq.storage.schema_changes import SchemaChanges
 from jjq.storage.topic_cache import TopicCache
 from jjq.storage.upkeep import Rewrite
@@ -109,7 +109,7 @@ class DirectorySink:
 
     def _check_file(self, file: StagedFile, *, checksum: bool) -> None:
         """Raises StagedFileMissing if the file is gone or, with `checksum`, has changed."""
-        if isinstance(file, KeptFile):
+        if isinstance(file, ReusedFile):
             if file.key is not None:  # the commit checks that its upload is pending
                 return
             checksum = False
@@ -179,7 +179,7 @@ class DirectorySink:
                     segment = staged_segment(
                         changes.versioned(file), offset, prefix_max_ts, times.get(file.uuid, appended_at)
                     )
-                    segments[key].append(replace(segment, key=file.key) if isinstance(file, KeptFile) else segment)
+                    segments[key].append(replace(segment, key=file.key) if isinstance(file, ReusedFile) else segment)
                     offset = segment.end
                     prefix_max_ts = segment.prefix_max_ts
                     positions.setdefault(file.topic, {})[file.partition] = (base_offsets[key], offset)

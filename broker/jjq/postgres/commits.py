@@ -21,7 +21,7 @@ from jjq.postgres.definitions import Backlog, Definition, Definitions
 from jjq.postgres.driver import PostgresDriver
 from jjq.storage.bucket.cold import staged_key
 from jjq.storage.contracts import CommitBatch, Committed
-from jjq.storage.kept_files import append_times
+from jjq.storage.reused_files import append_times
 from jjq.storage.schema_changes import SchemaChanges
 from jjq.storage.stage_writer import decode_rows
 from jjq.storage.topic_cache import TopicCache

@@ -10,7 +10,7 @@ from jjq.postgres.driver import PostgresDriver
 from jjq.postgres.sink import Bucket
 from jjq.storage.bucket import packs
 from jjq.storage.bucket.cold import staged_key
-from jjq.storage.kept_files import KeptFile, copy_objects
+from jjq.storage.reused_files import ReusedFile, copy_objects
 
 
 class PostgresCopier:
@@ -20,7 +20,7 @@ class PostgresCopier:
         self._driver = driver
         self._bucket = bucket
 
-    def copy(self, source_id: str, wanted: Sequence[KeptFile]) -> list[KeptFile]:
+    def copy(self, source_id: str, wanted: Sequence[ReusedFile]) -> list[ReusedFile]:
         unpacked_files = [file for file in wanted if packs.locate_member(file.source.key) is None]
         copies = unpacked_files + self._members_of_complete_packs(wanted)
         if not copies:
@@ -41,9 +41,9 @@ class PostgresCopier:
                     self.discard([file for file in copies if packs.object_of(staged_key(file)) in refused_keys])
         return [file for file in copies if packs.object_of(staged_key(file)) not in refused_keys]
 
-    def _members_of_complete_packs(self, files: Sequence[KeptFile]) -> list[KeptFile]:
+    def _members_of_complete_packs(self, files: Sequence[ReusedFile]) -> list[ReusedFile]:
         """Returns the files that fill a pack, as members of new packs. Other packs may hold removed values."""
-        members_by_pack: dict[str, dict[int, KeptFile]] = {}
+        members_by_pack: dict[str, dict[int, ReusedFile]] = {}
         for file in files:
             if (member := packs.locate_member(file.source.key)) is not None:
                 members_by_pack.setdefault(member.pack, {})[member.start] = file
@@ -55,10 +55,10 @@ class PostgresCopier:
             for file in packs.as_members([members[start] for start in sorted(members)])
         ]
 
-    def committed(self, copies: Sequence[KeptFile]) -> None:
+    def committed(self, copies: Sequence[ReusedFile]) -> None:
         """Only the database knows the offsets."""
 
-    def discard(self, copies: Sequence[KeptFile]) -> None:
+    def discard(self, copies: Sequence[ReusedFile]) -> None:
         self._bucket.discard({file.uuid: staged_key(file) for file in copies})
 
     def shared_bytes(self, topic_ids: Sequence[str]) -> dict[str, int]:

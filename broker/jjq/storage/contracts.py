@@ -29,9 +29,9 @@ from jjq.storage.bucket.cold import ColdStore
 from jjq.storage.cluster import Cluster
 from jjq.storage.coordinator import Coordinator
 from jjq.storage.following.followers import Followers
-from jjq.storage.kept_files import SegmentCopier
 from jjq.storage.lifecycle import Lifecycle
 from jjq.storage.objects import Upload
+from jjq.storage.reused_files import SegmentCopier
 from jjq.storage.space import Space, StoreUsage
 from jjq.storage.statistics import Figures
 from jjq.storage.topic_cache import TopicCache

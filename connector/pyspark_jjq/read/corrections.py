@@ -21,7 +21,7 @@ from jjq.integration import ANY_VERSION, UNKNOWN_REPLACEMENT, holds_fields, resu
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import ranges
 from pyspark_jjq.read.added_rows import first_added_offsets
-from pyspark_jjq.read.kept_offsets import first_holder, in_topic, kept_topic, moved
+from pyspark_jjq.read.kept_offsets import find_retained_topic, first_holder, in_topic, moved
 from pyspark_jjq.read.offsets import Offsets, Position, TopicPositions
 from pyspark_jjq.read.stream_losses import START_OVER, StreamLosses
 from pyspark_jjq.stores import TopicView, find_topic, open_store, pinned_topic, view_of
@@ -120,7 +120,7 @@ def stretches(versions: Sequence[Version], start: TopicPositions, goal_id: str) 
 
 def leads_to(path: str, start: TopicPositions, goal_id: str) -> bool:
     """Return whether a stream with the option gets from a position to the topic `goal_id` without starting over."""
-    topic = kept_topic(path, goal_id)
+    topic = find_retained_topic(path, goal_id)
     return topic is not None and stretches(topic.versions(up_to=ANY_VERSION), start, goal_id) is not None
 
 
@@ -159,7 +159,7 @@ class SkippedCorrections:
         """Mark a topic once, so that its corrections keep the offsets."""
         if topic_id in self._marked:
             return
-        topic = kept_topic(self._options.path, topic_id)
+        topic = find_retained_topic(self._options.path, topic_id)
         if topic:
             with contextlib.suppress(TopicDeleted):  # the next trigger marks its successor
                 topic.keep_offsets()
@@ -169,7 +169,7 @@ class SkippedCorrections:
         """Return the ends to report. Those of a replaced topic that is being read count all unread records."""
         return Offsets({**polled_ends.topics, **self._later})
 
-    def in_kept_topics(self, *offsets: Offsets, is_target: bool = False) -> list[Offsets]:
+    def in_retained_topics(self, *offsets: Offsets, is_target: bool = False) -> list[Offsets]:
         """Move the positions in each topic that the last offsets end in, if only a successor has its records now.
 
         Two offsets are the start and end of a planned micro-batch.
@@ -183,7 +183,7 @@ class SkippedCorrections:
             (name, positions.id) for topics in end_topics for name, positions in topics.items() if not positions.gone
         }
         for name, old_id in sorted(names_and_ids):
-            if kept_topic(path, old_id) is not None:
+            if find_retained_topic(path, old_id) is not None:
                 continue
             topic = find_topic(open_store(path), name)
             if not topic:
@@ -291,7 +291,7 @@ class SkippedCorrections:
         self, name: str, start: TopicPositions, goal_id: str, up_to: int | None = None
     ) -> Iterator[tuple[Stretch, Topic]]:
         """Yield the stretches with unread records, and then that of `goal_id`. Yields nothing if no versions lead there."""
-        goal_topic = kept_topic(self._options.path, goal_id)
+        goal_topic = find_retained_topic(self._options.path, goal_id)
         if goal_topic is None:
             return
         last_version = ANY_VERSION if up_to is None else up_to

@@ -12,7 +12,7 @@ from pyspark_jjq.read.offsets import Offsets, TopicPositions
 from pyspark_jjq.stores import TopicView, pinned_topic
 
 
-def kept_topic(path: str, topic_id: str) -> Topic | None:
+def find_retained_topic(path: str, topic_id: str) -> Topic | None:
     """Return a handle for a current or replaced topic, or None if it is no longer kept."""
     try:
         return pinned_topic(path, topic_id)
@@ -26,7 +26,7 @@ def first_holder(path: str, current_topic: Topic, old_id: str) -> Topic:
     if old_id in earlier_ids:
         earlier_ids = earlier_ids[earlier_ids.index(old_id) + 1 :]
     for topic_id in earlier_ids:
-        topic = kept_topic(path, topic_id)
+        topic = find_retained_topic(path, topic_id)
         if topic and topic.row.keeps_offsets_of(old_id):
             return topic
     return current_topic
@@ -56,7 +56,7 @@ def given_offsets(
     """Move an option's offsets, which may be from before corrections, and any progress report that they come from."""
     if all(offset < 0 for offset in option_offsets.values()):  # negative offsets mean earliest or latest
         return option_offsets, report
-    topic = kept_topic(path, view.id)
+    topic = find_retained_topic(path, view.id)
     if topic is None:
         return option_offsets, report
     if report is not None and not topic.row.keeps_offsets_of(report.id):
@@ -75,7 +75,7 @@ def check_ranges(path: str, view: TopicView, starting: Boundary, ending: Boundar
     """Raise OffsetOutOfRange if a correction or replacement has moved records out of a batch's given offsets."""
     start_offsets = _plain_offsets(starting, view.name)
     end_offsets = _plain_offsets(ending, view.name)
-    topic = kept_topic(path, view.id) if end_offsets else None
+    topic = find_retained_topic(path, view.id) if end_offsets else None
     if topic is not None:
         for partition, end in end_offsets.items():
             check_range(

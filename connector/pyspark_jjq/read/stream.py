@@ -180,7 +180,7 @@ class BaseStreamReader(DataSourceStreamReader):
             if self.options.change_feed:
                 self._emptied.check(start, views)
             return self._admit(start, views, limited=limited and before is None, before=before, waits=waits)
-        [start] = self._corrections.in_kept_topics(start)
+        [start] = self._corrections.in_retained_topics(start)
         assert start.backlog is not None
         backlog_end = Offsets(start.backlog.until)
         self._check_backlog_selected(start, backlog_end)
@@ -197,7 +197,7 @@ class BaseStreamReader(DataSourceStreamReader):
         targets = self._target.topics
         any_replaced = any(name in targets and targets[name].id != view.id for name, view in views.items())
         if any_replaced:
-            [self._target] = self._corrections.in_kept_topics(self._target, is_target=True)
+            [self._target] = self._corrections.in_retained_topics(self._target, is_target=True)
 
     def _check_backlog_selected(self, start: Offsets, backlog_end: Offsets) -> None:
         """Refuse to remove a partition that is read up to a time, because no offset could record its position."""
@@ -485,7 +485,7 @@ class BaseStreamReader(DataSourceStreamReader):
         live_topics = {name: topic for name, topic in end_offsets.topics.items() if not topic.gone}
         start_offsets = self._apply_renames(start_offsets, Offsets(live_topics))
         start_offsets, end_offsets = with_retries(
-            functools.partial(self._corrections.in_kept_topics, start_offsets, end_offsets)
+            functools.partial(self._corrections.in_retained_topics, start_offsets, end_offsets)
         )
         replaced_tasks: list[InputPartition] = []
         if INITIAL in end:

@@ -39,7 +39,7 @@ from jjq.reports import ProgressMeter
 from jjq.storage.bucket import cold
 from jjq.storage.bucket.large_objects import check_archived
 from jjq.storage.bucket.reader import check_object
-from jjq.storage.kept_files import copy_objects
+from jjq.storage.reused_files import copy_objects
 from jjq.storage.upkeep import MaintenanceRun
 from jjq.system import files
 

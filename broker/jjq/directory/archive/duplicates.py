@@ -9,7 +9,7 @@ from jjq.directory import layout
 from jjq.model import Segment, segment_from_json
 from jjq.storage.bucket import cold
 from jjq.storage.bucket.object_store import ObjectStore
-from jjq.storage.kept_files import Fingerprint, fingerprint
+from jjq.storage.reused_files import Fingerprint, fingerprint
 
 
 def archived_duplicates(

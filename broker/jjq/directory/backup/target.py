@@ -26,7 +26,7 @@ from jjq.directory.outdated import newer_files
 from jjq.directory.sqlite import SqliteDriver
 from jjq.errors import DamagedSegment, InvalidArgument, StoreError, StoreFormat
 from jjq.format.codec import ENTRY_SIZE, crc32c, entries_valid
-from jjq.storage.kept_files import Fingerprint, fingerprint
+from jjq.storage.reused_files import Fingerprint, fingerprint
 from jjq.system import files
 
 NEXT_CATALOG = f"{layout.BACKUP_PART}-catalog"

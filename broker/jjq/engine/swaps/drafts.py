@@ -22,7 +22,7 @@ from jjq.plans.keeping import age_group, passes
 from jjq.plans.preconditions import Precondition
 from jjq.scans.source import LogAccess
 from jjq.storage.context import Context
-from jjq.storage.kept_files import KeptFile, aged
+from jjq.storage.reused_files import ReusedFile, aged
 
 OpenTopic = Callable[[Context, TopicRow], Topic]  # an argument, because topic handles depend on this package
 _FileOrSlice = StagedFile | Slice
@@ -74,7 +74,7 @@ def fill(
     if any(isinstance(part, StagedFile) and part.topic_id != draft.id for part in parts):
         raise InvalidArgument(f"a file was not staged for the draft {draft.name!r}")
     log = LogAccess(source.pinned(), False)
-    reused_files = list[KeptFile]()
+    reused_files = list[ReusedFile]()
     rewritten_files = list[StagedFile]()
     try:
         plans = _plan_by_partition(log, parts)
@@ -108,7 +108,7 @@ def fill(
                     if file.partition in end_offsets
                 }
         if origins is None:
-            files = [replace(file, appended_at=None) if isinstance(file, KeptFile) else file for file in files]
+            files = [replace(file, appended_at=None) if isinstance(file, ReusedFile) else file for file in files]
         else:
             files = list(_with_ages(context, source, files, source_ends))
         staging.commit(context, CommitRequest(files))
@@ -171,7 +171,7 @@ def _covered_segment_id(part: _FileOrSlice) -> str:
 
 def _find_copyable_files(
     context: Context, source: Topic, draft: Topic, plans: Sequence[Sequence[_FileOrSlice]]
-) -> Iterator[KeptFile]:
+) -> Iterator[ReusedFile]:
     """The segments for which a stage of the draft would write the same records to the same partition."""
     if any(getattr(source.config, name) != getattr(draft.config, name) for name in _LAYOUT_SETTINGS):
         return
@@ -185,7 +185,7 @@ def _find_copyable_files(
             and _covered_segment_id(part)
             and has_draft_schema(part.segment.schema_version)
         ):
-            yield KeptFile.of(part.segment, draft.row, part.partition)
+            yield ReusedFile.of(part.segment, draft.row, part.partition)
 
 
 def _check_unchanged(context: Context, draft: TopicRow) -> None:
@@ -194,7 +194,7 @@ def _check_unchanged(context: Context, draft: TopicRow) -> None:
         check_state(old_topic.name, SwapState.seen_by(draft.swap), SwapState.of(old_topic, offsets))
 
 
-def _copy_statistics(context: Context, reused_files: Sequence[KeptFile]) -> None:
+def _copy_statistics(context: Context, reused_files: Sequence[ReusedFile]) -> None:
     if reused_files:
         with context.catalog.driver.scoped("file statistics").write(durable=False) as tx:
             tx.run_many(

@@ -40,32 +40,32 @@ def append_times(files: Sequence[StagedFile]) -> dict[str, int]:
 
 
 @dataclass(frozen=True, slots=True)
-class KeptFile(AgedFile):
+class ReusedFile(AgedFile):
     """A copy of a segment, which a commit need not read. Only the engine creates one; clients cannot describe it."""
 
     source: Segment
     key: str | None = None  # of its pending object, if a directory store has no local file for it
 
     @classmethod
-    def of(cls, segment: Segment, draft: TopicRow, partition: int) -> KeptFile:
+    def of(cls, segment: Segment, draft: TopicRow, partition: int) -> ReusedFile:
         contents = segment.rows, segment.length, segment.crc, segment.meta_crc, draft.schema_version
         times = segment.min_ts, segment.max_ts, segment.appended_at
         return cls(draft.id, draft.name, partition, uuid.uuid4().hex, *contents, *times, segment)
 
 
 class SegmentCopier(Protocol):
-    """Creates the files of `KeptFile`s. Each topic owns its files, so deleting one topic never affects another."""
+    """Creates the files of `ReusedFile`s. Each topic owns its files, so deleting one topic never affects another."""
 
-    def copy(self, source_id: str, wanted: Sequence[KeptFile]) -> list[KeptFile]:
+    def copy(self, source_id: str, wanted: Sequence[ReusedFile]) -> list[ReusedFile]:
         """Durably stages copies of a topic's segments, and returns them, perhaps with new IDs.
 
         It leaves out those that are gone or cannot be copied as they are. After an error, nothing stays staged.
         """
 
-    def committed(self, copies: Sequence[KeptFile]) -> None:
+    def committed(self, copies: Sequence[ReusedFile]) -> None:
         """Writes whatever repair needs to know about their offsets."""
 
-    def discard(self, copies: Sequence[KeptFile]) -> None:
+    def discard(self, copies: Sequence[ReusedFile]) -> None:
         """Removes the copies that no commit has taken."""
 
     def shared_bytes(self, topic_ids: Sequence[str]) -> dict[str, int]:

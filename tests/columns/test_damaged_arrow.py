@@ -11,7 +11,7 @@ import pytest
 
 import jjq
 from jjq.errors import SchemaMismatch
-from jjq.format.statistics import Bounds, hold
+from jjq.format.statistics import Bounds, bounds_match
 from tests.support.stores import assert_intact
 
 SCHEMA = pa.schema(
@@ -103,5 +103,5 @@ def test_decimal_with_scale_above_precision_is_widened_up_to_38_digits(store: jj
 
 
 def test_statistics_of_an_oversized_decimal_are_not_compared() -> None:
-    assert hold(Bounds(TOO_LONG[0].as_py(), TOO_LONG[0].as_py(), 0, 1), TOO_LONG)
-    assert not hold(Bounds(TOO_LONG[0].as_py(), TOO_LONG[0].as_py(), 1, 1), TOO_LONG)
+    assert bounds_match(Bounds(TOO_LONG[0].as_py(), TOO_LONG[0].as_py(), 0, 1), TOO_LONG)
+    assert not bounds_match(Bounds(TOO_LONG[0].as_py(), TOO_LONG[0].as_py(), 1, 1), TOO_LONG)

@@ -125,7 +125,7 @@ def test_old_statistics_still_prune(store: jjq.Store) -> None:
     class Above:
         column = "n"
 
-        def may_hold(self, bounds: Any) -> bool:
+        def may_match(self, bounds: Any) -> bool:
             return bounds.high > 1.5
 
     topic = store.create_topic("t", schema={"n": "int32"}, sync="none")

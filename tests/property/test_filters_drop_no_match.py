@@ -42,9 +42,9 @@ from jjq.format.statistics import (
     Bounds,
     Collected,
     above,
+    bounds_match,
     bounds_of,
     bounds_of_all,
-    hold,
     of_column,
     read,
 )
@@ -93,7 +93,7 @@ def condition(each: Any) -> Any:
     [name] = each.attribute
     kinds = {**dict(zip(SCHEMA.names, SCHEMA.types, strict=True)), "late": pa.float64(), "value": pa.binary()}
     predicate = translate(each, {name: spark_field(pa.field(name, kinds[name]))})
-    return SimpleNamespace(column=name, may_hold=predicate.may_hold)
+    return SimpleNamespace(column=name, may_match=predicate.may_match)
 
 
 def order(value: Any) -> Any:
@@ -177,9 +177,9 @@ def test_no_matching_batch_or_row_is_pruned(given_: tuple[pa.Array, Any]) -> Non
     wanted = [value for value in column.to_pylist() if matches(each, value)]
     bounds = said(column)
     if bounds is not None:
-        assert hold(bounds, column)
+        assert bounds_match(bounds, column)
         if wanted:
-            assert translated(each, column.type).may_hold(bounds)
+            assert translated(each, column.type).may_match(bounds)
     assert repr(kept(column, each)) == repr(wanted)
 
 
@@ -202,8 +202,8 @@ def test_no_file_with_a_matching_row_is_pruned(data: st.DataObject, name: str) -
     whole = bounds_of_all(said, field, sum(map(len, found)))
     each = bounds_of(said, field, [len(batch) for batch in found])
     assert (whole is None) == (None in each)
-    if whole is not None and not test.may_hold(whole):
-        assert not any(one is None or test.may_hold(one) for one in each)
+    if whole is not None and not test.may_match(whole):
+        assert not any(one is None or test.may_match(one) for one in each)
         assert not any(matches(pushed, value) for batch in found for value in batch)
 
 
@@ -240,7 +240,7 @@ def test_filters_with_values_of_another_type_prune_nothing() -> None:
 def test_statistics_rule_out_impossible_matches(kind: pa.DataType, values: list[Any], each: Any, may: bool) -> None:
     bounds = said(pa.array(values, kind))
     assert bounds is not None
-    assert translated(each, kind).may_hold(bounds) is may
+    assert translated(each, kind).may_match(bounds) is may
 
 
 @pytest.mark.parametrize(

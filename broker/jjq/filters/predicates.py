@@ -63,7 +63,7 @@ class IsNull:
         values = self.column.values(batch)
         return values.is_valid() if self.negated else values.is_null()
 
-    def may_hold(self, bounds: Bounds) -> bool:
+    def may_match(self, bounds: Bounds) -> bool:
         return bounds.nulls < bounds.rows if self.negated else bounds.nulls > 0
 
 
@@ -91,7 +91,7 @@ class OneOf:
     def _array(self) -> pa.Array:
         return pa.array(self.constants, self.column.type)
 
-    def may_hold(self, bounds: Bounds) -> bool:
+    def may_match(self, bounds: Bounds) -> bool:
         if bounds.nulls == bounds.rows:
             return False
         low, high = self.column.min_max(bounds)
@@ -111,7 +111,7 @@ class Compare:
     def mask(self, batch: pa.RecordBatch) -> pa.Array:
         return _compare_values(self.function, self.column.values(batch), pa.scalar(self.constant, self.column.type))
 
-    def may_hold(self, bounds: Bounds) -> bool:
+    def may_match(self, bounds: Bounds) -> bool:
         if bounds.nulls == bounds.rows:
             return False
         low, high = self.column.min_max(bounds)
@@ -132,7 +132,7 @@ class Matches:
         matches = getattr(pc, self.function)(self.column.values(batch), self.text)
         return pc.invert(matches) if self.negated else matches
 
-    def may_hold(self, bounds: Bounds) -> bool:
+    def may_match(self, bounds: Bounds) -> bool:
         if bounds.nulls == bounds.rows:
             return False
         low = bounds.low
@@ -153,7 +153,7 @@ class CompareColumns:
     def mask(self, batch: pa.RecordBatch) -> pa.Array:
         return _compare_values(self.function, self.column.values(batch), self.other.values(batch))
 
-    def may_hold(self, bounds: Bounds) -> bool:
+    def may_match(self, bounds: Bounds) -> bool:
         return True
 
 
@@ -188,7 +188,7 @@ class OneOfRows:
             pc.multiply(prefix_ids.cast(pa.int64()), len(constants)), pc.index_in(_normalize_floats(values), constants)
         )
 
-    def may_hold(self, bounds: Bounds) -> bool:
+    def may_match(self, bounds: Bounds) -> bool:
         return True
 
 
@@ -230,8 +230,8 @@ class Junction:
         )
         return sorted((term for terms in term_lists for term in terms), key=_is_costly)
 
-    def may_hold(self, bounds: Bounds) -> bool:
-        return (all if self.every else any)(term.may_hold(bounds) for term in self.parts)
+    def may_match(self, bounds: Bounds) -> bool:
+        return (all if self.every else any)(term.may_match(bounds) for term in self.parts)
 
 
 Predicate = IsNull | OneOf | Compare | Matches | CompareColumns | OneOfRows | Junction

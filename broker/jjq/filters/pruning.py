@@ -27,14 +27,14 @@ class _Test:
     column: str
     predicate: Predicate
 
-    def may_hold(self, bounds: Bounds) -> bool:
-        return self.predicate.may_hold(bounds)
+    def may_match(self, bounds: Bounds) -> bool:
+        return self.predicate.may_match(bounds)
 
 
 def decide(tests: Sequence[Test], bounds_by_column: Mapping[str, Bounds | None]) -> bool | None:
     """Return False if no row of a file can pass all tests, True if every row does, and None if its batches must tell."""
     pairs = [(test, bounds_by_column.get(test.column)) for test in tests]
-    if any(bounds and not test.may_hold(bounds) for test, bounds in pairs):
+    if any(bounds and not test.may_match(bounds) for test, bounds in pairs):
         return False
     return (
         all(bounds and isinstance(test, _Test) and _must_hold(test.predicate, bounds) for test, bounds in pairs) or None
@@ -48,7 +48,7 @@ def _must_hold(predicate: Predicate, bounds: Bounds) -> bool:
         return bounds.nulls == (0 if predicate.negated else bounds.rows)
     if bounds.nulls or not (isinstance(predicate, Compare) or bounds.low == bounds.high):
         return False
-    return all(end is not None and predicate.may_hold(Bounds(end, end, 0, 1)) for end in (bounds.low, bounds.high))
+    return all(end is not None and predicate.may_match(Bounds(end, end, 0, 1)) for end in (bounds.low, bounds.high))
 
 
 class Statistics(Protocol):
@@ -123,7 +123,7 @@ def _prune_term(
         values = (
             (log_slice, log_slice.topic.encode() if column == "_topic" else log_slice.partition) for log_slice in slices
         )
-        return [log_slice for log_slice, value in values if term.may_hold(Bounds(value, value, 0, 1))]
+        return [log_slice for log_slice, value in values if term.may_match(Bounds(value, value, 0, 1))]
     partitions = _group_by_partition(slices)
     if isinstance(term, Junction):
         matching_slices = _group_by_partition(

@@ -17,7 +17,7 @@ from jjq.format.fields import leaves, path_of, values_at
 from jjq.format.mapping import mapped
 from jjq.format.sealed import SealedReader
 from jjq.format.shifted_arrays import find_damage
-from jjq.format.statistics import hold
+from jjq.format.statistics import bounds_match
 from jjq.format.stream import damaged
 from jjq.model import Segment
 
@@ -62,7 +62,7 @@ def check_sealed(directory: Path, segment: Segment, schema: pa.Schema, tick: Tic
             raise damage_error(f"batch {number} has metadata that does not match its rows")
         for name, column_bounds in declared_bounds.items():
             batch_bounds = column_bounds[number]
-            if batch_bounds is not None and not hold(batch_bounds, values_at(batch, path_of(name))):
+            if batch_bounds is not None and not bounds_match(batch_bounds, values_at(batch, path_of(name))):
                 column = ".".join(path_of(name))
                 raise damage_error(f"the min/max bounds of column {column!r} in batch {number} do not match its rows")
         next_offset += batch.num_rows

@@ -488,7 +488,7 @@ class SealedReader:
 
         def may_have(number: int) -> bool:
             return all(
-                (bounds := statistics_in[test.column][number]) is None or test.may_hold(bounds) for test in tests
+                (bounds := statistics_in[test.column][number]) is None or test.may_match(bounds) for test in tests
             )
 
         return self._matching_ranges(start, end, may_have)

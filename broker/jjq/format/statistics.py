@@ -46,7 +46,7 @@ class Test(Protocol):
     @property
     def column(self) -> str: ...
 
-    def may_hold(self, bounds: Bounds) -> bool:
+    def may_match(self, bounds: Bounds) -> bool:
         """Return False only if no value within the bounds can meet the condition."""
 
 
@@ -194,7 +194,7 @@ def _python_value(scalar: Any) -> Any:
         return None
 
 
-def hold(bounds: Bounds, column: pa.Array) -> bool:
+def bounds_match(bounds: Bounds, column: pa.Array) -> bool:
     """Check statistics against every value, independently of how they were computed."""
     if (bounds.nulls, bounds.rows) != (column.null_count, len(column)):
         return False

@@ -72,4 +72,4 @@ def _may_select_by_position(predicate: Predicate, where: Filter, moved_bounds: d
     if len(columns) > 1:
         return True
     bounds = moved_bounds.get(columns.pop())
-    return bounds is None or predicate.may_hold(bounds)
+    return bounds is None or predicate.may_match(bounds)

@@ -168,10 +168,10 @@ class _SnapshotBatches:
                 self.counts[start] = rows
 
     def where(self, slices: Sequence[Slice], tests: Sequence[Test]) -> list[Slice]:
-        def may_hold(batch: Slice, test: Test) -> bool:
-            return (bounds := self.bounds.get(batch, {}).get(test.column)) is None or test.may_hold(bounds)
+        def may_match(batch: Slice, test: Test) -> bool:
+            return (bounds := self.bounds.get(batch, {}).get(test.column)) is None or test.may_match(bounds)
 
-        return [batch for batch in slices if all(may_hold(batch, test) for test in tests)]
+        return [batch for batch in slices if all(may_match(batch, test) for test in tests)]
 
     def within(self, slices: Sequence[Slice], since: int, until: int) -> list[Slice]:
         return list(slices)

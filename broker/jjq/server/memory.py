@@ -30,8 +30,8 @@ class RequestMemory:
         self.used = 0
         self._shortage: tuple[float, float | None] = 0.0, None  # the seconds of earlier ones, and this one's start
         self._mutex = threading.Lock()
-        self._waiting: dict[Hold, Callable[[], object]] = {}  # oldest first; empty unless `_overdrawing` is set
-        self._overdrawing: Hold | None = None
+        self._waiting: dict[Reservation, Callable[[], object]] = {}  # oldest first; empty unless `_overdrawing` is set
+        self._overdrawing: Reservation | None = None
 
     @property
     def waiting(self) -> int:
@@ -42,16 +42,16 @@ class RequestMemory:
         earlier_s, started_at = self._shortage
         return earlier_s if started_at is None else earlier_s + time.monotonic() - started_at
 
-    def hold(self) -> Hold:
-        return Hold(self)
+    def hold(self) -> Reservation:
+        return Reservation(self)
 
-    def charge(self, hold: Hold, size: int) -> None:
+    def charge(self, hold: Reservation, size: int) -> None:
         with self._mutex:
             if not hold.is_closed:  # a thread may outlive its connection
                 hold.size += size
                 self.used += size
 
-    def admit(self, hold: Hold, wake: Callable[[], object] | None = None) -> bool:
+    def admit(self, hold: Reservation, wake: Callable[[], object] | None = None) -> bool:
         """Whether the hold may continue. If not, `wake` is called once it may."""
         with self._mutex:
             if hold.has_room:
@@ -64,7 +64,7 @@ class RequestMemory:
                 self._shortage = self.shortage_s(), time.monotonic()
             return False
 
-    def settle(self, hold: Hold, size: int) -> None:
+    def settle(self, hold: Reservation, size: int) -> None:
         with self._mutex:
             self.used += size - hold.size
             hold.size = size
@@ -84,7 +84,7 @@ class RequestMemory:
             wake()
 
 
-class Hold:
+class Reservation:
     """The share of one connection or request. As a context manager, it is closed at the end.
 
     Its owner calls `grow` for new bytes, and asks for admission before it reads or expands any more.

@@ -94,14 +94,14 @@ def test_streams_counts_each_record_once(pipeline, tmp_path):
 
 
 def test_streams_restores_the_last_transaction_of_a_former_owner(broker, tmp_path, monkeypatch):
-    store, checks, is_held = broker.store, [], handover.is_held
+    store, checks, has_pending_offsets = broker.store, [], handover.has_pending_offsets
     store.create_topic("in").push_many([b"counted", b"new"], keys=[b"k", b"k"])
     store.create_topic("out")
     changelog = store.create_topic("counting-KSTREAM-AGGREGATE-STATE-STORE-0000000001-changelog").name
     former = Transactor.started(broker.wire())
     former.write(changelog, [(1).to_bytes(8)], keys=[b"k"])
     assert former.hold_offset("counting", "in", 1) == 0
-    monkeypatch.setattr(handover, "is_held", lambda *given: checks.append(1) or is_held(*given))
+    monkeypatch.setattr(handover, "has_pending_offsets", lambda *given: checks.append(1) or has_pending_offsets(*given))
     command = [*required(java_command, STREAMS), *QUICK_START, HERE / "CountingStreams.java"]
     command += [f"bootstrap.servers={broker.address}", f"state.dir={tmp_path / 'state'}"]
     with running(command, log := tmp_path / "job.log") as job:

@@ -13,7 +13,7 @@ from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.transactions.transaction import (
     MAX_EPOCH,
     NO_PRODUCER,
-    Held,
+    BufferedBatch,
     Transaction,
     TransactionBatch,
     Unconfirmed,
@@ -47,7 +47,7 @@ class Coordinator:
             elif kind == "produce":
                 partition, sequence, record = argument
                 value, (result,) = value.holding([TransactionBatch(partition, Sequenced(*sender, sequence), 1, 1)], 3)
-                if not isinstance(result, Held):
+                if not isinstance(result, BufferedBatch):
                     return result.code
                 self.records += [(partition, record)] * result.is_new
                 assert [held for key, held in self.records if key == partition][result.position] == record

@@ -67,7 +67,7 @@ class _UnescapedColumn(Column):
 class _IgnoresStatistics:
     """The minimum and maximum of the stored spellings say nothing about the converted ones."""
 
-    def may_hold(self, bounds: Bounds) -> bool:
+    def may_match(self, bounds: Bounds) -> bool:
         return bounds.nulls < bounds.rows
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from jjq.access.by_name import by_name
 from jjq.api.backend import RedactionStep
 from jjq.api.topic import Topic
-from jjq.engine.redaction.run import Redaction, await_held
+from jjq.engine.redaction.run import Redaction, await_pending_transactions
 from jjq.engine.topic_log import find_topic
 from jjq.storage.context import Context
 
@@ -24,7 +24,7 @@ def redaction_steps(
 
     def start(find: Callable[[str], Topic]) -> Iterator[RedactionStep]:
         if not only_count:
-            await_held(context, find(name), where, columns)
+            await_pending_transactions(context, find(name), where, columns)
         return Redaction(context, find(name), where, columns).steps(only_count)
 
     if "_offset" in where.lower():  # in a corrected topic, the same offsets may belong to other records

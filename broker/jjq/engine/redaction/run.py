@@ -44,7 +44,7 @@ WAIT_S = 600.0  # how long a redaction waits for running maintenance
 _ONE_OUTPUT = {"segment_bytes": 1 << 40}  # repair prefers a copy to its original only if it has all the offsets
 
 
-def await_held(context: Context, topic: Topic, where: str, columns: Sequence[str] | None) -> None:
+def await_pending_transactions(context: Context, topic: Topic, where: str, columns: Sequence[str] | None) -> None:
     """Waits for the Kafka transactions that hold matching records, which would otherwise appear afterwards."""
     selection = Selection(topic, where, columns)
     topic_offsets = functools.cache(topic.offsets)

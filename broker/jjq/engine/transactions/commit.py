@@ -16,7 +16,7 @@ from jjq.model import StagedFile
 from jjq.storage.context import Context
 
 
-def append_held(context: Context, row: TransactionRow) -> bool:
+def append_pending_records(context: Context, row: TransactionRow) -> bool:
     """Returns False, without changes, if no records are held. Raises Overtaken if another process was first.
 
     Like a push, it records no version. Ten commits a second would displace a table's whole history in minutes.

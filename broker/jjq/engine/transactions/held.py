@@ -17,7 +17,7 @@ from jjq.catalog.rows import Statements
 from jjq.catalog.transactions import Overtaken, Phase, TransactionRow, in_use, save
 from jjq.engine.transactions import chunks
 from jjq.engine.transactions.chunks import Frame, Spill
-from jjq.engine.transactions.commit import append_held
+from jjq.engine.transactions.commit import append_pending_records
 from jjq.errors import DamagedSegment, InvalidArgument, JjqError, SchemaMismatch, TopicDeleted, TopicNotFound
 from jjq.model import GroupOffset, TopicRow
 from jjq.storage.context import Context
@@ -130,7 +130,7 @@ class HeldTransactions:
         try:
             while True:
                 with contextlib.suppress(TopicDeleted):  # a whole replacement, to which a commit does not switch
-                    if not append_held(self._context, row):
+                    if not append_pending_records(self._context, row):
                         self.save(row._replace(phase=Phase.COMMITTED))
                     return True
         except JjqError:

@@ -29,7 +29,7 @@ from jjq.server.flight.actions import MAX_RANGES, Call, listed, report, texts
 from jjq.server.flight.row_appends import append_rows
 from jjq.server.flight.sessions import refuse_unknown
 from jjq.server.flight.staging import stage_of
-from jjq.server.memory import Hold
+from jjq.server.memory import Reservation
 from jjq.server.operations.batches import check_batch, check_rows
 from jjq.server.operations.internals import InconclusiveSearch, find_resent
 from jjq.server.operations.limits import check_limit
@@ -119,7 +119,7 @@ class Upload(NamedTuple):
     call: Call
     reader: flight.MetadataRecordBatchReader
     writer: flight.FlightMetadataWriter
-    memory: Hold
+    memory: Reservation
 
     def chunks(self) -> Iterator[tuple[pa.RecordBatch | None, pa.Buffer | None]]:
         """Yield each validated batch with its metadata."""

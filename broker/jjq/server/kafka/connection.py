@@ -14,7 +14,7 @@ from typing import Any, cast
 from jjq.errors import JjqError, Unauthorized
 from jjq.server.kafka.codes import ProtocolError
 from jjq.server.kafka.session import Session
-from jjq.server.memory import CHECK_S, TOO_SLOW, Hold
+from jjq.server.memory import CHECK_S, TOO_SLOW, Reservation
 from jjq.server.tcp import start_tls
 
 log = logging.getLogger("jjq.server.kafka")
@@ -33,7 +33,9 @@ class Connection(asyncio.Protocol):
 
     transport: asyncio.Transport
 
-    def __init__(self, connected: Callable[[Connection], None], tls: ssl.SSLContext | None, memory: Hold) -> None:
+    def __init__(
+        self, connected: Callable[[Connection], None], tls: ssl.SSLContext | None, memory: Reservation
+    ) -> None:
         self._on_connected = connected
         self._tls = tls
         self.memory = memory

@@ -43,7 +43,7 @@ from jjq.server.kafka.records import (
 from jjq.server.kafka.small_batches import SMALL_BYTES
 from jjq.server.kafka.state import Client, Failed, check_partition
 from jjq.server.kafka.transactions import coordinator, holding
-from jjq.server.memory import Hold
+from jjq.server.memory import Reservation
 from jjq.server.operations.internals import internals, store_time_us
 from jjq.server.operations.limits import check_limit
 from jjq.server.workers import LARGE_WRITE_BYTES
@@ -99,7 +99,7 @@ class _PartitionWrite:
 class ProduceGroup:
     """The leading produce requests of a connection's input. Call `write` or `refuse`, and then use `replies`."""
 
-    def __init__(self, client: Client, memory: Hold) -> None:
+    def __init__(self, client: Client, memory: Reservation) -> None:
         self._client = client
         self._memory = memory
         self._decoded_bytes = self._charged_bytes = 0  # bytes of memory

@@ -21,7 +21,7 @@ from jjq.server.kafka.state import Client
 from jjq.server.kafka.throttle import Throttle
 from jjq.server.kafka.transactions import coordinator as transactions
 from jjq.server.kafka.transactions import inspection, retries
-from jjq.server.memory import Hold
+from jjq.server.memory import Reservation
 from jjq.server.workers import LARGE_WRITE_BYTES, Work, work
 
 Handler = Callable[[Client, Request], Any]  # a coroutine function runs on the event loop, and any other in a thread
@@ -91,7 +91,7 @@ def handlers(coordinator: Coordinator) -> dict[str, Handler]:
 
 
 class Session:
-    def __init__(self, client: Client, table: dict[str, Handler], requests: Requests, memory: Hold) -> None:
+    def __init__(self, client: Client, table: dict[str, Handler], requests: Requests, memory: Reservation) -> None:
         self._client = client
         self._handlers = table
         self._requests = requests

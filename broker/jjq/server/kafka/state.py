@@ -23,7 +23,7 @@ from jjq.server.kafka.codes import Code, KafkaError, code_of
 from jjq.server.kafka.refusals import Refusals
 from jjq.server.kafka.small_batches import SmallBatches
 from jjq.server.kafka.writer import SharedWriter
-from jjq.server.memory import Hold, RequestMemory
+from jjq.server.memory import RequestMemory, Reservation
 from jjq.server.operations.internals import (
     Lock,
     cluster_of,
@@ -218,7 +218,7 @@ class Client:
 
     state: ServerState
     host: str
-    responses: Hold  # the memory of those that are being built or sent
+    responses: Reservation  # the memory of those that are being built or sent
     second_address: Address | None = None  # this broker's, if the client came through the second listener
     authenticated: bool = False
     _caller: Caller | None = None

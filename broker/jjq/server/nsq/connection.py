@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from typing import cast
 
-from jjq.server.memory import CHECK_S, TOO_SLOW, Hold
+from jjq.server.memory import CHECK_S, TOO_SLOW, Reservation
 from jjq.server.nsq.protocol import HEARTBEAT, OK
 from jjq.server.nsq.session import Session
 from jjq.server.workers import LARGE_WRITE_BYTES, Work, work
@@ -37,7 +37,7 @@ class Connection(asyncio.Protocol):
         on_connected: Callable[[Connection], None],
         tls: ssl.SSLContext | None,
         buffer_bytes: int,
-        memory: Hold,
+        memory: Reservation,
     ) -> None:
         self._memory = memory
         self._on_connected = on_connected

@@ -145,7 +145,7 @@ class Keeper:
             self.copies.drop(copy)
             return None
         is_complete = all(extended.offsets[bounds.partition] == bounds for bounds in targets)
-        if extended.may_hold_erased_rows(extended.offsets) and not copy.may_hold_erased_rows(copy.offsets):
+        if extended.may_have_erased_rows(extended.offsets) and not copy.may_have_erased_rows(copy.offsets):
             self._base_moved_at = time.monotonic()
         should_follow = may_follow and (new_records >= FOLLOW_RECORDS or not is_complete)
         if should_follow:
@@ -188,7 +188,7 @@ class Keeper:
         is_replacing = self._thread is not None and now - self._base_moved_at < caching.CHECK_S
         for copy in self.copies.all():
             state = context.reader(self._topic_id, copy.definition.name).source.state(list(copy.offsets))
-            if not copy.matches(state.definition) or (copy.may_hold_erased_rows(state.offsets) and not is_replacing):
+            if not copy.matches(state.definition) or (copy.may_have_erased_rows(state.offsets) and not is_replacing):
                 self.copies.drop(copy)
         return now - self.used_at < caching.IDLE_S
 
@@ -346,7 +346,7 @@ def _current_offsets(context: Context, copy: TableCopy) -> Mapping[int, Partitio
 
 
 def _needs_rebuild(copy: TableCopy) -> bool:
-    return len(copy.disk_runs) > _MAX_DISK_RUNS or copy.may_hold_erased_rows(copy.offsets)
+    return len(copy.disk_runs) > _MAX_DISK_RUNS or copy.may_have_erased_rows(copy.offsets)
 
 
 _keepers: weakref.WeakKeyDictionary[Context, dict[str, Keeper]] = weakref.WeakKeyDictionary()  # then by topic ID

@@ -75,7 +75,7 @@ class TableCopy:
         """Whether the topic still has the name, columns and first records with which it was copied."""
         return is_same_table(self.definition, definition)
 
-    def may_hold_erased_rows(self, offsets: Mapping[int, PartitionOffsets]) -> bool:
+    def may_have_erased_rows(self, offsets: Mapping[int, PartitionOffsets]) -> bool:
         """Whether a log has lost records since the copy was built."""
         return any(
             offsets[partition].start != built.start or offsets[partition].lineage != built.lineage

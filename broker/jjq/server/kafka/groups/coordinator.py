@@ -155,7 +155,9 @@ class Coordinator:
         }
         start_time = time.monotonic()
         is_overdue = False
-        while len(grants) > 0 and await self._call(handover.is_held, self._state, group.name, grants, is_overdue):
+        while len(grants) > 0 and await self._call(
+            handover.has_pending_offsets, self._state, group.name, grants, is_overdue
+        ):
             await asyncio.sleep(handover.POLL_S)
             group.heartbeat(body.member_id, body.group_instance_id, body.generation_id)
             session_s = group.members[body.member_id].application.session_s

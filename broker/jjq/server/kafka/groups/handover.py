@@ -17,7 +17,9 @@ WAIT_S = 25.0  # clients wait 30 s for an assignment
 POLL_S = 0.1
 
 
-def is_held(state: ServerState, group: str, partitions: Collection[tuple[str, int]], is_overdue: bool) -> bool:
+def has_pending_offsets(
+    state: ServerState, group: str, partitions: Collection[tuple[str, int]], is_overdue: bool
+) -> bool:
     """Whether transactions hold offsets of the partitions. If overdue, it also ends them for the next call. It blocks."""
     transactions = state.transactions
 
@@ -49,5 +51,5 @@ def withheld(
         partition for partition in unstable_partitions if now - withheld_since.setdefault(partition, now) > WAIT_S
     }
     if overdue_partitions:
-        is_held(state, group, overdue_partitions, True)
+        has_pending_offsets(state, group, overdue_partitions, True)
     return unstable_partitions

@@ -13,7 +13,7 @@ from jjq.format.sequences import Sequenced
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.state import Client
 from jjq.server.kafka.transactions.coordinator import change, fence_after_failover
-from jjq.server.kafka.transactions.transaction import Held, Transaction, TransactionBatch
+from jjq.server.kafka.transactions.transaction import BufferedBatch, Transaction, TransactionBatch
 from jjq.server.operations.internals import Spill, StaleSpill, TransactionRow, store_time_us
 
 Write = tuple[Topic, int, Append]
@@ -57,9 +57,9 @@ def _buffer_writes(client: Client, name: str, writes: Sequence[Write]) -> list[K
     ]
     spills: dict[object, Spill] = {}  # kept across attempts, so that small requests cannot starve an upload
 
-    def buffer_batches(row: TransactionRow, old_state: Transaction) -> list[Held | KafkaError]:
+    def buffer_batches(row: TransactionRow, old_state: Transaction) -> list[BufferedBatch | KafkaError]:
         new_state, outcomes = old_state.holding(batches, client.state.settings.max_transaction_bytes)
-        indexes = [i for i, outcome in enumerate(outcomes) if isinstance(outcome, Held) and outcome.is_new]
+        indexes = [i for i, outcome in enumerate(outcomes) if isinstance(outcome, BufferedBatch) and outcome.is_new]
         if new_frames := [frames[i] for i in indexes]:
             fence_after_failover(client, row, old_state)
             if (key := (new_state.serial, *indexes)) not in spills and transactions.must_spill(row, new_frames):
@@ -74,7 +74,7 @@ def _buffer_writes(client: Client, name: str, writes: Sequence[Write]) -> list[K
     with contextlib.ExitStack() as uploads:
         outcomes = change(client, name, buffer_batches)
     for (topic, partition, request), outcome in zip(writes, outcomes, strict=True):
-        if isinstance(outcome, Held):
+        if isinstance(outcome, BufferedBatch):
             request.offset = topic_offsets[topic.name].partitions[partition].end + outcome.position
             request.timestamp = now
-    return [None if isinstance(outcome, Held) else outcome for outcome in outcomes]
+    return [None if isinstance(outcome, BufferedBatch) else outcome for outcome in outcomes]

@@ -30,7 +30,7 @@ class TransactionBatch(NamedTuple):
     bytes: int
 
 
-class Held(NamedTuple):
+class BufferedBatch(NamedTuple):
     """`position` is the number of the transaction's earlier records in the batch's partition."""
 
     position: int
@@ -160,29 +160,29 @@ class Transaction:
 
     def holding(
         self, batches: Iterable[TransactionBatch], max_bytes: int
-    ) -> tuple[Transaction, list[Held | KafkaError]]:
+    ) -> tuple[Transaction, list[BufferedBatch | KafkaError]]:
         """Accept, recognise or refuse each batch."""
         record_counts = dict(self.held)
         sequences = dict(self.sequences)
         total_bytes = self.bytes
 
-        def accept_batch(partition: Partition, sender: Sequenced, records: int, size: int) -> Held:
+        def accept_batch(partition: Partition, sender: Sequenced, records: int, size: int) -> BufferedBatch:
             nonlocal total_bytes
             self._check_sender((sender.producer, sender.epoch), Code.INVALID_PRODUCER_EPOCH, Code.INVALID_TXN_STATE)
             if self.phase != Phase.OPEN or partition not in record_counts:
                 raise KafkaError(Code.INVALID_TXN_STATE, "the partition was not added to an open transaction")
             if sequence_lag := (sequences.get(partition, 0) - sender.sequence) % _SEQUENCE_MODULUS:
                 if records <= sequence_lag <= record_counts[partition]:
-                    return Held(record_counts[partition] - sequence_lag, False)
+                    return BufferedBatch(record_counts[partition] - sequence_lag, False)
                 raise KafkaError(Code.OUT_OF_ORDER_SEQUENCE_NUMBER, "the batch does not follow its producer's last one")
             if total_bytes + size > max_bytes:
                 message = f"the transaction would exceed max_transaction_bytes ({max_bytes}); commit more often"
                 raise KafkaError(Code.RECORD_LIST_TOO_LARGE, message)
             total_bytes, sequences[partition] = total_bytes + size, (sender.sequence + records) % _SEQUENCE_MODULUS
             record_counts[partition] += records
-            return Held(record_counts[partition] - records, True)
+            return BufferedBatch(record_counts[partition] - records, True)
 
-        outcomes: list[Held | KafkaError] = []
+        outcomes: list[BufferedBatch | KafkaError] = []
         for batch in batches:
             try:
                 outcomes.append(accept_batch(*batch))

@@ -11,7 +11,7 @@ import pyarrow as pa
 from jjq.api.topic import Topic
 from jjq.columns.declared_key import DELETED
 from jjq.debezium.events import DELETE, ROUTED_TABLE, TOMBSTONE, TRUNCATE, Event, Key, TableLayout
-from jjq.debezium.history import TABLE_HEADER, History, Origin, header
+from jjq.debezium.history import TABLE_HEADER, EventHeaders, History, header
 from jjq.debezium.notes import Notes
 from jjq.errors import SchemaMismatch
 
@@ -93,7 +93,7 @@ def _expand_truncate(
         for batch in topic.read(columns=names, metadata=["_headers"], latest_by_key=True):
             for row in batch.to_pylist():
                 table = (header(row, TABLE_HEADER) or b"").decode() or event.table
-                if by_lsn and table == event.table and _is_after_truncate(Origin.of(row), event):
+                if by_lsn and table == event.table and _is_after_truncate(EventHeaders.of(row), event):
                     continue
                 stored_row = replace(template, op="", layout=layout, row=row, key_names=names, table=table)
                 latest_by_key[stored_row.key] = stored_row
@@ -122,7 +122,7 @@ def _expand_truncate(
     ]
 
 
-def _is_after_truncate(row: Origin, truncate: Event) -> bool:
+def _is_after_truncate(row: EventHeaders, truncate: Event) -> bool:
     """A row that a later delete has spared may be one that the truncate had removed."""
     if row.lsn is None or truncate.lsn is None or (row.op == DELETE and row.lsn > truncate.lsn):
         raise unordered(truncate)

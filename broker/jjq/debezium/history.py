@@ -59,7 +59,7 @@ def header(row: Row, name: str) -> bytes | None:
     return next((pair["value"] for pair in row["_headers"] or () if pair["key"] == name), None)
 
 
-class Origin(NamedTuple):
+class EventHeaders(NamedTuple):
     """What the headers of a record say about its event."""
 
     op: str = ""
@@ -68,7 +68,7 @@ class Origin(NamedTuple):
     is_stale: bool = False
 
     @classmethod
-    def of(cls, row: Row) -> Origin:
+    def of(cls, row: Row) -> EventHeaders:
         op, _, lsn = (header(row, EVENT_HEADER) or b"").decode().partition(":")
         transaction = (header(row, TRANSACTION_HEADER) or b"").decode()
         return cls(op, int(lsn) if lsn else None, transaction, bool(header(row, STALE_HEADER)))
@@ -191,12 +191,12 @@ class History:
                 ):
                     return False
                 continue
-            _, lsn, transaction, _ = Origin.of(rows[key])
+            _, lsn, transaction, _ = EventHeaders.of(rows[key])
             is_repeated = lsn is not None and event.lsn is not None and lsn >= event.lsn
             if is_repeated or (transaction and transaction == event.transaction):
                 return False
         for key, row in rows.items():
-            self._update_state(key, Origin.of(row), row)
+            self._update_state(key, EventHeaders.of(row), row)
         return True
 
     def _scan(self, topic: Topic, names: Sequence[str], key_rows: list[Row]) -> None:
@@ -205,7 +205,7 @@ class History:
         if self._move_lsns:
             for batch in topic.read(start_offsets, columns=names, metadata=["_headers"]):
                 deletes = batch.filter(batch[DELETED]).to_pylist()
-                key_rows += [row for row in deletes if Origin.of(row).lsn in self._move_lsns]
+                key_rows += [row for row in deletes if EventHeaders.of(row).lsn in self._move_lsns]
         wanted_keys = {key_of(row, names) for row in key_rows}
         candidates = pa.array([row[names[0]] for row in key_rows])
         has_base = topic.config.history_us is not None and any(start_offsets.values())
@@ -215,9 +215,9 @@ class History:
                 key = key_of(row, names)
                 if key in wanted_keys:
                     live_row = None if row.get(DELETED) else row
-                    self._update_state(key, Origin.of(row), live_row)
+                    self._update_state(key, EventHeaders.of(row), live_row)
 
-    def _update_state(self, key: Key, origin: Origin, row: Row | None) -> None:
+    def _update_state(self, key: Key, origin: EventHeaders, row: Row | None) -> None:
         (op, lsn, transaction, is_stale) = origin
         old_state = self._states.get(key, _KeyState())
         if is_stale:
@@ -287,7 +287,7 @@ class History:
             event = self._check_identity(event, values, state.row)
         if old_key:
             self._states[old_key] = _KeyState()
-        origin = Origin(event.op, event.lsn, event.transaction, event.is_stale)
+        origin = EventHeaders(event.op, event.lsn, event.transaction, event.is_stale)
         live_row = None if event.is_delete else event.row
         self._update_state(key, origin, live_row)
         return event

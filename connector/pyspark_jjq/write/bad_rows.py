@@ -13,7 +13,7 @@ import pyarrow as pa
 
 from jjq import InvalidArgument, JjqError, RecordTooLarge, SchemaMismatch, TopicNotFound
 from jjq.integration import CheckingStage, visible_name
-from pyspark_jjq.write.dead_letters import LetterOrigin, stage_letters, takes_dead_letters, topic_of_row
+from pyspark_jjq.write.dead_letters import DeadLetterSource, stage_letters, takes_dead_letters, topic_of_row
 from pyspark_jjq.write.destination import Destination, Staging
 
 _ROW_ERRORS = (InvalidArgument, TopicNotFound)  # a row can name a missing topic
@@ -25,7 +25,9 @@ class BadRow(NamedTuple):
     error: JjqError
 
 
-def stage_rows(target: Destination, staging: Staging, batch: pa.RecordBatch, task: int, origin: LetterOrigin) -> None:
+def stage_rows(
+    target: Destination, staging: Staging, batch: pa.RecordBatch, task: int, origin: DeadLetterSource
+) -> None:
     """Stage a non-empty batch. With deadLetter, its bad rows go there, and otherwise the first one fails the write."""
     if target.options.dead_letter is not None:
         batch = _without_bad_rows(target, staging, batch, origin)
@@ -41,7 +43,7 @@ def stage_rows(target: Destination, staging: Staging, batch: pa.RecordBatch, tas
 
 
 def _without_bad_rows(
-    target: Destination, staging: Staging, batch: pa.RecordBatch, origin: LetterOrigin
+    target: Destination, staging: Staging, batch: pa.RecordBatch, origin: DeadLetterSource
 ) -> pa.RecordBatch:
     """Stage the bad rows as dead letters, and return the others. A refused write could end a stage, so this comes first."""
     reasons = {}

@@ -38,7 +38,7 @@ _HEADER_OVERHEAD_BYTES = 16
 Headers = list[tuple[str, bytes | None]]
 
 
-class LetterOrigin(NamedTuple):
+class DeadLetterSource(NamedTuple):
     """The writer and the batch or micro-batch that a letter names. A plain batch write has neither."""
 
     writer: str | None = None
@@ -101,7 +101,7 @@ def _dead_letter_topic(store: Store, name: str) -> Topic:
 
 
 def stage_letters(
-    target: Destination, staging: Staging, rows: pa.RecordBatch, reasons: Sequence[str], origin: LetterOrigin
+    target: Destination, staging: Staging, rows: pa.RecordBatch, reasons: Sequence[str], origin: DeadLetterSource
 ) -> None:
     """Stage a letter for each row, so that they are committed with the other rows."""
     name = target.options.dead_letter

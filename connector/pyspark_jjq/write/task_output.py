@@ -16,7 +16,7 @@ from pyspark.sql.datasource import WriterCommitMessage
 from jjq import StagedFile, Store
 from jjq.integration import DATABASE_BYTES, Admitted, Owner, QueryInfo, WrittenTopic
 from pyspark_jjq.write.bad_rows import stage_rows
-from pyspark_jjq.write.dead_letters import LetterOrigin
+from pyspark_jjq.write.dead_letters import DeadLetterSource
 from pyspark_jjq.write.destination import Destination, Staging
 from pyspark_jjq.write.query_records import written_topic
 
@@ -64,7 +64,7 @@ def write_task(
     task: int,
     owner: Owner,
     store: Callable[[], Store],
-    origin: LetterOrigin,
+    origin: DeadLetterSource,
 ) -> Staged:
     """Return a task's files or its serialised rows. Only files need the store. On error, no files remain."""
     unread_batches = (batch for batch in batches if batch.num_rows)
@@ -99,7 +99,12 @@ def _serialised(batches: Sequence[pa.RecordBatch]) -> bytes:
 
 
 def stage_messages(
-    target: Destination, store: Store, messages: Sequence[Staged], owner: Owner, origin: LetterOrigin, output: Output
+    target: Destination,
+    store: Store,
+    messages: Sequence[Staged],
+    owner: Owner,
+    origin: DeadLetterSource,
+    output: Output,
 ) -> None:
     """Add the files of all tasks to `output` in task order, so that a replay gives the same records the same offsets."""
     inline_bytes = DATABASE_BYTES

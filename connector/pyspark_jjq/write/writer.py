@@ -42,7 +42,7 @@ from pyspark_jjq.session_tables import to_write
 from pyspark_jjq.stores import freeze_gc, open_store, with_retries
 from pyspark_jjq.versions import DataSourceStreamArrowWriter
 from pyspark_jjq.write.checkpoints import LoggedBatch, default_checkpoint, read_local
-from pyspark_jjq.write.dead_letters import LetterOrigin, check_appends, find_dead_letter_topic
+from pyspark_jjq.write.dead_letters import DeadLetterSource, check_appends, find_dead_letter_topic
 from pyspark_jjq.write.destination import Destination, destination
 from pyspark_jjq.write.identity import BATCH_ID, QUERY_ID, RUN_ID, RUN_OPTION, SOURCE_OPTION, QueryRun, run_id_of
 from pyspark_jjq.write.partition_columns import SESSION_MODE, is_dynamic
@@ -80,7 +80,7 @@ def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: 
     origin = _letter_origin(named_owner)
     if streaming and query_id is not None and batch is not None:
         owner = _stream_owner(query_id, batch)
-        origin = LetterOrigin(writer, batch)
+        origin = DeadLetterSource(writer, batch)
 
     def store() -> Store:
         if streaming:
@@ -114,11 +114,11 @@ def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: 
     )
 
 
-def _letter_origin(owner: Owner) -> LetterOrigin:
+def _letter_origin(owner: Owner) -> DeadLetterSource:
     if owner is None:
-        return LetterOrigin()
+        return DeadLetterSource()
     writer, batch = owner
-    return LetterOrigin(writer, batch)
+    return DeadLetterSource(writer, batch)
 
 
 def _stream_owner(query_id: str, batch: int) -> Owner:

@@ -205,7 +205,7 @@ def revive(context: Context, topic: Topic, channel: ChannelRow, state: ChannelSt
         if start >= end:
             return count
         topic.catch_up()
-        origins = letter_origins.origins(
+        origins = letter_origins.source_positions(
             topic, channel, dead_letter_topic.records(dead_letter_topic.plan(0, start, end, skip_lost=True))
         )
         revivals = [

@@ -11,7 +11,7 @@ from jjq.engine.channels.dead_letter_topics import origin_of
 from jjq.model import ChannelRow, Record
 
 
-class Origin(NamedTuple):
+class SourcePosition(NamedTuple):
     letter: Record
     topic_id: str
     partition: int
@@ -19,7 +19,7 @@ class Origin(NamedTuple):
     timestamp: int
 
 
-def origins(topic: Topic, channel: ChannelRow, letters: Iterable[Record]) -> list[Origin]:
+def source_positions(topic: Topic, channel: ChannelRow, letters: Iterable[Record]) -> list[SourcePosition]:
     """Those of the letters that are from this channel."""
     own_origins = []
     continuation = topic.row.swap.continuation
@@ -36,18 +36,18 @@ def origins(topic: Topic, channel: ChannelRow, letters: Iterable[Record]) -> lis
                 source_position = int(headers["partition"]), int(headers["offset"]), int(headers.get("timestamp", 0))
             except (KeyError, ValueError):
                 continue
-            own_origins.append(Origin(dead_letter, topic_id, *source_position))
+            own_origins.append(SourcePosition(dead_letter, topic_id, *source_position))
     return own_origins
 
 
-def remaining(topic: Topic, candidates: Sequence[Origin]) -> list[Origin]:
+def remaining(topic: Topic, candidates: Sequence[SourcePosition]) -> list[SourcePosition]:
     """The origins whose records the topic still has, with their current offsets.
 
     A record before a removed one has a higher offset now, and is found by its timestamp, key and value.
     """
     bounds = {offsets.partition: offsets for offsets in topic.offsets()}
-    surviving_origins = list[Origin]()
-    moved_origins = dict[tuple[int, int], list[Origin]]()
+    surviving_origins = list[SourcePosition]()
+    moved_origins = dict[tuple[int, int], list[SourcePosition]]()
     for origin in (origin for origin in candidates if origin.partition in bounds):
         _, topic_id, partition, offset, timestamp = origin
         if topic_id in topic.row.swap.originals:  # its offset says nothing in the copy
@@ -70,7 +70,7 @@ def remaining(topic: Topic, candidates: Sequence[Origin]) -> list[Origin]:
     return surviving_origins
 
 
-def _is_copy(origin: Origin, record: Record) -> bool:
+def _is_copy(origin: SourcePosition, record: Record) -> bool:
     dead_letter = origin.letter
     if record.offset < origin.offset or (record.timestamp, record.key) != (origin.timestamp, dead_letter.key):
         return False

@@ -119,7 +119,7 @@ class EnginePipes:
 
         An empty result keeps `positions`, the positions that `start` gives. Raises InvalidArgument if rows would repeat.
         """
-        from jjq.engine.pipes.stored import has_origins, source_end_offsets
+        from jjq.engine.pipes.stored import has_source_columns, source_end_offsets
 
         target = open_topic(self._context, row)
         twin_pipes = [
@@ -131,7 +131,9 @@ class EnginePipes:
         is_earliest = all(starts.get(partition, Edge.EARLIEST) is Edge.EARLIEST for partition in positions)
         # A deleted pipe between these topics leaves its last progress.
         last_progress = self._catalog.left_at(source.id, row.id)
-        may_revive_rows = is_earliest and not twin_pipes and has_origins(row.schema) and EMPTIED not in row.config
+        may_revive_rows = (
+            is_earliest and not twin_pipes and has_source_columns(row.schema) and EMPTIED not in row.config
+        )
         inherited_progress = None  # the progress of pipes into a topic that the target has replaced
         if may_revive_rows and (is_empty or not last_progress):
             inherited_progress = self._catalog.inherited(source.id, row.id)

@@ -27,8 +27,8 @@ from jjq.decoding.names import RESCUED, SOURCE, column_name
 from jjq.decoding.rescue import has_inexact_time
 from jjq.decoding.values import as_number, json_text, parse_time
 from jjq.engine.pipes.origin_columns import SOURCE_OFFSET, SOURCE_PARTITION, SOURCE_POSITION
-from jjq.engine.pipes.stored import has_origins, stored_rows
-from jjq.engine.pipes.target import declared_columns, with_origins
+from jjq.engine.pipes.stored import has_source_columns, stored_rows
+from jjq.engine.pipes.target import declared_columns, with_source_columns
 from jjq.format.spill import Spill, group_by_hash
 from jjq.pipe_settings import PipeSettings
 from jjq.scans.history import numbered_from
@@ -107,7 +107,7 @@ class Comparison:
         new_names = {name.lower() for name in self.new.columns}
         losses = [f"remove the column {name!r}" for name in self.old.columns if name.lower() not in new_names]
         letters = self._read_letter_identities(self.old.letters)
-        if self.old.table is not None and self.new.table is not None and has_origins(self.old.table.schema):
+        if self.old.table is not None and self.new.table is not None and has_source_columns(self.old.table.schema):
             pending_letters = self._read_letter_identities(self.old.letters, self.retried) if self.retried else letters
             losses += self._row_losses(self.old.table, self.new.table, pending_letters["origin"].combine_chunks())
         lost_count = self._count_lost_letters(letters)
@@ -231,7 +231,7 @@ class Comparison:
         metadata = ["_partition", "_timestamp", "_headers"]
         batches = () if topic is None else stored_rows(self.context, topic, ["value"], metadata)
         return _identities(
-            with_origins(batch.filter(pc.greater_equal(batch["_offset"], start)), "") for batch in batches
+            with_source_columns(batch.filter(pc.greater_equal(batch["_offset"], start)), "") for batch in batches
         )
 
     def _count_lost_letters(self, letters: pa.Table) -> int:

@@ -30,7 +30,7 @@ from jjq.engine.pipes.comparison import Comparison, PipeOutput
 from jjq.engine.pipes.gaps import LOST
 from jjq.engine.pipes.origin_columns import SOURCE_OFFSET, SOURCE_TOPIC
 from jjq.engine.pipes.source import start_positions
-from jjq.engine.pipes.stored import has_origins, stored_rows, updated_rows
+from jjq.engine.pipes.stored import has_source_columns, stored_rows, updated_rows
 from jjq.engine.pipes.stored_warnings import add_warnings
 from jjq.engine.redaction_state import REDACTED
 from jjq.engine.swaps import swap
@@ -222,8 +222,8 @@ def _check_only_writer(context: Context, name: str, settings: PipeSettings) -> N
         topic = open_topic(context, row)
         if row.schema is None:
             batches = stored_rows(context, topic, [], ["_partition", "_headers"])
-            origins = (targets.with_origins(batch, "")[SOURCE_TOPIC] for batch in batches)
-        elif has_origins(row.schema):
+            origins = (targets.with_source_columns(batch, "")[SOURCE_TOPIC] for batch in batches)
+        elif has_source_columns(row.schema):
             origins = (batch[SOURCE_TOPIC] for batch in stored_rows(context, topic, [SOURCE_TOPIC]))
         else:
             origins = (pa.nulls(len(batch), pa.string()) for batch in stored_rows(context, topic, []))
@@ -260,8 +260,8 @@ def were_skipped(context: Context, hidden_pipe: PipeRow, records: pa.RecordBatch
     dead_letters = set[tuple[Any, ...]]()
     retried_origins = set[tuple[Any, ...]]()
     for batch in stored_rows(context, open_topic(context, dead_letter_row), ["value"], ["_partition", "_headers"]):
-        dead_letters.update(rows_at_same_offsets(targets.with_origins(batch, ""), identity))
-    if dead_letters and target is not None and has_origins(target.schema):
+        dead_letters.update(rows_at_same_offsets(targets.with_source_columns(batch, ""), identity))
+    if dead_letters and target is not None and has_source_columns(target.schema):
         for batch in stored_rows(context, open_topic(context, target), SOURCE.names):
             retried_origins.update(rows_at_same_offsets(batch, SOURCE.names))
     was_skipped = []

@@ -16,8 +16,8 @@ from jjq.decoding.names import SOURCE
 from jjq.decoding.rows import Decoded
 from jjq.engine.pipes.origin_columns import SOURCE_OFFSET, SOURCE_PARTITION, SOURCE_TOPIC
 from jjq.engine.pipes.sink_retries import without_unsafe_letters
-from jjq.engine.pipes.stored import has_origins, stored_rows, with_microseconds
-from jjq.engine.pipes.target import with_origins
+from jjq.engine.pipes.stored import has_source_columns, stored_rows, with_microseconds
+from jjq.engine.pipes.target import with_source_columns
 from jjq.storage.context import Context
 
 _FORGOTTEN = "the table's history no longer shows whether a later record deleted this key"
@@ -42,7 +42,7 @@ def without_superseded(
     if not target.key:
         keep = pc.or_(pc.invert(is_retry), _mask_new_letters(context, target, letters))
         return decoded.only(keep, reason=None)
-    if not has_origins(target.schema):
+    if not has_source_columns(target.schema):
         return decoded
     sequence = target.config.sequence_by
     compared_columns = [name for name in (DELETED, sequence) if name and name not in SOURCE.names]
@@ -77,7 +77,7 @@ def _mask_new_letters(context: Context, target: Topic, letters: pa.RecordBatch) 
     """Marks the dead letters that are neither in the target nor earlier in this batch, by origin and timestamp."""
     seen_identities = set[tuple[Any, ...]]()
     is_new = []
-    if has_origins(target.schema):
+    if has_source_columns(target.schema):
         for batch in stored_rows(context, target, SOURCE.names, ["_timestamp"]):
             candidates = batch.select(letters.schema.names).filter(
                 pc.is_in(batch[SOURCE_OFFSET], letters[SOURCE_OFFSET])
@@ -124,7 +124,7 @@ class LetterKeys:
             start[bounds.partition] = min(max(bounds.start, read_until), bounds.end)
         for batch in topic._fixed().read(start, columns=[], metadata=["_key", "_partition", "_offset", "_headers"]):
             keys = self._keys_of(batch).to_pylist()
-            origins = with_origins(batch, "")
+            origins = with_source_columns(batch, "")
             positions = zip(origins[SOURCE_PARTITION].to_pylist(), origins[SOURCE_OFFSET].to_pylist(), strict=True)
             self._keys.update(zip(keys, positions, strict=True))
         self._end_offsets = {(topic.id, bounds.partition): bounds.end for bounds in offsets}

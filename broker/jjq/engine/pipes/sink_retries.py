@@ -19,7 +19,7 @@ from jjq.decoding.names import SOURCE
 from jjq.decoding.rows import Decoded
 from jjq.engine.channels.dead_letter_topics import PREFIX
 from jjq.engine.pipes.origin_columns import SOURCE_OFFSET, SOURCE_PARTITION, SOURCE_TOPIC
-from jjq.engine.pipes.stored import has_origins, stored_rows, with_microseconds
+from jjq.engine.pipes.stored import has_source_columns, stored_rows, with_microseconds
 from jjq.engine.topic_log import find_topic, log_reader
 from jjq.history.sink_letters import POSITION_HEADER, TRUNCATED_HEADER, TargetPosition
 from jjq.model import Segment
@@ -121,7 +121,7 @@ def _find_conflicts(
 
 
 def _stored_changes(context: Context, target: Topic, keys: pa.Array, columns: list[str]) -> dict[bytes, list[Change]]:
-    if has_origins(target.schema):
+    if has_source_columns(target.schema):
         columns = [*SOURCE.names, *columns]
     changes: dict[bytes, list[Change]] = {}
     for batch in stored_rows(context, target, columns, ["_key", "_partition", "_timestamp"]):

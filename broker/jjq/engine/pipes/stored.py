@@ -79,7 +79,7 @@ def replace_types(context: Context, topic: Topic, new_fields: Mapping[Path, pa.F
 
 def source_end_offsets(context: Context, target: Topic, source: str) -> dict[int, int]:
     """By partition of a source, the offset after the last record that has a row in the target."""
-    if not has_origins(target.schema):
+    if not has_source_columns(target.schema):
         return {}
     end_offsets: dict[int, int] = {}
     topic, partition, offset = SOURCE.names
@@ -93,7 +93,7 @@ def source_end_offsets(context: Context, target: Topic, source: str) -> dict[int
 
 def updated_rows(context: Context, target: Topic) -> int:
     """Counts the source positions that several records of a keyed target share, as they do after SQL's UPDATE."""
-    if not (target.key and has_origins(target.schema)):
+    if not (target.key and has_source_columns(target.schema)):
         return 0
     names = SOURCE_POSITION
     batches_by_partition = dict[int, list[pa.RecordBatch]]()
@@ -109,6 +109,6 @@ def updated_rows(context: Context, target: Topic) -> int:
     return repeats
 
 
-def has_origins(schema: pa.Schema | None) -> bool:
+def has_source_columns(schema: pa.Schema | None) -> bool:
     """Whether a pipe has written to a topic with this schema."""
     return schema is not None and set(SOURCE.names) <= set(schema.names)

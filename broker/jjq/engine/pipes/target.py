@@ -29,7 +29,7 @@ from jjq.decoding.rows import Decoded
 from jjq.decoding.sizes import fixed_bytes
 from jjq.engine import topics
 from jjq.engine.channels.dead_letter_topics import PREFIX
-from jjq.engine.pipes.stored import has_origins
+from jjq.engine.pipes.stored import has_source_columns
 from jjq.engine.topic_log import find_topic
 from jjq.errors import Hint, InvalidArgument, SchemaMismatch, TopicExists
 from jjq.model import TopicRow
@@ -64,7 +64,7 @@ def _override_fields(old: pa.Schema, new: pa.Schema) -> pa.Schema:
 def declared_in(context: Context, settings: PipeSettings, target_id: str) -> pa.Schema:
     """The columns that pipes or users have declared, and those that the target had before any pipe wrote to it."""
     schemas = [schema for _, schema in sorted(context.catalog.schemas(target_id).items())]
-    before_pipes = [schema for schema in schemas if not has_origins(schema)]
+    before_pipes = [schema for schema in schemas if not has_source_columns(schema)]
     declared_fields = []
     if before_pipes:
         declared_fields = [field for field in before_pipes[-1] or () if field.name not in (DELETED, RESCUED.name)]
@@ -284,7 +284,7 @@ def compress_if_sparse(context: Context, target: Topic, schema: pa.Schema, value
     limit = max(_SPARSE_ROW_BYTES, _SPARSE_FACTOR * values.nbytes / len(values))
     is_wasteful = target.config.compression is None and sum(fixed_bytes(schema)) > limit
     # A pipe created the table if every version of its schema has the origin columns that pipes add.
-    if is_wasteful and all(map(has_origins, context.catalog.schemas(target.id).values())):
+    if is_wasteful and all(map(has_source_columns, context.catalog.schemas(target.id).values())):
         state = topics.state_of(context, target.row)
         topics.alter(context, state, partitions=None, added=None, settings={"compression": "zstd"})
         target.refresh()
@@ -344,7 +344,7 @@ def large_objects(records: pa.RecordBatch) -> dict[int, str]:
     return digests
 
 
-def with_origins(records: pa.RecordBatch, source: str) -> pa.RecordBatch:
+def with_source_columns(records: pa.RecordBatch, source: str) -> pa.RecordBatch:
     """Adds the `SOURCE` columns. A pipe's dead letter gets back the origin and headers of the record that it was."""
     origins = [pa.repeat(pa.scalar(source, pa.string()), len(records)), records["_partition"], records["_offset"]]
     headers = records["_headers"]

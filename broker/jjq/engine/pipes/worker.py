@@ -137,7 +137,7 @@ class Worker:
 
     def write(self, batch: SourceBatch) -> None:
         """Commits the records, which have a value and `METADATA`, up to the first that stops the pipe."""
-        records = targets.with_origins(_without_redacted(batch.records), self._settings.source)
+        records = targets.with_source_columns(_without_redacted(batch.records), self._settings.source)
         refusals = {_position_at(records, index): _IS_OBJECT for index in targets.large_objects(records)}
         conflicts = 0
         max_records = len(records)

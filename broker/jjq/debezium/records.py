@@ -134,7 +134,7 @@ class RecordDecoder(Decoder):
                 self._decoded_keys[data] = None
         return self._decoded_keys[data]
 
-    def note_old_key(self, event: Event, header: bytes) -> None:
+    def record_old_key(self, event: Event, header: bytes) -> None:
         """Without a log position, only this header links the two halves of a changed key."""
         event.op = CREATE
         with contextlib.suppress(*DECODING_ERRORS, AttributeError):

@@ -111,7 +111,7 @@ class PartitionFiles:
     def check_active(self, row: PartitionRow, on_bytes: Callable[[int], None]) -> ActiveEnd:
         return check_active(self.directory, self.topic.id, row, self.metadata, self._boot_id, on_bytes)
 
-    def active_notes(self, row: PartitionRow, end: ActiveEnd) -> Iterator[str]:
+    def active_warnings(self, row: PartitionRow, end: ActiveEnd) -> Iterator[str]:
         """Describes the irregularities of an active file that passed its check."""
         path = Path(self.active_location(row))
         with contextlib.suppress(FileNotFoundError):

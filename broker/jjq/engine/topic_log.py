@@ -231,7 +231,7 @@ class EngineTopicLog(TopicLog):
         correction_drafts.begin_copy(self._context, self._id, copied, removed, is_strict)
 
     def note_backdated(self, spans: Sequence[Backdated], if_carried: bool) -> None:
-        backdated.note(self._context, self._id, spans, if_carried)
+        backdated.record_ranges(self._context, self._id, spans, if_carried)
 
     def keep_offsets(self, row: TopicRow) -> None:
         correction_drafts.mark(self._context, [row])

@@ -299,7 +299,7 @@ class Verifier:
                 end = MAX_OFFSET  # unknown, so no position counts as beyond it
             else:
                 end = active_end.offset
-                self._report.notes += files.active_notes(row, active_end)
+                self._report.notes += files.active_warnings(row, active_end)
                 self._report.bytes += active_end.position
                 self._report.records += end - row.end_offset
             self._report.segments += 1

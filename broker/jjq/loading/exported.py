@@ -22,7 +22,7 @@ def has_export_columns(names: Collection[str]) -> bool:
     return "value" in names and len(names) > 1 and set(names) <= set(COLUMNS.names)
 
 
-def note_if_export(source: Source, line: bytes) -> None:
+def warn_if_export(source: Source, line: bytes) -> None:
     """A line of an export is also a valid value, so only a flag can say which is meant."""
     if line.startswith((b'{"value":', b'"value",', b'"value"\t')) and b'"_key"' in line:
         source.note(

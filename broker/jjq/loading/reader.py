@@ -66,7 +66,7 @@ def read_tables(
     stores_lines = schema is None and source.file_format in ("lines", "json") and not from_export
     for table in filter(len, tables):
         if stores_lines and source.options.file_format != "lines":
-            exported.note_if_export(source, table["value"][0].as_py())
+            exported.warn_if_export(source, table["value"][0].as_py())
         for name, value in partition_values.items():
             if name in table.column_names:
                 if not pa.types.is_nested(value.type) and pc.any(pc.not_equal(table[name], value)).as_py():

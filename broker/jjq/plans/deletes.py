@@ -31,7 +31,7 @@ from jjq.scans.source import LogAccess
 _superseded: dict[str, ReadPoint] = {}
 
 
-def note_superseded(point: ReadPoint) -> None:
+def record_superseded(point: ReadPoint) -> None:
     """Note that every row of the table at `point` has been rewritten or deleted."""
     _superseded[point.topic_id] = point
 

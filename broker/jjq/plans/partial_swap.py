@@ -191,7 +191,7 @@ def _refilled_offsets(placed_rows: dict[int | None, pa.Table], tally: Tally) -> 
     for partition, rows in placed_rows.items():
         assert partition is not None
         offsets = pc.add(rows["_offset"].combine_chunks(), 1)
-        tally.note_refilled(partition, offsets[0].as_py(), len(offsets))
+        tally.record_refilled(partition, offsets[0].as_py(), len(offsets))
         yield partition, offsets
 
 
@@ -208,7 +208,7 @@ def _insertion_points(records: Records, pending_rows: dict[int | None, pa.Table]
                 times = batch["_timestamp"].cast(pa.int64())
                 later_offsets = batch["_offset"].filter(pc.greater(times, max_ts))
                 for partition, offsets in _offsets_by_partition([batch.filter(pc.greater(times, min_ts))]):
-                    tally.note_inserts(partition, offsets[0].as_py(), (later_offsets or offsets[-1:])[0].as_py())
+                    tally.record_inserts(partition, offsets[0].as_py(), (later_offsets or offsets[-1:])[0].as_py())
                     yield partition, offsets
                 if later_offsets:
                     break

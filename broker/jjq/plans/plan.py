@@ -28,7 +28,7 @@ from jjq.history.continuation import CORRECT
 from jjq.history.versions import Change
 from jjq.model import Commit, PartitionOffsets, StagedFile, TopicOffsets, is_hidden, visible_name
 from jjq.plans.copies import Records, filter_of, stage_records
-from jjq.plans.deletes import find_deletes, note_superseded
+from jjq.plans.deletes import find_deletes, record_superseded
 from jjq.plans.inserts import find_collision, inserts_and_deletes, new_keys
 from jjq.plans.new_rows import checking_times
 from jjq.plans.overlaps import as_overwrite, commit_overwrite, has_later_match
@@ -215,7 +215,7 @@ class ChangeRows(WritePlan):
                 commit_overwrite(store, topic, point, self.replaces, commit_at) if is_load else commit_at(self.read_at)
             )
         if self.read_at is None and self.replaces == ALL_ROWS and not commit.duplicate:
-            note_superseded(point)
+            record_superseded(point)
         return commit
 
     def _find_collision_error(self, topic: Topic, point: ReadPoint, rows: Admitted) -> InvalidArgument | None:

@@ -27,7 +27,7 @@ class Provenance:
     may_read_later: bool = False  # the rows may come from records that were appended after `read_at`
 
 
-def note_reads(connection: Any, reads: Iterable[tuple[Topic, ReadPoint]]) -> None:
+def record_read_points(connection: Any, reads: Iterable[tuple[Topic, ReadPoint]]) -> None:
     """Record where a query of `Store.sql` reads its topics, for `read_point_of`."""
     points = {topic.row.origin: [point.to_json(), point.removed] for topic, point in reads}
     connection.execute(f"SET VARIABLE {_VARIABLE} = ?", [json.dumps(points)])

@@ -35,13 +35,13 @@ class Tally:
             )
         self._summaries[partition] = summary
 
-    def note_inserts(self, partition: int, first_offset: int, last_offset: int) -> None:
+    def record_inserts(self, partition: int, first_offset: int, last_offset: int) -> None:
         """New rows may go before the records from offset `first_offset` to `last_offset`. Call this after the last `note`."""
         summary = self._summaries[partition]
         first_offset = min(first_offset, summary.first_removed) if summary.floor else first_offset
         self._summaries[partition] = summary._replace(first_removed=first_offset, floor=max(summary.floor, last_offset))
 
-    def note_refilled(self, partition: int, first_offset: int, count: int) -> None:
+    def record_refilled(self, partition: int, first_offset: int, count: int) -> None:
         """Notes that new rows, from offset `first_offset` on, take `count` removed offsets. Call this after the last `note`."""
         summary = self._summaries[partition]
         first_offset = min(first_offset, summary.first_removed)

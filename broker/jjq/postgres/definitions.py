@@ -47,7 +47,7 @@ class Definitions:
             raise self._catalog.deleted(topic_id)
         row = topic_row(columns)
         (lineage, tag) = columns[-2:]
-        self._tails.note_lineage(lineage)
+        self._tails.record_lineage(lineage)
         config = TopicConfig.from_dict(row.config)
         fields = {
             "id": topic_id,

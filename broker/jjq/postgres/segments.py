@@ -84,5 +84,5 @@ class PostgresSegments:
         self.check(tail, on_bytes)
         return ActiveEnd(tail.end, tail.length, closed=False, unrecovered=False)
 
-    def active_notes(self, row: PartitionRow, end: ActiveEnd) -> Iterator[str]:
+    def active_warnings(self, row: PartitionRow, end: ActiveEnd) -> Iterator[str]:
         return iter(())

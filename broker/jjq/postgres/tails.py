@@ -34,7 +34,7 @@ class Tails:
         self._metadata = metadata
         self._lineage = 0
 
-    def note_lineage(self, lineage: int) -> None:
+    def record_lineage(self, lineage: int) -> None:
         """Drops cached schemas after a failover, which may reuse their version numbers."""
         if lineage > self._lineage:
             self._metadata.forget()
@@ -98,7 +98,7 @@ class Tails:
 
     def _parse_end(self, row: Row) -> End:
         partition, start, base_offset, lineage, prefix_max_ts, uuid, version, end, length, *times = row[:_END_COLUMNS]
-        self.note_lineage(lineage)
+        self.record_lineage(lineage)
         if end is None:
             return End(PartitionOffsets(partition, start, base_offset, lineage), prefix_max_ts, None)
         min_ts, max_ts, prefix_max_ts, appended_at = (NO_TS if time is None else time for time in times)

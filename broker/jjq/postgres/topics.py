@@ -53,7 +53,7 @@ class PostgresTopics:
 
     def offsets(self, names: Sequence[str] | None, matching: Callable[[str], bool] | None) -> dict[str, TopicOffsets]:
         rows = self._driver.rows("topic_ends", names=None if names is None else list(names))
-        self._tails.note_lineage(max((row[-1] for row in rows), default=0))
+        self._tails.record_lineage(max((row[-1] for row in rows), default=0))
         offsets_by_name = {}
         for (topic_id, name), group in itertools.groupby(rows, key=lambda row: row[:2]):
             if matching is None or matching(name):

@@ -35,7 +35,7 @@ os.sched_setaffinity(0, os.sched_getaffinity(0))
 _batches: Counter[int] = Counter()  # by thread, since the last tick
 
 
-def note_batches(count: int) -> None:
+def record_batch_work(count: int) -> None:
     """Include the calling thread for one tick, because it works on small batches. Only one thread counts each batch."""
     _batches[threading.get_native_id()] += count
 

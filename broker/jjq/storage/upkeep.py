@@ -96,7 +96,7 @@ class PartitionSegments(Protocol):
 
     def check_active(self, row: PartitionRow, on_bytes: Callable[[int], None]) -> ActiveEnd: ...
 
-    def active_notes(self, row: PartitionRow, end: ActiveEnd) -> Iterator[str]:
+    def active_warnings(self, row: PartitionRow, end: ActiveEnd) -> Iterator[str]:
         """Describes harmless irregularities of an active segment that passed its check."""
 
 

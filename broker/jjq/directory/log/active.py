@@ -176,7 +176,7 @@ class ActiveFile:
                 with contextlib.suppress(OSError):
                     files.close(fd)
 
-    def note_last_write(self) -> None:
+    def record_last_write(self) -> None:
         """Leave evidence of the last message's index entry, unless another process has written since. Needs no lock."""
         if self.rows and not self.closed and not self.failed:
             with contextlib.suppress(OSError):

@@ -551,7 +551,7 @@ class Partition:
             self.forget_active()
             self._close_lock()
             if active is not None:
-                active.note_last_write()
+                active.record_last_write()
 
     def after_fork(self) -> None:
         """Close inherited descriptors without unlocking them, which would release the parent's locks."""

@@ -166,11 +166,11 @@ class History:
 
         def commit(new_bases: list[TableSnapshot]) -> None:
             self._commit_bases(topic, {base.partition: base.end for base in new_bases}, new_bases)
-            self._tombstones.note_removal(new_bases)
+            self._tombstones.record_tombstone_removal(new_bases)
 
         with contextlib.suppress(BaseReplaced):  # the topic has just been emptied
             due_bases = list(filter(partial(self._tombstones.has_expired, open_topic(self._context, topic)), bases))
-            self._tombstones.note_removal([base for base in bases if base not in due_bases])
+            self._tombstones.record_tombstone_removal([base for base in bases if base not in due_bases])
             if parts := [TablePart(b.partition, b.start, b.end, b.lineage, ((b.start, b.end),)) for b in due_bases]:
                 self._build_bases(topic, parts, commit, has_deletes=True)
 

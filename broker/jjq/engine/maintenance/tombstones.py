@@ -90,7 +90,7 @@ class Tombstones:
         return {p: self._ages.get((topic.id, p), _DeleteAges()).expired for p in range(topic.partitions)}
 
     def has_expired(self, topic: Topic, base: TableSnapshot) -> bool:
-        """Reads the part of a base that has expired since `note_removal`."""
+        """Reads the part of a base that has expired since `record_tombstone_removal`."""
         ages = self._ages[base.topic_id, base.partition]
         for rows in rows_of(topic, base, ages.removed, latest.with_marker(topic, pa.schema([])), ()):
             expired_rows, later_rows = _split_at_offset(rows, ages.expired)
@@ -100,7 +100,7 @@ class Tombstones:
                 break
         return False
 
-    def note_removal(self, bases: Sequence[TableSnapshot]) -> None:
+    def record_tombstone_removal(self, bases: Sequence[TableSnapshot]) -> None:
         removed_ends = {key: self._ages[key].expired for key in ((base.topic_id, base.partition) for base in bases)}
         stored_ages = self._load()  # other processes may have saved during the build
         for key in removed_ends.keys() & stored_ages.keys():

@@ -244,7 +244,7 @@ class Mirror:
                 headers = records["_headers"][index].as_py()
                 old_key = header({"_headers": headers}, OLD_KEY_HEADER) if headers else None
                 if old_key:
-                    decoder.note_old_key(event, old_key)
+                    decoder.record_old_key(event, old_key)
             yield event
 
     def _merge_event_schemas(self, current_schema: pa.Schema, events: Sequence[Event]) -> pa.Schema:

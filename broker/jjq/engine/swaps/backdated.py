@@ -16,7 +16,7 @@ from jjq.storage.context import Context
 _MAX_SPANS = 8
 
 
-def note(context: Context, draft_id: str, spans: Sequence[Backdated], if_carried: bool) -> None:
+def record_ranges(context: Context, draft_id: str, spans: Sequence[Backdated], if_carried: bool) -> None:
     """See `TopicLog.note_backdated`."""
     context.check_open(write=True)
 

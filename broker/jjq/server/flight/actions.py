@@ -91,7 +91,7 @@ class FlightState:
         with self._mutex:
             self.staged = {uuid: file for uuid, file in self.staged.items() if file.topic_id != topic_id}
 
-    def note_name(self, topic_id: str, name: str) -> None:
+    def forget_if_renamed(self, topic_id: str, name: str) -> None:
         """Drop a cached handle that has another name, before a client starts to use the topic by its ID."""
         if (topic := self._topics.get(topic_id)) is not None and topic.name != name:
             self.forget(topic_id)
@@ -267,7 +267,7 @@ def close_session(call: Call) -> None:
 @action
 def topic(call: Call, name: Any) -> dict[str, Any]:
     handle = call.named("topic.describe", name)
-    call.state.note_name(handle.id, name)
+    call.state.forget_if_renamed(handle.id, name)
     return pack_topic(handle.row)
 
 
@@ -282,7 +282,7 @@ def topic_by_id(call: Call, topic_id: Any) -> dict[str, Any]:
 def topics(call: Call) -> list[dict[str, Any]]:
     all_topics = call.store.topics()
     for topic in all_topics:
-        call.state.note_name(topic.id, topic.name)
+        call.state.forget_if_renamed(topic.id, topic.name)
     return [pack_topic(topic.row) for topic in all_topics if call.can("topic.list", topic.name)]
 
 
@@ -380,7 +380,7 @@ def all_offsets(call: Call, names: Sequence[str] | None = None) -> list[Any]:
         texts(names, "names")
     offsets_by_topic = call.store.offsets(names, matching=lambda name: call.can("topic.list", name))
     for name, topic in offsets_by_topic.items():
-        call.state.note_name(topic.id, name)
+        call.state.forget_if_renamed(topic.id, name)
     return [
         [topic.id, name, [[p.partition, p.start, p.end, p.lineage] for p in topic.partitions]]
         for name, topic in offsets_by_topic.items()

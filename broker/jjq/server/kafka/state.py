@@ -168,7 +168,7 @@ class ServerState:
                 self.forget_topic(offsets.name)
                 stable_ids.add(offsets.id)  # by the next pass
 
-    def note_topic(self, name: str, topic_id: str, created_at: int) -> None:
+    def forget_if_replaced(self, name: str, topic_id: str, created_at: int) -> None:
         """Drop the handle of an earlier topic with this name, which can still be read if it was replaced."""
         if (topic := self._topics.get(name)) is not None and (topic.id, topic.created_at) != (topic_id, created_at):
             self._topics.forget(name)

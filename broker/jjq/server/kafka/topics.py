@@ -79,7 +79,7 @@ def metadata(client: Client, request: Request) -> Reply:
             if name not in stored_topics:
                 raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION)
             topic_id, created_at, lineages, numbered_by = stored_topics[name]
-            client.state.note_topic(name, topic_id, created_at)
+            client.state.forget_if_replaced(name, topic_id, created_at)
             reply["topic_id"] = kafka_id(numbered_by, created_at)
             reply["partitions"] = [
                 _describe_partition(nodes, addresses, name, created_at, factors.get(topic_id, 1), *partition_lineage)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from jjq.api.topic import Topic
 from jjq.format.requests import Append, TopicAppend
 from jjq.server.operations.internals import internals
-from jjq.server.shared_core import note_batches
+from jjq.server.shared_core import record_batch_work
 from jjq.server.workers import Work, work
 from jjq.store import Store
 
@@ -46,7 +46,7 @@ class SharedWriter:
 
     def submit(self, topic: Topic, requests: Requests, replies: int) -> asyncio.Future[None]:
         """The result is done when each request has its offset, refusal or error."""
-        note_batches(len(requests))
+        record_batch_work(len(requests))
         if (next_round := self._waiting_rounds.get(key := (topic.id, topic.name))) is None:
             next_round = self._waiting_rounds[key] = _WriteRound()
             self._latest_tasks[key] = asyncio.create_task(self._run_round(topic, key, self._latest_tasks.get(key)))
@@ -72,7 +72,7 @@ class SharedWriter:
 
     def _append(self, topic: Topic, requests: Requests) -> None:
         """An append ends at the first partition that fails, so it is repeated for the others."""
-        note_batches(0)
+        record_batch_work(0)
         while requests:
             write = TopicAppend(topic.id, topic.name, requests, 0)
             with write.keeping_error():

@@ -16,7 +16,7 @@ from jjq.base.extras import install_advice
 from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import Forbidden, InvalidArgument, InvalidName, TopicDeleted, TopicNotFound
 from jjq.model import TopicOffsets
-from jjq.plans.provenance import note_reads
+from jjq.plans.provenance import record_read_points
 from jjq.store.sql.dataset import TopicDataset
 from jjq.store.sql.statement import Names
 
@@ -78,7 +78,7 @@ class Query:
             for path, name in topic_names.items():
                 topic, point = self._points[name]
                 self._add_view(path, topic, point, names.columns)
-            note_reads(self._connection, self._points.values())
+            record_read_points(self._connection, self._points.values())
             return self._connection.sql(text, params=params)
         except self._duckdb.Error as error:
             raise InvalidArgument(str(error)) from error

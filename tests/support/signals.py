@@ -6,10 +6,10 @@ from types import FrameType
 from typing import Any
 
 from jjq.columns import records
-from jjq.engine.consume import feed, windows
+from jjq.engine.consume import fetcher, windows
 from tests.support.tracing import is_signal_point
 
-FILES = {feed.__file__, windows.__file__, records.__file__}
+FILES = {fetcher.__file__, windows.__file__, records.__file__}
 
 
 class TooLong(Exception):
@@ -17,7 +17,7 @@ class TooLong(Exception):
 
 
 class Interrupting:
-    """A profiler that raises once, at the nth function entry or call return in a feed, where a signal handler could
+    """A profiler that raises once, at the nth function entry or call return in a fetcher, where a signal handler could
     run.
     """
 

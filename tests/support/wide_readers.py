@@ -5,7 +5,7 @@ import random
 
 import pyarrow as pa
 
-from jjq.engine.consume.feed import Feed
+from jjq.engine.consume.fetcher import Fetcher
 from jjq.engine.read import PartitionRequest, read
 from jjq.server.operations.browsing import browse
 
@@ -80,8 +80,8 @@ def fetches(store, topic):
 def polls(store, topic):
     """Read as HTTP's pages do, with nothing but a cursor between them."""
     places = {offsets.partition: (0, offsets.lineage) for offsets in topic.offsets()}
-    while count := len((feed := Feed(topic, places)).take_many(10_000)):
-        places = feed.places()
+    while count := len((fetcher := Fetcher(topic, places)).take_many(10_000)):
+        places = fetcher.places()
         yield count
 
 

@@ -30,7 +30,7 @@ from jjq.engine import conditions, topics
 from jjq.engine.awaited_ends import AwaitedEndOffsets
 from jjq.engine.channels import admin as channel_admin
 from jjq.engine.channels.channel import EngineChannel, all_channels
-from jjq.engine.consume import feed, groups, subscriber_admin, warming
+from jjq.engine.consume import fetcher, groups, subscriber_admin, warming
 from jjq.engine.consume.pubsub import EnginePubSub
 from jjq.engine.jobs.listing import EngineJobs
 from jjq.engine.maintenance.reclaiming import reclaimer
@@ -207,7 +207,7 @@ class Engine(Backend):
     def follow(
         self, topic: Topic, places: Mapping[int, LogPosition], columns: Sequence[str] | None, new_partitions: bool
     ) -> Iterator[list[Record]]:
-        return feed.follow(self.context, topic, places, columns, new_partitions=new_partitions)
+        return fetcher.follow(self.context, topic, places, columns, new_partitions=new_partitions)
 
     def stage(self, default_partition: int, owner: tuple[str, int] | None, inline_bytes: int) -> Stage:
         return staging.EngineStage(self.context, default_partition, owner, inline_bytes=inline_bytes)

@@ -1,4 +1,4 @@
-"""Limits on the records that a feed reads ahead and keeps in memory."""
+"""Limits on the records that a fetcher reads ahead and keeps in memory."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,7 +9,7 @@ import pytest
 
 import jjq
 from jjq.columns import records
-from jjq.engine.consume import feed, windows
+from jjq.engine.consume import fetcher, windows
 from jjq.format.stream import StreamReader
 
 MB = 1 << 20
@@ -42,11 +42,11 @@ def test_many_partitions_are_read_no_further_than_a_poll_can_return(store: jjq.S
         subscriber.seek("earliest")
         subscriber.sleep()
         assert len(subscriber.poll(1)) == 1
-        assert ready(subscriber) <= feed.TAKE_BYTES
+        assert ready(subscriber) <= fetcher.TAKE_BYTES
 
 
 def test_only_some_large_records_that_did_not_fit_are_kept(store: jjq.Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(feed, "_LARGE_BYTES", 10 * MB)
+    monkeypatch.setattr(fetcher, "_LARGE_BYTES", 10 * MB)
     topic = store.create_topic("t", partitions=10, sync="none")
     for partition in range(10):
         for _ in range(3):
@@ -63,7 +63,7 @@ def test_only_some_large_records_that_did_not_fit_are_kept(store: jjq.Store, mon
 
 
 def test_wakeup_reads_only_as_much_as_the_next_poll_returns(store: jjq.Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(feed, "TAKE_BYTES", 10 * MB)
+    monkeypatch.setattr(fetcher, "TAKE_BYTES", 10 * MB)
     topic = store.create_topic("t", partitions=10, sync="none")
     for partition in range(10):
         topic.push(bytes(3 * MB), partition=partition)
@@ -101,7 +101,7 @@ def test_small_records_are_not_counted_one_by_one(
     store: jjq.Store, monkeypatch: pytest.MonkeyPatch, schema: pa.Schema | None
 ) -> None:
     counted: list[jjq.Record] = []
-    monkeypatch.setattr(feed, "bytes_of", lambda record: counted.append(record) or records.bytes_of(record))
+    monkeypatch.setattr(fetcher, "bytes_of", lambda record: counted.append(record) or records.bytes_of(record))
     topic = store.create_topic("t", partitions=2, sync="none", schema=schema)
     for partition in range(2):
         topic.push_many([b"x" * 100 if schema is None else {"a": "x", "n": 1}] * 5000, partition=partition)

@@ -14,7 +14,7 @@ from jjq import wire
 from jjq.client import connection, consumer_streams
 from jjq.client.brokers import Link
 from jjq.directory.sqlite import SqliteDriver
-from jjq.engine.consume.feed import Feed
+from jjq.engine.consume.fetcher import Fetcher
 from jjq.postgres.notifications import SAFETY_POLL_S
 from jjq.server.auth.guard import Guard
 from jjq.server.auth.tokens import TokenFile
@@ -96,7 +96,7 @@ def live(subscriber):
     """Polls until a poll needs no ordinary read."""
 
     def is_live():
-        with spy(Feed, "take_many") as reads:
+        with spy(Fetcher, "take_many") as reads:
             assert subscriber.poll(timeout=0.01) == []
         return not reads.called
 
@@ -119,7 +119,7 @@ def test_a_live_row_needs_no_query_read_arrow_or_call(remote, topic, monkeypatch
     subscribers = [live(remote.create_subscriber("t", start="latest")) for _ in range(3)]
     with (
         spy(SqliteDriver, "_idle_connection") as queries,
-        spy(Feed, "take_many") as reads,
+        spy(Fetcher, "take_many") as reads,
         spy(RecentBatch, "columns") as conversions,
         spy(Link, "action") as calls,
         spy(wire, "pack_records") as encodings,
@@ -176,7 +176,7 @@ def test_live_rows_equal_stored_rows(location, local, remote, other, seed):
     if isinstance(location, str):  # the start of PostgreSQL's notifications ends live delivery once
         until(lambda: local.context.storage.coordinator.notifications.poll_s == SAFETY_POLL_S)
         live(subscriber)
-    with spy(Feed, "take_many") as reads:
+    with spy(Fetcher, "take_many") as reads:
         for store in [local, remote, other] * 3:
             store.topic("g").push(random_row(chance, schema), key=random_key(chance), headers=random_headers(chance))
             found += subscriber.poll(timeout=WAIT_S)

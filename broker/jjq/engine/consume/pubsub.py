@@ -1,4 +1,4 @@
-"""Subscriptions in the engine: one feed for each matching topic, and a registration that publishers can see."""
+"""Subscriptions in the engine: one fetcher for each matching topic, and a registration that publishers can see."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from jjq.api.continued_reads import resumed
 from jjq.api.topic import Topic
 from jjq.base.forks import register_at_fork
 from jjq.base.patterns import glob
-from jjq.engine.consume.feed import Feed
+from jjq.engine.consume.fetcher import Fetcher
 from jjq.engine.topic_log import all_topics
 from jjq.engine.write import ephemeral
 from jjq.errors import DataLoss, JjqError, TopicDeleted
@@ -31,7 +31,7 @@ class _TopicReading:
     """One topic that a subscription follows, for its name, for patterns, or for both."""
 
     topic: Topic
-    feed: Feed
+    fetcher: Fetcher
     holder: ephemeral.Holder | None
     named: bool = False
     patterns: list[str] = field(default_factory=list)
@@ -98,7 +98,7 @@ class EnginePubSub(PubSub):
         self._registration.announce(self._names, self._patterns)
 
     def _update_readings(self, joining: bool = False) -> None:
-        """Updates the feeds. New topics are read from their start, or from their end if the interest is new."""
+        """Updates the fetchers. New topics are read from their start, or from their end if the interest is new."""
         topics = all_topics(self._context)
         missed_names = set()
         previous_names = dict(self._catalog_seen)
@@ -120,7 +120,7 @@ class EnginePubSub(PubSub):
                 with contextlib.suppress(TopicDeleted):
                     holder = ephemeral.Holder(self._context, topic) if topic.config.ephemeral else None
                     positions = self._start_positions(topic, is_new)
-                    self._readings[topic_id] = reading = _TopicReading(topic, Feed(topic, positions), holder)
+                    self._readings[topic_id] = reading = _TopicReading(topic, Fetcher(topic, positions), holder)
             if reading is not None:
                 reading.named = is_named
                 reading.patterns = patterns
@@ -140,7 +140,7 @@ class EnginePubSub(PubSub):
 
     def _leave_topic(self, topic_id: str) -> None:
         reading = self._readings.pop(topic_id)
-        self._departures[reading.topic.name] = reading.topic.row, reading.feed.places()
+        self._departures[reading.topic.name] = reading.topic.row, reading.fetcher.places()
         if reading.holder is not None:
             reading.holder.release()
 
@@ -192,10 +192,10 @@ class EnginePubSub(PubSub):
             except TopicDeleted:
                 self._leave_topic(reading.topic.id)
                 continue
-            reading.idle_until = time.monotonic() + reading.feed.recheck_s if partition is None else 0.0
+            reading.idle_until = time.monotonic() + reading.fetcher.recheck_s if partition is None else 0.0
             if partition is None:
                 continue
-            record = reading.feed.take(partition)
+            record = reading.fetcher.take(partition)
             channel = reading.topic.name.encode()
             if reading.named:
                 self._waiting.append(self._message("message", None, channel, record.value))
@@ -212,12 +212,12 @@ class EnginePubSub(PubSub):
         """A partition with a record, if any. Skips and counts records that a bounded topic has dropped."""
         while True:
             try:
-                partition = reading.feed.buffered()
-                return reading.feed.waiting(wait) if partition is None else partition
+                partition = reading.fetcher.buffered()
+                return reading.fetcher.waiting(wait) if partition is None else partition
             except DataLoss as loss:
                 self.dropped += loss.lost
-                reading.feed.move(
-                    loss.partition, LogPosition(loss.earliest, reading.feed.place(loss.partition).lineage)
+                reading.fetcher.move(
+                    loss.partition, LogPosition(loss.earliest, reading.fetcher.place(loss.partition).lineage)
                 )
 
     def close(self) -> None:

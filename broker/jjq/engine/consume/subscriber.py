@@ -1,4 +1,4 @@
-"""Subscribers in the engine: cursors in the catalog, read through feeds."""
+"""Subscribers in the engine: cursors in the catalog, read through fetchers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from jjq.catalog.base import fenced
 from jjq.columns.records import bytes_of
 from jjq.engine.consume import warming
 from jjq.engine.consume.cursors import lags_of, resolve_positions
-from jjq.engine.consume.feed import Feed
+from jjq.engine.consume.fetcher import Fetcher
 from jjq.engine.consume.live import LiveRecords
 from jjq.engine.consume.live_delivery import take_live
 from jjq.errors import DataLoss, Hint, JjqError, StoreError, SubscriberBusy, SubscriberNotFound, TopicDeleted
@@ -42,8 +42,8 @@ class EngineSubscriber(Subscriber):
         self._context = context
         self._lock: Lock | None = None
         self._peeked_partition: int | None = None  # the partition that peek showed, for the next pop
-        self._popping: Feed | None = None
-        self._polling: Feed | None = None
+        self._popping: Fetcher | None = None
+        self._polling: Fetcher | None = None
         self._committed_positions: dict[int, LogPosition] = {}  # the last committed polling position
         self._recheck_at = 0.0  # when `_polling` is next compared with the cursor
         self.seeks = 0  # the subscriber's count of seeks, as known to `_polling`
@@ -96,13 +96,13 @@ class EngineSubscriber(Subscriber):
             self._peeked_partition = self._next_partition(fetcher, wait)
             return None if self._peeked_partition is None else fetcher.head(self._peeked_partition)
 
-    def _ensure_pop_fetcher(self) -> Feed:
+    def _ensure_pop_fetcher(self) -> Fetcher:
         self._check_open()
         if self._popping is None:
             self._popping = self._create_fetcher(self.cursors())
         return self._popping
 
-    def _next_partition(self, fetcher: Feed, wait: Wait | None) -> int | None:
+    def _next_partition(self, fetcher: Fetcher, wait: Wait | None) -> int | None:
         """The partition to pop from next, allowing for cursor moves by other consumers."""
         while True:
             try:
@@ -117,10 +117,10 @@ class EngineSubscriber(Subscriber):
             except DataLoss as loss:
                 self._skip_loss(fetcher, loss, durable=True)
 
-    def _align_with_cursor(self, fetcher: Feed) -> bool:
-        """Moves the feed to the cursor. Returns whether they differed.
+    def _align_with_cursor(self, fetcher: Fetcher) -> bool:
+        """Moves the fetcher to the cursor. Returns whether they differed.
 
-        A feed that has checked the cursor's offset against a later lineage, as after a restore, stays in that lineage.
+        A fetcher that has checked the cursor's offset against a later lineage, as after a restore, stays in that lineage.
         """
         positions = fetcher.places()
         has_moved = False
@@ -195,7 +195,7 @@ class EngineSubscriber(Subscriber):
     def _read_ahead(self, max_records: int, wait: Wait | None) -> bool:
         """Reads ahead without taking a record. Returns whether there is one."""
 
-        def read(fetcher: Feed) -> bool:
+        def read(fetcher: Fetcher) -> bool:
             if fetcher.buffered() is None and fetcher.waiting(wait) is None:
                 return False
             for partition in fetcher.partitions() if max_records > 1 else ():
@@ -208,14 +208,14 @@ class EngineSubscriber(Subscriber):
     def _poll_once(self, max_records: int, max_bytes: int = TAKE_BYTES, wait: Wait | None = None) -> list[Record]:
         return self._poll_with(lambda fetcher: fetcher.take_many(max_records, max_bytes, wait), wait)
 
-    def _ensure_poll_fetcher(self) -> Feed:
+    def _ensure_poll_fetcher(self) -> Fetcher:
         self._check_open()
         if self._polling is None:
             self.poll_from({})
         assert self._polling is not None
         return self._polling
 
-    def _poll_with(self, read: Callable[[Feed], Result], wait: Wait | None) -> Result:
+    def _poll_with(self, read: Callable[[Fetcher], Result], wait: Wait | None) -> Result:
         with self._mutex:
             fetcher = self._ensure_poll_fetcher()
             if time.monotonic() >= self._recheck_at:
@@ -230,8 +230,8 @@ class EngineSubscriber(Subscriber):
                     self.cursors()  # raises when the subscriber is gone
                 return outcome
 
-    def _drop_emptied(self, fetcher: Feed) -> None:
-        """Drops read-ahead that the cursor has passed, as after `Topic.empty`. A drained feed finds out by reading."""
+    def _drop_emptied(self, fetcher: Fetcher) -> None:
+        """Drops read-ahead that the cursor has passed, as after `Topic.empty`. A drained fetcher finds out by reading."""
         if not fetcher.is_drained():
             with contextlib.suppress(StoreError):  # an outage does not withhold buffered records
                 positions = fetcher.places()
@@ -240,10 +240,10 @@ class EngineSubscriber(Subscriber):
                         fetcher.skip_to(partition, cursor)
         self._recheck_at = time.monotonic() + RECHECK_S
 
-    def _create_fetcher(self, positions: Mapping[int, LogPosition]) -> Feed:
+    def _create_fetcher(self, positions: Mapping[int, LogPosition]) -> Fetcher:
         new_positions = functools.partial(self._context.catalog.cursors, self.id)  # must not keep this handle alive
         pins = self._context.hot.pins(self.name)
-        return Feed(self._topic, positions, pins=pins, new_positions=new_positions, shared=self.shares_records)
+        return Fetcher(self._topic, positions, pins=pins, new_positions=new_positions, shared=self.shares_records)
 
     def _commit(self) -> bool:
         if self._polling is not None:
@@ -373,7 +373,7 @@ class EngineSubscriber(Subscriber):
                 positions = resolve_positions(self._topic, start, self.on_data_loss)
                 if isinstance(start, Mapping):
                     positions = {partition: position for partition, position in positions.items() if partition in start}
-                self._is_fenced = True  # until the feed has moved too, since a seek that fails may have taken effect
+                self._is_fenced = True  # until the fetcher has moved too, since a seek that fails may have taken effect
                 self._set_cursors(positions, only_forward=False)
                 if self._polling is not None:
                     for partition, position in positions.items():
@@ -398,10 +398,10 @@ class EngineSubscriber(Subscriber):
         self._check_open()
         return self._topic._on_one_topic(lambda: lags_of(self._topic, self.cursors()))
 
-    def _skip_loss(self, fetcher: Feed, loss: DataLoss, *, durable: bool) -> None:
+    def _skip_loss(self, fetcher: Fetcher, loss: DataLoss, *, durable: bool) -> None:
         """Applies `on_data_loss`, unless the cursor has moved, as after `Topic.empty` or a seek.
 
-        In that case the feed moves to the cursor. A polling feed moves only forwards.
+        In that case the fetcher moves to the cursor. A polling fetcher moves only forwards.
         """
         partition = loss.partition
         cursor = self.cursors()[partition]

@@ -1,4 +1,4 @@
-"""Reads one partition ahead of a feed's position, and decodes the records."""
+"""Reads one partition ahead of a fetcher's position, and decodes the records."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ class Window:
 
 
 class WindowReader:
-    """Fills the windows of one feed. `pins` caches and prefetches segments."""
+    """Fills the windows of one fetcher. `pins` caches and prefetches segments."""
 
     def __init__(self, topic: Topic, columns: Sequence[str] | None, pins: SegmentPins | None) -> None:
         self._topic = topic
@@ -84,7 +84,7 @@ class WindowReader:
         self._is_raw = topic.schema is None and columns is None
         self._window_bytes = _WINDOW_BYTES[1]
         self.read_ahead = log_reader(topic).source.read_ahead
-        self.may_have_grown = False  # partitions may have been added since the feed last reset this
+        self.may_have_grown = False  # partitions may have been added since the fetcher last reset this
 
     def share(self, windows: int) -> None:
         """Divides the read-ahead among this many windows."""

@@ -22,7 +22,7 @@ from jjq.model import TAKE_BYTES, LogPosition, Record
 from jjq.server.flight.actions import Call, action, texts
 from jjq.server.flight.sessions import envelope
 from jjq.server.memory import SMALL_BYTES
-from jjq.server.operations.internals import EngineSubscriber, Feed, LiveRecords, Wait, internals, wait_for_records
+from jjq.server.operations.internals import EngineSubscriber, Fetcher, LiveRecords, Wait, internals, wait_for_records
 from jjq.server.operations.limits import MAX_RECORDS, RESPONSE_BYTES, check_limit, response_bytes
 
 LONGEST_WAIT_S = 30.0
@@ -261,7 +261,7 @@ class FollowHandle:
 
     def __init__(self, call: Call, topic: Topic, places: Any, columns: Any, new_partitions: bool) -> None:
         self.topic = topic
-        self.feed = Feed(topic, places, columns, new_partitions=new_partitions, shared=True)
+        self.feed = Fetcher(topic, places, columns, new_partitions=new_partitions, shared=True)
         self.listener = internals(call.store).listen(lambda: [topic])
         self.closed = False
 

@@ -21,7 +21,7 @@ from jjq.server.http.cursors import offsets_text
 from jjq.server.http.errors import body_of
 from jjq.server.http.outbox import Outbox
 from jjq.server.operations.internals import (
-    Feed,
+    Fetcher,
     Loss,
     PartitionRead,
     PartitionRequest,
@@ -188,7 +188,7 @@ class TopicFeed:
         self._live_recipients: dict[Recipient, None] = {}
         self._start_lock = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
-        self._fetcher: Feed | None = None
+        self._fetcher: Fetcher | None = None
         self._polled_chunks: list[Chunk] = []
         self._chunks: OrderedDict[tuple[int, int, int, str], asyncio.Future[Chunk]] = OrderedDict()
         self._redactions = RedactionWatch(topic)
@@ -203,7 +203,7 @@ class TopicFeed:
                 partitions = await asyncio.to_thread(self.topic.offsets)
                 end_positions = {bounds.partition: LogPosition(bounds.end, bounds.lineage) for bounds in partitions}
                 self.positions = {partition: end for partition, (end, _) in end_positions.items()}
-                self._fetcher = Feed(self.topic, end_positions, shared=True)
+                self._fetcher = Fetcher(self.topic, end_positions, shared=True)
                 self._task = asyncio.ensure_future(self._poll_forever())
 
     def reached(self, source: Recipient) -> bool:

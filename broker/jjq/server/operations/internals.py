@@ -29,7 +29,7 @@ from jjq.engine.channels.admin import ACK_TIMEOUT_US
 from jjq.engine.channels.channel import EngineChannel
 from jjq.engine.channels.dead_letter_topics import AppendOnly
 from jjq.engine.channels.leaser import Receive
-from jjq.engine.consume.feed import Feed
+from jjq.engine.consume.fetcher import Fetcher
 from jjq.engine.consume.live import LiveRecords
 from jjq.engine.consume.subscriber import EngineSubscriber
 from jjq.engine.event_search import read_matching
@@ -70,7 +70,7 @@ __all__ = [
     "Damaged",
     "EngineChannel",
     "EngineSubscriber",
-    "Feed",
+    "Fetcher",
     "GroupState",
     "Holder",
     "InconclusiveSearch",

@@ -30,7 +30,7 @@ from jjq.server.http.requests import Request
 from jjq.server.http.responses import MULTI_PAGE
 from jjq.server.http.routing import EVENTS, RouteTable, query
 from jjq.server.http.sse import Stream, TopicSource
-from jjq.server.operations.internals import Feed, Holder, internals
+from jjq.server.operations.internals import Fetcher, Holder, internals
 from jjq.server.operations.limits import RESPONSE_BYTES, bytes_of
 from jjq.store import Store
 
@@ -394,7 +394,7 @@ class _Page:
         self._limit = limit
         self.places = selection.places(request, start)
         self._topics: dict[str, Topic] = {}
-        self._fetchers: dict[str, Feed] = {}
+        self._fetchers: dict[str, Fetcher] = {}
         self.records: list[Record] = []
         self.lost: list[dict[str, Any]] = []
 
@@ -467,12 +467,12 @@ class _Page:
             finally:
                 self.places[topic.id] = fetcher.places()
 
-    def _fetcher_for(self, topic_offsets: TopicOffsets) -> Feed:
+    def _fetcher_for(self, topic_offsets: TopicOffsets) -> Fetcher:
         fetcher = self._fetchers.get(topic_offsets.id)
         if fetcher is None:
             topic = self._topic(topic_offsets.id)
             positions = _first_positions(topic_offsets) | self.places[topic_offsets.id]
-            fetcher = self._fetchers[topic_offsets.id] = Feed(topic, positions)
+            fetcher = self._fetchers[topic_offsets.id] = Fetcher(topic, positions)
         return fetcher
 
     def _topic(self, topic_id: str) -> Topic:

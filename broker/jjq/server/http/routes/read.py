@@ -33,7 +33,7 @@ from jjq.server.http.routing import ARROW, BINARY, BYTES, EVENTS, JSON, RouteTab
 from jjq.server.http.sse import Stream, TopicSource
 from jjq.server.operations.avro_values import decoded_values
 from jjq.server.operations.browsing import Page, browse
-from jjq.server.operations.internals import Feed
+from jjq.server.operations.internals import Fetcher
 from jjq.server.operations.limits import RESPONSE_BYTES
 from jjq.server.operations.rights import check_former_name
 from jjq.server.operations.search import search
@@ -130,9 +130,9 @@ def _count_omitted_base(request: Request, topic: Topic, start: str, partition: i
         )
 
 
-def _open_fetcher(request: Request, start: str, topic: Topic) -> tuple[Topic, Feed]:
+def _open_fetcher(request: Request, start: str, topic: Topic) -> tuple[Topic, Fetcher]:
     partition = request.arguments["partition"]
-    return topic, Feed(topic, _resolve_start(request, topic, start, partition), new_partitions=partition is None)
+    return topic, Fetcher(topic, _resolve_start(request, topic, start, partition), new_partitions=partition is None)
 
 
 @table.operation(

@@ -75,12 +75,12 @@ class _ByteBudget:
         return fit_count
 
 
-class Feed:
+class Fetcher:
     """A topic's records from given positions on. For one thread at a time.
 
     `pins` caches and prefetches segments. Partitions that are added later are read from their start or, if it is
     given, from `new_positions`. Without `new_partitions`, they are ignored. With `shared`, the caller must not modify
-    what it takes, because other feeds get the same objects.
+    what it takes, because other fetchers get the same objects.
 
     DataLoss, TopicDeleted and StoreClosed are raised immediately. After DataLoss, the caller may `move` or `hold` the
     partition. DamagedSegment and StoreError are always held, so that one partition cannot block the others.
@@ -111,7 +111,7 @@ class Feed:
         self._order = list(self._windows)
         self._index = {partition: index for index, partition in enumerate(self._order)}
         # The partition to try first, which rotates with each take. It is derived from the positions, so that consumers
-        # which create a feed for every record are fair too.
+        # which create a fetcher for every record are fair too.
         self._first_index = sum(window.offset for window in self._windows.values()) % max(1, len(self._order))
         self._reader.share(len(self._windows))
         self._filled_partitions: deque[int] = deque()  # the partitions that had records at the last refresh
@@ -122,7 +122,7 @@ class Feed:
 
     def __repr__(self) -> str:
         positions = {partition: tuple(position) for partition, position in self.places().items()}
-        return f"<Feed of {self._topic.name!r} at {positions}>"
+        return f"<Fetcher of {self._topic.name!r} at {positions}>"
 
     def _add_new_partitions(self) -> bool:
         """Adds the topic's new partitions. Returns whether there were any, or the handle has switched to a successor."""
@@ -183,11 +183,11 @@ class Feed:
             self.move(partition, position)
 
     def is_drained(self) -> bool:
-        """Whether the feed holds no read-ahead and no postponed error."""
+        """Whether the fetcher holds no read-ahead and no postponed error."""
         return not self._postponed_errors and not any(window.has_records() for window in self._windows.values())
 
     def _fill_from_followers(self, wait: Wait) -> bool:
-        """Fills the empty windows from their followers. Returns whether the feed is known to have nothing."""
+        """Fills the empty windows from their followers. Returns whether the fetcher is known to have nothing."""
         self._context.check_open()
         self._drop_redacted()
         topic = self._topic
@@ -519,7 +519,7 @@ def follow(
     new_partitions: bool = True,
 ) -> Iterator[list[Record]]:
     """See `Store.follow`. With `new_partitions`, added partitions are read from their start."""
-    fetcher = Feed(topic, places, columns, new_partitions=new_partitions)
+    fetcher = Fetcher(topic, places, columns, new_partitions=new_partitions)
     listener = context.listen(lambda: [topic])
     try:
         while True:

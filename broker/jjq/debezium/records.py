@@ -125,7 +125,7 @@ class RecordDecoder(Decoder):
             return schema
         return schema | {"fields": [f | {"field": names.get(f["field"], f["field"])} for f in schema["fields"]]}
 
-    def letter_key(self, data: bytes | None, topic: str) -> Key | None:
+    def dead_letter_key(self, data: bytes | None, topic: str) -> Key | None:
         """The key of a rejected record, if it can be read. Its bytes change with the key's schema."""
         if data not in self._decoded_keys:
             try:

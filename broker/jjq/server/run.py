@@ -23,7 +23,7 @@ from jjq.server.children.supervisor import supervising
 from jjq.server.membership import member_of
 from jjq.server.open_files import is_out_of_files
 from jjq.server.operations.internals import background_work, internals
-from jjq.server.operations.pipes import letter_routes
+from jjq.server.operations.pipes import dead_letter_routes
 from jjq.server.operations.shared_tokens import SharedTokens
 from jjq.server.protocols import PROTOCOLS, Protocol, ProtocolServer, enabled
 from jjq.server.settings import ServerSettings
@@ -83,7 +83,7 @@ class Broker:
             self._store = self._open_store()
             internals(self._store).begin_serving()
             internals(self._store).warm()
-            guard.letter_routes = functools.partial(letter_routes, self._store)
+            guard.dead_letter_routes = functools.partial(dead_letter_routes, self._store)
             for protocol, server_class in classes.items():
                 server = server_class(self._store, settings, guard, self._ended, dict(self._servers))
                 ports[protocol] = self._start(server, protocol)

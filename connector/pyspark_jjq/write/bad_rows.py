@@ -13,7 +13,7 @@ import pyarrow as pa
 
 from jjq import InvalidArgument, JjqError, RecordTooLarge, SchemaMismatch, TopicNotFound
 from jjq.integration import CheckingStage, visible_name
-from pyspark_jjq.write.dead_letters import DeadLetterSource, stage_letters, takes_dead_letters, topic_of_row
+from pyspark_jjq.write.dead_letters import DeadLetterSource, stage_dead_letters, takes_dead_letters, topic_of_row
 from pyspark_jjq.write.destination import Destination, Staging
 
 _ROW_ERRORS = (InvalidArgument, TopicNotFound)  # a row can name a missing topic
@@ -51,7 +51,7 @@ def _without_bad_rows(
         reasons[bad_row.position] = _refusal_reason(bad_row.error, batch.slice(bad_row.position, 1))
     if not reasons:
         return batch
-    stage_letters(target, staging, batch.take(list(reasons)), list(reasons.values()), origin)
+    stage_dead_letters(target, staging, batch.take(list(reasons)), list(reasons.values()), origin)
     return batch.filter([position not in reasons for position in range(len(batch))])
 
 

@@ -100,7 +100,7 @@ def _dead_letter_topic(store: Store, name: str) -> Topic:
     return topic
 
 
-def stage_letters(
+def stage_dead_letters(
     target: Destination, staging: Staging, rows: pa.RecordBatch, reasons: Sequence[str], origin: DeadLetterSource
 ) -> None:
     """Stage a letter for each row, so that they are committed with the other rows."""

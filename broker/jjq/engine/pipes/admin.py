@@ -222,7 +222,7 @@ class EnginePipes:
             settings = replace(settings, dead_letter=settings.dead_letter or f"{name}.dead")
             if settings.dead_letter != pipe.settings.dead_letter:
                 check_dead_letter(str(settings.dead_letter), False)
-                targets.check_may_leave_letters(self._context, pipe.settings)
+                targets.check_may_leave_dead_letters(self._context, pipe.settings)
                 _check_no_loop([other for other in self._catalog.all() if other.id != pipe.id], settings)
             targets.alter_target(self._context, name, settings, changes.keys())
             notes = clear_warnings(pipe.notes) if clears_warnings else pipe.notes
@@ -259,7 +259,7 @@ class EnginePipes:
             rebuild.cancel(self._context, hidden_pipe)
         return self._find(name)
 
-    def letter_routes(self) -> dict[str, list[tuple[str, str]]]:
+    def dead_letter_routes(self) -> dict[str, list[tuple[str, str]]]:
         """For each dead-letter topic that a pipe creates itself, the source and target of all pipes that write to it."""
         pipes = self._catalog.all()
         if not pipes:

@@ -44,7 +44,7 @@ _AFTER_LETTER = (
     "an unchanged value may be that of an earlier dead letter of this key; first retry the dead letters with a pipe "
     "from their topic, or set on_error to dead_letter and take a new snapshot"
 )
-_LetterPositions = Mapping[bytes | None, tuple[int, int]]  # see `LetterKeys.latest`
+_LetterPositions = Mapping[bytes | None, tuple[int, int]]  # see `DeadLetterKeys.latest`
 
 
 class Blocked(Exception):
@@ -196,7 +196,7 @@ class Mirror:
         def digest(key: bytes | None) -> str:
             assert self._decoder is not None
             topic = records[SOURCE_TOPIC][0].as_py()
-            return gaps.digest(self._decoder.letter_key(key, topic))
+            return gaps.digest(self._decoder.dead_letter_key(key, topic))
 
         def rejected_keys() -> dict[int, str]:
             headers = records["_headers"] if self._avro else None

@@ -15,7 +15,7 @@ from jjq.decoding.framing import KEY_HEADER, framed
 from jjq.decoding.names import SOURCE
 from jjq.decoding.rows import Decoded
 from jjq.engine.pipes.origin_columns import SOURCE_OFFSET, SOURCE_PARTITION, SOURCE_TOPIC
-from jjq.engine.pipes.sink_retries import without_unsafe_letters
+from jjq.engine.pipes.sink_retries import without_unsafe_dead_letters
 from jjq.engine.pipes.stored import has_source_columns, stored_rows, with_microseconds
 from jjq.engine.pipes.target import with_source_columns
 from jjq.storage.context import Context
@@ -31,7 +31,7 @@ def without_superseded(
 
     With `sequence_by`, two rows with different values in that column are not compared, because the column orders them.
     """
-    decoded = without_unsafe_letters(context, target, decoded, records, source)
+    decoded = without_unsafe_dead_letters(context, target, decoded, records, source)
     is_retry = pc.not_equal(records[SOURCE_TOPIC], pa.scalar(source, pa.string()))
     if not is_retry.true_count:
         return decoded
@@ -103,7 +103,7 @@ def _history_start(target: Topic) -> int | None:
     return max((snapshot.max_ts for snapshot in target.table_snapshots() if snapshot.is_base), default=None)
 
 
-class LetterKeys:
+class DeadLetterKeys:
     """The record keys in a dead-letter topic, which are read only once. `with_ids` adds the schema IDs from headers."""
 
     def __init__(self, with_ids: bool = False) -> None:

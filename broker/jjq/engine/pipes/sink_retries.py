@@ -39,7 +39,7 @@ class _DeadLetter(NamedTuple):
     position: TargetPosition
 
 
-def without_unsafe_letters(
+def without_unsafe_dead_letters(
     context: Context, target: Topic, decoded: Decoded, records: pa.RecordBatch, source: str
 ) -> Decoded:
     """Leaves out or rejects the sink's letters that are truncated, or whose key may have changed since."""

@@ -114,8 +114,8 @@ def inherited(context: Context, retry: PipeSettings, original: PipeRow) -> PipeS
     return replace(retry, **{name: getattr(retry, name) or getattr(parent, name) for name in names})
 
 
-def check_may_leave_letters(context: Context, settings: PipeSettings) -> None:
-    """Raises InvalidArgument if a pipe needs its present dead-letter topic; see `LetterKeys.deletes_to_keep`."""
+def check_may_leave_dead_letters(context: Context, settings: PipeSettings) -> None:
+    """Raises InvalidArgument if a pipe needs its present dead-letter topic; see `DeadLetterKeys.deletes_to_keep`."""
     target = context.catalog.topic(settings.target)
     letter_topic = context.catalog.topic(str(settings.dead_letter))
     skips_deletes = settings.key if target is None else target.config.get("sequence_by")

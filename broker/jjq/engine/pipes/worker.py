@@ -32,7 +32,7 @@ from jjq.engine.pipes import target as targets
 from jjq.engine.pipes.mirror import Blocked, Mirror, without_placeholders
 from jjq.engine.pipes.order import SourceBatch, counts
 from jjq.engine.pipes.origin_columns import SOURCE_TOPIC
-from jjq.engine.pipes.retries import LetterKeys, without_superseded
+from jjq.engine.pipes.retries import DeadLetterKeys, without_superseded
 from jjq.engine.pipes.stored import replace_types
 from jjq.engine.pipes.stored_warnings import add_warnings, unseen_warnings
 from jjq.engine.topic_log import open_topic
@@ -94,7 +94,7 @@ class Worker:
         self._creation_warnings: list[str] = []  # from choosing the columns of a new target, which happens only once
         self._mirror = Mirror(self._settings, registry_wait_s) if self._settings.mirrors else None
         self._placeholder = Placeholder(self._settings.placeholder)
-        self._letter_keys = LetterKeys(with_ids=bool(self._mirror and self._settings.registry))
+        self._letter_keys = DeadLetterKeys(with_ids=bool(self._mirror and self._settings.registry))
         # A rebuild or retry must choose the same columns as the table's pipe.
         if self._settings.format in (PROTOBUF, "avro"):
             for other in (*PipeCatalog(context.catalog.driver).all(), pipe):

@@ -131,7 +131,9 @@ class Caller:
         if token is None or allows(token, action, topic):
             return True
         # A token that could create a pipe may read its dead letters.
-        routes = self._require_guard().letter_routes(topic) if topic and token.admin and action in ("read", ANY) else ()
+        routes = (
+            self._require_guard().dead_letter_routes(topic) if topic and token.admin and action in ("read", ANY) else ()
+        )
         return bool(routes) and all(
             allows(token, "read", source) and allows(token, "admin", target) for source, target in routes
         )
@@ -278,7 +280,7 @@ class Guard:
         """Raises InvalidArgument for a malformed token file and StoreError for an unreadable one."""
         self._settings = settings
         self._clock = clock
-        self.letter_routes: Callable[[str], list[tuple[str, str]]] = lambda _: []  # set once the store is open
+        self.dead_letter_routes: Callable[[str], list[tuple[str, str]]] = lambda _: []  # set once the store is open
         self._mutex = threading.Lock()
         self._subscriptions = Slots(settings.max_subscriptions, "max_subscriptions", retry_after=1.0)
         self.memory = RequestMemory(settings.request_memory_bytes)

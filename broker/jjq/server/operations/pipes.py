@@ -40,7 +40,7 @@ def create_pipe(
             caller.may(NEEDS["push"], topic)
 
     pipe = internals(store).pipes.create(settings, name, start, exist_ok, check_dead_letter)
-    forget_letter_routes()
+    forget_dead_letter_routes()
     return _redact_pipe(store, caller, pipe.to_dict())
 
 
@@ -58,7 +58,7 @@ def alter_pipe(store: Store, caller: Caller, name: Any, changes: dict[str, Any])
     """Needs the same permissions as creating the pipe."""
     _authorize_change(store, caller, name, changes, "pipe.alter")
     pipe = internals(store).pipes.alter(name, changes, lambda topic, _: caller.may(NEEDS["push"], topic))
-    forget_letter_routes()
+    forget_dead_letter_routes()
     return _redact_pipe(store, caller, pipe.to_dict())
 
 
@@ -66,23 +66,23 @@ def rebuild_pipe(store: Store, caller: Caller, name: Any, changes: dict[str, Any
     """The dead letters are replaced too, which needs admin on their topic unless the pipe has created it."""
     pipe = _authorize_change(store, caller, name, changes, "pipe.rebuild")
     pipes = internals(store).pipes
-    if pipe["dead_letter"] not in pipes.letter_routes():
+    if pipe["dead_letter"] not in pipes.dead_letter_routes():
         caller.may(NEEDS["pipe.rebuild"], pipe["dead_letter"], named=False)
     pipes.rebuild(name, changes, accept_loss)
 
 
-def letter_routes(store: Store, topic: str) -> list[tuple[str, str]]:
+def dead_letter_routes(store: Store, topic: str) -> list[tuple[str, str]]:
     """The source and target of the pipes that write to a topic, if it is a pipe's own dead-letter topic."""
-    return _letter_routes(store, int(time.monotonic())).get(topic, []) if topic.endswith(".dead") else []
+    return _dead_letter_routes(store, int(time.monotonic())).get(topic, []) if topic.endswith(".dead") else []
 
 
 @functools.lru_cache(1)
-def _letter_routes(store: Store, _second: int) -> dict[str, list[tuple[str, str]]]:
+def _dead_letter_routes(store: Store, _second: int) -> dict[str, list[tuple[str, str]]]:
     """Permissions are checked for every request and listed topic, so the catalog is asked at most once a second."""
-    return internals(store).pipes.letter_routes()
+    return internals(store).pipes.dead_letter_routes()
 
 
-forget_letter_routes = _letter_routes.cache_clear
+forget_dead_letter_routes = _dead_letter_routes.cache_clear
 
 
 def visible_pipes(store: Store, caller: Caller, pipes: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:

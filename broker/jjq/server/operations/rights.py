@@ -16,7 +16,7 @@ from jjq.history.versions import ANY_VERSION, Version
 from jjq.model import TopicRow, check_name, is_replaced
 from jjq.server.auth.guard import NEEDS, Caller
 from jjq.server.operations.internals import AppendOnly, dead_letter_use, internals
-from jjq.server.operations.pipes import forget_letter_routes
+from jjq.server.operations.pipes import forget_dead_letter_routes
 from jjq.store import Store
 
 
@@ -34,7 +34,7 @@ def get_channel(
     )
     channel = store.channel(topic, name, create=create, **settings)
     if "dead_letter" in settings:
-        forget_letter_routes()
+        forget_dead_letter_routes()
     return channel
 
 

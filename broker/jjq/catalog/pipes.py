@@ -83,7 +83,7 @@ class Progress(NamedTuple):
     delay: str | None = None
 
 
-class Overtaken(Exception):
+class PipeConflict(Exception):
     """Another process has moved, paused or deleted the pipe, or moved a new one's start. Rolls the transaction back."""
 
 
@@ -100,12 +100,12 @@ class Move:
     notes: Mapping[str, Any] | None = None  # if they change
 
     def apply(self, tx: Statements) -> None:
-        """Runs in a transaction of the pipe's scope. Raises Overtaken."""
+        """Runs in a transaction of the pipe's scope. Raises PipeConflict."""
         pipe = self.pipe
         progress = _read_progress(tx, pipe.id)
         has_moved = any(progress.get(partition, Progress()) != self.before[partition] for partition in self.after)
         if has_moved:
-            raise Overtaken
+            raise PipeConflict
         _check_revision(tx, pipe)
         _save_progress(tx, pipe.id, self.after)
         if self.notes is not None:
@@ -159,13 +159,13 @@ class PipeCatalog:
         rebuild: Rebuild | None = None,
         notes: Mapping[str, Any] | None = None,
     ) -> bool:
-        """Returns False, without changes, if the name is taken. Raises Overtaken if `earliest` has changed."""
+        """Returns False, without changes, if the name is taken. Raises PipeConflict if `earliest` has changed."""
         with self._driver.write(durable=True) as tx:
             check_current(tx, row["source_id"], settings.source)
             if row["target_id"]:
                 check_current(tx, row["target_id"], settings.target)
             if _read_start_offsets(tx, row["source_id"]) != earliest:
-                raise Overtaken
+                raise PipeConflict
             text = _encode_settings(settings, notes or {}, rebuild)
             if was_added := bool(tx.run("add_pipe", **row, settings=text, state=_running_state(settings, rebuild))):
                 _save_progress(tx, row["id"], starts)
@@ -184,7 +184,7 @@ class PipeCatalog:
 
     @transaction
     def set_settings(self, pipe: PipeRow, settings: PipeSettings, notes: Mapping[str, Any] | None = None) -> None:
-        """Also replaces the pipe's notes, if they are given. Raises Overtaken."""
+        """Also replaces the pipe's notes, if they are given. Raises PipeConflict."""
         if notes is None:
             notes = pipe.notes
         with self._driver.scoped(pipe.scope).write(durable=True) as tx:
@@ -199,7 +199,7 @@ class PipeCatalog:
             return bool(tx.run("set_pipe_target", id=pipe.id, target_id=target_id))
 
     @transaction
-    def overtake(self, target_id: str) -> None:
+    def fence_pending_commits(self, target_id: str) -> None:
         """Fails the commits that pipes are preparing for a target."""
         with self._driver.write(durable=True) as tx:
             tx.run("overtake_pipes", target_id=target_id)
@@ -230,7 +230,7 @@ def _encode_settings(settings: PipeSettings, notes: Mapping[str, Any], rebuild: 
 
 
 def check_reached(reads: Statements | Driver, hidden_pipe: PipeRow, ignored: Collection[int]) -> None:
-    """Raises Overtaken if a pipe is ahead of its rebuild in a partition that is not `ignored`."""
+    """Raises PipeConflict if a pipe is ahead of its rebuild in a partition that is not `ignored`."""
     assert hidden_pipe.rebuild is not None
     live_progress, rebuild_progress = (
         _read_progress(reads, pipe_id) for pipe_id in (hidden_pipe.rebuild.pipe_id, hidden_pipe.id)
@@ -240,7 +240,7 @@ def check_reached(reads: Statements | Driver, hidden_pipe: PipeRow, ignored: Col
         for p, position in live_progress.items()
         if p not in ignored
     ):
-        raise Overtaken
+        raise PipeConflict
 
 
 def _read_progress(reads: Statements | Driver, pipe_id: str) -> dict[int, Progress]:
@@ -254,19 +254,19 @@ def take_over(
     target_id: str | None,
     report: Mapping[str, Any],
 ) -> None:
-    """Gives a pipe the settings and progress of its rebuild, and removes that. Raises Overtaken if it has moved."""
+    """Gives a pipe the settings and progress of its rebuild, and removes that. Raises PipeConflict if it has moved."""
     assert hidden_pipe.rebuild is not None
     if (
         tx.row("pipe_revision", id=hidden_pipe.id) != (hidden_pipe.revision, hidden_pipe.target_id)
         or _read_progress(tx, hidden_pipe.id) != expected_progress
     ):
-        raise Overtaken
+        raise PipeConflict
     pipe_id = hidden_pipe.rebuild.pipe_id
     settings = _encode_settings(hidden_pipe.settings, hidden_pipe.notes | {"rebuilt": report}, None)
     ids = {"id": pipe_id, "source_id": hidden_pipe.source_id, "target_id": target_id}
     _leave_positions(tx, pipe_id)  # in case the replaced table is brought back
     if not tx.run("take_over_pipe", **ids, settings=settings, created_at=hidden_pipe.created_at):
-        raise Overtaken
+        raise PipeConflict
     tx.run("set_running_state", id=pipe_id, state=_running_state(hidden_pipe.settings, None))
     for table in ("positions", "rescues"):
         _reassign_rows(tx, table, hidden_pipe.id, pipe_id)
@@ -301,7 +301,7 @@ def _reassign_rows(tx: Statements, table: str, old_id: str, new_id: str) -> None
 
 def _check_revision(tx: Statements, pipe: PipeRow) -> None:
     if (tx.row("pipe_revision", id=pipe.id) or [None])[0] != pipe.revision:
-        raise Overtaken
+        raise PipeConflict
 
 
 def _read_start_offsets(reads: Statements | Driver, topic_id: str) -> dict[int, int]:

@@ -51,17 +51,17 @@ class TransactionRow(NamedTuple):
         return f"transaction {self.id}"
 
 
-class Overtaken(Exception):
+class TransactionConflict(Exception):
     """Another request has changed the transaction since it was read. Nothing was written."""
 
 
 def save(tx: Statements, row: TransactionRow, now: int) -> TransactionRow:
-    """Replaces the row that has this revision, and releases what an ended transaction held. Raises Overtaken."""
+    """Replaces the row that has this revision, and releases what an ended transaction held. Raises TransactionConflict."""
     if row.phase != Phase.OPEN:
         row = row._replace(due_at=now + (STALLED_US if row.is_open else LIFETIME_US))
     values = row._asdict() | {"phase": str(row.phase), "next": uuid.uuid4().hex}
     if not tx.run("update_transactional_id" if row.revision else "add_transactional_id", **values):
-        raise Overtaken
+        raise TransactionConflict
     if row.phase == Phase.COMMITTED:
         tx.run("apply_held_offsets", id=row.id)
     if row.revision and not row.is_open:

@@ -14,7 +14,7 @@ from typing import Any
 from jjq.access.by_name import by_name
 from jjq.api.pipes import not_found
 from jjq.api.topic import Topic
-from jjq.catalog.pipes import BLOCKED, Overtaken, PipeCatalog, PipeRow, Progress
+from jjq.catalog.pipes import BLOCKED, PipeCatalog, PipeConflict, PipeRow, Progress
 from jjq.columns.evolution import schema_from_text
 from jjq.config import EMPTIED
 from jjq.decoding.protobuf_settings import with_compiled_proto
@@ -101,10 +101,10 @@ class EnginePipes:
                 topics.alter(context, state, partitions=None, added=added_columns, settings={"timestamps": "producer"})
         target_id = None if target is None else target.id
         ids = {"id": uuid.uuid4().hex, "source_id": source.id, "target_id": target_id}
-        # Retention does not wait for the pipe yet. If it passes the start, `add` raises Overtaken and we start later.
+        # Retention does not wait for the pipe yet. If it passes the start, `add` raises PipeConflict and we start later.
         while True:
             starts = {partition: Progress(*position) for partition, position in (positions | resumed_positions).items()}
-            with suppress(Overtaken):
+            with suppress(PipeConflict):
                 row = ids | {"name": name, "created_at": context.now_us()}
                 if self._catalog.add(row, settings, starts, earliest_offsets):
                     return self._describe([self._find(name)])[0]
@@ -226,7 +226,7 @@ class EnginePipes:
                 _check_no_loop([other for other in self._catalog.all() if other.id != pipe.id], settings)
             targets.alter_target(self._context, name, settings, changes.keys())
             notes = clear_warnings(pipe.notes) if clears_warnings else pipe.notes
-            with suppress(Overtaken):
+            with suppress(PipeConflict):
                 self._catalog.set_settings(pipe, settings, notes)
                 return self._describe([self._find(name)])[0]
 

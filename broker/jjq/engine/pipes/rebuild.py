@@ -18,7 +18,7 @@ import pyarrow as pa
 from jjq.access.read_point import ReadPoint, table_redacted_at
 from jjq.api.topic import Topic
 from jjq.base.checks import counted
-from jjq.catalog.pipes import REBUILD, Overtaken, PipeCatalog, PipeRow, Progress, Rebuild, check_reached, take_over
+from jjq.catalog.pipes import REBUILD, PipeCatalog, PipeConflict, PipeRow, Progress, Rebuild, check_reached, take_over
 from jjq.catalog.rows import PartitionRow, Statements, topic_row
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import without_deleted
@@ -84,7 +84,7 @@ def begin(context: Context, pipe: PipeRow, changes: dict[str, Any], accept_loss:
     )
     row = {"id": hidden_id, "name": REBUILD + pipe.name, "source_id": source.id, "target_id": None}
     try:
-        # Retention does not wait for the rebuild yet. If it passes the start, `add` raises Overtaken.
+        # Retention does not wait for the rebuild yet. If it passes the start, `add` raises PipeConflict.
         while True:
             earliest_offsets = catalog.earliest(source.id)
             starts = {
@@ -95,7 +95,7 @@ def begin(context: Context, pipe: PipeRow, changes: dict[str, Any], accept_loss:
                 if settings.key:  # the source's bases, with the last record of each key, are enough for such a table
                     first_offsets = {partition: progress.offset for partition, progress in starts.items()}
                 _check_source(context, pipe, source, first_offsets)
-            with contextlib.suppress(Overtaken):
+            with contextlib.suppress(PipeConflict):
                 rebuild = Rebuild(pipe.id, letter_draft.id, accept_loss)
                 if catalog.add(
                     row | {"created_at": context.now_us()}, settings, starts, earliest_offsets, rebuild, notes
@@ -276,7 +276,7 @@ def _pipe_by_id(context: Context, pipe_id: str) -> PipeRow | None:
 
 
 def create_draft(context: Context, hidden_pipe: PipeRow, schema: pa.Schema) -> TopicRow:
-    """Creates the table of a rebuild. Raises Overtaken if another process was first."""
+    """Creates the table of a rebuild. Raises PipeConflict if another process was first."""
     settings = hidden_pipe.settings
     rebuild = hidden_pipe.rebuild
     assert rebuild is not None
@@ -300,12 +300,12 @@ def create_draft(context: Context, hidden_pipe: PipeRow, schema: pa.Schema) -> T
     )
     if not PipeCatalog(context.catalog.driver).set_target(hidden_pipe, row.id):
         _discard_draft(context, row.id)
-        raise Overtaken
+        raise PipeConflict
     return row
 
 
 def finish(context: Context, hidden_pipe: PipeRow) -> None:
-    """Swaps the drafts in, and gives the pipe the settings and positions of its rebuild. Raises Overtaken."""
+    """Swaps the drafts in, and gives the pipe the settings and positions of its rebuild. Raises PipeConflict."""
     settings = hidden_pipe.settings
     rebuild = hidden_pipe.rebuild
     assert rebuild is not None
@@ -324,7 +324,7 @@ def finish(context: Context, hidden_pipe: PipeRow) -> None:
     if swaps_letters:
         drafts.append(letter_draft.row)
     if not all(is_hidden(draft.name) for draft in drafts):
-        raise Overtaken  # another process has finished the rebuild
+        raise PipeConflict  # another process has finished the rebuild
     hand_over = _compare_outputs(context, hidden_pipe, letter_draft)
     for gap in _GAPS:
         try:
@@ -390,7 +390,7 @@ def _compare_outputs(
     """Compares the drafts with the present topics, and raises InvalidArgument if the swap would lose something.
 
     Returns a function for the swap's transaction, which takes the new table's ID and hands the rebuild's state over to
-    the pipe. Both functions raise Overtaken if the present pipe is ahead, or if its topics or the drafts change after
+    the pipe. Both functions raise PipeConflict if the present pipe is ahead, or if its topics or the drafts change after
     the comparison has begun.
     """
     catalog = PipeCatalog(context.catalog.driver)
@@ -408,7 +408,7 @@ def _compare_outputs(
     progress = catalog.progress()
     pipe = _pipe_by_id(context, rebuild.pipe_id)
     if pipe is None:
-        raise Overtaken
+        raise PipeConflict
     old_progress = progress.get(pipe.id, {})
     source = open_topic(context, context.topic_row(hidden_pipe.source_id))
     end_offsets = {offsets.partition: offsets.end for offsets in source.offsets()}
@@ -441,7 +441,7 @@ def _compare_outputs(
     losses = [] if rebuild.accepts_loss else comparison.losses()
     if losses:
         if list(map(_fingerprint, open_present_topics())) != fingerprints:
-            raise Overtaken
+            raise PipeConflict
         raise InvalidArgument(
             f"the rebuild would {' and '.join(losses[:5])} ({describe_rebuild(report)}); to allow that, rebuild with "
             "accept_loss (--accept-loss)"
@@ -449,7 +449,7 @@ def _compare_outputs(
 
     def hand_over(target_id: str | None, tx: Statements) -> None:
         if not rebuild.accepts_loss and [_locked_fingerprint(tx, name) for name in names] != fingerprints:
-            raise Overtaken
+            raise PipeConflict
         check_reached(tx, hidden_pipe, unreachable)
         take_over(tx, hidden_pipe, progress.get(hidden_pipe.id, {}), target_id, report)
 

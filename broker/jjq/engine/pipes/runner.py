@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 import pyarrow as pa
 
 from jjq.base.backoff import Backoff
-from jjq.catalog.pipes import BLOCKED, MAY_SKIP, Overtaken, PipeCatalog, PipeRow
+from jjq.catalog.pipes import BLOCKED, MAY_SKIP, PipeCatalog, PipeConflict, PipeRow
 from jjq.decoding.extras import MissingExtra
 from jjq.decoding.registry import SchemaPending
 from jjq.decoding.values import reason_of
@@ -186,7 +186,7 @@ class Runner:
                 except TopicDeleted:
                     try:
                         worker.stop_pipe(f"the source {pipe.settings.source!r} was deleted")
-                    except Overtaken:  # a correction has moved the pipe to another topic
+                    except PipeConflict:  # a correction has moved the pipe to another topic
                         self._refresh()
                         return
                     continue
@@ -216,7 +216,7 @@ class Runner:
                 try:
                     with self.measured(active_pipe.worker.pipe), draining():
                         self._advance(active_pipe, pipe_reads)
-                except Overtaken:
+                except PipeConflict:
                     self._mark_stale()
 
     def _advance(self, active_pipe: _Active, reads: list[PartitionRead]) -> None:
@@ -228,7 +228,7 @@ class Runner:
             if is_caught_up and worker.pipe.rebuild and worker.pipe.state == "running":
                 rebuild.finish(self._context, worker.pipe)
                 self._mark_stale()
-        except Overtaken:
+        except PipeConflict:
             raise
         except SchemaPending:
             active_pipe.due_at = time.monotonic() + _REGISTRY_WAIT_S
@@ -287,7 +287,7 @@ def _decode(context: Context, active_pipe: _Active, reads: list[PartitionRead]) 
     if worker.pipe.is_keyed:
         source = context.catalog.topic_by_id(worker.pipe.source_id)
         if source is None or source.partitions != len(active_pipe.partitions):
-            raise Overtaken  # a new partition may have earlier records
+            raise PipeConflict  # a new partition may have earlier records
     batches, end_positions, losses = _read_records(reads)
     active_pipe.last_records = sum(map(len, batches))
     if losses:

@@ -70,7 +70,7 @@ def replace_types(context: Context, topic: Topic, new_fields: Mapping[Path, pa.F
                 check_values(topic._fixed().read(end_offsets, columns=columns))
             schema = check_schema(replaced(row.schema or (), changes))
             lock.save(replace(row, schema=schema, schema_version=version + 1))
-            PipeCatalog(context.catalog.driver).overtake(topic.id)
+            PipeCatalog(context.catalog.driver).fence_pending_commits(topic.id)
 
     end_offsets = {offsets.partition: offsets.end for offsets in topic.offsets()}
     check_values(stored_rows(context, topic, columns))

@@ -13,7 +13,7 @@ import pyarrow as pa
 from jjq.access.stage import CommitRequest, Stage
 from jjq.api.topic import Topic
 from jjq.catalog.objects import copy_references
-from jjq.catalog.pipes import BLOCKED, MAY_SKIP, Move, Overtaken, PipeCatalog, PipeRow, Progress
+from jjq.catalog.pipes import BLOCKED, MAY_SKIP, Move, PipeCatalog, PipeConflict, PipeRow, Progress
 from jjq.catalog.rows import Positions, Statements
 from jjq.columns import compute as pc
 from jjq.columns.evolution import holds_fields
@@ -80,7 +80,7 @@ class _Columns(NamedTuple):
 class Worker:
     """Decodes and commits the batches of one pipe.
 
-    `progress` is what this process last saw in the catalog. Every change raises Overtaken if that is out of date.
+    `progress` is what this process last saw in the catalog. Every change raises PipeConflict if that is out of date.
     """
 
     def __init__(self, context: Context, pipe: PipeRow, registry_wait_s: float | None) -> None:
@@ -166,7 +166,7 @@ class Worker:
         """Returns the topic that takes the rows, or None if it has yet to be created.
 
         If someone has meanwhile created the target with a key, a pipe without a key adopts it. This method then saves
-        the new settings and raises Overtaken, so that the runner reloads the pipe and tries again.
+        the new settings and raises PipeConflict, so that the runner reloads the pipe and tries again.
         """
         context = self._context
         pipe = self.pipe
@@ -180,7 +180,7 @@ class Worker:
             key = row.config.get("key")
             if key and not self._settings.key:
                 PipeCatalog(context.catalog.driver).set_settings(pipe, replace(self._settings, key=key))
-                raise Overtaken
+                raise PipeConflict
         else:
             row = context.catalog.topic_by_id(pipe.target_id)
         if row is None:
@@ -253,7 +253,7 @@ class Worker:
         for message in outcome.log_messages:
             log.warning("pipe %r: %s", self.pipe.visible_name, message)
         if must_read_again:
-            raise Overtaken
+            raise PipeConflict
         return True
 
     def _decode_until_stop(
@@ -284,7 +284,7 @@ class Worker:
     def _prepare_target(self, target: Topic | None, decoded: Decoded, row_sources: pa.RecordBatch) -> bool:
         """Creates or adjusts the target for the decoded rows, and returns whether they can be written as they are.
 
-        Returns False after creating the target. Raises Overtaken after replacing a provisional type.
+        Returns False after creating the target. Raises PipeConflict after replacing a provisional type.
         """
         context = self._context
         if target is None:
@@ -300,7 +300,7 @@ class Worker:
         new_types = replacements(target.schema or (), decoded.schema)
         if new_types:
             replace_types(context, target, new_types)
-            raise Overtaken
+            raise PipeConflict
         if not self._mirror and (is_first or not holds_fields(target.schema or (), decoded.schema)):
             targets.compress_if_sparse(context, target, decoded.schema, row_sources["value"])
         return True
@@ -350,7 +350,7 @@ class Worker:
     def _decode_events(
         self, records: pa.RecordBatch, target: Topic | None, rejected: Mapping[int, str]
     ) -> _DecodeOutcome:
-        """Decodes Debezium's change events. Raises Overtaken after giving the pipe the key of its first event."""
+        """Decodes Debezium's change events. Raises PipeConflict after giving the pipe the key of its first event."""
         assert self._mirror is not None
         pipes = [self.pipe]
         if target and pc.not_equal(records[SOURCE_TOPIC], self._settings.source).true_count:  # retried letters
@@ -367,7 +367,7 @@ class Worker:
         )
         if key and not self._settings.key:
             PipeCatalog(self._context.catalog.driver).set_settings(self.pipe, replace(self._settings, key=key))
-            raise Overtaken
+            raise PipeConflict
         if target is not None:
             rows = without_superseded(self._context, target, rows, records, self._settings.source)
         return _DecodeOutcome(rows, state, warnings, log_messages)

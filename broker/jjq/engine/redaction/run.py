@@ -270,7 +270,7 @@ class Redaction:
             ):
                 pipes.set_paused(pipe, False, False)  # its problem may quote a value; it stops again if that remains
             elif pipe.target_id is not None:
-                pipes.overtake(pipe.target_id)
+                pipes.fence_pending_commits(pipe.target_id)
         self._context.catalog.driver.rows("erase_old_pages")
         self._mark(finished=True)
         time.sleep(redaction_state.RECHECK_S)

@@ -7,7 +7,7 @@ import functools
 
 from jjq.access.stage import CommitRequest
 from jjq.catalog.rows import Positions, Statements
-from jjq.catalog.transactions import Overtaken, Phase, TransactionRow, save
+from jjq.catalog.transactions import Phase, TransactionConflict, TransactionRow, save
 from jjq.engine import topics
 from jjq.engine.transactions import chunks
 from jjq.engine.write.staging import INLINE_BYTES, EngineStage, commit
@@ -17,7 +17,7 @@ from jjq.storage.context import Context
 
 
 def append_pending_records(context: Context, row: TransactionRow) -> bool:
-    """Returns False, without changes, if no records are held. Raises Overtaken if another process was first.
+    """Returns False, without changes, if no records are held. Raises TransactionConflict if another process was first.
 
     Like a push, it records no version. Ten commits a second would displace a table's whole history in minutes.
     """
@@ -26,7 +26,7 @@ def append_pending_records(context: Context, row: TransactionRow) -> bool:
     def check() -> None:
         """A directory writes a manifest before its transaction, and repair would restore the records from it."""
         if (context.catalog.driver.row("transactional_id", id=row.id) or ())[:2] != (row.id, row.revision):
-            raise Overtaken
+            raise TransactionConflict
 
     def complete(tx: Statements, _: Positions) -> None:
         nonlocal may_have_committed

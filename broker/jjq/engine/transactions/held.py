@@ -14,7 +14,7 @@ import pyarrow as pa
 from jjq.base.checks import short_repr
 from jjq.catalog.groups import begin_commit
 from jjq.catalog.rows import Statements
-from jjq.catalog.transactions import Overtaken, Phase, TransactionRow, in_use, save
+from jjq.catalog.transactions import Phase, TransactionConflict, TransactionRow, in_use, save
 from jjq.engine.transactions import chunks
 from jjq.engine.transactions.chunks import Frame, Spill
 from jjq.engine.transactions.commit import append_pending_records
@@ -31,12 +31,12 @@ class StaleGeneration(Exception):
     """The group has rebalanced since the offsets were checked."""
 
 
-class StaleSpill(Overtaken):
+class StaleSpill(TransactionConflict):
     """Another request has spilled the same chunks, or the object has expired."""
 
 
 class HeldTransactions:
-    """Writes are durable. Those that take a row raise Overtaken unless its revision is current."""
+    """Writes are durable. Those that take a row raise TransactionConflict unless its revision is current."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -135,7 +135,7 @@ class HeldTransactions:
                     return True
         except JjqError:
             if self.find(row.id).revision != row.revision:  # another process has committed, and removed the objects
-                raise Overtaken from None
+                raise TransactionConflict from None
             raise
         finally:
             del _committing[row.revision]
@@ -143,7 +143,7 @@ class HeldTransactions:
     def end_if_due(self, row: TransactionRow) -> None:
         """Aborts a transaction that has timed out, or completes the commit of a broker that has failed."""
         if row.is_open and row.due_at < self._context.now_us():
-            with contextlib.suppress(Overtaken):
+            with contextlib.suppress(TransactionConflict):
                 if row.phase == Phase.COMMITTING:
                     self.commit(row)
                 else:
@@ -162,7 +162,7 @@ class HeldTransactions:
     def abort(self, name: str) -> bool:
         """See `Store.abort_transaction`."""
         while (row := self.find(name)).is_open:
-            with contextlib.suppress(Overtaken):
+            with contextlib.suppress(TransactionConflict):
                 if row.phase == Phase.COMMITTING:
                     with contextlib.suppress(DamagedSegment, InvalidArgument, SchemaMismatch, TopicNotFound):
                         self.commit(row)

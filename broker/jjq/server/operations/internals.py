@@ -21,7 +21,7 @@ from jjq.api.writer_positions import WriterPositions
 from jjq.catalog.continuations import successor
 from jjq.catalog.groups import GroupCatalog, GroupState, Membership, SavedMember
 from jjq.catalog.meta_keys import Meta
-from jjq.catalog.transactions import Overtaken, Phase, TransactionRow
+from jjq.catalog.transactions import Phase, TransactionConflict, TransactionRow
 from jjq.engine.background import BackgroundWork
 from jjq.engine.bases import bases_of, first_records, highest_times, may_have_bases
 from jjq.engine.channels import dead_letter_topics
@@ -79,7 +79,6 @@ __all__ = [
     "Lock",
     "Loss",
     "Membership",
-    "Overtaken",
     "PartitionRead",
     "PartitionRequest",
     "Phase",
@@ -93,6 +92,7 @@ __all__ = [
     "StaleGeneration",
     "StaleSpill",
     "StoredTokens",
+    "TransactionConflict",
     "TransactionRow",
     "Unread",
     "Wait",

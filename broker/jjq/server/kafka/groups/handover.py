@@ -11,7 +11,7 @@ import time
 from collections.abc import Collection
 
 from jjq.server.kafka.state import ServerState, log
-from jjq.server.operations.internals import Overtaken, Phase
+from jjq.server.operations.internals import Phase, TransactionConflict
 
 WAIT_S = 25.0  # clients wait 30 s for an assignment
 POLL_S = 0.1
@@ -28,7 +28,7 @@ def has_pending_offsets(
 
     pending_ids = find_pending_ids()
     for row in map(transactions.find, pending_ids if is_overdue else ()):
-        with contextlib.suppress(Overtaken):
+        with contextlib.suppress(TransactionConflict):
             if row.phase == Phase.COMMITTING:
                 transactions.commit(row)
             elif row.is_open and row.id in find_pending_ids():  # the row may be that of the producer's next transaction

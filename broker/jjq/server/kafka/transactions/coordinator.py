@@ -23,7 +23,14 @@ from jjq.server.kafka.messages import Reply, Request
 from jjq.server.kafka.state import Client, check_partition
 from jjq.server.kafka.transactions import retries
 from jjq.server.kafka.transactions.transaction import Partition, Producer, Serial, Transaction, Unconfirmed
-from jjq.server.operations.internals import Overtaken, Phase, StaleGeneration, TransactionRow, cluster_of, store_time_us
+from jjq.server.operations.internals import (
+    Phase,
+    StaleGeneration,
+    TransactionConflict,
+    TransactionRow,
+    cluster_of,
+    store_time_us,
+)
 
 Result = TypeVar("Result")
 _MAX_ID_BYTES = 1024
@@ -68,7 +75,7 @@ def change(client: Client, name: str, step: Callable[[TransactionRow, Transactio
                 fence_after_failover(client, row, transaction)
             elif row.phase != Phase.COMMITTING or not transactions.commit(row):
                 return step(row, transaction)
-        except Overtaken:
+        except TransactionConflict:
             continue
         except Unconfirmed as refusal:
             age_s = (store_time_us(client.state.store) - transaction.began_at) / 1e6
@@ -78,11 +85,11 @@ def change(client: Client, name: str, step: Callable[[TransactionRow, Transactio
 
 
 def fence_after_failover(client: Client, row: TransactionRow, transaction: Transaction) -> None:
-    """Keep a producer from continuing after records that may be lost. Raises Overtaken, so that `change` reloads."""
+    """Keep a producer from continuing after records that may be lost. Raises TransactionConflict, so that `change` reloads."""
     if transaction.predates(row.server):
         client.state.transactions.save(row._replace(phase=Phase.CANCELLED))
         _log.warning("fenced the transactional ID %r, because a failover or restore may have lost its records", row.id)
-        raise Overtaken
+        raise TransactionConflict
 
 
 def init_producer_id(client: Client, request: Request) -> Reply:
@@ -211,7 +218,7 @@ def end(client: Client, request: Request) -> Reply:
                 row.id,
                 ", ".join(map(repr, old_state.topics)) or "its topics",
             )
-            with contextlib.suppress(Overtaken):
+            with contextlib.suppress(TransactionConflict):
                 transactions.save(replace(old_state, warned_on=row.server).to_row(row))
             raise KafkaError(Code.UNKNOWN_SERVER_ERROR)
         if new_state == old_state or not (saved_row := transactions.save(new_state.to_row(row))).is_open:
@@ -219,7 +226,7 @@ def end(client: Client, request: Request) -> Reply:
         try:
             if not transactions.commit(saved_row):
                 raise KafkaError(Code.CONCURRENT_TRANSACTIONS)
-        except Overtaken:  # another process has completed it, unless an operator gave up damaged records
+        except TransactionConflict:  # another process has completed it, unless an operator gave up damaged records
             if transactions.find(row.id).phase == Phase.CANCELLED:
                 raise
 

@@ -50,7 +50,7 @@ def sleeps(*handles: Any) -> Callable[[], bool]:
             live = sum(getattr(each, "_live", None) is not None and each._fetching.locked() for each in handles)
             return live + len(handles[0]._session.connection._outstanding) >= len(handles)  # a credit has no number
         if isinstance(handles[0], jjq.Channel):
-            return all(each._receives and not each._owner._dealing.may_have_more for each in handles)
+            return all(each._receives and not each._owner._dispatch_state.may_have_more for each in handles)
         return all(each._listener._bells for each in handles)
 
     return asleep
@@ -285,7 +285,7 @@ def test_delivery_received_by_a_cancelled_wait_comes_next(store: jjq.Store, topi
     channel = store.channel("letters", "work", create=True, max_in_flight=1)
 
     async def run() -> list[jjq.Delivery]:
-        with channel._mutex if isinstance(channel, RemoteChannel) else channel._own().deal_lock:
+        with channel._mutex if isinstance(channel, RemoteChannel) else channel._own().dispatch_lock:
             task = asyncio.ensure_future(first(channel, 1))
             for _ in range(20):
                 await asyncio.sleep(0)

@@ -27,7 +27,7 @@ def broker(tmp_path):
 
 def waiting(broker):
     owners = open_channels(broker.broker._store.context.catalog.driver).owners
-    return sum(len(owner._dealing.queue) for owner in owners.values())
+    return sum(len(owner._dispatch_state.queue) for owner in owners.values())
 
 
 def next_delivery(broker):
@@ -50,7 +50,7 @@ def test_a_closed_connection_leaves_the_queue(broker, protocol):
 
 
 @pytest.mark.slow
-def test_a_job_dealt_to_a_killed_flight_client_is_released(broker):
+def test_a_job_dispatched_to_a_killed_flight_client_is_released(broker):
     with subprocess.Popen([sys.executable, "-c", WORKER, broker.flight]) as worker:
         try:
             until(lambda: waiting(broker))

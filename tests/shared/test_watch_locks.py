@@ -35,10 +35,15 @@ def topic(shared, monkeypatch):
 
 def is_queued(channel):
     owner = channel._owner
-    if owner is None or (lock := owner._watch_lock) is None or not owner._dealing.ready or owner._dealing.runners:
+    if (
+        owner is None
+        or (lock := owner._watch_lock) is None
+        or not owner._dispatch_state.ready
+        or owner._dispatch_state.runners
+    ):
         return False
     is_placed = lock.renew_at < float("inf") and not lock._must_leave and lock.is_held == lock.is_first
-    return is_placed and not owner._dealing.needs_deal(is_watching=lock.is_held)
+    return is_placed and not owner._dispatch_state.needs_dispatch(is_watching=lock.is_held)
 
 
 def waiting(store):
@@ -128,11 +133,11 @@ def test_a_frozen_holder_is_passed_over_and_then_removed(shared, topic, monkeypa
 def test_a_worker_that_others_keep_outrunning_joins_the_queue(shared, topic, monkeypatch):
     rival, slow, request = shared.open().channel("t", "c"), shared.open(), ChannelLeaser._request
 
-    def late_request(leaser, deal, offers):
+    def late_request(leaser, dispatch, offers):
         if leaser._context is slow.context:
             rival.ack_many(rival.receive(10))
             topic.push(b"next")
-        request(leaser, deal, offers)
+        request(leaser, dispatch, offers)
 
     with proxy(shared.database.port) as network:
         frozen = waiting(shared.open(network.port))

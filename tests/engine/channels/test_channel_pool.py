@@ -41,11 +41,11 @@ def until_idle(channel):
         owner = channel._owner
         if (
             owner is None
-            or owner._dealing.runners
-            or not any(each.consumer is channel for each in owner._dealing.queue)
+            or owner._dispatch_state.runners
+            or not any(each.consumer is channel for each in owner._dispatch_state.queue)
         ):
             return False
-        return not owner._dealing.needs_deal(is_watching=owner._watch_lock.is_held)
+        return not owner._dispatch_state.needs_dispatch(is_watching=owner._watch_lock.is_held)
 
     wait_until(is_idle)
 
@@ -192,7 +192,7 @@ def test_exception_of_a_signal_handler_stays_in_the_main_thread(store, topic, no
     with ThreadPoolExecutor(1) as pool:
         wait = start(pool, other)
         monkeypatch.setattr(*step, interrupted)
-        with other._owner.deal_lock:  # so the main thread runs the next deal
+        with other._owner.dispatch_lock:  # so the main thread runs the next dispatch
             topic.push(b"a")
             with pytest.raises(ZeroDivisionError):
                 own.receive()
@@ -229,7 +229,7 @@ def test_loop_that_is_blocked_in_every_iteration_still_gets_records(store, topic
     assert [(each.record.value, each.attempts) for each in asyncio.run(main())] == [(b"a", 1)]
 
 
-def test_dealer_survives_a_clock_that_is_frozen_in_other_threads(store, topic, monkeypatch):
+def test_dispatcher_survives_a_clock_that_is_frozen_in_other_threads(store, topic, monkeypatch):
     channel, real = store.channel("t", "c"), time.monotonic
     monkeypatch.setattr(time, "monotonic", lambda: real() if threading.current_thread().name == "jjq-dealer" else 2e9)
     with ThreadPoolExecutor(1) as pool:

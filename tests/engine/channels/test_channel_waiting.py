@@ -11,7 +11,7 @@ import pytest
 
 import jjq
 from jjq.catalog import channel_requests
-from jjq.engine.channels.dealer import Dealer
+from jjq.engine.channels.dispatcher import Dispatcher
 from jjq.engine.channels.leaser import Receive
 from tests.compat.harness import V0_7, run_python
 from tests.support.channels import Clock, not_before, values
@@ -94,10 +94,10 @@ def statements(store):
 
 
 @contextlib.contextmanager
-def dealer_paused():
-    resumed, deal = threading.Event(), Dealer._deal
+def dispatcher_paused():
+    resumed, dispatch = threading.Event(), Dispatcher._dispatch
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Dealer, "_deal", lambda dealer: resumed.wait() and deal(dealer))
+        patch.setattr(Dispatcher, "_dispatch", lambda dispatcher: resumed.wait() and dispatch(dispatcher))
         try:
             yield
         finally:
@@ -105,7 +105,7 @@ def dealer_paused():
 
 
 def queued(channels):
-    with dealer_paused():
+    with dispatcher_paused():
         return [channel.begin_receive(10, BYTES, lambda: None) for channel in channels]
 
 
@@ -119,7 +119,7 @@ def poll_together(channels):
 
 
 def ack_together(channels, batches):
-    with dealer_paused():
+    with dispatcher_paused():
         futures = [channel.ack_soon(batch) for channel, batch in zip(channels, batches, strict=True)]
     return [future.exception(30) for future in futures]
 
@@ -146,7 +146,7 @@ def test_waiting_consumers_share_one_periodic_query(store, no_timers):
             assert not any(map(poll, channels))
         assert len(made) == expected
         for channel in channels:
-            channel._owner._dealing = channel._owner._dealing.check()
+            channel._owner._dispatch_state = channel._owner._dispatch_state.check()
         shared = channels[0]._shared
         shared._survey = shared._survey._replace(began=float("-inf"))
 
@@ -206,7 +206,7 @@ def test_threads_share_a_transaction_and_repeat_it_alone_if_one_breaks_it(store,
     assert [channel.counts().acked for channel in channels] == [1, 1, 0, 1]
 
 
-def test_consumers_of_one_channel_get_different_records_from_one_deal(store):
+def test_consumers_of_one_channel_get_different_records_from_one_dispatch(store):
     topic = started(store)
     [first] = waiting(store, 1, max_in_flight=2)
     second = store.channel("t", "c0")

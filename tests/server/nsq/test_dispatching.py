@@ -83,7 +83,7 @@ def test_small_unsynced_pushes_need_no_thread_and_never_block_the_loop(broker, m
 
 def until_queued(broker, count):
     owners = open_channels(broker.broker._store.context.catalog.driver).owners
-    until(lambda: sum(len(owner._dealing.queue) for owner in owners.values()) == count)
+    until(lambda: sum(len(owner._dispatch_state.queue) for owner in owners.values()) == count)
 
 
 def test_ready_consumers_of_a_channel_take_turns(broker):

@@ -1,1 +1,1 @@
-"""Channels: leasing records, dealing them to consumers, and dead letters."""
+"""Channels: leasing records, dispatching them to consumers, and dead letters."""

@@ -147,7 +147,7 @@ class EngineChannel(Channel):
             # If something other than these jobs keeps blocking the loop, one call at a time keeps its records.
             is_starved = owner.collections == collections
             owner.collections += is_starved
-            await in_thread(self._return_unseen)  # or the next deal could miss them
+            await in_thread(self._return_unseen)  # or the next dispatch could miss them
             seconds = None if deadline is None else max(0.0, deadline - time.monotonic())
 
     async def _await_dispatch(
@@ -199,7 +199,7 @@ class EngineChannel(Channel):
         return deliveries
 
     def cancel_receive(self, receive: Receive) -> None:
-        """Leaves the queue without blocking. Records that were already dealt return without using an attempt."""
+        """Leaves the queue without blocking. Records that were already dispatched return without using an attempt."""
         if self._owner is not None and (deliveries := self._owner.leave(receive)):
             self._return_later(deliveries)
         self._receives.discard(receive)
@@ -219,7 +219,7 @@ class EngineChannel(Channel):
 
     def join(self, ack_timeout: float | None = None) -> str:
         owner = self._own()
-        with owner.deal_lock:
+        with owner.dispatch_lock:
             self._check_writable("receive")
             if ack_timeout is not None:
                 self.row = replace(self.row, ack_timeout_us=parse_duration(ack_timeout, "ack_timeout") or 0)

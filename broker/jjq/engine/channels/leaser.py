@@ -1,4 +1,4 @@
-"""The store's side of a deal: what to lease for the waiting receives, and which records they then get."""
+"""The store's side of a dispatch: what to lease for the waiting receives, and which records they then get."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from jjq.base.checks import MAX_INT
 from jjq.base.clock import monotonic
 from jjq.catalog.channel_requests import LeaseRequest
 from jjq.catalog.leases import NEVER, Address, Grant, Lease, LeaseState, Offer, SizesNeeded
-from jjq.engine.channels.dealing import shares
+from jjq.engine.channels.dispatch_state import shares
 from jjq.engine.channels.open_channels import open_channels
 from jjq.engine.channels.reader import ChannelReader
 from jjq.model import ChannelRow, Record
@@ -23,7 +23,7 @@ from jjq.storage.following.follower import Wait
 
 CHECK_S = 1.0  # the interval between checks for dead consumers and lost notifications
 _LATE_S = 0.005  # a timer may fire slightly early
-_POLL_S = 0.02  # the interval between deals without notifications
+_POLL_S = 0.02  # the interval between dispatches without notifications
 _BULK_RECORDS = 256  # receiving this many at once gains nothing from the followers
 
 
@@ -65,10 +65,10 @@ class Receive:
 
 
 @dataclass(eq=False, slots=True)
-class Deal:
-    """Without `wait`, a deal asks the store and relies on no notification.
+class Dispatch:
+    """Without `wait`, a dispatch asks the store and relies on no notification.
 
-    Without `may_block`, it deals only new records that are in memory. It raises WouldBlock if there is other work.
+    Without `may_block`, it dispatches only new records that are in memory. It raises WouldBlock if there is other work.
     """
 
     receives: Sequence[Receive]
@@ -77,9 +77,9 @@ class Deal:
     requests: dict[Receive, LeaseRequest] = field(default_factory=dict)
     results: dict[Receive, list[Delivery] | Exception] = field(default_factory=dict)
     full: list[Consumer] = field(default_factory=list)  # the consumers that must settle deliveries first
-    at_end: bool = False  # nothing is left to deal
+    at_end: bool = False  # nothing is left to dispatch
     is_outrun: bool = False  # other processes took the records that it offered
-    is_blocked: bool = False  # a deal that may block must follow
+    is_blocked: bool = False  # a dispatch that may block must follow
 
 
 class _CachedState(NamedTuple):
@@ -91,7 +91,7 @@ class _CachedState(NamedTuple):
 
 
 class ChannelLeaser:
-    """For one thread at a time. The caller serves a deal's requests between `plan` and `collect`."""
+    """For one thread at a time. The caller serves a dispatch's requests between `plan` and `collect`."""
 
     def __init__(self, context: Context, topic: Topic, row: ChannelRow, clock: Callable[[], int]) -> None:
         self._context = context
@@ -107,12 +107,12 @@ class ChannelLeaser:
         self.is_outdated = False  # others have probably moved the positions, so reading them saves a transaction
         self.next_due = NEVER
         self._cached_state: _CachedState | None = None
-        self._before_request = 0, 0.0  # the `token` and `at` of the state that the deal's requests will return
+        self._before_request = 0, 0.0  # the `token` and `at` of the state that the dispatch's requests will return
         self._check_at = 0.0
         self._joins_until_sweep = 0
 
     def seconds_until_due(self, is_notified: bool) -> float:
-        """How long the next deal can wait for a notification."""
+        """How long the next dispatch can wait for a notification."""
         check_in_s = self._check_at - monotonic() + _LATE_S
         due_in_s = max(0.001, (self.next_due - self._clock()) / 1_000_000)
         poll_s = self._context.followers.watch.poll_s if is_notified else _POLL_S
@@ -136,35 +136,35 @@ class ChannelLeaser:
 
     # Before the transaction
 
-    def plan(self, deal: Deal) -> None:
-        """Sets the deal's requests or `at_end`. If it sets neither, it has learnt something for the next deal."""
-        is_surveyed = deal.wait is not None and self._arm_and_survey(deal, deal.wait)
+    def plan(self, dispatch: Dispatch) -> None:
+        """Sets the dispatch's requests or `at_end`. If it sets neither, it has learnt something for the next dispatch."""
+        is_surveyed = dispatch.wait is not None and self._arm_and_survey(dispatch, dispatch.wait)
         has_checked = not is_surveyed and monotonic() >= self._check_at
         if has_checked:
             self._release_dead_holders()
-        if self.is_outdated and self._read_state(deal) is None:
+        if self.is_outdated and self._read_state(dispatch) is None:
             return
         cached_state = self._valid_cached_state() if is_surveyed else None
         if cached_state is not None and cached_state.paused:
-            self._reach_end(deal, cached_state)
+            self._reach_end(dispatch, cached_state)
             return
-        offers, error = self._gather_offers(deal)
+        offers, error = self._gather_offers(dispatch)
         if offers:
-            self._request(deal, offers)
+            self._request(dispatch, offers)
         elif cached_state is not None and error is None:
-            self._reach_end(deal, cached_state)
-        elif (state := self._read_state(deal)) is None:
+            self._reach_end(dispatch, cached_state)
+        elif (state := self._read_state(dispatch)) is None:
             return
         elif state.paused:
-            self._reach_end(deal, state)
+            self._reach_end(dispatch, state)
         elif state.ready:
-            self._request(deal, [])
+            self._request(dispatch, [])
         elif error is not None:
             raise error
         elif is_surveyed or has_checked or not self._release_dead_holders():
-            self._reach_end(deal, state)
+            self._reach_end(dispatch, state)
 
-    def _arm_and_survey(self, deal: Deal, wait: Wait) -> bool:
+    def _arm_and_survey(self, dispatch: Dispatch, wait: Wait) -> bool:
         """Arms the listener and applies the process's latest survey. Returns whether that is recent enough."""
         self.listener.arm()
         surveyed_at, summaries = self._shared.survey(self._id, CHECK_S)
@@ -182,7 +182,7 @@ class ChannelLeaser:
                 self._cached_state = cached_state._replace(at=surveyed_at)
         if summary is not None and summary.holders:
             if dead_consumers := self._find_dead_consumers(summary.holders):
-                _check_may_block(deal)
+                _check_may_block(dispatch)
                 self._release_consumers(dead_consumers)
             summary.holders.clear()
         return surveyed_at >= wait.began or not wait.is_last
@@ -193,47 +193,47 @@ class ChannelLeaser:
             return None
         return cached_state.state if cached_state.state.paused or cached_state.state.next_due > self._clock() else None
 
-    def _read_state(self, deal: Deal) -> LeaseState | None:
-        """Returns None if the deal must start again, because there are new partitions to follow and read."""
+    def _read_state(self, dispatch: Dispatch) -> LeaseState | None:
+        """Returns None if the dispatch must start again, because there are new partitions to follow and read."""
         self._cached_state, self._before_request = None, (self.listener.token, monotonic())
-        consumer = deal.receives[0].consumer
+        consumer = dispatch.receives[0].consumer
         state = self._state.state(consumer._consumer_id or "", self._clock())
         self.is_outdated = False
-        return None if self._apply_state(deal, state) else state
+        return None if self._apply_state(dispatch, state) else state
 
-    def _apply_state(self, deal: Deal, state: LeaseState) -> bool:
+    def _apply_state(self, dispatch: Dispatch, state: LeaseState) -> bool:
         """Returns whether the state has new partitions."""
-        is_stable = deal.wait is not None and (state.paused or not state.ready)
+        is_stable = dispatch.wait is not None and (state.paused or not state.ready)
         self._cached_state = _CachedState(state, *self._before_request) if is_stable else None
         self.next_due = state.next_due
         return self.reader.learn(state.places)
 
-    def _reach_end(self, deal: Deal, state: LeaseState) -> None:
-        for receive in deal.receives:
+    def _reach_end(self, dispatch: Dispatch, state: LeaseState) -> None:
+        for receive in dispatch.receives:
             receive.measured = None
-        deal.at_end, self.is_behind, self.next_due = True, False, NEVER if state.paused else state.next_due
+        dispatch.at_end, self.is_behind, self.next_due = True, False, NEVER if state.paused else state.next_due
 
-    def _gather_offers(self, deal: Deal) -> tuple[list[Offer], Exception | None]:
-        receives = deal.receives
-        wait = deal.wait
+    def _gather_offers(self, dispatch: Dispatch) -> tuple[list[Offer], Exception | None]:
+        receives = dispatch.receives
+        wait = dispatch.wait
         wanted_rows = sum([receive.most for receive in receives])
         if wait is not None:
             is_shared = all(receive.consumer._shares_records for receive in receives)
             if (live_offers := self.reader.live_offers(wanted_rows, wait, shared=is_shared)) is not None:
                 return live_offers, None
-        _check_may_block(deal)
+        _check_may_block(dispatch)
         return self.reader.offers(wanted_rows, min(MAX_INT, sum([receive.most_bytes for receive in receives])), wait)
 
-    def _request(self, deal: Deal, offers: list[Offer]) -> None:
+    def _request(self, dispatch: Dispatch, offers: list[Offer]) -> None:
         now = self._clock()  # after the read, which must not use up the ack timeout
-        limits = [receive.most for receive in deal.receives]
+        limits = [receive.most for receive in dispatch.receives]
         counts = shares(limits, self.reader.count(offers)) if len(limits) > 1 else limits
-        for receive, count in zip(deal.receives, counts, strict=False):
+        for receive, count in zip(dispatch.receives, counts, strict=False):
             consumer = receive.consumer
             consumer._leased_at = monotonic()
             # With object storage, due records are always read first, so that an outage costs no delivery attempt.
             reads_first = (count > 1 and receive.most_bytes < MAX_INT) or self._context.cold.is_set()
-            deal.requests[receive] = LeaseRequest(
+            dispatch.requests[receive] = LeaseRequest(
                 self._state,
                 now,
                 consumer._consumer_id or "",
@@ -243,24 +243,24 @@ class ChannelLeaser:
                 offers,
                 receive.most_bytes,
                 (receive.measured or ({}, {}))[0] if reads_first else None,
-                only_fresh=not deal.may_block,
+                only_fresh=not dispatch.may_block,
                 suspect_beside=consumer._suspect_beside,
             )
         self._cached_state, self._before_request = None, (self.listener.token, monotonic())
 
     # After the transaction
 
-    def collect(self, deal: Deal) -> None:
-        """Sets the results of the receives that got records or an error. Raises WouldBlock if a blocking deal must follow."""
+    def collect(self, dispatch: Dispatch) -> None:
+        """Sets the results of the receives that got records or an error. Raises WouldBlock if a blocking dispatch must follow."""
         is_blocked = False
-        for receive, request in deal.requests.items():
+        for receive, request in dispatch.requests.items():
             measurement = receive.measured
             receive.measured = None
             try:
                 try:
                     if not request.check():
                         raise WouldBlock
-                    self._collect_grant(deal, receive, request, measurement[1] if measurement else {})
+                    self._collect_grant(dispatch, receive, request, measurement[1] if measurement else {})
                 except SizesNeeded as size_request:
                     # They are read between two transactions, so the catalog is never locked during a read of the log.
                     if not is_blocked:
@@ -269,44 +269,44 @@ class ChannelLeaser:
             except WouldBlock:
                 is_blocked = True
             except Exception as error:  # noqa: BLE001 - the receive raises it
-                deal.results[receive] = error
-                deal.at_end = False
-        self.reader.end_deal()
+                dispatch.results[receive] = error
+                dispatch.at_end = False
+        self.reader.end_dispatch()
         if is_blocked:
             raise WouldBlock
 
     def _collect_grant(
-        self, deal: Deal, receive: Receive, request: LeaseRequest, measured_records: dict[Address, Record]
+        self, dispatch: Dispatch, receive: Receive, request: LeaseRequest, measured_records: dict[Address, Record]
     ) -> None:
         consumer = receive.consumer
         grant = request.grant
-        deal.at_end = False
+        dispatch.at_end = False
         state = grant.state
-        has_grown = self._apply_state(deal, state)
+        has_grown = self._apply_state(dispatch, state)
         if not state.is_registered:  # another consumer declared this one dead, so it joins again
-            _check_may_block(deal)
+            _check_may_block(dispatch)
             if consumer._consumer_id == request.consumer:
                 consumer._leave()
             return
         if state.ready and not state.paused:
-            _check_may_block(deal)
+            _check_may_block(dispatch)
         if grant.dead:
             consumer._bury(grant.dead, request.now)
         if records := self.reader.records(grant, request.now, measured_records):
-            deal.results[receive] = [
+            dispatch.results[receive] = [
                 Delivery(cast(Channel, consumer), record, lease, lease.attempts, lease.is_suspect)
                 for record, lease in records
             ]
             self.is_behind = len(records) == receive.most and (receive.most >= _BULK_RECORDS or not self.reader.is_live)
-            deal.at_end = self._cached_state is not None and self.reader.is_at_end()
+            dispatch.at_end = self._cached_state is not None and self.reader.is_at_end()
             return
-        self.is_outdated = not deal.results
+        self.is_outdated = not dispatch.results
         if state.in_flight >= consumer.max_in_flight or grant.must_drain:
-            deal.full.append(consumer)
+            dispatch.full.append(consumer)
         elif not (has_grown or _has_changed(grant)):
-            self._reach_end(deal, state)
+            self._reach_end(dispatch, state)
         else:
-            deal.is_outrun = not (has_grown or grant.dead or grant.redelivered)
+            dispatch.is_outrun = not (has_grown or grant.dead or grant.redelivered)
 
     # Dead consumers
 
@@ -331,8 +331,8 @@ class ChannelLeaser:
         return released_count > 0
 
 
-def _check_may_block(deal: Deal) -> None:
-    if not deal.may_block:
+def _check_may_block(dispatch: Dispatch) -> None:
+    if not dispatch.may_block:
         raise WouldBlock
 
 

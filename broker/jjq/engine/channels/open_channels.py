@@ -1,4 +1,4 @@
-"""What a process's channels share: their transactions, their dealer, and one periodic check of the catalog."""
+"""What a process's channels share: their transactions, their dispatcher, and one periodic check of the catalog."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from jjq.base.clock import monotonic
 from jjq.catalog.channel_requests import ChannelRequests
 from jjq.catalog.leases import NEVER
 from jjq.catalog.rows import Driver
-from jjq.engine.channels.dealer import Dealer, Owner
+from jjq.engine.channels.dispatcher import Dispatcher, Owner
 from jjq.errors import JjqError
 
 
@@ -38,7 +38,7 @@ class OpenChannels:
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
         self.requests = ChannelRequests(driver)
-        self.dealer = Dealer(self.requests)
+        self.dispatcher = Dispatcher(self.requests)
         self.owners: weakref.WeakValueDictionary[Hashable, Owner] = weakref.WeakValueDictionary()
         self.registry = threading.RLock()  # guards `owners` and their consumers
         self._mutex = threading.RLock()

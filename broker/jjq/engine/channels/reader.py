@@ -45,7 +45,7 @@ class ChannelReader:
         self._redactions = RedactionWatch(topic)
         self._followers = context_of(topic).followers
         self._cache = context_of(topic).hot.decoded
-        self._offered_lookaheads: list[Lookahead] = []  # in the current deal
+        self._offered_lookaheads: list[Lookahead] = []  # in the current dispatch
         self._live_offers: dict[int, LiveOffer] = {}  # by partition, if the last offers came from the followers
         self._end_positions: dict[int, LogPosition] | None = None  # likewise
         self._has_buffers = False
@@ -67,8 +67,8 @@ class ChannelReader:
         self._live_offers = {}
         self._has_buffers = False
 
-    def end_deal(self) -> None:
-        """Frees the buffers that the deal has used up."""
+    def end_dispatch(self) -> None:
+        """Frees the buffers that the dispatch has used up."""
         while self._offered_lookaheads:
             lookahead = self._offered_lookaheads.pop()
             if not lookahead.rows_from(self._positions[lookahead.partition]):

@@ -1,7 +1,7 @@
 """Which of a channel's waiting receives get records, when and in which thread, as a value with pure transitions.
 
-A deal reads the log once, leases records in one transaction, and gives them to the receives at the front of the queue.
-`ChannelOwner` runs the deals.
+A dispatch reads the log once, leases records in one transaction, and gives them to the receives at the front of the queue.
+`ChannelOwner` runs the dispatches.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ class Queued(Protocol):
 Receive = TypeVar("Receive", bound=Queued)
 
 
-class Dealing(NamedTuple, Generic[Receive]):
+class DispatchState(NamedTuple, Generic[Receive]):
     """Times are monotonic."""
 
     queue: tuple[Receive, ...] = ()  # the longest wait first
     full: frozenset[Hashable] = frozenset()  # consumers that must settle first; their receives keep their position
-    freed: frozenset[Hashable] = frozenset()  # consumers that have settled a delivery since the deal began
-    may_have_more: bool = True  # no deal has reached the end of the channel since the last periodic check
-    is_notified: bool = False  # a change was announced since the last deal began
-    runners: frozenset[Hashable] = frozenset()  # they are running deals, and the last to stop schedules the next
-    needs_thread: bool = False  # the next deal may block, so the dealer cannot run it
+    freed: frozenset[Hashable] = frozenset()  # consumers that have settled a delivery since the dispatch began
+    may_have_more: bool = True  # no dispatch has reached the end of the channel since the last periodic check
+    is_notified: bool = False  # a change was announced since the last dispatch began
+    runners: frozenset[Hashable] = frozenset()  # they are running dispatches, and the last to stop schedules the next
+    needs_thread: bool = False  # the next dispatch may block, so the dispatcher cannot run it
     check_at: float = math.inf  # the next periodic check
     standby_until: float = math.inf  # the same, while another process is watching the channel
-    ack_at: float = math.inf  # when the pending acknowledgements stop waiting for a deal
+    ack_at: float = math.inf  # when the pending acknowledgements stop waiting for a dispatch
     uncollected: tuple[tuple[float, Receive], ...] = ()  # these lose their records unless they collect them in time
 
     @property
@@ -43,13 +43,13 @@ class Dealing(NamedTuple, Generic[Receive]):
             tuple(receive for receive in self.queue if receive.consumer not in self.full) if self.full else self.queue
         )
 
-    def needs_deal(self, *, is_watching: bool) -> bool:
+    def needs_dispatch(self, *, is_watching: bool) -> bool:
         """Notifications count only in the process that is watching the channel."""
         return (self.may_have_more or (is_watching and self.is_notified)) and bool(self.ready)
 
     def is_due(self, now: float, *, is_watching: bool) -> bool:
-        """Whether a deal or an acknowledgement needs a transaction now."""
-        return now >= self.ack_at or self.needs_deal(is_watching=is_watching)
+        """Whether a dispatch or an acknowledgement needs a transaction now."""
+        return now >= self.ack_at or self.needs_dispatch(is_watching=is_watching)
 
     def wake_at(self, *, is_watching: bool) -> float:
         """The earliest deadline."""
@@ -60,59 +60,61 @@ class Dealing(NamedTuple, Generic[Receive]):
             return math.inf
         return self.check_at if is_watching or not self.ready else self.standby_until
 
-    def join(self, receive: Receive) -> Dealing[Receive]:
+    def join(self, receive: Receive) -> DispatchState[Receive]:
         """Adds a receive, or keeps its position. Its consumer's limit is checked again."""
         queue = self.queue if receive in self.queue else (*self.queue, receive)
         return self._replace(queue=queue, full=self.full - {receive.consumer})
 
-    def leave(self, receives: Collection[Receive]) -> Dealing[Receive]:
+    def leave(self, receives: Collection[Receive]) -> DispatchState[Receive]:
         queue = tuple(receive for receive in self.queue if receive not in receives)
         return self._replace(queue=queue, full=self.full and self.full & {receive.consumer for receive in queue})
 
-    def notify(self) -> Dealing[Receive]:
+    def notify(self) -> DispatchState[Receive]:
         return self._replace(is_notified=True)
 
-    def free(self, consumer: Hashable) -> Dealing[Receive]:
+    def free(self, consumer: Hashable) -> DispatchState[Receive]:
         """A consumer has settled a delivery."""
         return self._replace(full=self.full - {consumer}, freed=self.freed | {consumer})
 
-    def check(self) -> Dealing[Receive]:
+    def check(self) -> DispatchState[Receive]:
         """The periodic check, which finds timeouts, lost notifications and a watching process that has frozen."""
         return self._replace(full=frozenset(), may_have_more=True)
 
-    def check_if_due(self, now: float, *, is_watching: bool) -> Dealing[Receive]:
+    def check_if_due(self, now: float, *, is_watching: bool) -> DispatchState[Receive]:
         return self.check() if now >= self._next_check(is_watching) else self
 
-    def check_later(self, check_at: float, standby_until: float) -> Dealing[Receive]:
+    def check_later(self, check_at: float, standby_until: float) -> DispatchState[Receive]:
         return self._replace(check_at=check_at, standby_until=standby_until)
 
-    def start_running(self, runner: Hashable) -> Dealing[Receive]:
+    def start_running(self, runner: Hashable) -> DispatchState[Receive]:
         return self._replace(runners=self.runners | {runner})
 
-    def stop_running(self, runner: Hashable) -> Dealing[Receive]:
+    def stop_running(self, runner: Hashable) -> DispatchState[Receive]:
         return self._replace(runners=self.runners - {runner})
 
-    def require_thread(self) -> Dealing[Receive]:
+    def require_thread(self) -> DispatchState[Receive]:
         return self._replace(needs_thread=True)
 
-    def acknowledge_by(self, at: float) -> Dealing[Receive]:
+    def acknowledge_by(self, at: float) -> DispatchState[Receive]:
         return self._replace(ack_at=min(self.ack_at, at))
 
-    def end_transaction(self, *, needs_thread: bool, has_acks: bool) -> Dealing[Receive]:
+    def end_transaction(self, *, needs_thread: bool, has_acks: bool) -> DispatchState[Receive]:
         return self._replace(needs_thread=needs_thread, ack_at=self.ack_at if has_acks else math.inf)
 
-    def collect_by(self, receive: Receive, at: float) -> Dealing[Receive]:
+    def collect_by(self, receive: Receive, at: float) -> DispatchState[Receive]:
         return self._replace(uncollected=(*self.uncollected, (at, receive)))
 
-    def collect(self, receive: Receive) -> Dealing[Receive]:
+    def collect(self, receive: Receive) -> DispatchState[Receive]:
         return self._replace(uncollected=tuple(entry for entry in self.uncollected if entry[1] is not receive))
 
-    def begin_deal(self) -> Dealing[Receive]:
-        """Until the deal ends, there may be more, so a deal that is interrupted is repeated."""
+    def begin_dispatch(self) -> DispatchState[Receive]:
+        """Until the dispatch ends, there may be more, so a dispatch that is interrupted is repeated."""
         return self._replace(freed=frozenset(), may_have_more=True, is_notified=False)
 
-    def end_deal(self, served: Collection[Receive], full: Collection[Hashable], *, at_end: bool) -> Dealing[Receive]:
-        """A deal that found a consumer full has not reached the end, because that consumer may have room by now."""
+    def end_dispatch(
+        self, served: Collection[Receive], full: Collection[Hashable], *, at_end: bool
+    ) -> DispatchState[Receive]:
+        """A dispatch that found a consumer full has not reached the end, because that consumer may have room by now."""
         full_consumers = self.full.union(full) - self.freed
         return self._replace(full=full_consumers, may_have_more=bool(full) or not at_end).leave(served)
 

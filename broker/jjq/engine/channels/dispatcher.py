@@ -1,4 +1,4 @@
-"""The thread that waits for all of a process's channels, and runs their deals in one transaction."""
+"""The thread that waits for all of a process's channels, and runs their dispatches in one transaction."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ _log = logging.getLogger("jjq.channel")
 
 
 class Owner(Protocol):
-    def begin_shared_deal(self) -> tuple[list[Request], Callable[[], None]] | None:
-        """The requests of a deal and the function that ends it, or None if there is nothing to do here."""
+    def begin_shared_dispatch(self) -> tuple[list[Request], Callable[[], None]] | None:
+        """The requests of a dispatch and the function that ends it, or None if there is nothing to do here."""
 
 
-class Dealer:
+class Dispatcher:
     """Thread-safe. Nothing that it runs waits for a channel's lock, a sync or a bucket."""
 
     def __init__(self, requests: ChannelRequests) -> None:
@@ -38,7 +38,7 @@ class Dealer:
         self._sleep: tuple[float, bool] | None = None  # when the current sleep ends, and whether it reads file events
 
     def call_at(self, owner: Owner, at: float, is_watching: bool, rides_along: bool) -> None:
-        """Sets the `time.monotonic` of an owner's next deal, or cancels that with infinity."""
+        """Sets the `time.monotonic` of an owner's next dispatch, or cancels that with infinity."""
         with self._mutex:
             (self._watching_owners.add if is_watching else self._watching_owners.discard)(owner)
             (self._riders.add if rides_along else self._riders.discard)(owner)
@@ -56,12 +56,12 @@ class Dealer:
     def _run(self) -> None:
         while self._wait():
             try:
-                self._deal()
+                self._dispatch()
             except Exception:  # noqa: BLE001 - other channels still need the thread
-                _log.exception("cannot deal the records of a channel")
+                _log.exception("cannot dispatch the records of a channel")
 
     def _wait(self) -> bool:
-        """Sleeps until a deal may be due. Returns False if the thread is no longer needed."""
+        """Sleeps until a dispatch may be due. Returns False if the thread is no longer needed."""
         alarm = self._alarm
         with self._mutex:
             now = monotonic()
@@ -80,7 +80,7 @@ class Dealer:
         dispatch_unread()
         return True
 
-    def _deal(self) -> None:
+    def _dispatch(self) -> None:
         with self._mutex:
             now = monotonic()
             if not (due_owners := [owner for owner, due_at in self._due_times.items() if due_at <= now]):
@@ -91,7 +91,7 @@ class Dealer:
         requests: list[Request] = []
         with contextlib.ExitStack() as end_callbacks:
             for owner in due_owners:
-                if (dispatch := owner.begin_shared_deal()) is not None:
+                if (dispatch := owner.begin_shared_dispatch()) is not None:
                     requests += dispatch[0]
                     end_callbacks.callback(dispatch[1])
             if requests:

@@ -12,7 +12,17 @@ from typing import TypeVar
 
 from jjq.base.interrupts import in_main_thread
 from jjq.catalog.channels import ChannelState, find_leases, state_of
-from jjq.catalog.leases import Address, ByteBudget, Grant, LeaseChanges, Leasing, Mark, Offer, SizesNeeded, flush_all
+from jjq.catalog.leases import (
+    Address,
+    ByteBudget,
+    Grant,
+    LeaseBitmap,
+    LeaseChanges,
+    Leasing,
+    Offer,
+    SizesNeeded,
+    flush_all,
+)
 from jjq.catalog.rows import Driver, Statements
 from jjq.errors import JjqError, StoreError
 
@@ -39,9 +49,9 @@ class Request:
 class FinishRequest(Request):
     """Finishes records, and adds them to a counter. `late` gets those that the consumer no longer held."""
 
-    marks: Sequence[Mark]
+    marks: Sequence[LeaseBitmap]
     counter: str = "acked"
-    late: list[Mark] = field(init=False)
+    late: list[LeaseBitmap] = field(init=False)
 
 
 @dataclass(eq=False)
@@ -91,7 +101,7 @@ class ChannelRequests:
         if unserved_requests := [request for request in requests if not request.is_served]:
             self._commit(unserved_requests, may_wait=True)
 
-    def lose(self, channel: ChannelState, marks: Sequence[Mark], now: int) -> None:
+    def lose(self, channel: ChannelState, marks: Sequence[LeaseBitmap], now: int) -> None:
         """Finishes records that can no longer be read."""
         self.serve(request := FinishRequest(channel, now, marks, "lost"))
         request.check()
@@ -191,8 +201,8 @@ def _split_batches(requests: list[Kind]) -> list[list[Kind]]:
 def _finish_records(tx: Statements, requests: Sequence[FinishRequest]) -> None:
     changes = {request: LeaseChanges(tx, request.channel.id) for request in requests}
     # The common case is an unchanged batch that holds no ordering key.
-    whole_leases: list[tuple[FinishRequest, Mark]] = []
-    subsets: list[tuple[FinishRequest, Mark]] = []
+    whole_leases: list[tuple[FinishRequest, LeaseBitmap]] = []
+    subsets: list[tuple[FinishRequest, LeaseBitmap]] = []
     for request in requests:
         request.late = []
         for bitmap in request.marks:
@@ -219,7 +229,7 @@ def _finish_records(tx: Statements, requests: Sequence[FinishRequest]) -> None:
         changes[request].count(bitmap.partition, request.counter, done_bits.bit_count())
         if done_bits != bitmap.bits:
             request.late.append(
-                Mark(bitmap.lease, bitmap.attempts, bitmap.partition, bitmap.base, bitmap.bits & ~done_bits)
+                LeaseBitmap(bitmap.lease, bitmap.attempts, bitmap.partition, bitmap.base, bitmap.bits & ~done_bits)
             )
     flush_all(tx, changes.values())
     for request in requests:

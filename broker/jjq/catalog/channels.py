@@ -20,9 +20,9 @@ from jjq.catalog.leases import (
     COUNTERS,
     NEVER,
     Lease,
+    LeaseBitmap,
     LeaseChanges,
     LeaseState,
-    Mark,
     lease_of,
     runs,
     subset_of,
@@ -247,26 +247,30 @@ class ChannelState:
 
     # Settling
 
-    def requeue(self, bitmaps: Sequence[Mark], due: int, reason: str, now: int) -> tuple[list[Lease], list[Mark]]:
+    def requeue(
+        self, bitmaps: Sequence[LeaseBitmap], due: int, reason: str, now: int
+    ) -> tuple[list[Lease], list[LeaseBitmap]]:
         """Requeues records for `due`. Returns their leases, and the records that the consumer no longer held."""
         moves, late_bitmaps = self._reschedule_all(bitmaps, due, reason, now, count="requeued")
         return [lease for _, lease in moves], late_bitmaps
 
-    def touch(self, bitmaps: Sequence[Mark], deadline: int, now: int) -> tuple[list[tuple[Mark, Lease]], list[Mark]]:
+    def touch(
+        self, bitmaps: Sequence[LeaseBitmap], deadline: int, now: int
+    ) -> tuple[list[tuple[LeaseBitmap, Lease]], list[LeaseBitmap]]:
         """Extends leases to `deadline`. Returns the new leases, and the records that the consumer no longer held."""
         return self._reschedule_all(bitmaps, deadline, None, now)
 
-    def give_back(self, bitmaps: Sequence[Mark], reason: str, now: int) -> list[Mark]:
+    def give_back(self, bitmaps: Sequence[LeaseBitmap], reason: str, now: int) -> list[LeaseBitmap]:
         """Makes records available and restores their attempt. Returns those that the consumer no longer held."""
         # A due time of 0 puts a record before newer ones of its key, whatever a consumer's clock says.
         return self._reschedule_all(bitmaps, 0, reason, now, count="returned")[1]
 
     @transaction
     def _reschedule_all(
-        self, bitmaps: Sequence[Mark], due: int, reason: str | None, now: int, count: str | None = None
-    ) -> tuple[list[tuple[Mark, Lease]], list[Mark]]:
-        moves: list[tuple[Mark, Lease]] = []
-        late_bitmaps: list[Mark] = []
+        self, bitmaps: Sequence[LeaseBitmap], due: int, reason: str | None, now: int, count: str | None = None
+    ) -> tuple[list[tuple[LeaseBitmap, Lease]], list[LeaseBitmap]]:
+        moves: list[tuple[LeaseBitmap, Lease]] = []
+        late_bitmaps: list[LeaseBitmap] = []
         with self._driver.write(durable=False) as tx:
             changes = LeaseChanges(tx, self.id)
             old_leases = find_leases(tx, [(self.id, bitmap) for bitmap in bitmaps])
@@ -279,7 +283,9 @@ class ChannelState:
                     changes.count(bitmap.partition, count, moved_bits.bit_count())
                 if moved_bits != bitmap.bits:
                     late_bitmaps.append(
-                        Mark(bitmap.lease, bitmap.attempts, bitmap.partition, bitmap.base, bitmap.bits & ~moved_bits)
+                        LeaseBitmap(
+                            bitmap.lease, bitmap.attempts, bitmap.partition, bitmap.base, bitmap.bits & ~moved_bits
+                        )
                     )
             changes.flush()
             if late_bitmaps:
@@ -289,12 +295,12 @@ class ChannelState:
     def _reschedule_records(
         self,
         changes: LeaseChanges,
-        bitmap: Mark,
+        bitmap: LeaseBitmap,
         lease: Lease | None,
         due: int,
         reason: str | None,
         counter: str | None,
-    ) -> Iterator[tuple[Mark, Lease]]:
+    ) -> Iterator[tuple[LeaseBitmap, Lease]]:
         """Changes the due time of records, splitting their lease if necessary. `counter` is None for a touch.
 
         Returned records always get a new lease, because the old ID with one attempt less may name an earlier delivery.
@@ -395,7 +401,7 @@ def state_of(row: tuple[Any, ...]) -> LeaseState:
     )
 
 
-def find_leases(tx: Statements, marks: Sequence[tuple[int, Mark]]) -> list[Lease | None]:
+def find_leases(tx: Statements, marks: Sequence[tuple[int, LeaseBitmap]]) -> list[Lease | None]:
     """The lease for each channel ID and mark, unless it is gone or was delivered again. No two marks may share one."""
     rows = tx.row_each("lease", [{"channel_id": channel_id, "id": mark.lease} for channel_id, mark in marks])
     return [

@@ -93,7 +93,7 @@ class Lease:
 
 
 @dataclass(slots=True)
-class Mark:
+class LeaseBitmap:
     """A subset of a delivered lease: bit n of `bits` is the record at offset `base + n`."""
 
     lease: int
@@ -466,7 +466,7 @@ class LeaseChanges:
             self._partitions[partition] = {**_EMPTY_UPDATE, "channel_id": self._channel_id, "partition": partition}
         return self._partitions[partition]
 
-    def finish(self, lease: Lease, mark: Mark, now: int) -> int:
+    def finish(self, lease: Lease, mark: LeaseBitmap, now: int) -> int:
         """Finishes records of a lease. Returns the bits of the mark that were unfinished."""
         bits = mark.within(lease)
         finished_bits = subset_of(mark, bits, lease.start - mark.base).bits
@@ -555,10 +555,10 @@ def runs(bits: int) -> Iterator[tuple[int, int]]:
         start = end
 
 
-def subset_of(mark: Mark, bits: int, shift: int) -> Mark:
+def subset_of(mark: LeaseBitmap, bits: int, shift: int) -> LeaseBitmap:
     """Returns the subset of `mark` selected by `bits`, which are relative to its lease."""
     shifted_bits = bits << shift if shift >= 0 else bits >> -shift
-    return Mark(mark.lease, mark.attempts, mark.partition, mark.base, shifted_bits)
+    return LeaseBitmap(mark.lease, mark.attempts, mark.partition, mark.base, shifted_bits)
 
 
 def lease_of(row: tuple[Any, ...]) -> Lease:

@@ -23,7 +23,7 @@ def is_inferred(field: pa.Field) -> bool:
     return INFERRED in (field.metadata or ())
 
 
-def marked(field: pa.Field, inferred: bool) -> pa.Field:
+def with_inferred_flag(field: pa.Field, inferred: bool) -> pa.Field:
     metadata = {key: value for key, value in (field.metadata or {}).items() if key != INFERRED}
     return pa.field(field.name, field.type, metadata=metadata | {INFERRED: b"true"} if inferred else metadata or None)
 
@@ -101,7 +101,7 @@ def replaced(fields: Iterable[pa.Field], changes: Mapping[Path, pa.Field | None]
     def change_field(field: pa.Field) -> pa.Field:
         subchanges = {path[1:]: new_field for path, new_field in changes.items() if path[0] == field.name}
         if () in subchanges:
-            return subchanges[()] or marked(field, False)
+            return subchanges[()] or with_inferred_flag(field, False)
         if not subchanges:
             return field
         return field.with_type(with_innermost(field.type, pa.struct(replaced(innermost(field.type), subchanges))))

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from jjq.columns.provisional import innermost, leaves, marked, replaced
+from jjq.columns.provisional import innermost, leaves, replaced, with_inferred_flag
 from jjq.decoding.names import column_name
 from jjq.decoding.values import Convert, entries_of, json_text
 
@@ -90,4 +90,4 @@ def top_level(kind: pa.StructType) -> pa.Schema:
     """The columns of a record. Its integers are provisional, since a later version may make them doubles."""
     fields = [field.with_name(column_name(field.name)) for field in kind]
     integers = {path: leaf for path, leaf in leaves(fields).items() if pa.types.is_integer(innermost(leaf.type))}
-    return replaced(fields, {path: marked(leaf, True) for path, leaf in integers.items()})
+    return replaced(fields, {path: with_inferred_flag(leaf, True) for path, leaf in integers.items()})

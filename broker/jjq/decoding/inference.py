@@ -14,7 +14,14 @@ import pyarrow as pa
 from jjq.columns.evolution import merge_schemas
 from jjq.columns.iso_times import may_be_range
 from jjq.columns.json_values import SpelledNumber
-from jjq.columns.provisional import innermost, is_inferred, is_placeholder, known_type, marked, with_innermost
+from jjq.columns.provisional import (
+    innermost,
+    is_inferred,
+    is_placeholder,
+    known_type,
+    with_inferred_flag,
+    with_innermost,
+)
 from jjq.columns.schema import MAX_DEPTH, MAX_DIGITS, TIME, TIMESTAMP
 from jjq.decoding.values import as_number, entries_of, fits_double, parse_time
 from jjq.errors import SchemaMismatch
@@ -79,7 +86,7 @@ def grown_fields(
 def inferred_field(name: str, kind: pa.DataType) -> pa.Field:
     leaf_type = innermost(kind)
     field = pa.field(name, with_innermost(kind, pa.string()) if leaf_type == _NONE else kind)
-    return marked(field, leaf_type in (_NONE, _NUMBER, pa.float64(), TIMESTAMP))
+    return with_inferred_flag(field, leaf_type in (_NONE, _NUMBER, pa.float64(), TIMESTAMP))
 
 
 def _grow_type(

@@ -23,7 +23,7 @@ REDACTED = "redacted"  # an entry beside a topic's stored settings
 RECHECK_S = 1.0
 
 
-def marked(
+def with_redaction(
     row: TopicRow,
     now: int,
     erased: Iterable[ErasedTimes],

@@ -234,7 +234,7 @@ class EngineTopicLog(TopicLog):
         backdated.record_ranges(self._context, self._id, spans, if_carried)
 
     def keep_offsets(self, row: TopicRow) -> None:
-        correction_drafts.mark(self._context, [row])
+        correction_drafts.require_stable_offsets(self._context, [row])
 
     def set_following(self, subscriber: str, follows: bool) -> None:
         self._context.check_open(write=True)

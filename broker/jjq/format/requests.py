@@ -20,7 +20,7 @@ from jjq.errors import JjqError
 from jjq.format import codec as fmt
 from jjq.format.contracts import TopicMetadataSource
 from jjq.format.row_codec import FEW_ROWS
-from jjq.format.sequences import OutOfSequence, Sequenced, to_mark
+from jjq.format.sequences import OutOfSequence, Sequenced, to_producer_fields
 from jjq.format.template import listed
 
 TEMPLATE_ROWS = 256  # above this, the fixed costs of pyarrow and of a message are negligible
@@ -184,7 +184,7 @@ def _encode(group: list[Request], metadata: TopicMetadataSource, version: int) -
     producer, sequence = (
         (first_request.producer, first_request.sequence)
         if first_request.sequenced is None
-        else to_mark(first_request.sequenced)
+        else to_producer_fields(first_request.sequenced)
     )
     return message._replace(producer=producer, sequence=sequence) if producer else message
 

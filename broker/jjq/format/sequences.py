@@ -76,13 +76,13 @@ def find_duplicate(recent_batches: Sequence[ProducerBatch], new_batch: Sequenced
     return None
 
 
-def to_mark(batch: Sequenced) -> tuple[bytes, int]:
+def to_producer_fields(batch: Sequenced) -> tuple[bytes, int]:
     """The producer and sequence fields of a message. The sequence is negative, which that of other producers never is."""
     high, low = divmod(batch.producer, 1 << 15)
     return (1 << 47 | high).to_bytes(6), ~(low << 46 | batch.epoch << 31 | batch.sequence)
 
 
-def from_mark(producer: bytes, sequence: int) -> Sequenced | None:
+def from_producer_fields(producer: bytes, sequence: int) -> Sequenced | None:
     if sequence >= 0:
         return None
     high = int.from_bytes(producer.ljust(6, b"\0")) ^ 1 << 47

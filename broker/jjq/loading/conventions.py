@@ -91,18 +91,18 @@ class Conventions:
         else:
             column.order = finding.value
 
-    def mark_of(self, path: ColumnPath) -> str | None:
+    def decimal_separator_of(self, path: ColumnPath) -> str | None:
         """Return the decimal mark that the column's ambiguous values have been read with, if it has any."""
         return self._columns[path].mark
 
-    def prove_mark(self, path: ColumnPath, mark: str) -> None:
+    def prove_separator(self, path: ColumnPath, mark: str) -> None:
         """Record a value that only this decimal mark explains."""
         column = self._columns[path]
         column.marks.add(mark)
         if column.mark not in (None, mark):
             raise AmbiguousValue(f"contradicts the decimal mark {column.mark!r} of earlier values; {_DECIMAL_ADVICE}")
 
-    def choose_mark(self, path: ColumnPath, text: str) -> str:
+    def choose_separator(self, path: ColumnPath, text: str) -> str:
         """Return the decimal mark for a value such as 1,234. Raises AmbiguousValue."""
         column = self._columns[path]
         if column.mark is None:
@@ -119,14 +119,14 @@ class Conventions:
         return column.mark
 
     def _unproven_marks(self, path: ColumnPath, separator: str) -> set[str]:
-        other_marks = self.fraction_marks(path)
+        other_marks = self.fraction_separators(path)
         if separator == "." and "," not in other_marks and (other_marks or not self.has_semicolons):
             return {"."}
         # No decimal format writes both 980 and 1,250: it would write 980,000 or 1,25.
         is_grouped = self._columns[path].shapes == {"small integer", "final zero"}
         return other_marks if is_grouped and other_marks == {_OTHER_MARK[separator]} else set()
 
-    def fraction_marks(self, excluded_path: ColumnPath) -> set[str]:
+    def fraction_separators(self, excluded_path: ColumnPath) -> set[str]:
         """Return the decimal marks of the other numeric columns."""
         other_columns = (
             column for path, column in self._columns.items() if path != excluded_path and "text" not in column.shapes

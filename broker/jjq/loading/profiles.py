@@ -332,7 +332,7 @@ class Profile:
                 child.report(notify)
         elif arrow_type != pa.string():
             self._parser.conventions.report(self._parser.path, notify)
-            if "number" in examples and self._parser.conventions.mark_of(self._parser.path) is None:
+            if "number" in examples and self._parser.conventions.decimal_separator_of(self._parser.path) is None:
                 notify(f"{column}: {examples['number']}; {hint}")
             if examples.keys() >= _VERSIONS.keys():
                 notify(f"{column} is numeric, so 1.10 equals 1.1; if it holds versions, {hint}")

@@ -69,9 +69,9 @@ class ColumnParser:
         """Rewrite a number in Python's syntax. Raises ValueError."""
         text_by_mark = readings(text, self._decimal_marks)
         if len(text_by_mark) == 1:
-            self.conventions.prove_mark(self.path, next(iter(text_by_mark)))
+            self.conventions.prove_separator(self.path, next(iter(text_by_mark)))
         elif text_by_mark["."] != text_by_mark[","]:
-            return text_by_mark[self.conventions.choose_mark(self.path, text)]
+            return text_by_mark[self.conventions.choose_separator(self.path, text)]
         return next(iter(text_by_mark.values()))
 
     def time(self, text: str) -> dt.date:
@@ -85,7 +85,7 @@ class ColumnParser:
 
     def points_are_decimal(self, numbers: pa.Array) -> bool:
         """Return whether Arrow may read these plain numbers. Otherwise each one has to pass through `number`."""
-        decimal_mark = DECIMAL_MARKS.get(self.options.decimal or "") or self.conventions.mark_of(self.path)
+        decimal_mark = DECIMAL_MARKS.get(self.options.decimal or "") or self.conventions.decimal_separator_of(self.path)
         if decimal_mark == "." or not contains(numbers, b"."):
             return True
         if decimal_mark == ",":
@@ -93,10 +93,11 @@ class ColumnParser:
         short_texts = numbers.filter(pc.less_equal(pc.binary_length(numbers), len("-123.456")))
         ambiguous_texts = short_texts.filter(pc.match_substring_regex(short_texts, POINT_OR_THOUSANDS))
         if pc.match_substring(numbers, ".").true_count > len(ambiguous_texts):
-            self.conventions.prove_mark(self.path, ".")
+            self.conventions.prove_separator(self.path, ".")
         try:
             return (
-                not len(ambiguous_texts) or self.conventions.choose_mark(self.path, ambiguous_texts[0].as_py()) == "."
+                not len(ambiguous_texts)
+                or self.conventions.choose_separator(self.path, ambiguous_texts[0].as_py()) == "."
             )
         except AmbiguousValue:
             return False

@@ -23,7 +23,14 @@ from jjq.directory.log.rounds import CatalogWrite, Steps, run
 from jjq.errors import DamagedSegment
 from jjq.format.flatbuffers import NotAMessage
 from jjq.format.requests import Append, Request
-from jjq.format.sequences import LIFETIME_US, REMEMBERED, OutOfSequence, ProducerBatch, find_duplicate, from_mark
+from jjq.format.sequences import (
+    LIFETIME_US,
+    REMEMBERED,
+    OutOfSequence,
+    ProducerBatch,
+    find_duplicate,
+    from_producer_fields,
+)
 from jjq.format.stream import StreamReader
 from jjq.model import SWAP
 
@@ -118,7 +125,7 @@ class Producers:
                     break
                 with contextlib.suppress(NotAMessage):  # readers report the damage
                     (field,) = fields_of(reader, [entry])
-                    if (sequenced := from_mark(field.producer, field.sequence)) is not None:
+                    if (sequenced := from_producer_fields(field.producer, field.sequence)) is not None:
                         batch = ProducerBatch(
                             sequenced.epoch, sequenced.sequence, entry.rows, entry.base, entry.min_ts, entry.appended_at
                         )

@@ -18,7 +18,7 @@ from jjq.base.awaiting import in_thread
 from jjq.base.clock import host, now_us, parse_duration
 from jjq.catalog.channel_requests import FinishRequest
 from jjq.catalog.continuations import new_consumer_id
-from jjq.catalog.leases import Lease, Mark
+from jjq.catalog.leases import Lease, LeaseBitmap
 from jjq.columns.deferral import delay_us
 from jjq.engine.channels import dead_letters
 from jjq.engine.channels import ephemeral as ephemeral_channels
@@ -304,7 +304,7 @@ class EngineChannel(Channel):
                 delivery._lease = new_leases.get(_key(delivery), delivery._lease)
         self._record_settled(deliveries, outcome, late_bitmaps)
 
-    def _record_settled(self, deliveries: list[Delivery], outcome: str, late_bitmaps: Sequence[Mark]) -> None:
+    def _record_settled(self, deliveries: list[Delivery], outcome: str, late_bitmaps: Sequence[LeaseBitmap]) -> None:
         expired_keys = {key for bitmap in late_bitmaps for key in _keys_in_bitmap(bitmap)}
         state = None if outcome == "touched" else outcome
         for delivery in deliveries:
@@ -465,17 +465,17 @@ def _key(delivery: Delivery) -> tuple[int, int, int]:
     return delivery._lease.id, delivery.attempts, delivery.record.offset
 
 
-def _keys_in_bitmap(bitmap: Mark) -> Iterator[tuple[int, int, int]]:
+def _keys_in_bitmap(bitmap: LeaseBitmap) -> Iterator[tuple[int, int, int]]:
     return ((bitmap.lease, bitmap.attempts, offset) for offset in bitmap.offsets())
 
 
-def _lease_bitmaps(deliveries: Iterable[Delivery]) -> list[Mark]:
-    bitmaps: dict[tuple[int, int], Mark] = {}  # keyed by attempt too, since a lease survives redelivery
+def _lease_bitmaps(deliveries: Iterable[Delivery]) -> list[LeaseBitmap]:
+    bitmaps: dict[tuple[int, int], LeaseBitmap] = {}  # keyed by attempt too, since a lease survives redelivery
     for delivery in deliveries:
         lease = delivery._lease
         bitmap = bitmaps.get((lease.id, delivery.attempts))
         if bitmap is None:
-            bitmap = bitmaps[lease.id, delivery.attempts] = Mark(
+            bitmap = bitmaps[lease.id, delivery.attempts] = LeaseBitmap(
                 lease.id, delivery.attempts, lease.partition, lease.start, 0
             )
         bitmap.bits |= 1 << (delivery.record.offset - lease.start)

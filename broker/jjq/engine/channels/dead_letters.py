@@ -18,7 +18,7 @@ from jjq.api.topic import Topic
 from jjq.base.checks import counted
 from jjq.catalog.channels import ChannelState
 from jjq.catalog.continuations import REVIVAL_GUARD
-from jjq.catalog.leases import Lease, Mark
+from jjq.catalog.leases import Lease, LeaseBitmap
 from jjq.catalog.objects import copy_references
 from jjq.catalog.rows import Positions, Statements
 from jjq.columns.casting import conform
@@ -46,7 +46,7 @@ def bury(
     tables: list[pa.Table] = []
     headers: list[Pairs] = []
     intact_leases: list[Lease] = []
-    lost_bitmaps: list[Mark] = []
+    lost_bitmaps: list[LeaseBitmap] = []
     for lease, rows in zip(
         leases, rows_at(topic, ((lease.partition, lease.offsets()) for lease in leases)), strict=True
     ):
@@ -54,7 +54,7 @@ def bury(
         missing_offsets = set(lease.offsets()).difference(*(batch.column("_offset").to_pylist() for batch in batches))
         if missing_offsets:
             bits = sum(1 << (offset - lease.start) for offset in missing_offsets)
-            lost_bitmaps.append(Mark(lease.id, lease.attempts, lease.partition, lease.start, bits))
+            lost_bitmaps.append(LeaseBitmap(lease.id, lease.attempts, lease.partition, lease.start, bits))
             continue  # the rest of the lease is immediately due again
         intact_leases.append(lease)
         tables += [pa.Table.from_batches([batch]) for batch in batches]

@@ -11,7 +11,7 @@ from jjq.api.topic import Topic
 from jjq.base.checks import counted
 from jjq.catalog.channel_requests import ChannelRequests
 from jjq.catalog.channels import ChannelState
-from jjq.catalog.leases import Address, Grant, Lease, Mark, Offer
+from jjq.catalog.leases import Address, Grant, Lease, LeaseBitmap, Offer
 from jjq.columns.records import bytes_of, to_records
 from jjq.engine.channels.live_offers import LiveOffer, live_offer
 from jjq.engine.channels.lookahead import Lookahead, rows_at
@@ -326,7 +326,7 @@ class ChannelReader:
         """Returns the readable records and defers the others."""
         redeliveries: list[tuple[Record, Lease]] = []
         for lease in leases:
-            bitmap = Mark(lease.id, lease.attempts, partition, lease.start, 0)
+            bitmap = LeaseBitmap(lease.id, lease.attempts, partition, lease.start, 0)
             reason = ""
             for offset in lease.offsets():
                 try:
@@ -346,9 +346,9 @@ class ChannelReader:
             (record, leases_by_offset.pop(record.offset)) for record in self._read(partition, sorted(leases_by_offset))
         ]
         if leases_by_offset:
-            bitmaps: dict[int, Mark] = {}
+            bitmaps: dict[int, LeaseBitmap] = {}
             for offset, lease in leases_by_offset.items():
-                bitmap = bitmaps.setdefault(lease.id, Mark(lease.id, lease.attempts, partition, lease.start, 0))
+                bitmap = bitmaps.setdefault(lease.id, LeaseBitmap(lease.id, lease.attempts, partition, lease.start, 0))
                 bitmap.bits |= 1 << (offset - lease.start)
             self._requests.lose(self._state, list(bitmaps.values()), now)
             self._warn_of_loss(partition, len(leases_by_offset))

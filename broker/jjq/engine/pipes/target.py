@@ -18,7 +18,7 @@ from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, KeyFormat, declare, declare_sequence
 from jjq.columns.evolution import holds, schema_from_text, schema_to_text
 from jjq.columns.headers import headers_array
-from jjq.columns.provisional import innermost, is_inferred, leaves, marked, replaced
+from jjq.columns.provisional import innermost, is_inferred, leaves, replaced, with_inferred_flag
 from jjq.columns.schema import TIMESTAMP, match_names
 from jjq.config import MAX_RECORD_BYTES, TopicConfig, check_partitions, normalise
 from jjq.debezium.placeholder import Placeholder
@@ -172,7 +172,7 @@ def with_inferred_times(columns: pa.Schema, declared: pa.Schema) -> pa.Schema:
     for path, field in leaves(columns).items():
         is_unmarked_time = innermost(field.type) == TIMESTAMP and not is_inferred(field)
         if is_unmarked_time and tuple(map(str.lower, path)) not in declared_paths:
-            changes[path] = marked(field, True)
+            changes[path] = with_inferred_flag(field, True)
     return replaced(columns, changes) if changes else columns
 
 

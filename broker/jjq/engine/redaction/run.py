@@ -255,7 +255,7 @@ class Redaction:
                 check_topic(self._topic)
                 row = close_early(self._context, lock, self._topic.row)
                 state = self._erased_times, self._keys_end, self._effects
-                lock.save(redaction_state.marked(row, self._context.now_us(), *state, finished=finished))
+                lock.save(redaction_state.with_redaction(row, self._context.now_us(), *state, finished=finished))
 
         self._context.catalog.retry(attempt)
 

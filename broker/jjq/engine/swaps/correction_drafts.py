@@ -20,7 +20,7 @@ from jjq.storage.context import Context
 _log = logging.getLogger("jjq.topic")
 
 
-def mark(context: Context, topics: Iterable[TopicRow]) -> None:
+def require_stable_offsets(context: Context, topics: Iterable[TopicRow]) -> None:
     """See `Topic.keep_offsets`. Only a process's first call for a topic uses the catalog, once for all of them."""
     unchecked_topics = [
         row for row in topics if not context.metadata(row.id).is_marked and not row.config.get("ephemeral")

@@ -39,7 +39,7 @@ from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.read import Loss, PartitionRead, PartitionRequest, WaitingRead, batches_of, read, rewound
 from jjq.engine.redaction_state import RedactionWatch
 from jjq.engine.stats import save_small_batches
-from jjq.engine.swaps.correction_drafts import mark
+from jjq.engine.swaps.correction_drafts import require_stable_offsets
 from jjq.engine.topic_log import context_of, log_reader
 from jjq.engine.transactions.chunks import Spill
 from jjq.engine.transactions.held import HeldTransactions, StaleGeneration, StaleSpill
@@ -299,7 +299,7 @@ def physical_schema(topic: Topic, version: int) -> Any:
 
 def keep_offsets(store: Store, topics: Iterable[Topic]) -> None:
     """`Topic.keep_offsets` for many topics at once."""
-    mark(store.context, (topic.row for topic in topics))
+    require_stable_offsets(store.context, (topic.row for topic in topics))
 
 
 def report_small_batches(store: Store, rates: Mapping[str, int]) -> None:

@@ -16,6 +16,12 @@ def orders(store):
     return topic
 
 
+@pytest.fixture
+def old_orders(store, request):
+    with backdated():
+        return request.getfixturevalue("orders")
+
+
 def by_name(store, key, topic=None):
     return {job["name"]: job[key] for job in store.stats(topic)["jobs"]}
 
@@ -141,20 +147,20 @@ def test_malformed_export_is_refused(store, orders):
 
 
 @pytest.mark.embedded
-def test_job_is_behind_only_with_unread_records_and_no_recent_commit(store, orders):
-    commit_query(store, "busy", [offsets_in(orders, 4)], ["out"])
+def test_job_is_behind_only_with_unread_records_and_no_recent_commit(store, old_orders):
+    commit_query(store, "busy", [offsets_in(old_orders, 4)], ["out"])
     with backdated():
-        commit_query(store, "quiet", [offsets_in(orders, 10)], ["out"])
-        commit_query(store, "stalled", [offsets_in(orders, 9)], ["out"])
+        commit_query(store, "quiet", [offsets_in(old_orders, 10)], ["out"])
+        commit_query(store, "stalled", [offsets_in(old_orders, 9)], ["out"])
     assert by_name(store, "state") == {"busy": "active", "quiet": "idle", "stalled": "behind"}
 
 
 @pytest.mark.embedded
-def test_occasional_write_has_its_querys_progress_but_a_copied_checkpoint_has_its_own(store, orders):
+def test_occasional_write_has_its_querys_progress_but_a_copied_checkpoint_has_its_own(store, old_orders):
     with backdated():
-        commit_query(store, "spark:q:1:rare", [offsets_in(orders, 1)], ["rare"], name="rare", is_sink=False)
-        commit_query(store, "spark:q:to:trial", [offsets_in(orders, 1)], ["trial"], name="trial")
-    commit_query(store, "spark:q:1:out", [offsets_in(orders, 8)], ["out"], name="usual", batch=1, is_sink=False)
+        commit_query(store, "spark:q:1:rare", [offsets_in(old_orders, 1)], ["rare"], name="rare", is_sink=False)
+        commit_query(store, "spark:q:to:trial", [offsets_in(old_orders, 1)], ["trial"], name="trial")
+    commit_query(store, "spark:q:1:out", [offsets_in(old_orders, 8)], ["out"], name="usual", batch=1, is_sink=False)
     assert by_name(store, "lag") == {"rare": 2, "usual": 2, "trial": 9}
     assert by_name(store, "state") == {"rare": "active", "usual": "active", "trial": "behind"}
 

@@ -75,6 +75,19 @@ def test_old_event_times_are_not_waiting_time(store, ages_in_hours):
 
 
 @pytest.mark.embedded
+def test_job_that_was_idle_is_behind_only_once_its_next_record_has_waited(store):
+    with backdated():
+        topic = store.create_topic("t")
+        add_readers(store, topic)
+    topic.push(ROW)
+    assert by_name(store, "state") == dict.fromkeys(READER_KINDS, "ok")
+    assert [job["state"] for job in store.stats()["jobs"]] == ["idle", "idle"]
+    with backdated(-11):
+        assert by_name(store, "state") == dict.fromkeys(READER_KINDS, "behind")
+        assert [job["state"] for job in store.stats()["jobs"]] == ["behind", "behind"]
+
+
+@pytest.mark.embedded
 def test_deferred_record_does_not_make_its_channel_behind(store):
     with backdated():
         topic = store.create_topic("t")
@@ -98,6 +111,8 @@ def test_silent_query_with_a_foreign_source_is_not_caught_up(store):
         commit_query(store, "quiet", [own], ["out"])
     assert codes(store) == {"running": [], "kafka": ["unknown"], "both": ["unknown"], "quiet": []}
     assert {job["name"] for job in store.stats()["jobs"] if job["state"] == "unknown"} == {"kafka", "both"}
+    store.topic("t").push(ROW)
+    assert codes(store) == {"running": [], "kafka": ["unknown"], "both": ["unknown"], "quiet": []}
 
 
 @pytest.mark.embedded

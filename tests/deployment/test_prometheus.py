@@ -36,9 +36,9 @@ def create_faults(store, cold, registry):
     trimmed.trim(2)
     store.create_topic("typed", schema={"id": "int64"})
     with backdated():
-        commit_query(store, "stalled", [offsets_in(orders, 1)], ["typed"])
         backlog = store.create_topic("backlog")
         backlog.push_many([b"a", b"b"])
+        commit_query(store, "stalled", [offsets_in(backlog, 1)], ["typed"])
     commit_query(store, "slow", [offsets_in(backlog, 1)], ["typed"])
     cold.mkdir()
     store.set_cold_store(cold)

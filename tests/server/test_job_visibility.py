@@ -1,16 +1,19 @@
 """What a broker tells each token about jobs, and their metrics."""
 
+import json
+
 import httpx
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 import jjq
+from jjq.cli import main
 from tests.support.brokers import create_token_secret, serving
 from tests.support.http import http_serving
 from tests.support.job_commits import backdated, commit_query, offsets_in, record_export
 
 
-def test_token_sees_and_records_only_the_jobs_of_its_topics(tmp_path):
+def test_token_sees_and_records_only_the_jobs_of_its_topics(tmp_path, monkeypatch, capsys):
     path = tmp_path / "store"
     with jjq.open(path, maintenance=False) as store:
         own = offsets_in(store.create_topic("own.in"), 0)
@@ -34,6 +37,10 @@ def test_token_sees_and_records_only_the_jobs_of_its_topics(tmp_path):
             assert [job["name"] for job in jobs] == ["visible", "/permitted"]
         for readers in (stats.json()["readers"], remote.stats("own.out")["readers"]):
             assert [reader["name"] for reader in readers] == ["visible", "/permitted"]
+
+        monkeypatch.setenv("JJQ_TOKEN", token)
+        assert main(["job", "list", "--json", "--broker", broker.ready["flight"]]) == 0
+        assert [reader["name"] for reader in json.loads(capsys.readouterr().out)] == ["/permitted", "visible"]
 
 
 def test_token_learns_no_dead_letter_topic_and_moves_no_job_without_a_permission(tmp_path):
@@ -70,9 +77,9 @@ def samples(server, metric, label):
 def test_metrics_have_the_jobs_that_are_not_retired_and_the_use_of_the_disk(tmp_path):
     name = 'a "name"\\\n'
     with http_serving(tmp_path / "store") as server:
-        orders = server.store.create_topic("orders")
-        orders.push_many([b"x"] * 5)
         with backdated():
+            orders = server.store.create_topic("orders")
+            orders.push_many([b"x"] * 5)
             commit_query(server.store, "stalled", [offsets_in(orders, 2)], ["out"], name=name, dead_letters=4)
             commit_query(server.store, "kafka", ['{"t":{"0":1}}'], ["out"])
             commit_query(server.store, "spark:1", [offsets_in(orders, 0)], ["out"])

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib.util
 import os
 import shlex
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
@@ -19,6 +20,10 @@ from jjq.cli.invocation import Invocation
 from jjq.cli.job_tables import reader_blocks
 from jjq.cli.parsing import Choice, Command, option
 from jjq.cli.usage import UsageError
+from jjq.errors import Forbidden, TopicDeleted, TopicNotFound
+
+if TYPE_CHECKING:
+    from jjq.store import Store
 
 JOBS = ("ingest", "route", "sessionize", "archive", "replay", "mirror", "cdc", "delays")
 
@@ -35,12 +40,27 @@ class _JobCommand(Command):
 def list_jobs(cli: Invocation, topic: str | None, problems: bool) -> int:
     """Show the status of Spark queries, Delta exports, pipes, subscribers, channels and Kafka groups."""
     with cli.open() as store:
-        stats = store.stats(topic)
-    require("readers" in stats, "list the status of its readers")
-    readers = [reader for reader in stats["readers"] if reader["problems"] or not problems]
+        reports = _permitted_stats(store) if topic is None else [store.stats(topic)]
+    require(all("readers" in stats for stats in reports), "list the status of its readers")
+    readers_by_id = {(reader["kind"], reader["id"]): reader for stats in reports for reader in stats["readers"]}
+    readers = [reader for reader in readers_by_id.values() if reader["problems"] or not problems]
     readers.sort(key=lambda reader: (not reader["problems"], reader["name"], reader["id"]))
     cli.show(readers, *reader_blocks(readers, "no problems" if problems else "no jobs, pipes or consumers"))
-    return output.report_damage(stats["damaged"], as_json=cli.json)
+    return output.report_damage([damage for stats in reports for damage in stats["damaged"]], as_json=cli.json)
+
+
+def _permitted_stats(store: Store) -> list[dict[str, Any]]:
+    """Return the store's statistics, or those of each topic that a limited token may read."""
+    try:
+        return [store.stats()]
+    except Forbidden:
+        reports = []
+        for topic in store.topics():
+            with contextlib.suppress(Forbidden, TopicDeleted, TopicNotFound):
+                reports.append(store.stats(topic.name))
+        if not reports:
+            raise
+        return reports
 
 
 @click.command(

@@ -26,10 +26,10 @@ def assert_no_overlap(browser):
 def test_flow_joins_topics_and_an_operator_retires_a_stalled_job(front, browser):
     store = front.store
     store.create_topic("raw").push(b'{"n": 1}')
-    orders = store.create_topic("orders", schema={"n": int})
-    store.create_pipe("raw", "orders", name="decode")
-    orders.push_many([{"n": n} for n in range(5)])
     with backdated():
+        orders = store.create_topic("orders", schema={"n": int})
+        store.create_pipe("raw", "orders", name="decode")
+        orders.push_many([{"n": n} for n in range(5)])
         commit_query(store, "spark:1", [offsets_in(orders, 2)], ["late", "raw"], name=MARKUP)  # with a cycle
     commit_query(store, "mirror", ['{"events":{"0":1}}'], ["raw"])
     record_export(store, "late", "s3://lake/finance")
@@ -56,8 +56,9 @@ def test_flow_joins_topics_and_an_operator_retires_a_stalled_job(front, browser)
 
 def test_problem_stands_out_among_200_topics_and_any_other_can_be_found(front, browser):
     store = front.store
-    hub = store.create_topic("hub")
-    hub.push(b"x")
+    with backdated():
+        hub = store.create_topic("hub")
+        hub.push(b"x")
     for number in range(100):
         commit_query(store, f"split-{number}", [offsets_in(hub, 1)], [f"part-{number}"])
         store.create_topic(f"alone-{number}")

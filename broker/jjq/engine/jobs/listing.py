@@ -12,7 +12,7 @@ from jjq.config import MAX_PARTITIONS
 from jjq.engine.jobs.queries import load_queries, record_progress
 from jjq.engine.jobs.redeployments import Deployment, without_superseded
 from jjq.engine.jobs.sources import query_sources
-from jjq.engine.jobs.status import MeasuredJob, export_status, query_status
+from jjq.engine.jobs.status import MeasuredJob, export_status, query_status, with_states
 from jjq.engine.jobs.tables import Tables
 from jjq.errors import InvalidArgument
 from jjq.storage.context import Context
@@ -53,7 +53,7 @@ class EngineJobs:
 
         query_jobs = [query_status(tables, query, sources, now) for query, sources in listed]
         export_jobs = [export_status(tables, export, now) for export in exports]
-        return _latest(query_jobs, topic) + _latest(export_jobs, topic)
+        return with_states(self._context, _latest(query_jobs, topic) + _latest(export_jobs, topic))
 
     def retire(self, job_id: str) -> bool:
         for query in load_queries(self._context.catalog.driver, {}):

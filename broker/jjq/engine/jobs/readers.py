@@ -38,15 +38,15 @@ class _ReaderStatus:
     halt_reason: str | None = None
     warnings: Sequence[str] = ()
     waiting_s: float = 0.0
+    unknown_s: float = 0.0
     # While the waiting time is still to be measured, one of these says where.
     positions: Mapping[int, int] | None = None
     backlogs: Sequence[Backlog] = ()
 
     def to_entry(self) -> Reader:
         has_work = bool(self.lag or self.lost or self.is_outdated)
-        is_lag_known = self.lag is not None
-        state = self.halt or judge(has_work=has_work, is_lag_known=is_lag_known, waiting_s=self.waiting_s)
-        is_caught_up = is_lag_known and not has_work
+        waiting_s = self.waiting_s if has_work else 0.0
+        state = self.halt or judge(waiting_s=waiting_s, unknown_s=self.unknown_s)
         return {
             "kind": self.kind,
             "id": self.id,
@@ -57,7 +57,7 @@ class _ReaderStatus:
             "lost": self.lost,
             "dead": self.dead,
             "dead_letter": self.dead_letter,
-            "waiting_seconds": 0.0 if is_caught_up else self.waiting_s,
+            "waiting_seconds": max(waiting_s, self.unknown_s),
             "state": state,
             "problems": list(self._problems(state)),
         }
@@ -97,7 +97,8 @@ def _job(measured: MeasuredJob) -> _ReaderStatus:
     return _ReaderStatus(
         **{key: job[key] for key in copied},
         is_outdated=job["outdated"],
-        waiting_s=job["seconds"],
+        waiting_s=measured.undated_waiting_s,
+        unknown_s=measured.unknown_s,
         backlogs=measured.backlogs,
     )
 

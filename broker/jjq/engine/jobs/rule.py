@@ -7,10 +7,8 @@ from typing import Literal
 BEHIND_S = 600
 
 
-def judge(*, has_work: bool, is_lag_known: bool, waiting_s: float) -> Literal["ok", "behind", "unknown"]:
-    """A reader is behind once its work has waited for ten minutes. If its lag is unknown, silence proves nothing."""
-    if waiting_s < BEHIND_S:
-        return "ok"
-    if has_work:
+def judge(*, waiting_s: float, unknown_s: float) -> Literal["ok", "behind", "unknown"]:
+    """A reader is behind once its work has waited for ten minutes. `unknown_s` is how long its lag has been unknown."""
+    if waiting_s >= BEHIND_S:
         return "behind"
-    return "ok" if is_lag_known else "unknown"
+    return "unknown" if unknown_s >= BEHIND_S else "ok"

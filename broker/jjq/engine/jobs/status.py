@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass, field
+from itertools import islice
 from typing import Literal, NamedTuple
 
 from jjq.access.read_point import last_emptied, last_redacted
@@ -12,12 +13,43 @@ from jjq.engine.jobs.queries import Query
 from jjq.engine.jobs.rule import BEHIND_S, judge
 from jjq.engine.jobs.sources import JobSource, source_at
 from jjq.engine.jobs.tables import Tables
-from jjq.engine.jobs.waiting import Backlog
+from jjq.engine.jobs.waiting import Backlog, waiting_seconds
+from jjq.storage.context import Context
 
 
 class MeasuredJob(NamedTuple):
     job: Job
     backlogs: list[Backlog]
+
+    @property
+    def is_silent(self) -> bool:
+        return bool(self.job["seconds"] >= BEHIND_S)
+
+    @property
+    def undated_waiting_s(self) -> float:
+        """Lost records and outdated rows have no time of arrival, so they count from the last commit."""
+        return float(self.job["seconds"]) if self.job["lost"] or self.job["outdated"] else 0.0
+
+    @property
+    def unknown_s(self) -> float:
+        """The time since the last commit if the lag of a source is unknown, and otherwise 0."""
+        lags = [source["lag"] for source in self.job["sources"]]
+        return float(self.job["seconds"]) if not lags or None in lags else 0.0
+
+
+def with_states(context: Context, jobs: list[MeasuredJob]) -> list[MeasuredJob]:
+    """Adds each job's `state`. Only the backlogs of jobs without a recent commit need to be measured for that."""
+    backlogs = [backlog for measured in jobs if measured.is_silent for backlog in measured.backlogs]
+    waiting_times = iter(waiting_seconds(context, backlogs) if backlogs else ())
+    judged_jobs = []
+    for measured in jobs:
+        state = "active"
+        if measured.is_silent:
+            waiting_s = max([measured.undated_waiting_s, *islice(waiting_times, len(measured.backlogs))])
+            verdict = judge(waiting_s=waiting_s, unknown_s=measured.unknown_s)
+            state = "idle" if verdict == "ok" else verdict
+        judged_jobs.append(measured._replace(job={**measured.job, "state": state}))
+    return judged_jobs
 
 
 @dataclass
@@ -47,17 +79,13 @@ class _Status:
     outdated: bool = False
 
     def at(self, now: int) -> Job:
-        """Returns the entry, with its totals and its state at a time."""
+        """Returns the entry, with its totals and its age at a time. `with_states` completes it."""
         known_lags = [source.lag for source in self.sources if source.lag is not None]
         is_lag_known = bool(known_lags) and len(known_lags) == len(self.sources)
         lag = sum(known_lags) if is_lag_known or any(known_lags) else None
         lost = sum(source.lost for source in self.sources)
         seconds = max(0, now - self.committed_at) / 1_000_000
-        has_work = bool(lag or lost or self.outdated)
-        state: str = judge(has_work=has_work, is_lag_known=is_lag_known, waiting_s=seconds)
-        if state == "ok":
-            state = "active" if seconds < BEHIND_S else "idle"
-        return asdict(self) | {"lag": lag, "lost": lost, "seconds": seconds, "state": state}
+        return asdict(self) | {"lag": lag, "lost": lost, "seconds": seconds}
 
 
 def query_status(tables: Tables, query: Query, sources: list[JobSource], now: int) -> MeasuredJob | None:

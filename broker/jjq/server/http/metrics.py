@@ -67,7 +67,7 @@ _PIPE = {
 _JOB = {
     "lost_records": "Records deleted before a Spark query read them.",
     "commit_age_seconds": "Time since the last commit of a Spark query, or the last run of a Delta export.",
-    "behind": "1 if the job has work to do, and has not committed for ten minutes.",
+    "behind": "1 if the job's work has waited for ten minutes, and it has not committed in that time.",
     "dead_total": "Dead letters.",
 }
 _JOB_LAG = {"lag_records": "Records of this store that a Spark query or Delta export has yet to commit."}

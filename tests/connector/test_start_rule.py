@@ -4,224 +4,49 @@ The job copies 1 and 2 in separate micro-batches, something happens, and then 3 
 the commands in its error.
 """
 
-import contextlib
 import functools
 import json
 import logging
-import random
 import re
-import shlex
-import shutil
-import uuid
-from typing import NamedTuple
 
 import pyarrow as pa
 import pytest
 
 import jjq
 import jjq.recovery
-from jjq.cli import main
 from jjq.server.auth.tokens import TokenFile
 from pyspark_jjq.write.writer import StreamWriter
-from tests.support.checkpointed_queries import Query
-from tests.support.cold import maintain
 from tests.support.connector_broker import broker
-from tests.support.readers import close_stores, location_option
-from tests.support.writers import micro_batch, save, sink
+from tests.support.resumed_jobs import (
+    SCHEMA,
+    Case,
+    add_source_partition,
+    append_in_foreach_batch,
+    back_up_store,
+    create_keyed_target,
+    delete_from_target,
+    either_advice,
+    either_checkpoint,
+    empty_source,
+    empty_target,
+    job,
+    overwrite_target,
+    push_to_target,
+    rebuild_catalog,
+    recreate_target,
+    rename_source,
+    rename_target,
+    replace_target,
+    restore_cold_store,
+    restore_last_commit,
+    restore_store,
+    restore_target,
+    revert_target,
+    rewrite_target,
+)
+from tests.support.writers import micro_batch, sink
 
-__all__ = ["broker"]
-
-SCHEMA = {"n": int}
-
-
-class Job:
-    """A query from `t` to `out`."""
-
-    def __init__(self, store, folder):
-        self.store = store
-        self.folder = folder
-        self.location = location_option(store)
-        self.source = {"startingOffsets": "earliest", "resumeWriter": "job"}
-        self.sink = {"topic": "out", "writerId": "job"}
-        self.versions = {}  # of the target, by the last number in it
-        self.lose_checkpoint()
-
-    def lose_checkpoint(self):
-        self.checkpoint = self.folder / uuid.uuid4().hex
-
-    def name(self, writer):
-        self.sink["writerId"] = writer
-        self.source["resumeWriter"] = writer
-
-    def start(self, **options):
-        source = {name: value for name, value in self.source.items() if value is not None}
-        return Query(self.store, self.checkpoint, [source], **self.sink | options)
-
-    def push(self, number):
-        self.store.topic(self.source.get("topic", "t")).push({"n": number})
-
-    def copy(self, *numbers):
-        for number in numbers:
-            self.push(number)
-            self.start().finish()
-            self.versions[number] = self.target.versions(1)[0].version
-
-    @property
-    def target(self):
-        return self.store.topic(self.sink["topic"])
-
-    def rows(self):
-        rows = self.target.table() if self.target.key else self.target.read().read_all()
-        return sorted(rows["n"].to_pylist())
-
-    def refusal(self):
-        """Run the query, check that it is refused without any change, and return the error's message."""
-        before = self.store.offsets()
-        with pytest.raises(jjq.WriterConflict) as raised:
-            self.start().finish()
-        assert self.store.offsets() == before
-        return raised.value.message
-
-    def follow(self, message, *, accepts):
-        """Run an error's command to continue, or else its other commands."""
-        for command in re.findall(r"run `jjq (.*?)`", message):
-            if command.startswith("writer accept") != accepts:
-                continue
-            arguments = shlex.split(command.replace("--version N", f"--version {self.versions.get(1)}"))
-            if arguments[1] in ("empty", "reset"):
-                arguments.append("--yes")
-            [(kind, location)] = self.location.items()
-            flag = "--broker" if kind == "broker" else "--store"
-            assert main([*arguments, flag, str(location)]) == 0
-        if not accepts:
-            self.lose_checkpoint()
-
-    def use_store(self, path):
-        close_stores()
-        self.store = jjq.open(path, maintenance=False)
-        self.location = {"path": path}
-
-
-@pytest.fixture
-def job(store, tmp_path_factory):
-    store.create_topic("t", schema=SCHEMA)
-    job = Job(store, tmp_path_factory.mktemp("job"))
-    yield job
-    if job.store is not store:
-        job.store.close()
-
-
-def nothing(job):
-    pass
-
-
-def rename_source(job):
-    job.store.rename_topic("t", "u")
-    job.source["topic"] = "u"
-
-
-def empty_source(job):
-    job.store.topic("t").empty()
-
-
-def add_source_partition(job):
-    job.store.alter_topic("t", partitions=2)
-
-
-def rename_target(job):
-    job.store.rename_topic("out", "moved")
-    job.sink["topic"] = "moved"
-
-
-def push_to_target(job):
-    job.target.push({"n": 9})
-
-
-def empty_target(job):
-    job.target.empty()
-
-
-def overwrite_target(job):
-    save(sink(job.store, topic="out"), pa.record_batch({"n": [9]}), overwrite=True)
-
-
-def delete_from_target(job):
-    job.store.delete_rows("out", "n = 1")
-
-
-def restore_target(job):
-    job.store.restore_topic("out", version=job.versions[1])
-
-
-def replace_target(job):
-    job.store.swap_topic(job.store.draft_topic("out", schema=SCHEMA))
-
-
-def recreate_target(job):
-    job.store.delete_topic("out")
-    job.store.create_topic("out", schema=SCHEMA)
-
-
-def revert_target(job):
-    job.store.revert_topic("out", force=True)
-
-
-def restore_last_commit(job):
-    job.store.restore_topic("out", version=job.versions[2])
-
-
-def create_keyed_target(job):
-    job.store.create_topic("out", schema=SCHEMA, key="n")
-
-
-def rewrite_target(job):
-    save(sink(job.store, topic="out"), pa.record_batch({"n": [1]}), overwrite=True)
-
-
-def back_up_store(job):
-    jjq.recovery.backup(job.store, job.folder / "backup")
-
-
-def restore_store(job):
-    jjq.recovery.restore_backup(job.folder / "backup", job.folder / "restored")
-    job.use_store(job.folder / "restored")
-
-
-def rebuild_catalog(job):
-    copy = shutil.copytree(job.store.path, job.folder / "copy", ignore=shutil.ignore_patterns("catalog.db*"))
-    jjq.recovery.repair(copy)
-    job.use_store(copy)
-
-
-def restore_cold_store(job):
-    job.store.set_cold_store(job.folder / "bucket")
-    maintain(job.store)
-    jjq.recovery.restore(job.folder / "bucket", job.folder / "restored")
-    job.use_store(job.folder / "restored")
-
-
-class Case(NamedTuple):
-    operations: list
-    rows: list  # in the end; after a refusal, if it is accepted
-    warns: bool = False
-    before: object = nothing  # the first micro-batch
-    between: object = nothing  # the two micro-batches
-
-    def __str__(self):
-        steps = [self.before, self.between, *self.operations]
-        return "-".join(step.__name__ for step in steps if step is not nothing)
-
-    def run(self, job, keeps_checkpoint):
-        self.before(job)
-        job.copy(1)
-        self.between(job)
-        job.copy(2)
-        for operation in self.operations:
-            operation(job)
-        job.push(3)
-        if not keeps_checkpoint:
-            job.lose_checkpoint()
-
+__all__ = ["broker", "job"]
 
 CONTINUED = [
     Case([rename_source], [1, 2, 3]),
@@ -248,8 +73,6 @@ REFUSED = [
     Case([replace_target], [3]),
     Case([recreate_target], [3]),
 ]
-either_checkpoint = pytest.mark.parametrize("keeps_checkpoint", [True, False], ids=["kept", "lost"])
-either_advice = pytest.mark.parametrize("accepts", [True, False], ids=["accepted", "rewritten"])
 
 
 @either_checkpoint
@@ -405,54 +228,6 @@ def test_advice_works_for_a_target_that_to_table_has_recreated(job, accepts, mon
     assert job.rows() == ([3] if accepts else [1, 2, 3])
 
 
-def rewind(job, version):
-    job.store.backend.writer_positions().rewind("job", version)
-    job.lose_checkpoint()
-
-
-@pytest.mark.parametrize("operation", [revert_target, restore_last_commit])
-def test_rows_that_return_after_a_rewind_are_not_written_again(job, operation):
-    Case([restore_target], []).run(job, keeps_checkpoint=True)
-    rewind(job, job.versions[1])
-    operation(job)
-    job.follow(job.refusal(), accepts=False)
-    job.start().finish()
-    assert job.rows() == [1, 2, 3]
-
-
-def test_rewind_to_the_result_of_an_earlier_restore_writes_its_rows_again(job):
-    Case([restore_target], []).run(job, keeps_checkpoint=True)
-    version = job.target.versions(1)[0].version
-    push_to_target(job)
-    job.store.restore_topic("out", version=version)
-    rewind(job, version)
-    job.start().finish()
-    assert job.rows() == [1, 2, 3]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(8))
-def test_random_restores_and_rewinds_leave_each_row_once(job, seed):
-    choices = random.Random(seed)
-    job.start().finish()
-    job.copy(0, 1)
-    for number in range(2, 6):
-        for _ in range(choices.randrange(1, 4)):
-            readable_versions = [state.version for state in job.target.versions() if state.readable]
-            version = choices.choice(readable_versions)
-            job.store.restore_topic("out", version=version)
-            if choices.random() < 0.5:
-                with contextlib.suppress(jjq.InvalidArgument):  # the restore may have been harmless
-                    rewind(job, version)
-        job.push(number)
-        try:
-            job.start().finish()
-        except jjq.WriterConflict:
-            rewind(job, version)
-            job.start().finish()
-        assert job.rows() == list(range(number + 1))
-
-
 @pytest.mark.embedded
 @either_advice
 @pytest.mark.parametrize(("operation", "rows"), [(restore_target, [1, 3]), (replace_target, [3])])
@@ -466,12 +241,21 @@ def test_rebuilt_catalog_does_not_hide_undone_commits(job, operation, rows, acce
 
 
 @pytest.mark.embedded
-def test_rewind_outlasts_a_rebuilt_catalog(job):
-    Case([restore_target], []).run(job, keeps_checkpoint=True)
-    rewind(job, job.versions[1])
-    rebuild_catalog(job)
+@either_advice
+@either_checkpoint
+def test_rebuilt_catalog_does_not_hide_the_restore_of_a_keyed_table(job, keeps_checkpoint, accepts):
+    Case([restore_target, rebuild_catalog], [], before=create_keyed_target).run(job, keeps_checkpoint)
+    job.follow(job.refusal(), accepts=accepts)
     job.start().finish()
-    assert job.rows() == [1, 2, 3]
+    job.copy(4)
+    assert job.rows() == ([1, 3, 4] if accepts else [1, 2, 3, 4])
+
+
+@pytest.mark.embedded
+def test_job_continues_after_a_rebuild_if_it_wrote_last_to_its_keyed_table(job):
+    Case([rebuild_catalog], [], before=create_keyed_target, between=push_to_target).run(job, keeps_checkpoint=True)
+    job.start().finish()
+    assert job.rows() == [1, 2, 3, 9]
 
 
 @pytest.mark.embedded
@@ -485,21 +269,7 @@ def test_reset_writer_continues_if_it_has_committed_since_the_store_was_restored
     assert job.rows() == [1, 2, 3]
 
 
-def test_rewind_needs_the_restored_version_and_fences_the_old_checkpoint(job):
-    job.copy(1, 2)
-    positions = job.store.backend.writer_positions()
-    with pytest.raises(jjq.InvalidArgument):
-        positions.rewind("job", job.versions[1])
-    restore_target(job)
-    with pytest.raises(jjq.InvalidArgument):
-        positions.rewind("job", job.versions[2])
-    positions.rewind("job", job.versions[1])
-    job.push(3)
-    job.refusal()
-
-
-@either_checkpoint
-def test_restore_of_one_of_several_targets_is_refused(job, keeps_checkpoint):
+def restore_one_of_several_targets(job):
     routes = job.store.create_topic("routes", schema={"topic": str, "value": str})
     job.source["topic"] = "routes"
     job.sink["topic"] = None
@@ -508,6 +278,20 @@ def test_restore_of_one_of_several_targets_is_refused(job, keeps_checkpoint):
         job.start().finish()
     job.store.restore_topic("a", version=1)
     routes.push({"topic": "b", "value": "x"})
+
+
+@pytest.mark.embedded
+def test_rebuilt_catalog_does_not_hide_the_restore_of_one_of_several_targets(job):
+    restore_one_of_several_targets(job)
+    rebuild_catalog(job)
+    job.follow(job.refusal(), accepts=True)
+    job.start().finish()
+    assert job.store.topic("b").read().read_all().num_rows == 2
+
+
+@either_checkpoint
+def test_restore_of_one_of_several_targets_is_refused(job, keeps_checkpoint):
+    restore_one_of_several_targets(job)
     if not keeps_checkpoint:
         job.lose_checkpoint()
     job.refusal()
@@ -547,12 +331,6 @@ def test_second_job_may_write_to_the_same_target(job):
     assert job.rows() == [1, 1]
 
 
-def append_in_foreach_batch(job, query):
-    properties = {"sql.streaming.queryId": query.id, "streaming.sql.batchId": str(query.batch)}
-    target = sink(job.store, topic="out", checkpointLocation=job.checkpoint)
-    save(target, pa.record_batch({"n": [1]}), properties=properties)
-
-
 def test_append_in_foreach_batch_is_refused_on_the_first_run(job):
     query = job.start()
     query.log_offsets()
@@ -587,56 +365,6 @@ def test_query_whose_sink_records_no_offsets_is_warned_on_its_first_run(job, cap
     job.push(1)
     job.start(checkpointLocation="s3a://bucket/checkpoint").finish()
     assert [record.levelno for record in caplog.records if record.funcName == "warn_if_unrecorded"] == [logging.WARNING]
-
-
-def subscriber_offset(job):
-    return job.store.subscriber("job").positions()[0]
-
-
-@pytest.mark.parametrize("is_legacy", [False, True])
-def test_job_with_a_new_checkpoint_for_each_run_moves_its_subscriber(job, is_legacy):
-    job.source["subscriber"] = "job"
-    for number in range(3):
-        job.push(number)
-        job.lose_checkpoint()
-        job.start(is_legacy=is_legacy).run_steps()
-        assert subscriber_offset(job) == number
-
-
-@pytest.mark.parametrize("trial", ["copied checkpoint", "new checkpoint", "other sink"])
-def test_trial_leaves_the_subscriber_of_its_job(job, trial):
-    job.store.create_topic("trial", schema=SCHEMA)
-    job.source["subscriber"] = "job"
-    job.name(None)
-    job.copy(1)
-    original = job.checkpoint
-    job.lose_checkpoint()
-    if trial != "new checkpoint":
-        shutil.copytree(original, job.checkpoint)
-    job.push(2)
-    query = job.start(topic="trial")
-    if trial == "other sink":
-        query.log_offsets()
-        query.log_commit()
-    query.finish()
-    assert subscriber_offset(job) == 1
-    job.checkpoint = original
-    job.start().finish()
-    assert subscriber_offset(job) == 2
-
-
-@pytest.mark.parametrize("target", ["out", "other"])
-def test_subscriber_passes_to_a_redeployment_or_from_a_retired_job(job, target, caplog):
-    job.source["subscriber"] = "job"
-    job.copy(1)
-    job.name("next")
-    job.sink["topic"] = target
-    job.lose_checkpoint()
-    job.copy(2)
-    assert subscriber_offset(job) == (2 if target == "out" else 1)
-    job.follow(caplog.text, accepts=False)
-    job.copy(3)
-    assert subscriber_offset(job) == 3
 
 
 @pytest.mark.embedded

@@ -68,6 +68,12 @@ class Query:
         self._save(f"commits/{self.batch}", "v1")
         self.batch += 1
 
+    def report_finished(self):
+        """Report the last micro-batch, as the adapter does for foreachBatch before the next trigger."""
+        source_offsets = [json.dumps(start) for start in self._starts()]
+        for reader in self._readers:
+            reader.report_finished(self.id, str(self.checkpoint), source_offsets)
+
     def run_steps(self, count=None):
         """Run the first steps of a micro-batch, or all of them. Returns False if there is nothing to read."""
         return all(getattr(self, step)() is not False for step in STEPS[:count])

@@ -7,14 +7,18 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from jjq.access.stage import CommitRequest
+from jjq.api.topic import Topic
 from jjq.api.writer_positions import Removal, SubscriberOwner
 from jjq.base.checks import check_int
 from jjq.catalog.writers import KEPT_BATCHES, BatchRecord, remembered_batches, writer_lookup
+from jjq.engine.jobs.queries import finished_offsets
 from jjq.engine.resuming import acceptances
 from jjq.engine.resuming.subscriber_owners import find_owners
 from jjq.engine.resuming.target_history import TargetHistory
+from jjq.engine.topic_log import open_topic
+from jjq.engine.version_contents import have_same_rows
 from jjq.engine.write import staging
-from jjq.errors import InvalidArgument
+from jjq.errors import DataLoss, InvalidArgument
 from jjq.history.undone_commits import TableState, find_undo
 from jjq.model import check_name
 from jjq.storage.context import Context
@@ -41,9 +45,16 @@ class EnginePositions:
             raise _cannot_rewind(
                 writer_id, f"its commits do not record a target's version. {_start_over_advice(writer_id)}"
             )
+        if last_commit.query.changed_target:
+            raise _cannot_rewind(
+                writer_id, f"the catalog was rebuilt after its target had changed. {_start_over_advice(writer_id)}"
+            )
         target = last_commit.query.info.targets[0]
         states = TargetHistory(self._context, target).states(last_commit)
-        _check_rolled_back(last_commit, states, version)
+        topic_row = self._context.catalog.topic_by_id(states[-1].topic_id) if states else None
+        if topic_row is None:
+            raise _cannot_rewind(writer_id, f"its target's versions are gone. {_start_over_advice(writer_id)}")
+        _check_rolled_back(open_topic(self._context, topic_row), batches, states, version)
         source_offsets = _source_offsets_at(batches, states, version)
         number = last_commit.last_batch + 1
         restored_target = replace(target, id=states[-1].topic_id)
@@ -66,16 +77,19 @@ class EnginePositions:
     def owners(self, subscribers: Sequence[str]) -> list[SubscriberOwner]:
         owners: dict[str, SubscriberOwner] = {}
         for subscriber, record in find_owners(self._context, subscribers).items():
-            if not record.query.is_sink:  # foreachBatch need not commit each micro-batch
-                continue
             if record.writer not in owners:
-                owners[record.writer] = SubscriberOwner(record.writer, [], record.query.info.sources)
+                source_offsets = finished_offsets(self._context.catalog.driver, record)
+                sources = replace(record.query.info, source_offsets=source_offsets).sources
+                owners[record.writer] = SubscriberOwner(record.writer, [], sources)
             owners[record.writer].subscribers.append(subscriber)
         return list(owners.values())
 
 
-def _check_rolled_back(last_commit: BatchRecord, states: Sequence[TableState], version: int) -> None:
-    """Raise InvalidArgument unless the target may have returned to this version since the writer's last commit."""
+def _check_rolled_back(
+    topic: Topic, batches: Sequence[BatchRecord], states: Sequence[TableState], version: int
+) -> None:
+    """Raise InvalidArgument unless the target has returned to this version since the writer's last commit."""
+    last_commit = batches[-1]
     assert last_commit.target_version is not None
     undo = find_undo(states, last_commit.target_version)
     if undo is None:
@@ -84,11 +98,26 @@ def _check_rolled_back(last_commit: BatchRecord, states: Sequence[TableState], v
             "no restore has removed its rows since its last commit or rewind; run `jjq topic restore` first",
         )
     earlier_versions = [state.version for state in states if state.version < undo.state.version]
-    if version not in (undo.matching_versions or earlier_versions):
+    has_returned = version in (undo.matching_versions or earlier_versions)
+    if has_returned and (topic.key or not _have_same_offsets(batches, states, undo.matching_versions)):
+        try:
+            has_returned = have_same_rows(topic, version, undo.state.version)
+        except DataLoss as error:
+            reason = f"version {version} can no longer be compared with the restored rows"
+            raise _cannot_rewind(last_commit.writer, f"{reason}. {_start_over_advice(last_commit.writer)}") from error
+    if not has_returned:
         raise _cannot_rewind(
             last_commit.writer,
             f"its target has not returned to version {version}; `jjq topic versions` lists the versions",
         )
+
+
+def _have_same_offsets(batches: Sequence[BatchRecord], states: Sequence[TableState], versions: Sequence[int]) -> bool:
+    """Return whether a rewind to any of these versions has the same result, so that their rows need no comparison."""
+    try:
+        return len(versions) == 1 or len({_source_offsets_at(batches, states, version) for version in versions}) == 1
+    except InvalidArgument:
+        return False
 
 
 def _source_offsets_at(batches: Sequence[BatchRecord], states: Sequence[TableState], version: int) -> tuple[str, ...]:

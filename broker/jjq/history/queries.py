@@ -86,6 +86,7 @@ class QueryRecord:
     subscribers: tuple[str, ...] = ()  # those of the sources; the store keeps the ones that the writer owns
     target_version: int | None = None  # the last version of the query's only target before this commit
     former_writer: str = ""  # the writer that the query had before its writerId changed
+    changed_target: str = ""  # set by a rebuild of the catalog: a target that may have been restored since
 
     def to_text(self) -> str:
         """Return printable JSON without spaces."""
@@ -109,6 +110,7 @@ class QueryRecord:
                 subscribers=_check_strings(values.get("subscribers", ())),
                 target_version=_check_optional(values.get("target_version"), int),
                 former_writer=_check_type(values.get("former_writer", ""), str),
+                changed_target=_check_type(values.get("changed_target", ""), str),
                 is_to_table=_check_type(values.get("is_to_table", False), bool),
             )
         except (ValueError, LookupError, TypeError, RecursionError):

@@ -46,11 +46,12 @@ from jjq.directory.repair.catalog_rows import (
 )
 from jjq.directory.repair.consumers import restore_consumers
 from jjq.directory.repair.names import assign_names
+from jjq.directory.repair.writer_targets import RebuiltTable, flag_changed_target
 from jjq.errors import SchemaMismatch
 from jjq.format.codec import NO_TS, stream_head
 from jjq.format.sealed import file_crc
 from jjq.history.epochs import epoch_s
-from jjq.model import Segment, TableSnapshot, TopicRow, WriterInfo
+from jjq.model import Segment, TableSnapshot, TopicRow, WriterInfo, is_hidden
 from jjq.reports import LostRange, RepairReport
 from jjq.scans.history import emptied_at
 from jjq.storage.reader import LOST
@@ -85,6 +86,7 @@ class Rebuild:
         self._candidates: dict[PartitionId, list[Candidate]] = {}
         self._garbage: list[str] = []
         self._base_snapshots: list[TableSnapshot] = []
+        self._appended_at: dict[str, int] = {}  # by topic ID
 
     def into(self, catalog: Catalog) -> None:
         """Fills a new, empty catalog."""
@@ -359,6 +361,7 @@ class Rebuild:
                 f"partition {partition} of topic {topic.row.name!r} has no base; the rows set before offset {start} are lost"
             )
         chain = build_chain(candidates, start, lambda candidate: self._exists(directory, candidate.segment))
+        self._record_last_append(topic, chain, snapshot)
         end = chain[-1].segment.end if chain else start
         if offset_range is not None and offset_range[1] > end:
             chain.append(lost_candidate(end, offset_range[1]))
@@ -426,6 +429,14 @@ class Rebuild:
             self._root.glob(f"{layout.QUARANTINE}/*/{layout.partition_key(*partition_id)}/{file_id}{layout.STREAM}")
         )
 
+    def _record_last_append(
+        self, topic: RecoveredTopic, chain: Sequence[Candidate], base_snapshot: TableSnapshot | None
+    ) -> None:
+        times = [candidate.segment.appended_at for candidate in chain]
+        if not chain and base_snapshot is not None:
+            times.append(base_snapshot.created_at)
+        self._appended_at[topic.row.id] = max([self._appended_at.get(topic.row.id, 0), *times])
+
     def _build_segment_rows(self, chain: Sequence[Candidate], version: int) -> list[Segment]:
         rows: list[Segment] = []
         for candidate in chain:
@@ -478,7 +489,15 @@ class Rebuild:
                 batches[writer_id] = {}
             writers[writer_id] = WriterInfo(writer_id, query, batch, manifest.at)
             batches[writer_id][batch] = KnownBatch(manifest.positions, manifest.topic_ids, manifest.run_id)
+        tables = {
+            topic.row.origin: RebuiltTable(topic.row, self._appended_at[topic.row.id])
+            for topic in self._topics.values()
+            if not is_hidden(topic.row.name)
+        }
         for writer in writers.values():
+            last_batch = batches[writer.id].get(writer.last_batch)
+            if last_batch is not None:
+                batches[writer.id][writer.last_batch] = flag_changed_target(last_batch, writer.updated_at, tables)
             restore_writer(catalog, writer, batches[writer.id])
 
     def _restore_consumers(self, catalog: Catalog) -> None:

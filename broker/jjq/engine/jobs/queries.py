@@ -75,6 +75,18 @@ def _with_shared_progress(queries: list[Query]) -> list[Query]:
     return shared
 
 
+def finished_offsets(driver: Driver, last_commit: BatchRecord) -> tuple[str, ...]:
+    """Returns how far one writer's query has come, including the micro-batches in which foreachBatch skipped it."""
+    if last_commit.query.is_sink or last_commit.query_id is None:
+        return last_commit.query.info.source_offsets
+    batches = last_batches(driver, last_commit.query_id)
+    siblings = [batch for batch in batches if not _may_be_trial(batch.query, last_commit.query)]
+    last_write = max(siblings, key=lambda batch: batch.updated_at, default=last_commit)
+    committed = QueryProgress(last_write.updated_at, last_write.query.info.source_offsets)
+    reported = JobListCatalog(driver).progress(last_write.writer)
+    return max(committed, reported or committed).source_offsets
+
+
 def _may_be_trial(record: QueryRecord, original: QueryRecord) -> bool:
     """A copied checkpoint has the query's ID and newer writers. One that moves to another machine keeps its writers."""
     return record.checkpoint != original.checkpoint and record.started_at > original.started_at

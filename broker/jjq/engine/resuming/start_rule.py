@@ -225,6 +225,13 @@ def _undone_commits(context: Context, batch: MicroBatch, last: BatchRecord) -> _
             alternative,
             max(TargetHistory(context, target).named_at() for target in batch.query.info.targets),
         )
+    if last.query.changed_target:
+        return _Refusal(
+            f"has committed rows to topic {last.query.changed_target!r}, which has changed since, and the rebuilt "
+            "catalog cannot rule out a restore",
+            _start_over(batch),
+            "continue with the rows that it has now",
+        )
     # Rows that name their topics may leave out any target, and a later commit would no longer see what happened to it.
     targets = batch.query.info.targets if last.run.topic_id else last.query.info.targets
     if len(targets) > 1:

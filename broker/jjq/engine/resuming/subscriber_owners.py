@@ -29,7 +29,8 @@ def find_owners(context: Context, subscribers: Sequence[str]) -> dict[str, Batch
 
 
 def _is_retired(context: Context, record: BatchRecord) -> bool:
-    return context.catalog.meta(Meta.UNLISTED.key(record.writer)) == str(record.updated_at)
+    retired_after = int(context.catalog.meta(Meta.UNLISTED.key(record.writer)) or 0)
+    return retired_after >= record.updated_at  # in foreachBatch, another writer of the query may have written last
 
 
 def granted_subscribers(context: Context, writer: str, query: QueryRecord) -> tuple[str, ...]:

@@ -1,0 +1,101 @@
+"""A job's subscriber follows that job, and no trial."""
+
+import shutil
+
+import pytest
+
+from tests.support.resumed_jobs import SCHEMA, append_in_foreach_batch, job
+
+__all__ = ["job"]
+
+
+def subscriber_offset(job):
+    return job.store.subscriber("job").positions()[0]
+
+
+@pytest.mark.parametrize("is_legacy", [False, True])
+def test_job_with_a_new_checkpoint_for_each_run_moves_its_subscriber(job, is_legacy):
+    job.source["subscriber"] = "job"
+    for number in range(3):
+        job.push(number)
+        job.lose_checkpoint()
+        job.start(is_legacy=is_legacy).run_steps()
+        assert subscriber_offset(job) == number
+
+
+@pytest.mark.parametrize("trial", ["copied checkpoint", "new checkpoint", "other sink"])
+def test_trial_leaves_the_subscriber_of_its_job(job, trial):
+    job.store.create_topic("trial", schema=SCHEMA)
+    job.source["subscriber"] = "job"
+    job.name(None)
+    job.copy(1)
+    original = job.checkpoint
+    job.lose_checkpoint()
+    if trial != "new checkpoint":
+        shutil.copytree(original, job.checkpoint)
+    job.push(2)
+    query = job.start(topic="trial")
+    if trial == "other sink":
+        query.log_offsets()
+        query.log_commit()
+    query.finish()
+    assert subscriber_offset(job) == 1
+    job.checkpoint = original
+    job.start().finish()
+    assert subscriber_offset(job) == 2
+
+
+def run_foreach_batch(job, topics):
+    """Run a micro-batch whose function appends to these topics, and then an idle trigger."""
+    query = job.start()
+    query.log_offsets()
+    for topic in topics:
+        append_in_foreach_batch(job, query, topic)
+    query.log_commit()
+    query.report_finished()
+    query.log_offsets()
+
+
+@pytest.mark.parametrize("trial_topics", [["trial"], []])
+@pytest.mark.parametrize("next_topics", [["out"], ["rare"], []])
+def test_subscriber_follows_its_foreach_batch_job_but_not_a_trial(job, trial_topics, next_topics):
+    job.source["subscriber"] = "job"
+    job.name(None)
+    job.push(1)
+    run_foreach_batch(job, ["out"])
+    original = job.checkpoint
+    job.lose_checkpoint()
+    shutil.copytree(original, job.checkpoint)
+    job.push(2)
+    run_foreach_batch(job, trial_topics)
+    assert subscriber_offset(job) == 1
+    job.checkpoint = original
+    run_foreach_batch(job, next_topics)
+    assert subscriber_offset(job) == 2
+
+
+def test_subscriber_passes_from_a_retired_foreach_batch_job_with_two_targets(job, caplog):
+    job.source["subscriber"] = "job"
+    job.name(None)
+    job.push(1)
+    run_foreach_batch(job, ["first", "second"])
+    job.lose_checkpoint()
+    job.copy(2)
+    assert subscriber_offset(job) == 1
+    job.follow(caplog.text, accepts=False)
+    job.copy(3)
+    assert subscriber_offset(job) == 3
+
+
+@pytest.mark.parametrize("target", ["out", "other"])
+def test_subscriber_passes_to_a_redeployment_or_from_a_retired_job(job, target, caplog):
+    job.source["subscriber"] = "job"
+    job.copy(1)
+    job.name("next")
+    job.sink["topic"] = target
+    job.lose_checkpoint()
+    job.copy(2)
+    assert subscriber_offset(job) == (2 if target == "out" else 1)
+    job.follow(caplog.text, accepts=False)
+    job.copy(3)
+    assert subscriber_offset(job) == 3

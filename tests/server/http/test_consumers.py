@@ -190,11 +190,12 @@ def test_lists_omit_items_deleted_during_the_request(
     module = {"subscribers": subscribers, "channels": channels}[kind]
     describe = module._described
 
-    def last(each: Any) -> dict[str, Any]:
-        if each.name == "a":
+    def last(*arguments: Any) -> dict[str, Any]:
+        consumer = arguments[-1]
+        if consumer.name == "a":
             front.store.delete_subscriber("b")
             front.store.delete_channel("t", "b")
-        return describe(each)
+        return describe(*arguments)
 
     monkeypatch.setattr(module, "_described", last)
     assert [each["name"] for each in front.json("GET", f"/api/{kind}")[kind]] == ["a"]

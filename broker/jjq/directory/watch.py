@@ -15,7 +15,7 @@ from pathlib import Path
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow
 from jjq.directory import layout
-from jjq.directory.log.active import AppendObserver
+from jjq.directory.log.observers import AppendObserver
 from jjq.directory.source import DirectorySource, active_segment
 from jjq.errors import JjqError
 from jjq.format.codec import CLOSE, iter_entries

@@ -15,7 +15,6 @@ from typing import Protocol, TypeVar
 import pyarrow as pa
 
 from jjq.base.background import overlapped
-from jjq.base.checks import counted
 from jjq.catalog.commit_times import pending_at
 from jjq.errors import DamagedSegment, DataLoss, InvalidArgument
 from jjq.filters.probe import Probe
@@ -27,19 +26,18 @@ from jjq.format.statistics import Bounds, Test
 from jjq.format.stream import StreamReader
 from jjq.format.type_index import Matcher
 from jjq.model import PartitionOffsets, Segment, SegmentInfo, Slice
-from jjq.storage.batch_size import estimate_bytes
 from jjq.storage.bucket.object_store import ObjectStore
 from jjq.storage.bucket.reader import SLICES_AHEAD, ColdReader, OpenFile, read_ahead
-from jjq.storage.contracts import Coverage, OffsetRange, Storage, StreamRange
+from jjq.storage.contracts import Coverage, OffsetRange, Storage
 from jjq.storage.file_statistics import FileStatistics, for_each_file, narrow
+from jjq.storage.loss_errors import missing_records_error, reassigned_offsets_error
 from jjq.storage.pinned import PinnedState
 from jjq.storage.probing import matching
+from jjq.storage.remote_streams import fetch_remote_streams
 from jjq.storage.segment_infos import describe
 from jjq.storage.upkeep import Batches
 
 LOST = "lost"  # the segment kind for records that repair could not recover
-_FETCH_BYTES = 8 << 20  # of streams that one read fetches together
-_FETCH_RANGES = 1024
 
 File = TypeVar("File", SealedReader, StreamReader)
 
@@ -235,9 +233,8 @@ class LogReader:
         offset_range = OffsetRange(partition, start, end)
         coverage = None if self._pinned is None else self._pinned.cover(offset_range)
         if coverage is None or end > coverage.offsets.end:
-            return self.origin._slices(
-                offset_range, self.source.cover((offset_range,))[0], lineage, skip_lost, self._cold
-            )
+            (coverage,) = self.source.cover((offset_range,))
+            return self.origin._slices(offset_range, coverage, lineage, skip_lost, self._cold)
         return self._slices(offset_range, coverage, lineage, skip_lost, self._cold)
 
     def _slices(
@@ -255,15 +252,7 @@ class LogReader:
             and (offsets.lineage > lineage or end > offsets.end)
             and (reused_from := self.check_lineage(partition, end, lineage)) is not None
         ):
-            raise DataLoss(
-                f"partition {partition} of topic {self.topic!r} lost its end in a power cut or failover: offsets from {reused_from} on "
-                f"were reassigned after [{start}, {end}) was planned",
-                topic=self.topic,
-                partition=partition,
-                asked=start,
-                earliest=reused_from,
-                lost=end - max(start, reused_from),
-            )
+            raise reassigned_offsets_error(self.topic, partition, start, end, reused_from)
         if start < offsets.start:
             if not skip_lost:
                 raise self.lost(partition, start, offsets.start, end)
@@ -414,16 +403,7 @@ class LogReader:
         return offset
 
     def lost(self, partition: int, asked: int, earliest: int, end: int) -> DataLoss:
-        lost_count = min(earliest, end) - asked
-        return DataLoss(
-            f"partition {partition} of topic {self.topic!r}: offset {asked} was asked for, the earliest left is "
-            f"{earliest}; {counted(lost_count, 'record is gone', 'records are gone')}",
-            topic=self.topic,
-            partition=partition,
-            asked=asked,
-            earliest=earliest,
-            lost=lost_count,
-        )
+        return missing_records_error(self.topic, partition, asked, earliest, end)
 
     def read(
         self,
@@ -445,7 +425,8 @@ class LogReader:
             read_cache = cache or self._cache
             plan = self._plan_missing_segments(slices)
             files = read_ahead(plan, reader._opener(plan, read_cache), lambda f: columns_of(f.schema, user, metadata))
-            for (log_slice, file), stream in zip(files, self._fetch_remote_streams(plan), strict=True):
+            streams = fetch_remote_streams(self.source, self.topic_id, self._pinned, plan)
+            for (log_slice, file), stream in zip(files, streams, strict=True):
                 scan = functools.partial(
                     reader._open_and_scan, log_slice, user, metadata, read_cache, file, target_bytes
                 )
@@ -482,31 +463,6 @@ class LogReader:
                 else [log_slice]
             )
         return plan
-
-    def _fetch_remote_streams(self, slices: Sequence[Slice]) -> Iterator[Batches | None]:
-        """The batches of each slice that is in a remote stream. They are fetched with those of the following slices."""
-        bulk = self.source.bulk
-        if bulk is None:
-            yield from (None for _ in slices)
-            return
-        streams = {} if self._pinned is None else self._pinned.streams
-        ranges = [
-            StreamRange(part.segment, part.start, part.end) if part.segment and part.segment.kind == "arrows" else None
-            for part in slices
-        ]
-        for index, current_range in enumerate(ranges):
-            if current_range is not None and current_range not in streams:
-                group: list[StreamRange] = []
-                budget_bytes = _FETCH_BYTES
-                for next_range in ranges[index : index + _FETCH_RANGES]:
-                    if next_range is not None and next_range not in streams:
-                        budget_bytes -= estimate_bytes(*next_range)
-                        if budget_bytes < 0 and group:
-                            break
-                        group.append(next_range)
-                requests = [(self.topic_id, stream_range) for stream_range in group]
-                streams.update(zip(group, bulk.scan(requests), strict=True))
-            yield None if current_range is None else streams.pop(current_range)
 
     def _opener(self, slices: Sequence[Slice], cache: SegmentCache) -> OpenFile:
         for version in {

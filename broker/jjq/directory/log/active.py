@@ -9,12 +9,13 @@ import contextlib
 import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import pyarrow as pa
 
 from jjq.base.blocking import before_blocking
 from jjq.directory.log import last_write
+from jjq.directory.log.observers import AppendObserver
 from jjq.directory.log.rounds import Steps, run
 from jjq.errors import DamagedSegment
 from jjq.format import codec as fmt
@@ -49,19 +50,6 @@ MIN_PREALLOCATED_PUSHES = 8  # preallocating for fewer pushes does not pay
 _CATCH_UP_BYTES = 64 * ENTRY_SIZE  # more than other processes usually add while one waits for the lock
 
 EntriesCallback = Callable[[int, list[bytes]], None]  # receives an index position and the entries for it
-
-
-class AppendObserver(Protocol):
-    """Takes this process's appends to its live consumers. Writers call it under the partition lock."""
-
-    def expect(self, uuid: str, end: int, index_size: int) -> bool:
-        """The index, which ends at offset `end`, is about to grow to this size. Returns whether to call `appended`."""
-
-    def appended(self, uuid: str, entries: bytes, data: bytes) -> None:
-        """These index entries have made the messages in `data` visible."""
-
-    def missed(self) -> None:
-        """The index may have grown by records that were not handed over."""
 
 
 def _preallocation(start: int, length: int) -> bytes:

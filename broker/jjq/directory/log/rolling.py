@@ -20,7 +20,8 @@ from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow
 from jjq.directory.log import linking
-from jjq.directory.log.active import LARGE_BYTES, ActiveFile, AppendObserver
+from jjq.directory.log.active import LARGE_BYTES, ActiveFile
+from jjq.directory.log.observers import AppendObserver
 from jjq.directory.log.peer_sync import END_ROUND, PeerSync
 from jjq.directory.log.producers import Producers
 from jjq.directory.log.recovery import copy_intact, lacks_entries, survey, truncated_index, unindexed_write

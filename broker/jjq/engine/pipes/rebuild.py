@@ -37,6 +37,7 @@ from jjq.engine.swaps import swap
 from jjq.engine.swaps.correction_drafts import reuses_offsets, start_at, used_end_offsets
 from jjq.engine.swaps.drafts import fill
 from jjq.engine.swaps.hidden_topics import draft_name
+from jjq.engine.swaps.topic_users import check_unused
 from jjq.engine.topic_log import open_topic
 from jjq.engine.write import objects
 from jjq.engine.write.staging import EngineStage
@@ -66,7 +67,7 @@ def begin(context: Context, pipe: PipeRow, changes: dict[str, Any], accept_loss:
     dead_letter = str(settings.dead_letter)
     targets.check_settings(context, settings, replacing=True)
     for name in (settings.target, dead_letter):
-        swap.check_unused(context, name, pipes=[pipe.id])
+        check_unused(context, name, pipes=[pipe.id])
     warnings = _check_not_redacted(context, pipe, accept_loss)
     notes = add_warnings({}, warnings)
     if not accept_loss:

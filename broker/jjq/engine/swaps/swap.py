@@ -18,9 +18,9 @@ import pyarrow as pa
 from jjq.access.read_point import inherit_redaction_time
 from jjq.access.stage import CommitRequest
 from jjq.catalog import continuations, renames, versions
-from jjq.catalog.pipes import PipeRow, inherit_positions
+from jjq.catalog.pipes import inherit_positions
 from jjq.catalog.removal_times import record_removal
-from jjq.catalog.rows import Driver, Statements, topic_row, update_topic
+from jjq.catalog.rows import Statements, topic_row, update_topic
 from jjq.catalog.transactions import check_committable
 from jjq.catalog.views import check_no_view
 from jjq.catalog.writers import add_batch, known_batch
@@ -47,6 +47,7 @@ from jjq.engine.swaps.correction_drafts import (
 from jjq.engine.swaps.drafts import OpenTopic, staged_for
 from jjq.engine.swaps.hidden_topics import draft_to_swap, earlier_name, erase_after_rename
 from jjq.engine.swaps.swap_state import SwapState, check_state
+from jjq.engine.swaps.topic_users import check_unused, check_users
 from jjq.engine.write import objects, staging
 from jjq.engine.write.repeats import check_swap_in_effect, find_repeat
 from jjq.errors import (
@@ -55,7 +56,6 @@ from jjq.errors import (
     JjqError,
     TopicDeleted,
     TopicExists,
-    TopicInUse,
     TopicNotFound,
 )
 from jjq.history.continuation import CORRECT, Continuation, successor_id
@@ -398,7 +398,7 @@ def _move(
                 for name in moves.values() - topics_by_name.keys():
                     check_no_view(tx, name)
                 switching_subscribers = {
-                    name: _check_unused(
+                    name: check_users(
                         tx, topics_by_name[name], pipes, is_rename=label is None, continues=handover is not None
                     )
                     for name in moves
@@ -580,44 +580,6 @@ def _record_changed_settings(old_topic: TopicRow, new_topic: TopicRow) -> TopicR
         old_topic.swap, (name for name in new_settings if old_settings[name] != new_settings[name])
     )
     return replace(new_topic, config=new_topic.config | {SWAP: state.stored()})
-
-
-def check_unused(context: Context, name: str, *, pipes: Collection[str] = ()) -> None:
-    """Raises TopicInUse if the topic has subscribers, channels, groups, or pipes other than those with these IDs."""
-    if (row := context.catalog.topic(name)) is not None:
-        _check_unused(context.catalog.driver, row, pipes)
-
-
-def _check_unused(
-    reads: Statements | Driver,
-    row: TopicRow,
-    pipes: Collection[str],
-    *,
-    is_rename: bool = False,
-    continues: bool = False,
-) -> list[str]:
-    """Returns the names of the subscribers that switch to a replacement instead of blocking it."""
-    if is_hidden(row.name):
-        return []
-    user_rows = reads.rows("topic_users", topic_id=row.id, name=row.name)
-    switching_subscribers = [name for kind, name in user_rows if kind == "switching"]
-    if continues:
-        return switching_subscribers
-    users = [f"{kind} {name!r}" for kind, name in user_rows if kind != "switching"]
-    users += [f"subscriber {name!r}" for name in switching_subscribers if is_rename]
-    for pipe in (PipeRow(*columns) for columns in reads.rows("pipes")):
-        settings = pipe.settings
-        if pipe.id not in pipes and row.name in (settings.source, settings.target, settings.dead_letter):
-            users.append(f"pipe {pipe.name!r}")
-    if users:
-        raise TopicInUse(
-            f"topic {row.name!r} cannot be replaced or renamed while it is used by {', '.join(users)}; write to a "
-            f"topic with another name, or first delete {'them' if users[1:] else 'that'}, which loses the positions "
-            "reached in the topic",
-            topic=row.name,
-            users=users,
-        )
-    return switching_subscribers
 
 
 def _check_not_ephemeral(name: str, *settings: Mapping[str, Any]) -> None:

@@ -1,0 +1,18 @@
+"""The interface through which a writer passes its appends to live consumers."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+
+class AppendObserver(Protocol):
+    """Takes this process's appends to its live consumers. Writers call it under the partition lock."""
+
+    def expect(self, uuid: str, end: int, index_size: int) -> bool:
+        """The index, which ends at offset `end`, is about to grow to this size. Returns whether to call `appended`."""
+
+    def appended(self, uuid: str, entries: bytes, data: bytes) -> None:
+        """These index entries have made the messages in `data` visible."""
+
+    def missed(self) -> None:
+        """The index may have grown by records that were not handed over."""

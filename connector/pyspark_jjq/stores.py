@@ -83,6 +83,17 @@ def open_store(path: str, *, create: bool = False) -> Store:
     return _cache_store(key, store_identity(path), store)
 
 
+def has_store_id(path: str, store_id: str | None) -> bool:
+    """Return whether a location has this store. A match with a cached shared store costs no round trip."""
+    cache_entry = store_cache.find(path.full) if isinstance(path, SharedUrl) else None
+    if cache_entry is not None and cache_entry.store.id == store_id:
+        return True
+    try:
+        return open_store(path).id == store_id
+    except StoreNotFound:
+        return False
+
+
 def _cache_store(key: Hashable, identity: object, store: Store) -> Store:
     cached_store = store_cache.add(key, identity, store)
     freeze_gc.cache_clear()  # opening a store imports its backend

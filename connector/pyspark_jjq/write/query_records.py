@@ -11,11 +11,11 @@ from dataclasses import replace
 from pyspark import TaskContext
 from pyspark.sql import SparkSession
 
-from jjq import InvalidArgument, JjqError, StagedFile, Store, StoreNotFound, Topic, WriterConflict
+from jjq import InvalidArgument, JjqError, StagedFile, Store, Topic, WriterConflict
 from jjq.integration import QueryInfo, QueryRecord, RunId, WrittenTopic, topics_in, unselected_in
 from pyspark_jjq.options.parse import SinkOptions
 from pyspark_jjq.resume_marks import JobOptions, job_options_in, mark_in, position_in
-from pyspark_jjq.stores import find_topic, open_store
+from pyspark_jjq.stores import find_topic, has_store_id, open_store
 from pyspark_jjq.write.checkpoints import LoggedBatch, read_in_session
 from pyspark_jjq.write.identity import numbered_writer
 
@@ -62,8 +62,7 @@ def describe(
     record = QueryRecord(info, is_sink, logged_batch.location, logged_batch.has_state)
     resume_marks = [mark for mark in map(mark_in, logged_batch.offsets) if mark is not None]
     jobs = [job for job in map(job_options_in, logged_batch.offsets) if job is not None]
-    store_id = _store_id(options.path) if jobs else None
-    subscribers = tuple(name for job in jobs if job.store == store_id for name in job.subscribers)
+    subscribers = tuple(name for job in jobs if has_store_id(options.path, job.store) for name in job.subscribers)
     record = replace(record, subscribers=subscribers)
     resuming_jobs = [job for job in jobs if job.writer is not None]
     if not resuming_jobs:
@@ -123,16 +122,9 @@ def _find_resume_obstacle(jobs: list[JobOptions], record: QueryRecord, options: 
     for job in jobs:
         if job.writer != options.writer_id:
             return f"is {job.writer!r}, but the sink's writerId is {options.writer_id!r}; give both the same name"
-        if job.store != _store_id(options.path):
+        if not has_store_id(options.path, job.store):
             return f"looks for the writer in the source's store, but this query writes to another; remove the option. {_MANUAL_RESUME_ADVICE}"
     return None
-
-
-def _store_id(path: str) -> str | None:
-    try:
-        return open_store(path).id
-    except StoreNotFound:  # the first commit would create it
-        return None
 
 
 @functools.lru_cache(1024)

@@ -95,9 +95,13 @@ final class Host {
 
   static void checkRunning(SparkEnv context) {
     if (context == null || context.isStopped()) {
-      throw new IllegalStateException("the Spark context has stopped, which ends jjq's reads and writes; call query.stop()"
-          + " before spark.stop(). A stream resumes from its checkpoint in a new session");
+      throw stoppedError();
     }
+  }
+
+  static IllegalStateException stoppedError() {
+    return new IllegalStateException("the Spark context has stopped, which ends jjq's reads and writes; call query.stop()"
+        + " before spark.stop(). A stream resumes from its checkpoint in a new session");
   }
 
   private Host(String key) {

@@ -19,7 +19,7 @@ final class RunningQuery {
 
   /** Returns null outside a streaming query. */
   static Object current() {
-    SparkSession session = SparkSession.active();
+    SparkSession session = activeSession();
     String id = session.sparkContext().getLocalProperty("sql.streaming.queryId");
     return id == null ? null : session.sharedState().activeStreamingQueries().get(UUID.fromString(id));
   }
@@ -38,7 +38,7 @@ final class RunningQuery {
   }
 
   static long batch() {
-    String batch = SparkSession.active().sparkContext().getLocalProperty("streaming.sql.batchId");
+    String batch = activeSession().sparkContext().getLocalProperty("streaming.sql.batchId");
     return batch == null ? 0L : Long.parseLong(batch);
   }
 
@@ -85,7 +85,7 @@ final class RunningQuery {
 
   /** Adds the output mode, the checkpoint and the micro-batch's entry in the offset log, if a streaming query makes the write. */
   static void describe(ObjectNode arguments) {
-    SparkSession session = SparkSession.active();
+    SparkSession session = activeSession();
     String batch = session.sparkContext().getLocalProperty("streaming.sql.batchId");
     Object query = current();
     if (query == null) {
@@ -107,7 +107,7 @@ final class RunningQuery {
       return false;
     }
     Path state = new Path(checkpoint(query), "state");
-    return state.getFileSystem(SparkSession.active().sessionState().newHadoopConf()).exists(state);
+    return state.getFileSystem(activeSession().sessionState().newHadoopConf()).exists(state);
   }
 
   static String checkpoint(Object query) {
@@ -128,6 +128,15 @@ final class RunningQuery {
       return query.getClass().getMethod(name).invoke(query);
     } catch (ReflectiveOperationException error) {
       throw Call.unsupported(error);
+    }
+  }
+
+  /** Spark reports an internal error if a query still polls after its context has stopped. */
+  private static SparkSession activeSession() {
+    try {
+      return SparkSession.active();
+    } catch (Exception noSession) {
+      throw Host.stoppedError();
     }
   }
 }

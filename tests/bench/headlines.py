@@ -30,9 +30,18 @@ HEADLINES = {
         Headline("Read 100-byte values", "kafka-source", "Spark batch read, 100 B"),
         Headline("Write 1 KB values", "kafka-sink", ".* 1 KB", ".*large batches"),
     ),
+    "Enriching a stream from five million keys, against Spark's join": (
+        Headline("A micro-batch of 2,000 rows, with lookup", "spark-enrich", "5,000,000 keys, .* 2,000 rows"),
+    ),
     "Spark SQL, against Delta Lake": (
         Headline("GROUP BY on 4 million rows", "delta-queries", "group by"),
         Headline("UPDATE of all 10 million rows", "delta-update", "UPDATE"),
+    ),
+    "Lookups among two million keys, against PostgreSQL": (
+        Headline("1,000 keys at once, embedded", "lookups", "get_many .* embedded"),
+        Headline("The same through a broker", "lookups", "get_many .* broker"),
+        Headline("One key, embedded", "lookups", "get among .* embedded"),
+        Headline("One key through a broker", "lookups", "get among .* broker"),
     ),
     "Disk space for two million JSON events": (
         Headline("Their log, against Kafka's with zstd", "space", "the log"),

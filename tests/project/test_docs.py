@@ -111,7 +111,7 @@ _VALUES = {
     for name, kind in vars(module).items()
     if dataclasses.is_dataclass(kind) or hasattr(kind, "_fields")
 }
-_INSIDE = {"Segment", "TablePart"}  # the location hint of a slice, and the result of a hidden method
+_INSIDE = {"Segment", "TablePart", "LogPosition"}  # the location hint of a slice, and the results of hidden methods
 
 
 def returned() -> list[str]:

@@ -57,3 +57,24 @@ def test_records_polled_during_a_seek_are_not_polled_again(tmp_path: Path, monke
         assert [each.offset for each in polled.result(30)] == [10]
         assert [each.offset for each in subscriber.poll(1)] == [11]
         subscriber.close()
+
+
+def test_late_reply_to_a_close_does_not_leave_the_next_handle_locked(tmp_path, monkeypatch):
+    with serving(tmp_path / "store", "--no-http") as broker, jjq.connect(broker.flight) as store:
+        store.create_topic("t").push_many([b"a", b"b"])
+        subscriber = store.create_subscriber("t", "s")
+        connection = subscriber._session.connection
+        act = connection.act
+
+        def act_with_late_reply(name, **arguments):
+            """Before the reply arrives, other threads poll with the next handle and retire it too."""
+            monkeypatch.setattr(connection, "act", act)
+            reply = act(name, **arguments)
+            assert [record.value for record in subscriber.poll(1)] == [b"a"]
+            subscriber._replace_handle_locked()
+            return reply
+
+        subscriber._replace_handle_locked()
+        monkeypatch.setattr(connection, "act", act_with_late_reply)
+        subscriber.positions()
+        assert [record.value for record in subscriber.poll(1)] == [b"b"]

@@ -43,7 +43,7 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
         self._is_ahead = False
 
     def _about(self) -> dict[str, Any]:
-        envelope = {"seeks": self._seeks, "is_ahead": self._is_ahead}  # before the places, which must not be older
+        envelope = {"seeks": self._seeks, "is_ahead": self._is_ahead}  # read first: the positions must not be older
         positions = [[partition, *position] for partition, position in self._fetched_positions.items()]
         return {
             "subscriber": [self.row.name, self.row.id, self.row.topic_id],
@@ -138,16 +138,18 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
 
     def _replace_handle_locked(self) -> None:
         """Switches to a new broker handle, which starts at `_fetched_positions`."""
+        new_handle = next(self._session.handle_numbers)
         # A handle is not used until the previous one is closed.
         self._retired_handle = self._retired_handle or self._handle
-        self._handle = next(self._session.handle_numbers)
+        self._handle = new_handle
         self._in_doubt = False
         self._live = None
 
     def _close_retired(self) -> None:
         if (retired_handle := self._retired_handle) is not None:
             self._session.connection.act("close_handle", handle=retired_handle)
-            self._retired_handle = None
+            if self._retired_handle == retired_handle:  # another thread may have retired the next one meanwhile
+                self._retired_handle = None
 
     def _fetch(self, most: int, seconds: float | None, most_bytes: int = TAKE_BYTES) -> None:
         """Fills the buffer, waiting up to `seconds`."""
@@ -297,7 +299,7 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
         return dict(self._act("positions"))
 
     def lag(self) -> list[PartitionLag]:
-        return [PartitionLag(**each) for each in self._act("lag")]
+        return [PartitionLag(**fields) for fields in self._act("lag")]
 
     def sleep(self) -> None:
         self._act("sleep")

@@ -106,3 +106,32 @@ def test_request_repeated_while_running_waits_for_its_response() -> None:
     for each in threads:
         each.join()
     assert len(told) == 3
+
+
+def test_second_close_of_a_handle_waits_for_the_first(monkeypatch):
+    session = Session("a session", "anybody")
+    events = []
+    waits_or_returned = threading.Event()
+    wait = session._answered.wait
+
+    def report_wait():
+        waits_or_returned.set()
+        wait()
+
+    def close_again():
+        session.close_handle(1)
+        events.append("second close returned")
+        waits_or_returned.set()
+
+    class SlowHandle:
+        def close(self):
+            second_close.start()
+            assert waits_or_returned.wait(30)
+            events.append("lock released")
+
+    monkeypatch.setattr(session._answered, "wait", report_wait)
+    second_close = threading.Thread(target=close_again)
+    session.handle(1, SlowHandle, SlowHandle)
+    session.close_handle(1)
+    second_close.join(30)
+    assert events == ["lock released", "second close returned"]

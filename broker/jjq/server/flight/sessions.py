@@ -84,6 +84,7 @@ class Session:
         self._answered = threading.Condition(self._mutex)
         self._handles: dict[int, Handle] = {}
         self._closed_handles: dict[int, None] = {}
+        self._closing_handles: set[int] = set()
         self._responses: dict[int, _Response] = {}  # by request number
         self._done = 0  # the client has every response below this number
         self.highest = self.forgotten = forgotten
@@ -231,13 +232,23 @@ class Session:
         return self._closed or number in self._closed_handles
 
     def close_handle(self, number: int) -> None:
+        """Return once the handle has released its locks, also if another request is closing it."""
         check_int(number, "handle")
         with self._mutex:
+            while number in self._closing_handles:
+                self._answered.wait()
             self._closed_handles[number] = None
             trim(self._closed_handles, _MAX_CLOSED_IDS)
             handle = self._handles.pop(number, None)
-        if handle is not None:
+            if handle is None:
+                return
+            self._closing_handles.add(number)
+        try:
             handle.close()
+        finally:
+            with self._mutex:
+                self._closing_handles.remove(number)
+                self._answered.notify_all()
 
     def close(self) -> None:
         """Close all handles, interrupting requests that wait on them. Idempotent."""

@@ -106,7 +106,7 @@ def _json_fields(kind: Any) -> list[str]:
 def _try_instantiate(
     kind: Any, inputs: Values, stored_values: Values, serialized_fields: Collection[str]
 ) -> tuple[Any, set[str]]:
-    """The instance or None, and the fields that were changed or refused."""
+    """Returns the instance or None, and the fields that were changed or refused."""
     try:
         instance = _instantiate(kind, inputs)
     except REFUSALS as error:
@@ -157,7 +157,7 @@ def _find_repeated_changes(kind: Any, inputs: Values, instance: Any, names: Coll
 
 
 def snapshot(value: Any) -> Any:
-    """A deep copy for comparisons. In a container, its NaNs are equal, because they are one object."""
+    """Returns a deep copy for comparisons. All NaNs become one object, so that they are equal inside a container."""
     kind = type(value)
     if kind is int or kind is str or value is None:
         return value
@@ -179,12 +179,15 @@ def _snapshot_field(instance: Any, name: str) -> Any:
 
 
 def family(kind: type) -> type:
-    """The class that stands for all those whose values one column can hold."""
+    """Returns str, bytes or Number for their subclasses, which can share a column. Otherwise returns `kind`."""
     return next((base for base in (str, bytes, Number) if issubclass(kind, base)), kind)
 
 
 def _is_changed(old_value: Any, new_value: Any) -> bool:
-    """Compares snapshots. A value of another type was parsed, as a dict's text is to a date, and does not count."""
+    """Returns whether two snapshots differ.
+
+    A new value of another type usually does not count, because it was only parsed, as a dict's text is to a date.
+    """
     if old_value is new_value:
         return False
     if type(old_value) is not type(new_value) and family(type(old_value)) is not family(type(new_value)):

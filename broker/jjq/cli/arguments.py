@@ -18,7 +18,7 @@ from jjq.errors import InvalidArgument
 
 
 class _InputPath(click.Path):
-    """A path, or a bucket's URL. That stays text, because a Path would change its slashes."""
+    """A path, or a bucket's URL. A URL stays text, because a Path would change its slashes."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if isinstance(value, str) and re.match(r"(s3|gs|gcs|abfss?|hdfs|file)://", value):
@@ -61,8 +61,8 @@ def seconds(text: str, low: float = 0, high: float = math.inf) -> float:
     with contextlib.suppress(ValueError):
         if math.isfinite(value := float(text)) and low <= value <= high:
             return value
-    allowed = f"from {low:g} to {high:g}" if high < math.inf else "such as 0 or 2.5"
-    raise InvalidArgument(f"invalid duration {text!r}; use seconds {allowed}")
+    allowed_text = f"from {low:g} to {high:g}" if high < math.inf else "such as 0 or 2.5"
+    raise InvalidArgument(f"invalid duration {text!r}; use seconds {allowed_text}")
 
 
 def timeout(text: str) -> float | None:

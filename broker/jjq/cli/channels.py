@@ -250,8 +250,8 @@ def revive(cli: Invocation, topic: str, name: str) -> None:
     """Retry dead letters that have not been revived before."""
     with cli.open() as store:
         channel = store.channel(topic, name)
-        revived = channel.revive()
-        _show_outcome(cli, channel, f"revived {output.count(revived, 'dead letter')}", revived=revived)
+        revived_count = channel.revive()
+        _show_outcome(cli, channel, f"revived {output.count(revived_count, 'dead letter')}", revived=revived_count)
 
 
 @group.command(examples=["jjq channel delete orders billing --yes"])

@@ -37,7 +37,7 @@ _name = click.argument("topic")
 
 @contextlib.contextmanager
 def _open_correction(cli: Invocation, topic: str) -> Iterator[Correction]:
-    """The topic is read as it is now, so that rows written during the question are never removed."""
+    """Start a correction of the topic as it is now, so that rows written during the confirmation are never removed."""
     with interrupt_on_sigterm(), cli.open() as store:
         yield Correction(store, store.topic(check_name(topic, "topic")))
 

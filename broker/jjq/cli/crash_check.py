@@ -76,14 +76,14 @@ class OffsetTracker:
         self.next: dict[int, int] = {}
         self.problems: list[str] = []
 
-    def read(self, partition: int, first: int, count: int) -> None:
+    def read(self, partition: int, first_offset: int, count: int) -> None:
         expected_offset = self.next.get(partition, 0)
-        if first != expected_offset:
-            fault = "duplicate" if first < expected_offset else "gap"
+        if first_offset != expected_offset:
+            fault = "duplicate" if first_offset < expected_offset else "gap"
             self.problems.append(
-                f"{self.name}: partition {partition}: {fault}: got offset {first}, expected {expected_offset}"
+                f"{self.name}: partition {partition}: {fault}: got offset {first_offset}, expected {expected_offset}"
             )
-        self.next[partition] = max(expected_offset, first + count)
+        self.next[partition] = max(expected_offset, first_offset + count)
 
 
 def value(number: int) -> bytes:

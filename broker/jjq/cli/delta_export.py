@@ -45,7 +45,10 @@ class _Progress:
 
 
 def export_delta(cli: Invocation, topic: str, location: str, *, follow: bool, **options: Any) -> None:
-    """`options` are those of `Store.follow_delta`. SIGTERM is the normal end of a follower."""
+    """Run the export and print its results.
+
+    `options` are those of `Store.follow_delta`. With `follow`, SIGTERM is the normal way to stop.
+    """
     with (
         contextlib.suppress(*[Terminated] * follow),
         interrupt_on_sigterm(),

@@ -155,9 +155,12 @@ class Export:
         self._encoder = _CsvEncoder("\t" if suffix == ".tsv" else ",", raw=raw)
 
     def write(
-        self, cli: Invocation, reader: pa.RecordBatchReader, integers: Sequence[str] = (), **reported: str
+        self, cli: Invocation, reader: pa.RecordBatchReader, integers: Sequence[str] = (), **summary_fields: str
     ) -> None:
-        """Write the rows and print the result, with `reported`. JSON has numbers for the decimal columns `integers`."""
+        """Write the rows and print a summary that includes `summary_fields`.
+
+        `integer_columns` names the decimal columns that JSON gets as integers.
+        """
         file = self._file
         file_format = self._format
         encoder = self._encoder
@@ -180,7 +183,7 @@ class Export:
             nulls = output.count(encoder.emptied, "null")
             notifier(as_json=cli.json)(f"wrote {nulls} of the only column as empty text; --raw writes blank lines")
         if file is not None:
-            summary = {**reported, "file": str(file), "format": file_format, "records": records}
+            summary = {**summary_fields, "file": str(file), "format": file_format, "records": records}
             cli.show(summary, f"{output.count(records, 'record')} exported to {file}")
 
 
@@ -246,15 +249,15 @@ def rows_of(batch: pa.RecordBatch) -> Iterator[dict[str, Any]]:
     return (dict(zip(names, row, strict=True)) for row in zip(*map(_to_python_values, batch.columns), strict=True))
 
 
-def _json_lines(batch: pa.RecordBatch, integers: Sequence[str]) -> bytes:
+def _json_lines(batch: pa.RecordBatch, integer_columns: Sequence[str]) -> bytes:
     rows = rows_of(batch)
-    if integers:
-        rows = (row | {name: int(row[name]) for name in integers if row[name] is not None} for row in rows)
+    if integer_columns:
+        rows = (row | {name: int(row[name]) for name in integer_columns if row[name] is not None} for row in rows)
     return "".join(output.to_json(row, separators=(",", ":")) + "\n" for row in rows).encode()
 
 
 class _CsvEncoder:
-    """Writes text in quotes and null as an empty field. `escaped` counts the cells that looked like formulas."""
+    """Writes text in quotes and null as an empty field. `escaped_cells` counts the cells that looked like formulas."""
 
     def __init__(self, delimiter: str, *, raw: bool) -> None:
         self._delimiter = delimiter

@@ -91,7 +91,7 @@ def notifier(*, as_json: bool) -> Notify:
 
 @contextlib.contextmanager
 def warnings_to(notify: Notify) -> Iterator[None]:
-    """Report what a read leaves out like the command's other notes."""
+    """Pass the warnings of reads, such as those about skipped records, to `notify`."""
 
     class Handler(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:

@@ -111,7 +111,7 @@ def maintain(cli: Invocation, grace: int | None, follow: bool, metrics_port: int
         raise UsageError("--metrics-port needs --follow")
     with cli.open() as store, progress_bar("maintain", quiet=cli.json) as progress:
         report = store.maintain(progress) if grace is None else _maintain_fully(store, progress, grace)
-    work = [
+    work_done = [
         (f"{count(report.rolled, 'segment')} rolled", report.rolled),
         (f"{count(report.compacted, 'segment')} compacted into {report.compacted_into:,}", report.compacted),
         (
@@ -128,7 +128,7 @@ def maintain(cli: Invocation, grace: int | None, follow: bool, metrics_port: int
         (f"{count(report.objects, 'object')} removed", report.objects),
         (f"{count(report.reaped, 'ephemeral topic')} deleted", report.reaped),
     ]
-    summary = "; ".join(text for text, number in work if number)
+    summary = "; ".join(text for text, number in work_done if number)
     if report.busy:
         summary = f"another process is maintaining this store; {summary or 'nothing was done'}"
     lines = [
@@ -142,7 +142,7 @@ def maintain(cli: Invocation, grace: int | None, follow: bool, metrics_port: int
 
 
 def _maintain_fully(store: Store, progress: Progress | None, grace_us: int) -> MaintenanceReport:
-    """Repeats a run that leaves work to another process, which would not apply this grace period."""
+    """Run maintenance, and repeat it while work is left to another process, which would not apply this grace period."""
     report = store.maintain(progress, grace_us=grace_us)
     deadline = time.monotonic() + _BUSY_WAIT_S
     while report.busy and not report.errors and time.monotonic() < deadline:

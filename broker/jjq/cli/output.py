@@ -103,7 +103,7 @@ def _format_cell(value: object) -> str:
 
 @dataclass
 class Table:
-    """Rows keyed by heading. With no rows, `empty` goes to standard error, so that a pipe receives no lines."""
+    """Rows keyed by heading. With no rows, `empty_message` goes to standard error, so that a pipe receives no lines."""
 
     rows: Sequence[Mapping[str, object]]
     empty: str = ""

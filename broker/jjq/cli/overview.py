@@ -19,16 +19,16 @@ _USES = {
 }
 
 
-def with_rates(now: Stats, before: Stats | None) -> dict[str, Any]:
-    """Add per-second rates since the snapshot `before`. A rate is None for an item that is new."""
-    seconds = 0.0 if before is None else (now["at"] - before["at"]) / 1_000_000
-    if before is None or seconds <= 0:
-        return dict(now)
+def with_rates(stats: Stats, old_stats: Stats | None) -> dict[str, Any]:
+    """Add per-second rates since the snapshot `old_stats`. A rate is None for an item that is new."""
+    seconds = 0.0 if old_stats is None else (stats["at"] - old_stats["at"]) / 1_000_000
+    if old_stats is None or seconds <= 0:
+        return dict(stats)
 
     def add_rates(kind: str, keys: Sequence[str], counts: Mapping[str, Any]) -> list[dict[str, Any]]:
-        old_rows = {tuple(row[key] for key in keys): row for row in before[kind]}
+        old_rows = {tuple(row[key] for key in keys): row for row in old_stats[kind]}
         rows = []
-        for row in now[kind]:
+        for row in stats[kind]:
             old_row = old_rows.get(tuple(row[key] for key in keys))
             rates = {
                 name: None if old_row is None else max(0.0, (count(row) - count(old_row)) / seconds)
@@ -38,7 +38,7 @@ def with_rates(now: Stats, before: Stats | None) -> dict[str, Any]:
         return rows
 
     return {
-        **now,
+        **stats,
         "interval_s": seconds,
         "topics": add_rates(
             "topics",
@@ -88,7 +88,7 @@ def blocks(stats: Stats, *, busiest_first: bool = False) -> list[output.Block]:
 
 
 def _restart_advice(pipe: str) -> str:
-    """The ways to restart a stopped pipe."""
+    """Return advice on how to restart a stopped pipe."""
     return (
         f"to restart {pipe}, remove the cause, for example with `jjq pipe alter {pipe}`, and run `jjq pipe resume {pipe}`; "
         f"`jjq pipe resume {pipe} --skip` continues without a bad or lost record, and `jjq pipe rebuild {pipe}` "
@@ -167,7 +167,7 @@ def per_second(value: float | None) -> str:
 
 
 def _hidden_row(topic: Stats) -> dict[str, object]:
-    """One hidden topic, or all retired topics of a name."""
+    """Return the table row for one hidden topic, or for all retired topics of a name."""
     return {
         "HIDDEN TOPIC": topic.get("name", topic["topic"]),
         "KIND": topic.get("kind") or f"{output.number(topic['count'])} retired",
@@ -191,12 +191,12 @@ def _topic_row(topic: Stats) -> dict[str, object]:
 
 
 def _describe_condition(topic: Stats) -> str:
-    notes = ["paused"] if topic["paused"] else []
+    conditions = ["paused"] if topic["paused"] else []
     if topic["ephemeral"]:
-        notes.append(f"ephemeral, {output.number(topic['dropped'])} dropped")
+        conditions.append(f"ephemeral, {output.number(topic['dropped'])} dropped")
     if topic["segments"]["lost"]:
-        notes.append(f"{output.count(topic['segments']['lost'], 'range')} lost")
-    return "; ".join(notes)
+        conditions.append(f"{output.count(topic['segments']['lost'], 'range')} lost")
+    return "; ".join(conditions)
 
 
 def lag_columns(lag: Stats) -> dict[str, str]:

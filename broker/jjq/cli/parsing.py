@@ -62,7 +62,7 @@ def option(spec: str, text: str, parse: Any = None, **attributes: Any) -> Decora
 
 
 def settings(rows: Sequence[tuple[str, str, Any, str]], *, show_defaults: bool = True) -> Decorator:
-    """Declare a `Setting` for each (spec, help, parse, default) row. The default is only for display."""
+    """Declare a `SettingOption` for each (spec, help, parse, default) row. The default is only for display."""
     options = [
         option(spec, f"{text}  [default: {default}]" if show_defaults else text, parse, cls=Setting)
         for spec, text, parse, default in rows

@@ -69,7 +69,7 @@ def _setting_options(handler: Any) -> Any:
 def _to_settings(
     column: Sequence[pa.Field], on_error: str | None, unset: Sequence[str] = (), **options: Any
 ) -> dict[str, Any]:
-    """The settings that the options name, as the library takes them."""
+    """Convert command-line options to the library's pipe settings."""
     options |= {"schema": pa.schema(column) if column else None, "on_error": on_error and on_error.replace("-", "_")}
     options |= {name: options[name] or None for name in ("allow_new_columns", "proto_path")}
     defaults = dict.fromkeys("schema" if name == "column" else name.replace("-", "_") for name in unset)

@@ -273,7 +273,7 @@ class Load:
         return []
 
     def _to_plain_records(self, table: pa.Table) -> tuple[pa.Table, str | None]:
-        """A batch for a topic without a schema, and its key column. Records with keys are partitioned by them."""
+        """Convert a batch for a topic without a schema. Return it with its key column, which chooses the partitions."""
         from jjq.loading import exported
 
         key = self.key
@@ -286,7 +286,10 @@ class Load:
         return table, key or ("key" if "key" in table.column_names else None)
 
     def _input_schema(self, source: Source) -> pa.Schema | None:
-        """The columns that an input can fill. Lines and fields without a header have no name, so never `_deleted`."""
+        """Return the columns that an input can fill.
+
+        Lines, and CSV fields without a header, have no names, so they never fill `_deleted`.
+        """
         schema = self.topic.schema
         key = self.topic.key
         if not key:

@@ -18,7 +18,7 @@ _RAW_ADVICE = "add --raw to both `jjq export` and this command"
 
 
 class _CellChange(NamedTuple):
-    """A kind of cell that a round trip changes, with tests for its `stored` form and its `loaded` form."""
+    """A kind of cell that a round trip changes, with tests for its stored form and its loaded form."""
 
     types: tuple[pa.DataType, ...]
     stored: Callable[[pa.Array], pa.Array]
@@ -58,7 +58,10 @@ _NAN = _CellChange(
 
 
 class RoundTripCheck:
-    """A file does not say whether it is an export, so suspicious columns are compared with the rows to replace."""
+    """Detects the cells that a round trip through CSV would change.
+
+    A file does not say whether it is an export, so suspicious columns are compared with the rows to replace.
+    """
 
     def __init__(self, *, raw: bool, reads_nulls: bool) -> None:
         self._changes = [_BYTES] + ([] if raw else [_FORMULA]) + ([] if reads_nulls else [_NULL, _NAN])

@@ -55,9 +55,9 @@ def top(cli: Invocation, topic: str | None, interval: float, once: bool) -> int:
 
 
 def _to_document(snapshot: Stats) -> Stats:
-    hidden = [output.with_instants(topic, "at") for topic in snapshot.get("hidden", [])]
+    hidden_topics = [output.with_instants(topic, "at") for topic in snapshot.get("hidden", [])]
     jobs = [job_document(job) for job in snapshot.get("jobs", [])]
-    return output.with_instants(snapshot, "at") | {"hidden": hidden, "jobs": jobs}
+    return output.with_instants(snapshot, "at") | {"hidden": hidden_topics, "jobs": jobs}
 
 
 def _take_snapshots(store: jjq.Store, topic: str | None) -> Iterator[Stats]:

@@ -116,12 +116,12 @@ def _read_chunks(query: _TailQuery, store: jjq.Store, topic: jjq.Topic) -> Itera
     end_offsets = resolve("latest" if query.end is None else query.end, end=True)
     count = _DEFAULT_COUNT if query.count is None else query.count
     earliest_offsets = resolve("earliest")
-    requested_starts = resolve(query.start) if query.start is not None else None
-    if requested_starts is not None:
+    requested_offsets = resolve(query.start) if query.start is not None else None
+    if requested_offsets is not None:
         warn_of_omitted_base(topic, query.start, partitions)
     elif sum(end_offsets[partition] - earliest_offsets[partition] for partition in partitions) < count:
         warn_of_omitted_base(topic, "earliest", partitions)
-    start_offsets = earliest_offsets if requested_starts is None else requested_starts
+    start_offsets = earliest_offsets if requested_offsets is None else requested_offsets
     ranges = {
         partition: OffsetInterval(start_offsets[partition], max(start_offsets[partition], end_offsets[partition]))
         for partition in partitions
@@ -131,7 +131,7 @@ def _read_chunks(query: _TailQuery, store: jjq.Store, topic: jjq.Topic) -> Itera
     streams = []
     for partition in partitions:
         offset_ranges = ranges_by_time.get(partition, [ranges[partition]])
-        if requested_starts is None:
+        if requested_offsets is None:
             offset_ranges = _last_offsets(offset_ranges, count)
         reads = [
             _read_range(store, topic, query.columns, partition, *bounds, query.on_data_loss) for bounds in offset_ranges
@@ -139,7 +139,7 @@ def _read_chunks(query: _TailQuery, store: jjq.Store, topic: jjq.Topic) -> Itera
         streams.append(itertools.chain(*reads))
     # Each partition keeps its order; partitions are interleaved by timestamp.
     records = heapq.merge(*streams, key=lambda record: (record.timestamp, record.partition, record.offset))
-    if requested_starts is None:
+    if requested_offsets is None:
         last_records = deque(records, maxlen=count)
         yield from _in_chunks(last_records)
     else:

@@ -298,13 +298,13 @@ def trim(cli: Invocation, topic: str, before: Any, yes: bool) -> None:
         offsets = handle.resolve(before)  # once, so that records written during the question are kept
         records = sum(max(offsets.get(bounds.partition, 0) - bounds.start, 0) for bounds in handle.offsets())
         confirm(yes, f"This discards {output.count(records, 'record')} of topic {handle.name}.")
-        starts = handle.trim(offsets)
+        start_offsets = handle.trim(offsets)
         with warnings_to(notifier(as_json=cli.json)):
-            warn_of_untrimmed(handle, before, starts)
+            warn_of_untrimmed(handle, before, start_offsets)
     document = {
         "topic": handle.name,
         "records": records,
-        "starts": {str(partition): offset for partition, offset in starts.items()},
+        "starts": {str(partition): offset for partition, offset in start_offsets.items()},
     }
     cli.show(document, f"topic {handle.name} trimmed by {output.count(records, 'record')}")
 

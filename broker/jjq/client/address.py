@@ -73,11 +73,11 @@ def known_error(error: Exception) -> JjqError | None:
     reply = getattr(error, "extra_info", None)
     if reply:
         try:
-            packed = wire.decode(bytes(reply))
+            packed_error = wire.decode(bytes(reply))
         except InvalidArgument:
             return None
-        if isinstance(packed, dict) and "code" in packed:
-            return wire.unpack_error(packed)
+        if isinstance(packed_error, dict) and "code" in packed_error:
+            return wire.unpack_error(packed_error)
     return None
 
 
@@ -120,7 +120,10 @@ def setting_hint(error: Exception, address: Address) -> str:
 
 
 def probe_tls(error: Exception, address: Address) -> str:
-    """Advice if the server expects TLS. Only a handshake can tell, because it closes plain connections silently."""
+    """Returns advice if the server expects TLS, or else an empty string.
+
+    Only a handshake can tell, because such a server closes plain connections silently.
+    """
     if address.tls or "refused" in str(error):
         return ""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -9,5 +9,5 @@ READ_OPTIONS = (
 
 
 def aligned(batch: pa.RecordBatch) -> pa.RecordBatch:
-    """Copies a batch that was received without `READ_OPTIONS`."""
+    """Returns a batch with aligned buffers. It is copied if this version of pyarrow cannot align it on receipt."""
     return batch.copy_to(pa.default_cpu_memory_manager()) if READ_OPTIONS is None else batch

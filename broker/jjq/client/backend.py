@@ -149,12 +149,16 @@ class Client(Backend):
         parts: Sequence[StagedFile | Slice],
         origins: Mapping[str, int] | None = None,
     ) -> None:
-        packed = [
-            [part.partition, part.start, part.end, part.lineage] if isinstance(part, Slice) else part.to_json()
-            for part in parts
+        packed_contents = [
+            [content.partition, content.start, content.end, content.lineage]
+            if isinstance(content, Slice)
+            else content.to_json()
+            for content in parts
         ]
         args = {} if origins is None else {"origins": origins}
-        self._name_action("fill_draft", topic_id=draft_id, source_id=source_id, parts=packed, answer_s=_COPY_S, **args)
+        self._name_action(
+            "fill_draft", topic_id=draft_id, source_id=source_id, parts=packed_contents, answer_s=_COPY_S, **args
+        )
 
     def revert_topic(self, store: Any, name: str, force: bool) -> Topic:
         return self._topic(self._name_action("revert_topic", name=name, force=force, answer_s=_COPY_S))
@@ -336,8 +340,10 @@ class Client(Backend):
             raise embedded_only("a custom clock")
         if "start" in settings:
             settings["start"] = wire.pack_start(settings["start"])
-        packed = self.connection.act("channel", topic=topic, name=name, create=create, settings=settings)
-        return RemoteChannel(self._session, self.topic(packed["topic"]), wire.unpack_channel(packed), max_in_flight)
+        packed_channel = self.connection.act("channel", topic=topic, name=name, create=create, settings=settings)
+        return RemoteChannel(
+            self._session, self.topic(packed_channel["topic"]), wire.unpack_channel(packed_channel), max_in_flight
+        )
 
     def channels(self, topic: str | None) -> list[Channel]:
         return [
@@ -355,8 +361,10 @@ class Client(Backend):
         return unpack_group(self.connection.ask("group", name=name))
 
     def reset_group(self, name: str, start: Any, topic: str | None, create: bool) -> GroupInfo:
-        packed = wire.pack_start(start)
-        return unpack_group(self.connection.act("reset_group", name=name, start=packed, topic=topic, create=create))
+        packed_start = wire.pack_start(start)
+        return unpack_group(
+            self.connection.act("reset_group", name=name, start=packed_start, topic=topic, create=create)
+        )
 
     def delete_group(self, name: str, topic: str | None) -> None:
         self.connection.act("delete_group", once=True, name=name, topic=topic)
@@ -395,13 +403,13 @@ class Client(Backend):
         raise embedded_only("setting the cold store")
 
     def check_cold_store(self) -> str | None:
-        """The broker's maintenance checks it."""
+        """Does nothing, because the broker's maintenance checks the cold store."""
 
     def see_cold_store(self) -> None:
         self._session.direct.use_bucket = True
 
     def begin_maintenance(self) -> None:
-        """The broker runs maintenance."""
+        """Does nothing, because the broker runs maintenance."""
 
     def verify(self, progress: Progress | None, sample: float | None) -> VerifyReport:
         report = self.connection.ask("verify", answer_s=_LONG_S, sample=sample)

@@ -50,14 +50,17 @@ class Link(flight.FlightClient):  # type: ignore[misc] # pyarrow has no types
         return blocking(super().do_get, ticket, options)
 
     def push_carrier(self, call: object, options: flight.FlightCallOptions) -> Link:
-        """`carrier` for an append stream. The first ones have reserved room, so that they never wait for a connection."""
+        """Returns the link for an append stream; see `link_for_consumer`.
+
+        The first streams have reserved room on this link, so that they never wait for a connection.
+        """
         if len(self.push_calls) >= _PUSH_CALLS:
             return self.carrier(call, options)
         self.push_calls.add(call)
         return self
 
     def carrier(self, call: object, options: flight.FlightCallOptions) -> Link:
-        """The link for a consumer's long call: this one, or another connection to its broker if this one has many.
+        """Returns this link for a consumer's long call, or another connection to its broker if this one has many calls.
 
         The call counts until it is collected, or removed from that link's `consumer_calls`. `options` are for `hello`.
         """
@@ -68,7 +71,7 @@ class Link(flight.FlightClient):  # type: ignore[misc] # pyarrow has no types
             return link
 
     def _add_spare(self, options: flight.FlightCallOptions) -> Link:
-        """Returns this link if no new connection reaches the broker that has its session."""
+        """Opens another connection to the broker that has this link's session. Returns this link if that fails."""
         if time.monotonic() >= self._no_spare_until:
             with contextlib.suppress(flight.FlightError, pa.ArrowException, OSError):
                 broker, is_bound, _ = self.session.partition(":")  # only in a cluster

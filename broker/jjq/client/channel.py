@@ -64,7 +64,10 @@ class RemoteChannel(RemoteHandle, Channel):
         return []
 
     async def _areceive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
-        """Records that a blocked loop does not collect are released before they time out, and the call asks again."""
+        """Waits for deliveries without blocking the event loop.
+
+        Records that a blocked loop does not collect are released before they time out, and the call asks again.
+        """
         misses = 0
         waits = self._session.connection.waits(seconds, in_thread=True)
         wait = next(waits, None)
@@ -150,7 +153,7 @@ class RemoteChannel(RemoteHandle, Channel):
             self._session.connection.tell("interrupt_receive", handle=self._handle, **self._about())
 
     def _return_ahead(self) -> None:
-        """An older broker cannot release them, so they stay for the next caller."""
+        """Releases the buffered deliveries. An older broker cannot do that, so they then stay for the next caller."""
         if self._releases:
             with self._marking_thread_busy():
                 with self._mutex:
@@ -173,7 +176,7 @@ class RemoteChannel(RemoteHandle, Channel):
         pause = 0.002
         self._session.check_open()
         while self._busy_threads - {threading.get_ident()} and time.monotonic() < deadline:
-            self._interrupt()  # again, since it can overtake the receive
+            self._interrupt()  # repeated, because it can reach the broker before the receive
             time.sleep(pause := min(0.1, 2 * pause))
         while self._lost:
             self._take("receive", 0.0, self._buffer_reply, max_records=1)

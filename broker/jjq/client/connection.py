@@ -203,9 +203,9 @@ class Connection:
     def take(
         self, name: str, args: dict[str, Any], wait_s: float, keep: Callable[[Any], object], lost: list[LostReply]
     ) -> None:
-        """Like `act`, for an action that removes something from the broker. `keep` stores its reply.
+        """Like `act`, for an action that removes something from the broker. Its reply is passed to `store_reply`.
 
-        If the call fails before that, the request joins `lost`, and the next call fetches its reply instead.
+        If the call fails before that, the request joins `lost_replies`, and the next call fetches its reply instead.
         """
         with self.numbered() as number:
             with self._mutex:
@@ -233,16 +233,16 @@ class Connection:
                 return client.action(name, message, self.options(answer_s))
             if (reply := self._streams.send(client, name, message, answer_s)) is not None:
                 return wire.decode(reply)
-            carrier = client.carrier(number, self.hello_options)
+            call_link = client.carrier(number, self.hello_options)
             try:
-                return carrier.action(name, message, self.options(answer_s))
+                return call_link.action(name, message, self.options(answer_s))
             finally:
-                carrier.consumer_calls.discard(number)
+                call_link.consumer_calls.discard(number)
 
         return self.persist(send, safe=False, repeatable=not body.get("once"))
 
     def grant(self, credit: list[Any], wait_s: float) -> bytes | None:
-        """Grants credit for one live delivery, and returns that. Returns None if live delivery has ended."""
+        """Grants credit for one live delivery, and returns its encoded records, or None if live delivery has ended."""
         return self.persist(
             lambda client, _: self._streams.send(client, wire.CREDIT, [client.session, *credit], wait_s + _MARGIN_S)
         )
@@ -263,7 +263,7 @@ class Connection:
         return _RequestNumber(self)
 
     def wait_s(self, left: float | None, *, in_thread: bool = False) -> float:
-        """The wait of the next request, given the seconds left. With `in_thread`, another thread sends it."""
+        """Returns how long the next request may wait for records. With `in_thread`, another thread sends it."""
         max_s = _WAIT_S if in_thread or threading.current_thread() is not threading.main_thread() else _WAIT_MAIN_S
         return max_s if left is None else min(max_s, left)
 
@@ -279,7 +279,7 @@ class Connection:
         return flight.FlightCallOptions(timeout=timeout, headers=self._headers, read_options=READ_OPTIONS)
 
     def persist(self, act: Callable[[Link, bool], Answer], *, safe: bool = True, repeatable: bool = True) -> Answer:
-        """Calls `act(client, repeated)`, retrying after connection failures. `safe` means that it changes nothing.
+        """Calls `act(client, repeated)`, retrying after connection failures. `read_only` means that it changes nothing.
 
         `repeated` means that an earlier attempt may have reached a broker.
 
@@ -351,7 +351,7 @@ class Connection:
             self._closed.wait(pause)
 
     def _check_open_after(self, *, sent: bool) -> None:
-        """`check_open`; `sent` means that a request which changes the store is still unanswered."""
+        """Like `check_open`. With `sent`, a write is still unanswered, so the error reports an unknown outcome."""
         try:
             self.check_open()
         except StoreClosed as error:
@@ -406,7 +406,7 @@ class Connection:
         return client
 
     def lose(self, client: Link | None) -> None:
-        """Discards a failed client, so that the next request reconnects."""
+        """Discards a failed link, so that the next request reconnects."""
         with self._mutex:
             if self._flight is not client:
                 return

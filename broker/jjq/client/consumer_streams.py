@@ -26,7 +26,7 @@ _FAILURES = (flight.FlightError, pa.ArrowException, OSError)
 
 
 class _Stream:
-    """Carries one request at a time. Between requests, it is in the list `idle`."""
+    """A stream that carries one request at a time. Between requests, it is in the list `idle_streams`."""
 
     def __init__(self, link: Link, idle: list[_Stream], hello: flight.FlightCallOptions) -> None:
         self.link = link
@@ -38,7 +38,7 @@ class _Stream:
         self._call: list[Any] = []  # the writer and reader, as one pair
 
     def exchange(self, message: bytes, headers: Sequence[tuple[bytes, bytes]]) -> bytes:
-        """Returns the reply. After any exception, the stream must be closed."""
+        """Sends a request and returns the reply. After any exception, the stream must be closed."""
         if not self._call:
             _watchdog.add(self)
             options = flight.FlightCallOptions(timeout=_LIFE_S, headers=headers)
@@ -74,7 +74,7 @@ class _Stream:
             self.close()
 
     def close(self) -> None:
-        """Never waits for the broker."""
+        """Cancels and closes the stream, without waiting for the broker."""
         with contextlib.suppress(*_FAILURES):
             for writer, reader in self._call:
                 reader.cancel()

@@ -68,8 +68,8 @@ class LocalFiles:
         directory = self.directory / "topics" / log_slice.topic_id / str(log_slice.partition)
         path = sealed_path(directory, segment.uuid)
         with files.reading(path), pa.ipc.open_file(mapped(path)) as file:
-            physical = file.schema  # covered by the checksum that SealedReader verifies
-        return SealedReader(directory, segment, physical)
+            physical_schema = file.schema  # covered by the checksum that SealedReader verifies
+        return SealedReader(directory, segment, physical_schema)
 
 
 class DirectReader:
@@ -79,7 +79,8 @@ class DirectReader:
         self.files: LocalFiles | None = None
         self.use_bucket = False
         self._retry_at = 0.0
-        self._probed_files: dict[Segment, SealedReader] = {}  # open files, for the read that follows `matching`
+        # Files that `matching_slices` has opened, for the next read.
+        self._probed_files: dict[Segment, SealedReader] = {}
 
     def _bucket_is_usable(self) -> bool:
         return self.use_bucket and time.monotonic() >= self._retry_at
@@ -151,22 +152,22 @@ class DirectReader:
     def _read(
         self,
         log_slice: Slice,
-        file: Callable[[], SealedReader],
-        user: pa.Schema,
+        open_file: Callable[[], SealedReader],
+        user_schema: pa.Schema,
         metadata: Sequence[str],
     ) -> Iterator[pa.RecordBatch]:
         """Reads a slice from its sealed file. It may stop after any batch; the caller fetches the rest."""
         if log_slice.segment is None:
             return
         with self._falling_back():
-            reader = file()
-            output = output_schema(user, metadata)
+            reader = open_file()
+            output = output_schema(user_schema, metadata)
             next_offset = log_slice.start
-            columns = columns_of(reader.schema, user, metadata)
-            reading = CacheUse((log_slice.topic_id, log_slice.partition))
-            for base, batch in _DECODED_CACHE.scan(reader, log_slice.start, log_slice.end, columns, reading):
-                start, end = max(base, next_offset), min(base + batch.num_rows, log_slice.end)
+            columns = columns_of(reader.schema, user_schema, metadata)
+            cache_use = CacheUse((log_slice.topic_id, log_slice.partition))
+            for base_offset, batch in _DECODED_CACHE.scan(reader, log_slice.start, log_slice.end, columns, cache_use):
+                start, end = max(base_offset, next_offset), min(base_offset + batch.num_rows, log_slice.end)
                 if start == next_offset and start < end:
-                    rows = batch.slice(start - base, end - start)
-                    yield project(rows, reader.schema, start, log_slice, user, metadata, output)
+                    rows = batch.slice(start - base_offset, end - start)
+                    yield project(rows, reader.schema, start, log_slice, user_schema, metadata, output)
                     next_offset = end

@@ -48,7 +48,7 @@ class RemoteHandle(Handle):
             raise
 
     def _take(self, name: str, wait_s: float, keep: Callable[[Any], object], **args: Any) -> None:
-        """Runs a waiting action and passes its reply to `keep`; see `Connection.take`."""
+        """Runs a waiting action and passes its reply to `store_reply`; see `Connection.take`."""
         self._check_open()
         self._asked = True
         try:
@@ -59,7 +59,7 @@ class RemoteHandle(Handle):
             raise
 
     async def _wait_once(self, ask_ahead: Callable[[float], object], wait: float) -> bool:
-        """Runs one request, which waits `wait` seconds, in a thread. `ask_ahead` buffers its result for the next caller.
+        """Runs one request, which waits `wait` seconds, in a thread. `prefetch` buffers its result for the next caller.
 
         The request of a cancelled coroutine is reused, because it may take the record that a new one would wait for.
         The result is then False, and an empty buffer does not show that there are no records.

@@ -62,7 +62,7 @@ class _Stream:
         return reply
 
     def close(self) -> None:
-        """Waits for the broker."""
+        """Closes the stream, and waits for the broker to end it too."""
         with contextlib.suppress(flight.FlightError, pa.ArrowException, OSError):
             if hasattr(self, "_writer"):
                 self._writer.close()
@@ -103,8 +103,8 @@ class Streams:
     ) -> None:
         """Sends requests of one schema version, for different partitions, as one batch. See `Appender.append`.
 
-        With `since`, the broker can search each partition for its part of a resent batch. `retry` has the retry fields
-        of requests that were first sent as rows.
+        `with_search_offsets` lets the broker search each partition for the rows of a resent batch. `retry` has the
+        retry fields of requests that were first sent as rows.
         """
         first_request = requests[0][1]
         metadata: dict[str, Any] = {
@@ -118,7 +118,7 @@ class Streams:
         metadata |= retry or {}
         batch, *other_batches = (as_batch(request) for _, request in requests)
         if other_batches:
-            metadata["partial"] = True  # a correction can come between two parts
+            metadata["partial"] = True  # a correction can come between the appends to two partitions
             schema = batch.schema
             batch = pa.concat_batches(
                 [batch, *(rows if rows.schema == schema else rows.cast(schema) for rows in other_batches)]
@@ -136,7 +136,7 @@ class Streams:
     def settle(
         self, topic_id: str, requests: Sequence[tuple[int, Append]], reply: dict[str, Any]
     ) -> JjqError | MorePartitions | None:
-        """Gives a topic's requests their results, and returns its error."""
+        """Copies the results in a reply to a topic's requests. Returns the reply's error, if it has one."""
         if "error" in reply:
             return MorePartitions()
         failure = wire.unpack_error(reply["failure"]) if "failure" in reply else None
@@ -159,18 +159,18 @@ class Streams:
 
     def append_value(self, key: Key, partition: int, request: Append) -> None:
         """`append_batch` for one plain value. The first attempt uses the compact encoding."""
-        since = self.end(key[0], partition)
-        among = request.partition_count
+        search_offset = self.end(key[0], partition)
+        partition_count = request.partition_count
         with self._connection.numbered() as number:
 
             def act(client: Link, repeated: bool) -> dict[str, Any]:
                 fields = number.fields(client, repeated)
                 if not repeated and "lost" not in fields:  # the compact encoding has no room for it
                     message = wire.OneValue(
-                        partition, among, number.id, number.done, request.values[0], *keys_of(request)
+                        partition, partition_count, number.id, number.done, request.values[0], *keys_of(request)
                     )
                     return self._send(client, key, None, message.pack())
-                metadata = {"partition": partition, "among": among, "since": since, **fields}
+                metadata = {"partition": partition, "among": partition_count, "since": search_offset, **fields}
                 return self._send(client, key, as_batch(request), wire.encode(metadata))
 
             if error := self.settle(key[0], [(partition, request)], self._connection.persist(act, safe=False)):
@@ -227,9 +227,9 @@ class Streams:
 
     def _after_fork(self) -> None:
         self._mutex = threading.Lock()
-        idle = self._idle
+        idle_streams = self._idle
         self._idle = []
-        leak(idle)
+        leak(idle_streams)
 
 
 class RemoteLog(NamedTuple):

@@ -53,7 +53,8 @@ class RemotePubSub(RemoteHandle, PubSub):
             self._fetching_threads.discard(threading.get_ident())
 
     def _buffer_next(self) -> Message | None:
-        return None if self._fetching_threads else self._request(0.0)  # a second request could overtake the first
+        # The reply to a second request could arrive before that to the first.
+        return None if self._fetching_threads else self._request(0.0)
 
     def _request(self, wait: float) -> Message | None:
         message: Message | None = None

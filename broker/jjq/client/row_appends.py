@@ -53,7 +53,10 @@ def send_rows(session: Session, writes: Iterable[TopicAppend], resend: Resend) -
 
 
 def _exchange(session: Session, entries: dict[TopicAppend, dict[str, Any]], resend: Resend) -> bool:
-    """Returns False if the broker no longer takes rows, and nothing was written."""
+    """Sends the entries and sets their writes' results.
+
+    Returns False if the broker no longer takes rows, and nothing was written.
+    """
     try:
         replies = session.streams.append_rows(list(entries.values()))
     except JjqError as error:
@@ -81,12 +84,15 @@ def _is_small(write: TopicAppend) -> bool:
 
 
 def _request_size(request: Append) -> int:
-    """Empty headers take space too."""
+    """Estimates a request's size in a message, where even empty headers take space."""
     return request.size + 4 * sum(map(len, filter(None, request.headers or ())))
 
 
 def _nested_size(write: TopicAppend, entry: dict[str, Any]) -> int:
-    """The further room for nested values. No factor bounds their growth, because each struct repeats its names."""
+    """Returns the extra room that an entry with nested values needs.
+
+    It is measured by encoding the entry. No factor bounds the growth, because each struct repeats its field names.
+    """
     row_format = write.requests[0][1].row_format
     return len(wire.encode(entry)) // _JSON_GROWTH if row_format is not None and _is_nested(row_format) else 0
 
@@ -97,14 +103,14 @@ def _is_nested(row_format: RowFormat) -> bool:
 
 
 def _build_entry(write: TopicAppend) -> dict[str, Any]:
-    parts = []
+    partition_rows = []
     for partition, request in write.requests:
         values = request.values
         if request.row_format is not None and any(converters := _converters(request.row_format)):
             values = [list(map(_convert_value, converters, row)) for row in values]
-        parts.append([partition, values, request.keys or None, request.headers, request.stamps])
+        partition_rows.append([partition, values, request.keys or None, request.headers, request.stamps])
     topic_fields = {"topic_id": write.topic_id, "name": write.name, "version": write.requests[0][1].version}
-    return topic_fields | {"among": write.partition_count, "parts": parts}
+    return topic_fields | {"among": write.partition_count, "parts": partition_rows}
 
 
 @functools.lru_cache(1024)

@@ -53,7 +53,10 @@ class Session:
         connection.start()
 
     def current_features(self) -> Features:
-        """Asks again after a restart or failover, and whenever an older broker may have been upgraded."""
+        """Returns the broker's features.
+
+        It asks again after a restart or failover, and whenever an older broker may have been upgraded.
+        """
         if self._announced_by != self.connection.broker or not all(self.features):
             self._ask_features()
         return self.features
@@ -77,7 +80,7 @@ class Session:
         return not self.features.appends_rows
 
     def writer_name(self, name: str) -> str:
-        """An older broker knows the batches of a `txnAppId` only under its plain name."""
+        """Returns the name to send for a writer. An older broker knows a `txnAppId` only under its plain name."""
         return name if self.features.table_writers else name.partition(PER_TABLE)[0]
 
     def run_id(self, text: str | None) -> str | None:

@@ -30,7 +30,7 @@ _MESSAGE_BYTES = 4 << 20  # larger batches are split
 
 
 class RemoteStage(Stage):
-    """A broker restart loses the staged rows, and `finish` then raises an error.
+    """A stage whose files the broker writes. A broker restart loses the staged rows, and `finish` then raises an error.
 
     In a cluster, the stage keeps a journal of its writes and repeats them on another broker instead.
     """
@@ -82,7 +82,7 @@ class RemoteStage(Stage):
                 self._journal.add(metadata, table)
         except BaseException as error:
             # Part of the write may have arrived and cannot be undone. The stage survives only if the broker rejected a
-            # single piece on the first attempt.
+            # single message on the first attempt.
             is_refused = isinstance(error, JjqError) and not isinstance(error, BrokerUnavailable)
             if self._may_be_partial or not is_refused:
                 self._broken = True
@@ -171,7 +171,7 @@ def commit(session: Session, request: CommitRequest) -> Commit:
 
 
 def _sendable(table: pa.Table) -> pa.Table:
-    """The table without views: every piece of a view column would carry the buffers of the whole column."""
+    """Converts view columns to plain ones, because every slice of a view would carry the whole column's buffers."""
     for i, field in enumerate(table.schema):
         if has_list_view(field.type):
             raise SchemaMismatch(f"column {field.name!r} has type {field.type}: {NO_LIST_VIEWS}")
@@ -182,7 +182,7 @@ def _sendable(table: pa.Table) -> pa.Table:
 
 
 def _split_batch(batch: pa.RecordBatch, max_bytes: int) -> Iterator[pa.RecordBatch]:
-    """Splits a batch into pieces of at most `max_bytes` bytes, unless a large row or dictionary makes that pointless."""
+    """Splits a batch into slices of at most `max_bytes`, unless a large row or dictionary makes that pointless."""
     half = batch.num_rows // 2
     halves = batch.slice(0, half), batch.slice(half)
     if (

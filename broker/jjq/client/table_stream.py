@@ -1,4 +1,4 @@
-"""Reads a table that the broker works out."""
+"""Reads a table whose rows the broker computes."""
 
 from __future__ import annotations
 
@@ -23,35 +23,35 @@ KEYS_BYTES = 1 << 20  # of the keys in one ticket, which must fit the broker's l
 
 def read_table(connection: Connection, topic_id: str, request: TableRead) -> Iterator[pa.RecordBatch]:
     """See `TopicLog.read_table`. After a lost connection, it continues from the last row."""
-    if any(part.keys is not None for part in request.parts):
+    if any(task.keys is not None for task in request.parts):
         reads = (
-            _TicketRead(connection, topic_id, request._replace(parts=parts))
-            for parts in _split_by_key_bytes(request.parts)
+            _TicketRead(connection, topic_id, request._replace(parts=tasks))
+            for tasks in _split_by_key_bytes(request.parts)
         )
         return (batch for read in reads for batch in read.batches())
     return _TicketRead(connection, topic_id, request).batches()
 
 
-def _split_by_key_bytes(parts: Sequence[TablePart]) -> Iterator[list[TablePart]]:
+def _split_by_key_bytes(tasks: Sequence[TablePart]) -> Iterator[list[TablePart]]:
     group = list[TablePart]()
     free_bytes = KEYS_BYTES
-    for part in parts:
+    for task in tasks:
         keys: list[bytes] = []
-        for key in part.keys or ():
+        for key in task.keys or ():
             keys.append(key)
             if (free_bytes := free_bytes - len(key) - 24) <= 0:  # with its reference in the ticket
-                yield [*group, part._replace(keys=tuple(keys))]
+                yield [*group, task._replace(keys=tuple(keys))]
                 group = []
                 keys = []
                 free_bytes = KEYS_BYTES
-        if keys or part.keys is None:
-            group.append(part._replace(keys=part.keys and tuple(keys)))
+        if keys or task.keys is None:
+            group.append(task._replace(keys=task.keys and tuple(keys)))
     if group:
         yield group
 
 
 class _TicketRead:
-    """One ticket. The broker plans it at once, and sends an empty batch first."""
+    """Reads one table ticket. The broker plans it at once, and sends an empty batch first."""
 
     def __init__(self, connection: Connection, topic_id: str, request: TableRead) -> None:
         self._connection = connection
@@ -60,8 +60,8 @@ class _TicketRead:
         self._metadata = tuple(dict.fromkeys((*request.metadata, "_partition", "_offset")))
         self._open(request.parts)
 
-    def _open(self, parts: Sequence[TablePart]) -> None:
-        fields = {"parts": parts, "user": wire.pack_schema(self._request.user), "metadata": self._metadata}
+    def _open(self, tasks: Sequence[TablePart]) -> None:
+        fields = {"parts": tasks, "user": wire.pack_schema(self._request.user), "metadata": self._metadata}
         ticket = flight.Ticket(wire.encode({"table": self._topic_id, **self._request._asdict(), **fields}))
 
         def begin(client: Link, _: bool) -> tuple[Any, Link]:
@@ -76,8 +76,8 @@ class _TicketRead:
     def batches(self) -> Iterator[pa.RecordBatch]:
         schema_of = feed_schema if self._request.changes else output_schema
         schema = schema_of(self._request.user, self._request.metadata)
-        parts = self._request.parts
-        is_lookup = any(part.keys is not None for part in parts)
+        tasks = self._request.parts
+        is_lookup = any(task.keys is not None for task in tasks)
         buffered_batches: list[pa.RecordBatch] = []  # a lookup starts again, since the table may have changed
         while True:
             try:
@@ -86,7 +86,7 @@ class _TicketRead:
                 if (broker_error := known_error(error)) is not None and not self._connection.is_outage(broker_error):
                     raise broker_error from None
                 self._connection.lose(self._client)
-                self._open(parts)
+                self._open(tasks)
                 buffered_batches.clear()
                 continue
             if batch is None:
@@ -97,6 +97,6 @@ class _TicketRead:
             if is_lookup:
                 buffered_batches.append(rows)
             elif len(batch):
-                index = [part.partition for part in parts].index(batch["_partition"][-1].as_py())
-                parts = [parts[index].after(batch["_offset"][-1].as_py()), *parts[index + 1 :]]
+                index = [task.partition for task in tasks].index(batch["_partition"][-1].as_py())
+                tasks = [tasks[index].after(batch["_offset"][-1].as_py()), *tasks[index + 1 :]]
                 yield rows

@@ -165,23 +165,24 @@ class RemoteTopicLog(TopicLog):
                 else:
                     super().append_all(group, partition_count)
             except JjqError as error:
-                if all(request.offset < 0 for _, request in group):  # otherwise the broker has named the failed parts
+                # If any request has an offset, the broker has already named the failed partitions.
+                if all(request.offset < 0 for _, request in group):
                     for _, request in group:
                         request.error = error
                 raise
             partition_count = 0  # a push that has started precedes any new partitions
 
-    def _append_parts(self, parts: Sequence[tuple[int, Append]], partition_count: int) -> None:
+    def _append_parts(self, requests: Sequence[tuple[int, Append]], partition_count: int) -> None:
         session = self._session
         try:
             session.streams.append_batch(
-                self._id, self._checked_name, parts, partition_count, since=not session.takes_parts
+                self._id, self._checked_name, requests, partition_count, since=not session.takes_parts
             )
         except InvalidArgument as error:
-            is_unwritten = error.outcome != "unknown" and all(request.offset < 0 for _, request in parts)
+            is_unwritten = error.outcome != "unknown" and all(request.offset < 0 for _, request in requests)
             if not (session.has_lost_parts() and is_unwritten):
                 raise
-            super().append_all(parts, partition_count)
+            super().append_all(requests, partition_count)
 
     def _undo_rounding(self, requests: Sequence[Append]) -> None:
         """Converts rows to a newer schema whose floats may be wider, since the broker could not undo their rounding."""
@@ -253,8 +254,8 @@ class RemoteTopicLog(TopicLog):
         return FeedPage(before and FeedVersion(*before), [FeedVersion(*row) for row in later], list(map(tuple, times)))
 
     def visible_ends(self, ts_us: int) -> tuple[list[int], bool]:
-        ends, is_exact = self._ask("visible_ends", ts_us=ts_us)
-        return ends, is_exact
+        end_offsets, is_exact = self._ask("visible_ends", ts_us=ts_us)
+        return end_offsets, is_exact
 
     def failovers(self) -> list[Failover]:
         if not self._session.current_features().failovers:
@@ -293,8 +294,8 @@ class RemoteTopicLog(TopicLog):
         info = connection.persist(lambda client, _: client.get_flight_info(descriptor, connection.options(60.0)))
         schema = info.schema
         ticket = Ticket.unpack(info.endpoints[0].ticket.ticket)
-        starts = {offsets.partition: offsets.start for offsets in reversed(ticket.ranges)}
-        return starts, pa.RecordBatchReader.from_batches(schema, read_ticket(connection, ticket, schema))
+        start_offsets = {offsets.partition: offsets.start for offsets in reversed(ticket.ranges)}
+        return start_offsets, pa.RecordBatchReader.from_batches(schema, read_ticket(connection, ticket, schema))
 
     def reads_tables(self, *, skip: bool) -> bool:
         return self._session.features.tables and not skip  # a scan logs what it skips in the caller's process
@@ -417,9 +418,9 @@ class RemoteReader:
     def within(self, slices: Sequence[Slice], since: int, until: int) -> list[Slice]:
         if not slices:
             return []
-        first, last = (max(-MAX_INT, min(time_us, MAX_INT)) for time_us in (since, until))
+        since_us, until_us = (max(-MAX_INT, min(time_us, MAX_INT)) for time_us in (since, until))
         return self._unpack_slices(
-            self._ask("within", ranges=_pack_ranges(slices), since=first, until=last, files=self._wants_files)
+            self._ask("within", ranges=_pack_ranges(slices), since=since_us, until=until_us, files=self._wants_files)
         )
 
     def where(self, slices: Sequence[Slice], tests: Sequence[Test]) -> list[Slice]:
@@ -427,16 +428,20 @@ class RemoteReader:
         if not slices or not columns:
             return list(slices)
         # File statistics keep or drop most slices. Only the others need the statistics of their batches.
-        ruled_out, undecided = self._classify_ranges(slices, tests, columns, batches=False)
+        excluded_ranges, undecided_ranges = self._classify_ranges(slices, tests, columns, batches=False)
         if undecided_slices := [
-            part for log_slice in slices for part in _slices_inside(log_slice, undecided.get(log_slice.partition, ()))
+            subslice
+            for log_slice in slices
+            for subslice in _slices_inside(log_slice, undecided_ranges.get(log_slice.partition, ()))
         ]:
-            for partition, spans in self._classify_ranges(undecided_slices, tests, columns, batches=True)[0].items():
-                ruled_out[partition] = sorted([*ruled_out.get(partition, ()), *spans])
+            for partition, offset_ranges in self._classify_ranges(undecided_slices, tests, columns, batches=True)[
+                0
+            ].items():
+                excluded_ranges[partition] = sorted([*excluded_ranges.get(partition, ()), *offset_ranges])
         return [
             remainder
             for log_slice in slices
-            for remainder in _slices_outside(log_slice, ruled_out.get(log_slice.partition, ()))
+            for remainder in _slices_outside(log_slice, excluded_ranges.get(log_slice.partition, ()))
         ]
 
     def matching(self, slices: Sequence[Slice], probe: Probe) -> list[Slice]:
@@ -463,7 +468,7 @@ class RemoteReader:
             yield partition, start, end, tuple(map(_unpack_bounds, names, bounds))
 
     def close(self) -> None:
-        """Nothing is open."""
+        """Does nothing, because a remote reader keeps nothing open."""
 
 
 def _unpack_bounds(name: str, packed: Sequence[Any] | None) -> Bounds | None:
@@ -476,14 +481,14 @@ def _pack_ranges(slices: Sequence[Slice]) -> list[list[int]]:
     return [[offsets.partition, offsets.start, offsets.end, offsets.lineage] for offsets in wire.ranges_of(slices)]
 
 
-def _slices_inside(whole_slice: Slice, spans: Sequence[tuple[int, int]]) -> list[Slice]:
-    """The parts of a slice inside ordered ranges."""
-    first = bisect.bisect_right(spans, whole_slice.start, key=lambda span: span[1])
-    return intersect([whole_slice], spans[first : bisect.bisect_left(spans, (whole_slice.end,))])
+def _slices_inside(whole_slice: Slice, offset_ranges: Sequence[tuple[int, int]]) -> list[Slice]:
+    """Returns the subslices that lie inside the ordered `offset_ranges`."""
+    first_index = bisect.bisect_right(offset_ranges, whole_slice.start, key=lambda offset_range: offset_range[1])
+    return intersect([whole_slice], offset_ranges[first_index : bisect.bisect_left(offset_ranges, (whole_slice.end,))])
 
 
 def _slices_outside(whole_slice: Slice, holes: Sequence[tuple[int, int]]) -> Iterator[Slice]:
-    """The parts of a slice outside the ordered ranges `holes`."""
+    """Yields the subslices that lie outside the ordered ranges `holes`."""
     offset = whole_slice.start
     for hole_start, hole_end in [
         *offset_ranges_of(_slices_inside(whole_slice, holes)),

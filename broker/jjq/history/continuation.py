@@ -52,7 +52,7 @@ class Moved(NamedTuple):
 
 
 class Continuation(NamedTuple):
-    """Part of a topic's `SwapRecord`.
+    """How a topic's offsets relate to those of the topics that it continues. It is stored in the topic's `SwapRecord`.
 
     The fields from `starts` to `piped_floors` have an entry for each partition. A new row that is sorted among the old
     ones moves them too, so the floors and `first_removed` treat its position like that of a removed record.
@@ -86,9 +86,9 @@ class Continuation(NamedTuple):
 
     @classmethod
     def starting_at(cls, starts: Sequence[int]) -> Continuation:
-        """For a topic that replaces all rows of a marked one. Every earlier position goes on at its start.
+        """Returns the continuation for a topic that replaces all rows of one with stable offsets.
 
-        It begins a new series, so its swap sets `since` and `numbered_by`.
+        Every earlier position goes on at its start. It begins a new series, so its swap sets `since` and `numbered_by`.
         """
         zeros = [0] * len(starts)
         return cls(0, [], "", 0, starts, zeros, zeros, zeros, lowest=zeros).after(None)
@@ -155,7 +155,10 @@ class Continuation(NamedTuple):
         return Moved(new_offset - inserted_rows, False, False, floor)
 
     def _translate_stable_offset(self, topic_id: str | None, partition: int, offset: int) -> tuple[int, bool]:
-        """The new position, and whether it is exact. It is below the start only if retention or a trim has passed it."""
+        """Returns the new offset of a position in a topic with stable offsets, and whether it is exact.
+
+        The offset is below the start only if retention or a trim has passed it.
+        """
         if not self.kept or offset >= _get_or_zero(self.highest_floors, partition):
             # A rename or revert forgets the corrections, but a move to the start can skip nothing.
             if partition < len(self.lowest) and self.lowest[partition] <= offset < self.starts[partition]:
@@ -178,7 +181,7 @@ class Continuation(NamedTuple):
         return max(new_offset, start), is_exact or offset == lowest_offset or (topic_id is None and offset == start)
 
     def lowest_of(self, partition: int) -> int:
-        """See `lowest`. Without that field, it is the previous topic's start."""
+        """Returns the lowest position that has lost no record. Without `lowest`, that is the previous topic's start."""
         if self.lowest:
             return self.lowest[partition]
         return self.starts[partition] + _get_or_zero(self.early_shifts, partition)
@@ -195,7 +198,7 @@ class Continuation(NamedTuple):
         return history
 
     def after(self, predecessor: Continuation | None) -> Continuation:
-        """Adds the fields that cover the whole series."""
+        """Returns a copy with the fields that cover the whole series, given the previous topic's continuation."""
         earlier_shifts = predecessor.total_shifts if predecessor else ()
         earlier_floors = predecessor.series_floors if predecessor else ()
         earlier_inserted = predecessor.inserted if predecessor else ()
@@ -231,7 +234,7 @@ def first_of_series(predecessor: Continuation | None, old_id: str, new_id: str) 
 
 
 def _series_number(topic_id: str) -> int:
-    """A client may send any text as an ID."""
+    """Returns the number in a successor's ID, or `_NUMBER_LIMIT` if it is malformed, as a client's may be."""
     try:
         return int(topic_id[_NUMBER], 16)
     except ValueError:

@@ -1,7 +1,7 @@
 """Finds an earlier state of a topic in the copy that a revert has made of it. This module does no I/O.
 
-The copy has the same records in the same order, so each partition's offsets differ by one number. A base is the
-exception: its rows are copied without their gaps, but no state from before its end can be read anyway.
+The copy has the same records in the same order, so each partition's offsets differ by one number. A base snapshot is
+the exception: its rows are copied without their gaps, but no state from before its end can be read anyway.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class Original(NamedTuple):
         return max(offset, self.starts[partition]) + self.shifts[partition]
 
     def places_in_copy(self, positions: Sequence[tuple[int, int]], removed: int | None) -> list[tuple[int, int]] | None:
-        """Converts the ends and lineages of a state, or returns None if the copy may lack some of its records.
+        """Converts the end offsets and lineages of a state, or returns None if the copy may lack some of its records.
 
         `removed` is the sum of that state's first offsets, if it matters.
         """
@@ -45,12 +45,15 @@ class Original(NamedTuple):
         return copy_positions
 
     def through(self, copy: Original) -> Original | None:
-        """Describes this topic for a copy of its `copy`. Returns None if that has other partitions or lineages now."""
+        """Maps this topic's offsets into the next copy, after another revert has copied its `copy`.
+
+        Returns None if `copy` has other partitions or lineages now.
+        """
         if list(copy.lineages) != list(self.copy_lineages):
             return None
-        starts = []
+        start_offsets = []
         shifts = []
         for partition, shift in enumerate(self.shifts):
-            starts.append(max(self.starts[partition], copy.starts[partition] - shift))
+            start_offsets.append(max(self.starts[partition], copy.starts[partition] - shift))
             shifts.append(shift + copy.shifts[partition])
-        return self._replace(starts=starts, shifts=shifts, copy_lineages=copy.copy_lineages)
+        return self._replace(starts=start_offsets, shifts=shifts, copy_lineages=copy.copy_lineages)

@@ -17,12 +17,12 @@ _QUERY = " jjq.query="
 
 
 class RunId(NamedTuple):
-    """An empty string means unknown."""
+    """The fields of a run ID. An empty string means unknown."""
 
     run: str
     call: str = ""  # the call of `write_batches` that commits
     is_micro_batch: bool = False  # Spark numbers the batches
-    topic_id: str = ""  # the origin of the target of a micro-batch, even if it has no rows
+    topic_id: str = ""  # the table ID of a micro-batch's target, even if it has no rows
     source: str = ""  # a digest of a micro-batch's source offsets
     is_first: bool = False  # the run's first micro-batch, before which the target may have been renamed or dropped
     query: QueryRecord | None = None

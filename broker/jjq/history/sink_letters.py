@@ -10,7 +10,7 @@ TRUNCATED_HEADER = "jjq-dead-truncated"
 
 
 class TargetPosition(NamedTuple):
-    """The ends of a keyed topic's partitions before the commit that left a row out."""
+    """The end offsets of a keyed topic before the commit that left a row out. `origin` is the table's ID."""
 
     origin: str
     topic_id: str

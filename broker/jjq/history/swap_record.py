@@ -20,11 +20,14 @@ class Backdated(NamedTuple):
 
 
 class SwapRecord(NamedTuple):
-    """Times are in microseconds. Older releases leave some fields out, and so does a repair."""
+    """What a topic records of its renames, replacements and corrections.
+
+    Times are in microseconds. Older releases leave some fields out, and so does a repair.
+    """
 
     at: int = 0  # when the topic got its current name
     names: Mapping[str, str] = {}  # all names that were given out then, by topic ID
-    origin: str | None = None
+    origin: str | None = None  # see `TopicRow.table_id`
     history_from: int = 0  # when it first took the place of another topic
     swapped_at: int = 0  # when it last became visible or hidden
     written: int = 0  # the sum of its end offsets then
@@ -34,11 +37,11 @@ class SwapRecord(NamedTuple):
     changed_settings: Mapping[str, int] = {}  # when a replacement or revert of the table last changed each setting
     continues: Mapping[str, Any] | None = None  # a `Continuation`
     pushed_before: Sequence[int] = ()  # the table's pushed records and bytes, less those that this topic counts itself
-    former_ends: Sequence[int] = ()  # of all partitions, if a replacement of the marked table has removed some
-    backdated: Sequence[Sequence[int]] = ()  # each is a `Backdated`, in order
+    former_ends: Sequence[int] = ()  # of all partitions, if a replacement with stable offsets has removed some
+    backdated: Sequence[Sequence[int]] = ()  # each is a `BackdatedRange`, in order
     # Only the copy that a revert has made has the following.
-    copy_of: Sequence[Mapping[str, Any]] = ()  # each is an `Original`
-    base_until: int = 0  # its records up to this timestamp were the rows of a base, so they are not a history
+    copy_of: Sequence[Mapping[str, Any]] = ()  # each is a `RevertedTopic`
+    base_until: int = 0  # its records up to this timestamp were the rows of a base snapshot, so they are not a history
     # Only a draft has the following.
     mode: str | None = None
     replaces: Sequence[Any] | None = None  # with `removed`, a `SwapState`
@@ -49,7 +52,7 @@ class SwapRecord(NamedTuple):
     # Only the draft of a correction has the following.
     keeps_offsets: bool = False
     is_only_marked: bool = False  # the topic keeps its offsets, but has no consumer that the store knows
-    copied: Sequence[Sequence[int]] = ()  # a `Copied` for each partition
+    copied: Sequence[Sequence[int]] = ()  # a `CopiedPartition` for each partition
     is_strict: bool = False  # appends and retention conflict too
 
     @classmethod
@@ -62,12 +65,12 @@ class SwapRecord(NamedTuple):
 
     @property
     def continuation(self) -> Continuation | None:
-        """Set if the topic was created by a correction of some rows, or replaced a marked topic."""
+        """The continuation, if the topic was created by a correction or replaced one with stable offsets."""
         return Continuation.load(self.continues) if self.continues else None
 
     @property
     def originals(self) -> Sequence[str]:
-        """See `Continuation.originals`."""
+        """The IDs of the topics whose records a revert has copied to begin this series."""
         return continuation.originals if (continuation := self.continuation) else ()
 
     def original(self, topic_id: str) -> Original | None:
@@ -81,7 +84,7 @@ class SwapRecord(NamedTuple):
 
     @property
     def _setting_changes(self) -> Mapping[str, int]:
-        """A replacement by an older release may have changed any setting."""
+        """When each setting was last changed. A replacement by an older release may have changed any setting."""
         return self.changed_settings or {_ANY_SETTING: self.last_replaced_at}
 
     def has_changed(self, setting: str, since: int) -> bool:
@@ -96,7 +99,7 @@ class SwapRecord(NamedTuple):
         return any(start <= time_us < end for start, end in self.current_during)
 
     def may_have_been_current(self, time_us: int) -> bool:
-        """Also accepts a time before the first recorded period, unless another topic had the name then."""
+        """Like `was_current`, but also true before the first recorded period, unless another topic had the name."""
         first_start = self.current_during[0][0] if self.current_during else self.swapped_at or self.at
         return self.was_current(time_us) or (
             time_us < first_start and not (self.history_from and time_us < self.history_from)

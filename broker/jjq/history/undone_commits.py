@@ -32,7 +32,10 @@ class TableState(NamedTuple):
 
 
 class Undo(NamedTuple):
-    """`matching_versions` are those that the table may have returned to. It is empty if they are unknown."""
+    """A version that may have undone a writer's commits.
+
+    `matching_versions` are those that the table may have returned to. It is empty if they are unknown.
+    """
 
     state: TableState
     matching_versions: list[int]

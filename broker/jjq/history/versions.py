@@ -20,7 +20,7 @@ _WRITER_OPERATIONS = ("append", "delete", "update", "merge", "overwrite", "resto
 
 
 class EarlierUse(NamedTuple):
-    """How far the topics that once had a name have counted. A topic that is created with that name keeps this."""
+    """The version number and epoch that a name's earlier topics have reached. A new topic with that name keeps this."""
 
     name: str = ""
     next_version: int = 0
@@ -72,7 +72,7 @@ class Version:
 
 
 class FeedVersion(NamedTuple):
-    """A version as a change feed needs it. Its changes are the records between the previous version's ends and `ends`."""
+    """A version as a change feed needs it. Its changes lie between the previous version's end offsets and its own."""
 
     number: int
     time: int

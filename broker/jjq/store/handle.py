@@ -244,7 +244,7 @@ class Store(AsyncClosing, HidesInternals):
         self._change_topic(topic, Topic.empty)
 
     def _change_topic(self, topic: Topic | str, change: Callable[[Topic], None]) -> None:
-        """Applies `change` to a topic. A name follows a concurrent correction, but a handle does not."""
+        """Applies `change` to a topic. After a concurrent correction, a name finds the new topic; a handle does not."""
         backend = self._open(write=True)
         if isinstance(topic, Topic):
             change(backend.topic_by_id(topic.id, topic.name))

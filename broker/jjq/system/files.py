@@ -1,7 +1,7 @@
 """File operations and file locks.
 
 All durable state goes through this module, so tests can inject failures and simulate power loss. Functions raise
-OSError, which `translated` converts to StoreError.
+OSError, which `translate_errors` converts to StoreError.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def _open_descriptor(path: str | Path, flags: int) -> int:
 
 
 def create(path: Path) -> int:
-    """A new file for reading and writing; FileExistsError when the name is taken."""
+    """Create a file and open it for reading and writing. Raises FileExistsError if the name is taken."""
     return _open_descriptor(path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
 
 
@@ -99,7 +99,7 @@ def peek(fd: int, length: int, position: int) -> bytes:
 
 
 def pread(fd: int, length: int, position: int) -> bytes:
-    """Exactly `length` bytes, fewer only at the end of the file."""
+    """Read exactly `length` bytes, or fewer at the end of the file."""
     data = os.pread(fd, length, position)
     while len(data) < length:
         chunk = os.pread(fd, length - len(data), position + len(data))
@@ -121,22 +121,22 @@ def read(path: Path) -> bytes:
 def pwrite(fd: int, data: Any, position: int, least: int | None = None) -> int:
     """Write at `position`, continuing after short writes, and return the number of bytes written.
 
-    If `least` is given, a short write of at least that many bytes is accepted.
+    If `min_bytes` is given, a short write of at least that many bytes is accepted.
     """
-    written = os.pwrite(fd, data, position)
-    if written != len(data) and (least is None or written < least):
+    written_bytes = os.pwrite(fd, data, position)
+    if written_bytes != len(data) and (least is None or written_bytes < least):
         view = memoryview(data).cast("B")[:least]
-        _write_rest(fd, view, position, written)
-        written = len(view)
-    return written
+        _write_rest(fd, view, position, written_bytes)
+        written_bytes = len(view)
+    return written_bytes
 
 
-def _write_rest(fd: int, view: memoryview, position: int, written: int) -> None:
-    while written < len(view):
-        byte_count = os.pwrite(fd, view[written:], position + written)
+def _write_rest(fd: int, view: memoryview, position: int, written_bytes: int) -> None:
+    while written_bytes < len(view):
+        byte_count = os.pwrite(fd, view[written_bytes:], position + written_bytes)
         if byte_count <= 0:
             raise OSError(errno.EIO, "the file system wrote nothing")
-        written += byte_count
+        written_bytes += byte_count
 
 
 def pwrite_all(fd: int, buffers: Sequence[Any], position: int) -> None:
@@ -144,11 +144,11 @@ def pwrite_all(fd: int, buffers: Sequence[Any], position: int) -> None:
     views = [memoryview(buffer).cast("B") for buffer in buffers if len(buffer)]
     for start in range(0, len(views), _IOV_MAX):
         group = views[start : start + _IOV_MAX]
-        written = os.pwritev(fd, group, position)
+        written_bytes = os.pwritev(fd, group, position)
         for view in group:
-            if written < len(view):
-                _write_rest(fd, view, position, max(0, written))
-            written -= len(view)
+            if written_bytes < len(view):
+                _write_rest(fd, view, position, max(0, written_bytes))
+            written_bytes -= len(view)
             position += len(view)
 
 
@@ -240,9 +240,9 @@ def remove_dir(path: Path) -> None:
 
 def write_small(path: Path, data: bytes, mode: int | None = None) -> None:
     """Replace a small file atomically and durably. `mode` overrides the default permissions."""
-    temporary = path.with_name(path.name + ".new")
-    unlink(temporary)
-    fd = create(temporary)
+    temporary_path = path.with_name(path.name + ".new")
+    unlink(temporary_path)
+    fd = create(temporary_path)
     try:
         try:
             if mode is not None:
@@ -251,16 +251,16 @@ def write_small(path: Path, data: bytes, mode: int | None = None) -> None:
             datasync(fd)
         finally:
             close(fd)
-        replace(temporary, path)
+        replace(temporary_path, path)
     except BaseException:  # nothing else would remove it
         with contextlib.suppress(OSError):
-            unlink(temporary)
+            unlink(temporary_path)
         raise
     sync_dir(path.parent)
 
 
 def lock(fd: int, *, shared: bool = False, wait: bool = True) -> bool:
-    """flock; False when it is held elsewhere and `wait` is false."""
+    """Take an flock. Returns False if it is held elsewhere and `wait` is false."""
     operation = fcntl.LOCK_SH if shared else fcntl.LOCK_EX
     if wait:
         fcntl.flock(fd, operation)
@@ -274,7 +274,7 @@ def lock(fd: int, *, shared: bool = False, wait: bool = True) -> bool:
 
 _FRONT = platform.byte_lock(0)
 _LEAVE_FRONT = platform.byte_lock(0, F_UNLCK)
-# `set_lock(fd, FREE)` unlocks. It has no Python wrapper, which could be interrupted on entry and leave the lock held.
+# `set_lock(fd, UNLOCK)` unlocks. It has no Python wrapper, which could be interrupted on entry and leave the lock held.
 set_lock: Callable[[int, int], None]
 FREE: int
 if AVAILABLE:
@@ -283,7 +283,7 @@ if AVAILABLE:
 
 
 def lock_fairly(fd: int) -> None:
-    """Take an exclusive flock fairly, so that the previous holder cannot overtake a waiter.
+    """Take an exclusive flock fairly, so that the previous holder cannot take it again ahead of a waiter.
 
     The kernel usually gives a free lock back to the process that released it, which is still running. So the first
     waiter holds a byte lock that all others must take first. Without byte locks, this is a plain flock.
@@ -314,7 +314,7 @@ def translated(operation: str, path: Path | str) -> Iterator[None]:
 
 @contextlib.contextmanager
 def reading(path: Path | str) -> Iterator[None]:
-    """Like `translated`, but let FileNotFoundError through so that readers can replan."""
+    """Like `translate_errors`, but let FileNotFoundError through so that readers can replan."""
     try:
         yield
     except FileNotFoundError:

@@ -133,7 +133,7 @@ class _Watcher:
             self.dispatch()
 
     def dispatch(self) -> None:
-        """On return, every event that the kernel had queued has been delivered, by this thread or another."""
+        """Deliver all queued events. On return, even those that another thread has read have been delivered."""
         with self._dispatch_lock:
             try:
                 while len(events := list(self._inotify.events())) == Inotify.MAX_EVENTS:
@@ -262,7 +262,7 @@ class Listener:
         self._closed = False
         self._bells: set[Callable[[], None]] = set()  # wake sleepers that are not in `wait`
         self.is_notified = False  # whether inotify covers all paths
-        self.changes = 0  # grows when a followed partition has changed other than by an append
+        self.changes = 0  # grows when a tailed partition has changed other than by an append
         self.other_wakes = 0  # counts the wake-ups that did not announce an append
         self.on_close: Callable[[Listener], None] = lambda _: None
 
@@ -272,7 +272,7 @@ class Listener:
 
     @property
     def token(self) -> int:
-        """Like `arm`, but it never blocks, because it leaves the watches as they are."""
+        """A token for `sleep`. Unlike `arm`, this never blocks, because it leaves the watches as they are."""
         return self._wakes
 
     def wake(self, *, is_append: bool = False) -> None:
@@ -311,7 +311,7 @@ class Listener:
                 return wake_token
 
     def sleep(self, armed: int, seconds: float) -> bool:
-        """Return True after a write since `armed`, or False on timeout. Spurious wake-ups are possible."""
+        """Return True after a write since `wake_token`, or False on timeout. Spurious wake-ups are possible."""
         watcher = _watcher if self.is_notified else None
         if watcher is not None:
             return watcher.sleep(self, armed, seconds)
@@ -322,7 +322,7 @@ class Listener:
         return self._wakes != armed
 
     def wait(self, over: Callable[[], bool], seconds: float) -> None:
-        """Wait until `over` returns true. It is checked on each `wake` or `recheck`."""
+        """Wait until `is_over` returns true. It is checked on each `wake` or `recheck`."""
         gate = threading.Lock()
         deadline = time.monotonic() + seconds
         gate.acquire()
@@ -341,7 +341,7 @@ class Listener:
                 pass
 
     def add_callback(self, callback: Callable[[], None], armed: int) -> bool:
-        """Register a callback for `wake`. Returns False instead if there was a wake-up since `armed`."""
+        """Register a callback for `wake`. Returns False instead if there was a wake-up since `wake_token`."""
         with self._mutex:
             if self.woken(armed):
                 return False

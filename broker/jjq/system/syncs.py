@@ -24,7 +24,7 @@ _IDLE_S = 5.0  # after which a thread ends
 
 
 class Directory(NamedTuple):
-    """The names in a directory."""
+    """A directory whose entries are to be made durable."""
 
     path: Path
 

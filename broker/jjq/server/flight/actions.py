@@ -405,7 +405,10 @@ def resolve(
 
 
 def _fields(call: Call, values: dict[str, Any], cold: bool) -> dict[str, Any]:
-    """Clients of version 0.1.0 fail on fields that they do not know, so newer clients ask for them."""
+    """Return a report's fields without the store's location, and with the cold store's fields only if `cold`.
+
+    Clients of version 0.1.0 fail on fields that they do not know, so newer clients ask for them.
+    """
     cold_fields = ("local", "cold_path", "archived", "archived_bytes", "evicted", "evicted_bytes", "cold_deleted")
     omitted_fields = () if flag(cold, "cold") else cold_fields
     return hide_location(call.store, {name: value for name, value in values.items() if name not in omitted_fields})
@@ -453,9 +456,11 @@ def stats(call: Call, topic: Any = None) -> dict[str, Any]:
 def maintain(call: Call, grace_us: Any = None, cold: bool = False, tables: bool = False) -> dict[str, Any]:
     """Run maintenance and return its report. `cold` adds the cold store's fields, and `tables` those of snapshots."""
     call.caller.authorize("maintain", None)
-    omitted = () if flag(tables, "tables") else ("snapshots", "snapshot_bytes")  # older clients reject unknown fields
+    omitted_fields = (
+        () if flag(tables, "tables") else ("snapshots", "snapshot_bytes")
+    )  # older clients reject unknown fields
     fields = _fields(call, call.store.maintain(grace_us=grace_us).to_dict(), cold)
-    return {name: value for name, value in fields.items() if name not in omitted}
+    return {name: value for name, value in fields.items() if name not in omitted_fields}
 
 
 @action

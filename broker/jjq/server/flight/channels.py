@@ -59,7 +59,7 @@ def delete_channel(call: Call, topic: Any, name: Any) -> None:
 
 
 def _topic_of(call: Call, topic_id: str, channel_id: int, name: str) -> Topic:
-    """Corrections may have moved the channel since its client opened it."""
+    """Return a channel's current topic. Corrections may have moved the channel since its client opened it."""
     with contextlib.suppress(TopicDeleted):
         if not is_hidden((topic := call.store.topic_by_id(topic_id)).name):
             return topic

@@ -20,8 +20,11 @@ from jjq.wire import Ticket
 def brokers(call: Call, other_urls: Any = False) -> list[dict[str, Any]]:
     """List the live brokers of a shared store. `other_urls` adds that key, which clients of 0.2.0 reject."""
     call.caller.authorize("stats", None)
-    omitted = () if flag(other_urls, "other_urls") else ("other_urls",)
-    return [{key: value for key, value in asdict(info).items() if key not in omitted} for info in call.store.brokers()]
+    omitted_fields = () if flag(other_urls, "other_urls") else ("other_urls",)
+    return [
+        {key: value for key, value in asdict(info).items() if key not in omitted_fields}
+        for info in call.store.brokers()
+    ]
 
 
 @action

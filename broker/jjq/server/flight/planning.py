@@ -20,7 +20,7 @@ def _pack_slice(log_slice: Slice, files: bool) -> list[Any]:
     """Encode `partition, start, end, lineage, bytes`, and the segment if it is archived, or sealed with `files`."""
     fields: list[Any] = [log_slice.partition, log_slice.start, log_slice.end, log_slice.lineage, log_slice.bytes]
     if log_slice.cold_url and log_slice.segment is not None:
-        # Clients before 0.4 cannot read a part of a pack. Without `cold_url`, they ask the broker for its rows.
+        # Clients before 0.4 cannot read a pack member. Without `cold_url`, they ask the broker for its rows.
         name = "pack_url" if "#" in str(log_slice.segment.key) else "cold_url"
         fields.append(segment_to_json(log_slice.segment) | {name: log_slice.cold_url})
     elif files and log_slice.segment is not None:

@@ -35,7 +35,7 @@ class _Redaction:
         raise InvalidArgument("this redaction has ended; start another with a new handle")
 
     def close(self) -> None:
-        """Nothing is held between steps."""
+        """Do nothing, because a redaction holds no resources between its steps."""
 
 
 @action

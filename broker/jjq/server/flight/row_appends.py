@@ -16,11 +16,11 @@ from jjq.server.flight.actions import Call, report
 from jjq.server.flight.sessions import refuse_unknown
 from jjq.server.operations.internals import InconclusiveSearch, find_resent, physical_schema
 
-_MAX_ROWS = 256  # in a part
+_MAX_ROWS = 256  # for one partition in a message
 
 
 class _TopicRows(NamedTuple):
-    """One topic of a message. `parts` has the values, keys, headers and timestamps for each partition."""
+    """One topic of a message. `rows_by_partition` has lists of values, keys, headers and timestamps."""
 
     topic_id: str
     name: str
@@ -49,23 +49,34 @@ def append_rows(call: Call, session_id: str, producer: bytes, message: Any) -> d
 
 
 def _parse_entry(fields: Mapping[str, Any]) -> _TopicRows:
-    parts = {}
+    rows_by_partition = {}
     for partition, values, keys, headers, stamps in fields["parts"]:
-        columns = parts[check_int(partition, "partition")] = [values, keys, headers, stamps]
+        columns = rows_by_partition[check_int(partition, "partition")] = [values, keys, headers, stamps]
         rows = check_int(len(values), "the number of rows", 1, _MAX_ROWS)
         if any(column is not None and (type(column) is not list or len(column) != rows) for column in columns):
             raise ValueError("the values, keys, headers and timestamps of a part must be lists of one length")
-    if not 0 < len(parts) == len(fields["parts"]):
+    if not 0 < len(rows_by_partition) == len(fields["parts"]):
         raise ValueError("parts must name each partition once")
-    since = {partition: check_int(offset, "since") for partition, offset in zip(parts, fields["since"], strict=True)}
-    version, among, number = (check_int(fields[name], name) for name in ("version", "among", "id"))
-    return _TopicRows(str(fields["topic_id"]), str(fields["name"]), version, among, number, since, parts)
+    search_offsets = {
+        partition: check_int(offset, "since")
+        for partition, offset in zip(rows_by_partition, fields["since"], strict=True)
+    }
+    version, partition_count, number = (check_int(fields[name], name) for name in ("version", "among", "id"))
+    return _TopicRows(
+        str(fields["topic_id"]),
+        str(fields["name"]),
+        version,
+        partition_count,
+        number,
+        search_offsets,
+        rows_by_partition,
+    )
 
 
 def _append(call: Call, producer: bytes, entries: list[_TopicRows], *, is_resent: bool) -> list[dict[str, Any]]:
     """Append a message's entries to their topics, and return a reply for each.
 
-    `is_resent` means that another broker, or this one before a restart, may have written any of the parts.
+    `is_resent` means that another broker, or this one before a restart, may have written any partition's rows.
     """
     in_cluster = call.state.cluster is not None
     checked_writes = dict[Topic, TopicAppend]()
@@ -104,13 +115,13 @@ def _append(call: Call, producer: bytes, entries: list[_TopicRows], *, is_resent
 
 
 def _find_receipts(call: Call, producer: bytes, entry: _TopicRows) -> dict[int, tuple[int, int]]:
-    """The first offset and timestamp of each part that an earlier attempt wrote."""
+    """Return the first offset and timestamp for each partition to which an earlier attempt wrote."""
     try:
         topic = call.topic("push", entry.topic_id)
         return {
             partition: receipt
-            for partition, since in entry.since.items()
-            if (receipt := find_resent(topic, topic.check_partition(partition), producer, entry.id, since))
+            for partition, search_offset in entry.since.items()
+            if (receipt := find_resent(topic, topic.check_partition(partition), producer, entry.id, search_offset))
         }
     except InconclusiveSearch:
         refuse_unknown()
@@ -150,6 +161,9 @@ def _build_reply(
     positions = receipts | {partition: (request.offset, request.timestamp) for partition, request in write.requests}
     reply: dict[str, Any] = {"parts": [positions.get(partition, (-1, 0)) for partition in entry.parts]}
     if write.error is not None:
-        failed = [partition for partition, request in write.requests if request.error is not None]
-        reply |= {"failure": report(write.error, call.state), "failed": failed or [*entry.parts.keys() - positions]}
+        failed_partitions = [partition for partition, request in write.requests if request.error is not None]
+        reply |= {
+            "failure": report(write.error, call.state),
+            "failed": failed_partitions or [*entry.parts.keys() - positions],
+        }
     return reply

@@ -184,28 +184,28 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
     def _count_request(self, operation: str) -> Iterator[None]:
         """Count a request, and convert its errors to Flight errors without tracebacks or local paths."""
         started_at = time.perf_counter()
-        result = "cancelled"  # remains if the client abandons a stream
+        outcome_code = "cancelled"  # remains if the client abandons a stream
         self._state.requests.begin(operation)
         try:
             yield
-            result = "ok"
+            outcome_code = "ok"
         except flight.FlightError as error:
-            result = "cancelled" if isinstance(error, flight.FlightCancelledError) else "unavailable"
+            outcome_code = "cancelled" if isinstance(error, flight.FlightCancelledError) else "unavailable"
             raise
         except JjqError as error:
-            result = error.code
+            outcome_code = error.code
             if self._state.stopping and isinstance(error, StoreClosed):
                 raise flight.FlightUnavailableError("the broker is stopping") from None
             body = report(error, self._state)
             error_class = _ERROR_CLASSES.get(type(error), flight.FlightServerError)
             raise error_class(body["message"], extra_info=wire.encode(body)) from None
         except Exception:
-            result = "internal"
+            outcome_code = "internal"
             log.exception("Flight request failed")
             body = report(JjqError("internal error; see the broker's log"), self._state)
             raise flight.FlightInternalError(body["message"], extra_info=wire.encode(body)) from None
         finally:
-            self._state.requests.end(operation, result, time.perf_counter() - started_at)
+            self._state.requests.end(operation, outcome_code, time.perf_counter() - started_at)
 
     def do_action(self, context: flight.ServerCallContext, action: flight.Action) -> list[flight.Result]:
         return [flight.Result(self._answer(context, action.type, action.body))]

@@ -133,10 +133,10 @@ def commit(
 def _earlier_commit(call: Call, files: list[StagedFile]) -> dict[str, Any] | None:
     """Return the result of a resent commit that any broker of the cluster has already executed."""
     cluster = call.state.cluster
-    if cluster is None or not call.resent or not (starts := cluster.receipts.committed_at(files)):
+    if cluster is None or not call.resent or not (start_offsets := cluster.receipts.committed_at(files)):
         return None
     positions: dict[str, dict[int, list[int]]] = {}
-    for file, start in zip(files, starts, strict=True):
+    for file, start in zip(files, start_offsets, strict=True):
         positions.setdefault(file.topic, {}).setdefault(file.partition, [start, start])[1] = start + file.rows
     return {"positions": positions, "duplicate": False, "transaction": None}
 

@@ -81,8 +81,8 @@ def read(call: Call, ticket: Ticket) -> tuple[pa.Schema, Iterator[pa.RecordBatch
     topic.retry_schema(lambda: check_columns(topic, ticket.schema))
     name = visible_name(topic.name)
     slices = [Slice(topic.id, name, r.partition, r.start, r.end, r.lineage, 0) for r in ticket.ranges]
-    target = min(max(ticket.target_bytes, 1), MAX_TARGET)
-    batches = call.store.read_slices(slices, metadata=metadata, schema=ticket.schema, target_bytes=target)
+    target_bytes = min(max(ticket.target_bytes, 1), MAX_TARGET)
+    batches = call.store.read_slices(slices, metadata=metadata, schema=ticket.schema, target_bytes=target_bytes)
     return output_schema(ticket.schema, metadata), streamed(call, topic, batches)
 
 
@@ -114,7 +114,10 @@ def check_columns(topic: Topic, schema: pa.Schema) -> None:
 
 
 class Upload(NamedTuple):
-    """The two directions of a DoPut. A message holds memory only while the broker works on it, never for the client."""
+    """The two directions of a DoPut.
+
+    A message's memory is reserved only while the broker works on it, never while the broker waits for the client.
+    """
 
     call: Call
     reader: flight.MetadataRecordBatchReader
@@ -256,10 +259,10 @@ class _AppendStream:
         return receipt
 
     def _append(self, batch: pa.RecordBatch, fields: Mapping[str, Any]) -> Any:
-        """Returns the first offset and timestamp, or the reply if the batch has parts."""
+        """Append a batch. Return its first offset and timestamp, or the whole reply if it lists its partitions."""
         call = self._call
-        parts = _parts(fields["parts"]) if "parts" in fields else []
-        partition = check_int(fields.get("partition", 0 if parts else None), "partition")
+        row_counts = _parts(fields["parts"]) if "parts" in fields else []
+        partition = check_int(fields.get("partition", 0 if row_counts else None), "partition")
         partition_count = check_int(fields.get("among", 0), "among")
         topic = call.state.topic_by_id(self._topic_id, self._name)
         limit = call.state.settings.max_record_bytes
@@ -271,8 +274,8 @@ class _AppendStream:
             # Checked here so that the retry of a completed append is never refused.
             call.pushed_to(self._topic_id, batch.num_rows, buffer_bytes(batch), self._name)
             check_rows(topic, batch)
-            if parts:
-                outcome = append_parts(topic, parts, partition_count, batch, stamps, limit, push_id, receipts)
+            if row_counts:
+                outcome = append_parts(topic, row_counts, partition_count, batch, stamps, limit, push_id, receipts)
                 return self._parts_reply(*outcome, may_be_partial="since" in fields or "partial" in fields)
             return append(topic, partition, partition_count, batch, stamps, limit, push_id)
 
@@ -285,16 +288,16 @@ class _AppendStream:
                     # The append finds its own receipt. An error says nothing about the attempt on the other broker.
                     with contextlib.suppress(TopicDeleted):  # a replaced topic takes no more, so a search decides
                         return act()
-                partitions = [target for target, _ in parts] or [partition]
-                starts = (
+                partitions = [target for target, _ in row_counts] or [partition]
+                search_offsets = (
                     [0] * len(partitions)
                     if call.state.cluster is not None
-                    else _search_starts(fields.get("since") if parts else [fields.get("since")], len(partitions))
+                    else _search_starts(fields.get("since") if row_counts else [fields.get("since")], len(partitions))
                 )
                 receipts = {
                     target: receipt
-                    for target, since in zip(partitions, starts, strict=True)
-                    if (receipt := find_resent(topic, target, *push_id, since))
+                    for target, search_offset in zip(partitions, search_offsets, strict=True)
+                    if (receipt := find_resent(topic, target, *push_id, search_offset))
                 }
             except InconclusiveSearch:
                 refuse_unknown()
@@ -306,10 +309,10 @@ class _AppendStream:
                 except TopicDeleted as error:
                     if not receipts:
                         raise
-                    # The client sends only the other parts to a successor.
+                    # The client sends only the other partitions' rows to a successor.
                     positions = [receipts.get(target, (-1, 0)) for target in partitions]
                     return {"parts": positions, "failure": report(error, call.state), "failed": []}
-            return {"parts": list(receipts.values())} if parts else receipts[partition]
+            return {"parts": list(receipts.values())} if row_counts else receipts[partition]
 
         if number is None or self._session is None:
             return act()

@@ -77,7 +77,7 @@ def delete_subscriber(call: Call, name: Any) -> None:
     call.store.delete_subscriber(name)
 
 
-def _subscriber(call: Call, handle: int, subscriber: Any, places: Sequence[Any] = ()) -> EngineSubscriber:
+def _subscriber(call: Call, handle: int, subscriber: Any, client_positions: Sequence[Any] = ()) -> EngineSubscriber:
     """Return a subscriber handle. A new one resumes polling at the client's positions."""
     name, subscriber_id, topic_id = typed_fields(subscriber, "subscriber", str, str, str)
 
@@ -91,8 +91,8 @@ def _subscriber(call: Call, handle: int, subscriber: Any, places: Sequence[Any] 
             raise SubscriberNotFound(f"subscriber {name!r} was deleted")
         assert isinstance(consumer, EngineSubscriber)
         consumer.shares_records = True
-        if places:
-            consumer.poll_from(_parse_positions(places), _seeks())
+        if client_positions:
+            consumer.poll_from(_parse_positions(client_positions), _seeks())
         return consumer
 
     try:
@@ -101,7 +101,7 @@ def _subscriber(call: Call, handle: int, subscriber: Any, places: Sequence[Any] 
         raise SubscriberNotFound(f"subscriber {short_repr(name)} was deleted") from None
     call.caller.authorize("subscriber.use", consumer.topic.name, named=False)
     if envelope.get({}).get("is_ahead"):
-        consumer.skip_delivered(_parse_positions(places), _seeks())
+        consumer.skip_delivered(_parse_positions(client_positions), _seeks())
     return consumer
 
 
@@ -289,7 +289,7 @@ def follow(
     topic = call.topic("read", topic_id)
 
     def create() -> FollowHandle:
-        own_topic = call.store.topic_by_id(topic.id)  # a feed needs its own handle
+        own_topic = call.store.topic_by_id(topic.id)  # a fetcher needs its own handle
         return FollowHandle(call, own_topic, _parse_positions(places), columns, flag(new_partitions, "new_partitions"))
 
     with waiting(call, timeout) as seconds:

@@ -115,9 +115,9 @@ def read(call: Call, ticket: Mapping[str, Any]) -> tuple[pa.Schema, Iterator[pa.
     if user_schema is None:
         raise InvalidArgument("a table ticket needs the columns as `user`")
     check_columns(topic, user_schema)
-    parts = [_parse_part(topic, part) for part in listed(ticket.get("parts"), "parts")]
-    topic.check_partitions([part.partition for part in parts])
-    if any(part.end == NOW for part in parts):  # only a planned read may finish on a replaced topic
+    tasks = [_parse_part(topic, fields) for fields in listed(ticket.get("parts"), "parts")]
+    topic.check_partitions([task.partition for task in tasks])
+    if any(task.end == NOW for task in tasks):  # only a planned read may finish on a replaced topic
         check_named(topic.id, topic.name)
     metadata = topic.check_metadata(texts(ticket.get("metadata"), "metadata"))
     skip = flag(ticket.get("skip", False), "skip")
@@ -125,19 +125,19 @@ def read(call: Call, ticket: Mapping[str, Any]) -> tuple[pa.Schema, Iterator[pa.
     deletes = flag(ticket.get("deletes", False), "deletes")
     records = flag(ticket.get("records", False), "records")
     changes = flag(ticket.get("changes", False), "changes")
-    target = min(check_int(ticket.get("target_bytes", MAX_TARGET), "target_bytes", 1), MAX_TARGET)
-    is_range = all(part.keys is None and [end for _, end in part.spans] in ([], [part.end]) for part in parts)
+    target_bytes = min(check_int(ticket.get("target_bytes", MAX_TARGET), "target_bytes", 1), MAX_TARGET)
+    is_range = all(task.keys is None and [end for _, end in task.spans] in ([], [task.end]) for task in tasks)
     where = ticket.get("where")
     is_filtered = where is not None or records
-    may_have_gaps = bool(topic.row.swap.backdated) and all(part.keys is None for part in parts)
+    may_have_gaps = bool(topic.row.swap.backdated) and all(task.keys is None for task in tasks)
     if is_filtered and not (isinstance(where, str) and (is_range or may_have_gaps)):
         raise InvalidArgument("a filtered ticket needs `where` as text, and parts with one span up to their end")
     if changes:
         check_feed(topic)
-        if not (topic.key and is_range and where is None and all(part.before is None for part in parts)):
+        if not (topic.key and is_range and where is None and all(task.before is None for task in tasks)):
             raise InvalidArgument("`changes` needs a keyed topic, no filter, and parts with one span up to their end")
     rows = topic.read_table(
-        TableRead(parts, user_schema, metadata, skip, unfiltered, target, deletes, where, records, changes)
+        TableRead(tasks, user_schema, metadata, skip, unfiltered, target_bytes, deletes, where, records, changes)
     )
     schema = feed_schema(user_schema, metadata) if changes else output_schema(user_schema, metadata)
     confirmation = pa.RecordBatch.from_pylist([], schema)
@@ -147,9 +147,9 @@ def read(call: Call, ticket: Mapping[str, Any]) -> tuple[pa.Schema, Iterator[pa.
 def _parse_part(topic: Topic, fields: Any) -> TablePart:
     if not isinstance(fields, list) or len(fields) != len(TablePart._fields):
         raise InvalidArgument(f"a part must be {', '.join(TablePart._fields)}, not {short_repr(fields)}")
-    partition, start, end, lineage, spans, before, keys = fields
-    edges = [check_int(edge, "an offset") for span in listed(spans, "spans") for edge in listed(span, "a span")]
-    if len(spans) > MAX_RANGES or any(len(pair) != 2 for pair in spans) or edges != sorted(edges):
+    partition, start, end, lineage, offset_ranges, before, keys = fields
+    edges = [check_int(edge, "an offset") for pair in listed(offset_ranges, "spans") for edge in listed(pair, "a span")]
+    if len(offset_ranges) > MAX_RANGES or any(len(pair) != 2 for pair in offset_ranges) or edges != sorted(edges):
         raise InvalidArgument(f"spans must be at most {MAX_RANGES:,} ordered pairs of offsets")
     if keys is not None and not all(isinstance(key, bytes) for key in listed(keys, "keys")):
         raise InvalidArgument(f"keys must be a list of byte strings, not {short_repr(keys)}")
@@ -158,7 +158,7 @@ def _parse_part(topic: Topic, fields: Any) -> TablePart:
         check_int(start, "start"),
         check_int(end, "end", NOW),
         None if lineage is None else check_int(lineage, "lineage"),
-        tuple(map(tuple, spans)),
+        tuple(map(tuple, offset_ranges)),
         None if before is None else check_int(before, "before", -MAX_INT),
         None if keys is None else tuple(keys),
     )

@@ -41,7 +41,7 @@ class _TopicEnds(NamedTuple):
 
 
 class _Stretch(NamedTuple):
-    """It continues through deletes and updates, which add no rows."""
+    """A period of appends. It continues through deletes and updates, which add no rows."""
 
     start: _TopicEnds
     end: _TopicEnds

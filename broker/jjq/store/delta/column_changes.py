@@ -43,8 +43,8 @@ def with_comments(schema: pa.Schema, old_schema: pa.Schema) -> pa.Schema:
 
 
 def _with_comments(fields: Iterable[pa.Field], old_fields: Iterable[pa.Field]) -> list[pa.Field]:
-    by_name = {field.name: field for field in old_fields}
-    return [_with_comment(field, by_name.get(field.name, field)) for field in fields]
+    old_fields_by_name = {field.name: field for field in old_fields}
+    return [_with_comment(field, old_fields_by_name.get(field.name, field)) for field in fields]
 
 
 def _with_comment(field: pa.Field, old_field: pa.Field) -> pa.Field:

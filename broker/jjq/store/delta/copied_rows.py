@@ -21,7 +21,10 @@ _HASH_SCHEMA = pa.schema({"_partition": pa.int32(), "_offset": pa.int64(), "hash
 
 
 class CopiedRows:
-    """Compares one range of each partition. `missing` has the partition and offset of the records that the copy lacks."""
+    """Compares one range of each partition with the copy.
+
+    `missing_records` has the partition and offset of each record that the copy lacks.
+    """
 
     def __init__(self, table: ExportTable, source: ExportSource, ranges: Ranges) -> None:
         self.may_repeat = source.topic.config.timestamps == "producer"

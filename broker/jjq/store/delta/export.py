@@ -34,7 +34,7 @@ _DEFAULT_INTERVAL_S = 5.0
 _ATTEMPTS = 10  # against competing runs and corrections
 _ROUNDS = 3  # against records that are removed during the export
 _VACUUM_EVERY_S = 300.0  # it lists every file
-_REST_FACTOR = 3  # after a rewrite, a follower waits this many times as long as that took
+_REST_FACTOR = 3  # after a rewrite, a continuous export waits this many times as long as that took
 
 
 class _ExportedState(NamedTuple):
@@ -103,7 +103,10 @@ class Exporter:
         return report
 
     def follow(self, interval_s: float, is_paced: bool | None) -> Iterator[DeltaExport]:
-        """Yield a result for each check. Only the first run fails on an outage, which is then more likely a wrong address."""
+        """Export continuously, and yield a result for each check.
+
+        An outage fails only the first run, where the cause is more likely a wrong address.
+        """
         if is_paced is None:
             is_paced = interval_s == _DEFAULT_INTERVAL_S
         backoff = Backoff(1.0, 30.0, jitter=True)
@@ -156,7 +159,11 @@ class Exporter:
                     self._vacuum(table, retention)
 
     def _try_export(self, outcome: Outcome, start_time: float, *, may_repeat: bool) -> DeltaExport | None:
-        """Update the table. Returns None if records were removed in place meanwhile, since it may have seen half of that."""
+        """Update the table and return the report.
+
+        With `may_repeat`, return None if records were removed in place meanwhile, because the export may have seen only
+        some of those removals.
+        """
         table = ExportTable.open(self._location)  # first, so that no competing run has saved a later position
         self._check_location(is_new=table is None)
         read_at = time.monotonic()

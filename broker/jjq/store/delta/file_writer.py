@@ -36,7 +36,7 @@ _GREGORIAN_CALENDAR = {"org.apache.spark.version": "3.1.0"}
 
 
 class NewFile(NamedTuple):
-    """A file that no commit names yet. `bounds` has the statistics for the log."""
+    """A file that no commit names yet. `column_statistics` has the min/max statistics for the log."""
 
     path: str
     size: int
@@ -196,7 +196,7 @@ def chunks(batches: Iterable[pa.RecordBatch], chunk_bytes: int) -> Iterator[pa.T
 
 
 def _drain_to_table(batches: list[pa.RecordBatch]) -> pa.Table:
-    """Empty the list, so that the caller has the only reference to its rows."""
+    """Move the batches into a table and empty the list, so that the caller has the only reference to their rows."""
     rows = pa.Table.from_batches(batches)
     batches.clear()
     return rows

@@ -38,13 +38,13 @@ class _RangeReader(io.RawIOBase):
         return True
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        origins = {os.SEEK_SET: 0, os.SEEK_CUR: self._position, os.SEEK_END: self._size}
-        self._position = origins[whence] + offset
+        reference_positions = {os.SEEK_SET: 0, os.SEEK_CUR: self._position, os.SEEK_END: self._size}
+        self._position = reference_positions[whence] + offset
         return self._position
 
     def read(self, size: int = -1) -> bytes:
-        remaining = self._size - self._position
-        length = remaining if size < 0 else min(size, remaining)
+        remaining_bytes = self._size - self._position
+        length = remaining_bytes if size < 0 else min(size, remaining_bytes)
         if length <= 0:
             return b""
         data = bytes(self._fetch(self._position, length))
@@ -214,7 +214,7 @@ class Location:
                         path.rmdir()
 
     def unfinished(self, before: float) -> Iterator[str]:
-        """Temporary files on a disk from before a time. `deltalake` never lists them, so its vacuum would leave them."""
+        """Yield the local temporary files from before a time. `deltalake` never lists them, so a vacuum leaves them."""
         if self.folder:
             for path in self.folder.rglob("*#[0-9]*"):
                 with contextlib.suppress(FileNotFoundError):

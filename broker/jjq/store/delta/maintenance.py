@@ -33,13 +33,13 @@ _UNFINISHED_COMMIT = re.compile(r"_delta_log/\d{20}\.json#\d+")
 
 def compact(table: ExportTable, writer: FileWriter) -> None:
     """Merge the small files of each Delta partition that has many."""
-    by_value: dict[object, list[DataFile]] = {}
+    files_by_value: dict[object, list[DataFile]] = {}
     for file in table.files():
-        by_value.setdefault(tuple(file.partition.values()), []).append(file)
+        files_by_value.setdefault(tuple(file.partition.values()), []).append(file)
     added_files = []
     removed_files = []
     with contextlib.suppress(CommitFailedError, FileNotFoundError):  # another run was faster
-        for files in by_value.values():
+        for files in files_by_value.values():
             if inputs := _files_to_merge(files, writer.file_bytes):
                 added_files += writer.write_partition(partition_of(inputs[0]), table.rows(table.schema, inputs))
                 removed_files += inputs

@@ -1,6 +1,6 @@
-"""Spaces out a follower's rewrites, so that the files they replace stay within a budget. This module does no I/O.
+"""Spaces out a continuous export's rewrites, so that the replaced files stay within a budget. This module does no I/O.
 
-A replaced file stays for a fixed time. The follower may replace one table's worth at once, and after that only as fast
+A replaced file stays for a fixed time. The export may replace one table's worth at once, and after that only as fast
 as the rest of the budget allows.
 """
 
@@ -13,11 +13,11 @@ MIN_BUDGET_BYTES = 1 << 30
 
 
 class Pacer:
-    """`resume_at` is the earliest time for the next update."""
+    """Tracks the bytes that updates replace. `resume_at` is the earliest time for the next update."""
 
     def __init__(self) -> None:
         self.resume_at = -math.inf
-        self._repaid_at = -math.inf  # when a steady rate would have replaced as much as the follower has
+        self._repaid_at = -math.inf  # when a steady rate would have replaced as much as the export has
 
     def record(self, now: float, replaced_bytes: int, table_bytes: int, kept_s: float) -> None:
         table_bytes = max(table_bytes, replaced_bytes)  # the update may have shrunk it

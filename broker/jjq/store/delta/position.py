@@ -12,7 +12,10 @@ _STATE_KEY = "jjq.position"
 
 
 class ExportPosition(NamedTuple):
-    """It is stored as JSON in each commit, so a new field needs a default. The sequences are by partition."""
+    """The state of a topic that an export has copied. The sequences are by partition.
+
+    It is stored as JSON in each commit, so a new field needs a default.
+    """
 
     origin: str  # identifies the table across corrections, replacements and renames
     topic_id: str = ""  # empty until the first rows are committed

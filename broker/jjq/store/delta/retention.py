@@ -25,7 +25,10 @@ _TERM = rf"(\d+(?:\.\d+)?)\s+({'|'.join(_SECONDS)})s?"
 
 
 class Retention(NamedTuple):
-    """`properties` are those that the table should have. `notes` tell the user what became of their own values."""
+    """How long a copy keeps its replaced files and its log.
+
+    `properties` are those that the table should have. `warnings` tell the user what became of their own values.
+    """
 
     file_hours: int
     log_hours: int
@@ -56,18 +59,18 @@ def choose_retention(old_properties: Mapping[str, str], grace_hours: int | None)
     for name, text in longer_values.items():
         is_portable = re.fullmatch(r"interval \d+ [a-z]+", text)  # `deltalake` ignores Spark's other forms
         properties[name] = text if is_portable else interval(hours[name])
-    notes = [
+    warnings = [
         f"{name} was {text!r}, and now follows the grace period of {grace:,} h; --grace-hours changes that"
         for name, text in user_values.items()
         if name not in longer_values
     ]
     if longer_values:
-        notes.append(
+        warnings.append(
             f"because of {' and '.join(longer_values)}, deleted and redacted values stay in replaced files for "
             f"{file_hours:,} h, and removed partition values in the log for {max(log_hours, file_hours):,} h. A stream "
             f"can be {min(log_hours, file_hours):,} h behind. --grace-hours sets the time for the files"
         )
-    return Retention(file_hours, log_hours, properties, notes)
+    return Retention(file_hours, log_hours, properties, warnings)
 
 
 def interval(hours: int) -> str:

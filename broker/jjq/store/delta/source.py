@@ -51,7 +51,7 @@ class ExportSource:
     ) -> None:
         self.topic = topic
         self.position = position_of(topic)._replace(name=name)
-        topic.refresh()  # its columns now hold every record before the ends
+        topic.refresh()  # its columns now fit every record before the end offsets
         self.layout = ExportLayout(topic, partition_by, metadata)
         self.schema = self.layout.schema
         self.key = list(topic.key or ())

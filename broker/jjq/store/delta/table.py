@@ -44,8 +44,8 @@ _KEEP_ROWS = (
 class ExportTable:
     """One version of a copy, which its own commits advance. Discard it after an error, because a commit may have happened.
 
-    If another engine has changed the table since `saved`, `foreign_change` says how. `replaced_bytes` counts the files
-    that this object has removed.
+    If another engine has changed the table since `saved_state`, `foreign_change` says how. `replaced_bytes` counts the
+    files that this object has removed.
     """
 
     foreign_change: str | None = None
@@ -158,18 +158,20 @@ class ExportTable:
             self._commit(self.position, partial(self.delta.alter.add_columns, new_fields))
         return True
 
-    def append(self, position: ExportPosition, added: Sequence[NewFile]) -> None:
-        self._commit_files(position, added, [], data_change=True)
+    def append(self, position: ExportPosition, added_files: Sequence[NewFile]) -> None:
+        self._commit_files(position, added_files, [], data_change=True)
 
-    def replace(self, position: ExportPosition, added: Sequence[NewFile], removed: Sequence[DataFile]) -> None:
-        self._record_ended_values(added, removed)
-        self._commit_files(position, added, removed, data_change=True)
+    def replace(
+        self, position: ExportPosition, added_files: Sequence[NewFile], removed_files: Sequence[DataFile]
+    ) -> None:
+        self._record_ended_values(added_files, removed_files)
+        self._commit_files(position, added_files, removed_files, data_change=True)
 
-    def compact(self, added: Sequence[NewFile], removed: Sequence[DataFile]) -> None:
+    def compact(self, added_files: Sequence[NewFile], removed_files: Sequence[DataFile]) -> None:
         """Replace files with others that have the same rows. Streams ignore such a commit."""
-        self._commit_files(self.position, added, removed, data_change=False)
+        self._commit_files(self.position, added_files, removed_files, data_change=False)
 
-    def overwrite(self, position: ExportPosition, added: Sequence[NewFile], layout: ExportLayout) -> None:
+    def overwrite(self, position: ExportPosition, added_files: Sequence[NewFile], layout: ExportLayout) -> None:
         """Replace all rows, and change the columns to those of `layout`."""
         if layout.partition != self.partition or column_types(layout.schema) != column_types(self.schema):
             self._require_no_mapping()
@@ -181,7 +183,7 @@ class ExportTable:
             add_feature = partial(self.delta.alter.add_feature, TableFeatures.TimestampWithoutTimezone, True)
             self._commit(self.position.outdated(), add_feature)
         self.replaced_bytes += self.size()
-        self._record_ended_values(added, self.files())
+        self._record_ended_values(added_files, self.files())
         names = _partition_names(layout)
         if names != self.delta.metadata().partition_columns:  # a commit of files cannot change them
             if has_foreign_spelling(self.files()):
@@ -191,9 +193,9 @@ class ExportTable:
             self._commit(ExportPosition(position.origin), partial(write_deltalake, self.delta, no_rows, **options))
         if has_foreign_spelling(self.files()):
             schema_actions = [] if columns == self.delta.schema() else [schema_action(self.delta, columns)]
-            self._commit_directly(position, schema_actions + file_actions(added, self.files(), data_change=True))
+            self._commit_directly(position, schema_actions + file_actions(added_files, self.files(), data_change=True))
             return
-        actions: list[Any] = [file.action(data_change=True) for file in added]
+        actions: list[Any] = [file.action(data_change=True) for file in added_files]
         self._commit(position, partial(self.delta.create_write_transaction, actions, "overwrite", columns, names))
 
     def reload(self) -> None:
@@ -228,28 +230,35 @@ class ExportTable:
                 "write changed columns to such a table; export to an empty location"
             )
 
-    def _record_ended_values(self, added: Sequence[NewFile], removed: Sequence[DataFile]) -> None:
+    def _record_ended_values(self, added_files: Sequence[NewFile], removed_files: Sequence[DataFile]) -> None:
         """Save the time in the next commit, if a partition value loses its last row or may have lost it."""
         if self.partition is None:
             return
-        live_values = {tuple(partition_of(file).items()) for file in set(self.files()) - set(removed)}
-        live_values.update(tuple(file.partition.items()) for file in added)
-        if self.foreign_change or any(tuple(partition_of(file).items()) not in live_values for file in removed):
+        live_values = {tuple(partition_of(file).items()) for file in set(self.files()) - set(removed_files)}
+        live_values.update(tuple(file.partition.items()) for file in added_files)
+        if self.foreign_change or any(tuple(partition_of(file).items()) not in live_values for file in removed_files):
             self.saved = self.saved._replace(ended_at=[*self.saved.ended_at[:_MAX_ENDINGS], time.time()])
 
     def _commit_files(
-        self, position: ExportPosition, added: Sequence[NewFile], removed: Sequence[DataFile], *, data_change: bool
+        self,
+        position: ExportPosition,
+        added_files: Sequence[NewFile],
+        removed_files: Sequence[DataFile],
+        *,
+        data_change: bool,
     ) -> None:
-        if has_foreign_spelling(removed):
-            self._commit_directly(position, file_actions(added, removed, data_change=data_change))
+        if has_foreign_spelling(removed_files):
+            self._commit_directly(position, file_actions(added_files, removed_files, data_change=data_change))
         else:
             now_ms = int(time.time() * 1000)
-            actions: list[Any] = [file.action(data_change=data_change) for file in added]
-            actions += [RemoveAction(file.path, data_change, now_ms, file.size, partition_of(file)) for file in removed]
+            actions: list[Any] = [file.action(data_change=data_change) for file in added_files]
+            actions += [
+                RemoveAction(file.path, data_change, now_ms, file.size, partition_of(file)) for file in removed_files
+            ]
             names = self.delta.metadata().partition_columns
             write = partial(self.delta.create_write_transaction, actions, "append", self.delta.schema(), names)
             self._commit(position, write)
-        self.replaced_bytes += sum(file.size for file in removed)
+        self.replaced_bytes += sum(file.size for file in removed_files)
 
     def _commit(self, position: ExportPosition, operation: Callable[..., object]) -> None:
         state = self._next_state(position)

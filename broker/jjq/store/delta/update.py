@@ -48,7 +48,7 @@ class Outcome:
 
 
 class Update:
-    """Call either `apply_changes` or `overwrite`, once."""
+    """One update of a copy from its source. Call either `apply_changes` or `overwrite`, once."""
 
     def __init__(self, table: ExportTable, source: ExportSource, outcome: Outcome, progress: Progress) -> None:
         self._table = table
@@ -72,7 +72,7 @@ class Update:
         elif self._source.key:
             self._apply_feed()
         elif self._source.has_base and self._new_position.starts != self._old_position.starts:
-            self._reconcile()  # a base keeps some of the records
+            self._reconcile()  # a base snapshot retains some of the records
         elif self._new_position.expired_since(self._old_position):
             self._remove_expired_rows()
         self._append_new_records()
@@ -148,8 +148,8 @@ class Update:
         def is_expired(rows: pa.RecordBatch) -> pa.Array:
             return pc.less(rows["_offset"], start_offsets.take(rows["_partition"]))
 
-        moved_starts = self._new_position.expired_since(self._old_position)
-        candidates = [file for file in self._table.files() if _may_start_before(file, moved_starts)]
+        moved_start_offsets = self._new_position.expired_since(self._old_position)
+        candidates = [file for file in self._table.files() if _may_start_before(file, moved_start_offsets)]
         columns = self._source.layout.select(["_partition", "_offset"])
         matches = find_matches(self._table, candidates, columns, is_expired)
         self._table.replace(position, self._write_other_rows(matches), list(matches))

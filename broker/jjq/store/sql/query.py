@@ -84,7 +84,7 @@ class Query:
             raise InvalidArgument(str(error)) from error
 
     def _resolve_tables(self, paths: Sequence[tuple[str, ...]]) -> dict[tuple[str, ...], str]:
-        """Returns each table's topic name. Takes all ends at one moment, so that no commit is seen in part."""
+        """Returns each table's topic name. It reads all end offsets at once, so that no commit is seen in part."""
         topics_by_path = self._find_topics(paths)
         topics = {topic.name: topic for topic in topics_by_path.values()}
         rows = {name: topic.row for name, topic in topics.items()}
@@ -94,7 +94,7 @@ class Query:
                 message = f"topic {name!r} was replaced or renamed while the query started; run it again"
                 raise TopicDeleted(message, topic=name, topic_id=topic.id)
             self._points[name] = topic, ReadPoint._at(rows[name], offsets[name].partitions)
-            topic.refresh()  # its columns now hold every record before the ends
+            topic.refresh()  # its columns now fit every record before the end offsets
         return {path: topic.name for path, topic in topics_by_path.items()}
 
     def _find_topics(self, paths: Sequence[tuple[str, ...]]) -> dict[tuple[str, ...], Topic]:
@@ -127,8 +127,8 @@ class Query:
         topic.refresh()
         return topic
 
-    def _add_view(self, path: Sequence[str], topic: Topic, point: ReadPoint, mentioned: set[str]) -> None:
-        """Shows a topic to DuckDB as `path`. With a schema, it has only the metadata columns that are `mentioned`."""
+    def _add_view(self, path: Sequence[str], topic: Topic, point: ReadPoint, mentioned_columns: set[str]) -> None:
+        """Shows a topic to DuckDB as `path`. With a schema, it has only the metadata in `mentioned_columns`."""
         if len(path) > 1 and path[0].lower() in ("memory", "system", "temp"):
             raise InvalidArgument(f"DuckDB reserves the prefix {path[0]!r}; write the name as {quoted(topic.name)}")
         schema_path = path[:-1] or ["main"]
@@ -147,7 +147,7 @@ class Query:
             timestamp_type = _CREATE_TIME if topic.config.timestamps == "producer" else _LOG_APPEND_TIME
             columns = _KAFKA_COLUMNS.format(timestamp_type)
         else:
-            hidden_columns = METADATA_TYPES.keys() - mentioned
+            hidden_columns = METADATA_TYPES.keys() - mentioned_columns
             columns = ", ".join(quoted(name) for name in rows.names if name not in hidden_columns)
         source = f"scan {len(self._views)}"
         rows.register(self._connection, source)

@@ -434,10 +434,8 @@ class RemoteReader:
             for log_slice in slices
             for subslice in _slices_inside(log_slice, undecided_ranges.get(log_slice.partition, ()))
         ]:
-            for partition, offset_ranges in self._classify_ranges(undecided_slices, tests, columns, batches=True)[
-                0
-            ].items():
-                excluded_ranges[partition] = sorted([*excluded_ranges.get(partition, ()), *offset_ranges])
+            for partition, ranges in self._classify_ranges(undecided_slices, tests, columns, batches=True)[0].items():
+                excluded_ranges[partition] = sorted([*excluded_ranges.get(partition, ()), *ranges])
         return [
             remainder
             for log_slice in slices

@@ -456,9 +456,8 @@ def stats(call: Call, topic: Any = None) -> dict[str, Any]:
 def maintain(call: Call, grace_us: Any = None, cold: bool = False, tables: bool = False) -> dict[str, Any]:
     """Run maintenance and return its report. `cold` adds the cold store's fields, and `tables` those of snapshots."""
     call.caller.authorize("maintain", None)
-    omitted_fields = (
-        () if flag(tables, "tables") else ("snapshots", "snapshot_bytes")
-    )  # older clients reject unknown fields
+    # Older clients reject unknown fields.
+    omitted_fields = () if flag(tables, "tables") else ("snapshots", "snapshot_bytes")
     fields = _fields(call, call.store.maintain(grace_us=grace_us).to_dict(), cold)
     return {name: value for name, value in fields.items() if name not in omitted_fields}
 

@@ -29,7 +29,7 @@ class Requests:
             self.running[operation] += 1
 
     def end(self, operation: str, result: str, seconds: float) -> None:
-        """`result` is an HTTP status, or for Flight an error code or "ok"."""
+        """Count a finished request. `result` is an HTTP status, or for Flight an error code or "ok"."""
         # A call under the mutex could give up the GIL, and all other requests would then queue for both in turn.
         bucket = bisect.bisect_left(LATENCY_BUCKETS_S, seconds)
         with self.mutex:

@@ -18,19 +18,19 @@ SMALL_BYTES = 64 << 10  # such a request never waits, so heartbeats and acknowle
 # While requests wait, a client that holds memory must keep to this rate, and may fall this far behind it.
 _MIN_BYTES_PER_S = 1 << 20
 _SLACK_S = 5.0
-CHECK_S = 1.0  # how often the owner of a large hold checks `is_overdue`
+CHECK_S = 1.0  # how often the owner of a large reservation checks `is_overdue`
 TOO_SLOW = "the request arrived too slowly while others were waiting for request_memory_bytes"
 
 
 class RequestMemory:
-    """Thread-safe."""
+    """Accounts for all reservations, and decides which may continue. Thread-safe."""
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self.used = 0
         self._shortage: tuple[float, float | None] = 0.0, None  # the seconds of earlier ones, and this one's start
         self._mutex = threading.Lock()
-        self._waiting: dict[Reservation, Callable[[], object]] = {}  # oldest first; empty unless `_overdrawing` is set
+        self._waiting: dict[Reservation, Callable[[], object]] = {}  # oldest first; empty unless `_overdrawer` is set
         self._overdrawing: Reservation | None = None
 
     @property
@@ -38,7 +38,7 @@ class RequestMemory:
         return len(self._waiting)
 
     def shortage_s(self) -> float:
-        """A clock that runs only while some request waits. Slow clients do no harm at other times."""
+        """Return the total time in which some request has waited. Slow clients do no harm at other times."""
         earlier_s, started_at = self._shortage
         return earlier_s if started_at is None else earlier_s + time.monotonic() - started_at
 
@@ -52,7 +52,7 @@ class RequestMemory:
                 self.used += size
 
     def admit(self, hold: Reservation, wake: Callable[[], object] | None = None) -> bool:
-        """Whether the hold may continue. If not, `wake` is called once it may."""
+        """Whether the reservation may continue. If not, `wake` is called once it may."""
         with self._mutex:
             if hold.has_room:
                 return True
@@ -65,6 +65,7 @@ class RequestMemory:
             return False
 
     def settle(self, hold: Reservation, size: int) -> None:
+        """Set a reservation's size, end its overdraft, and wake the waiters that may now continue."""
         with self._mutex:
             self.used += size - hold.size
             hold.size = size
@@ -73,11 +74,11 @@ class RequestMemory:
             if not self._waiting:
                 return
             self._waiting.pop(hold, None)
-            admitted_holds = list(self._waiting) if self.used <= self.limit else []
-            if self._waiting and not admitted_holds and self._overdrawing is None:
+            admitted_waiters = list(self._waiting) if self.used <= self.limit else []
+            if self._waiting and not admitted_waiters and self._overdrawing is None:
                 self._overdrawing = next(iter(self._waiting))
-                admitted_holds.append(self._overdrawing)
-            wakes = [self._waiting.pop(waiter) for waiter in admitted_holds]
+                admitted_waiters.append(self._overdrawing)
+            wakes = [self._waiting.pop(waiter) for waiter in admitted_waiters]
             if not self._waiting:
                 self._shortage = self.shortage_s(), None
         for wake in wakes:
@@ -111,7 +112,7 @@ class Reservation:
         return self.is_large and self._memory.shortage_s() > self._due
 
     def restart_clock(self) -> None:
-        """The time so far was not the client's."""
+        """Reset the client's deadline, because it did not cause the delay so far."""
         self._due = self._memory.shortage_s() + _SLACK_S
 
     def grow(self, size: int) -> None:

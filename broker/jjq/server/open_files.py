@@ -10,7 +10,10 @@ _SPARE_FILES = 16  # a request opens several files, so requests fail before the 
 
 
 def is_out_of_files() -> bool:
-    """Counts the open descriptors, because opening spare ones as a test could make a concurrent request fail."""
+    """Return whether too few descriptors are left to serve requests.
+
+    It counts the open ones, because opening spare ones as a test could make a concurrent request fail.
+    """
     try:
         return len(platform.open_descriptors()) + _SPARE_FILES > platform.open_file_limit()
     except OSError as error:

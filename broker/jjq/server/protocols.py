@@ -71,7 +71,7 @@ class ProtocolServer(typing.Protocol):
 
 @dataclass(frozen=True, kw_only=True)
 class Protocol:
-    """Code is named by import path, because it loads slowly and may need optional packages."""
+    """A network protocol. Its code is named by import path, because it loads slowly and may need optional packages."""
 
     name: str
     server: str  # the class of its ProtocolServer

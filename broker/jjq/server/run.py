@@ -57,7 +57,7 @@ class Broker:
     def __init__(
         self, settings: ServerSettings, ended: Callable[[], object] = lambda: None, *, has_children: bool = False
     ) -> None:
-        """`ended` is called, from any thread, if a protocol server exits unexpectedly.
+        """`on_exit` is called, from any thread, if a protocol server exits unexpectedly.
 
         Without `has_children`, all work stays in this process, whatever the settings say.
         """
@@ -205,7 +205,7 @@ def serve(settings: ServerSettings, ready: Callable[[Addresses], None]) -> None:
 
 
 def _exit_now(waited_s: float, status: int) -> None:
-    """Like a kill, this loses no acknowledged write."""
+    """Exit without cleanup. Like a kill, this loses no acknowledged write."""
     log.warning("exiting without cleanup, because a request or the store has not finished after %.1f s", waited_s)
     os._exit(status)
 
@@ -222,7 +222,7 @@ def raise_file_limit(settings: ServerSettings) -> None:
 
 
 def _warn_if_out_of_files() -> None:
-    """uvloop closes the connections that it cannot accept without reporting them, so the broker checks for itself."""
+    """Warn if descriptors have run out, because uvloop silently closes the connections that it cannot accept."""
     if is_out_of_files():
         log.warning(
             "the broker has reached its limit of %d open files, so connections and requests may fail; raise "

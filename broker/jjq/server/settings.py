@@ -139,7 +139,10 @@ class ServerSettings(ProtocolSettings):
         return self.advertise_host or self._own_host
 
     def advertised_host_of(self, protocol: str) -> str:
-        """A listener with a host setting of its own is for another network, so `advertise_host` does not apply to it."""
+        """Return the host name that a protocol's clients are given.
+
+        A listener with a host setting of its own is for another network, so `advertise_host` does not apply to it.
+        """
         return getattr(self, f"advertise_{protocol}_host", self.advertise_host) or self._own_host
 
     def advertised_url(self, protocol: Protocol, bound_port: int) -> str:

@@ -41,7 +41,10 @@ def record_batch_work(count: int) -> None:
 
 
 class SharedCore:
-    """Thread-safe. It does nothing unless it is started on Linux, with the default scheduling policy."""
+    """Pins and unpins the request threads. Thread-safe.
+
+    It does nothing unless it is started on Linux, with the default scheduling policy.
+    """
 
     def __init__(self) -> None:
         self._members: set[int] = set()
@@ -102,7 +105,10 @@ class SharedCore:
 
 @functools.cache
 def _may_schedule() -> bool:
-    """A system call filter can kill the caller instead of returning an error, so a child process tries the calls first."""
+    """Return whether this process may set the cores and policies of its threads.
+
+    A system call filter can kill the caller instead of returning an error, so a child process tries the calls first.
+    """
     with contextlib.suppress(OSError, subprocess.SubprocessError):
         if b"\nSeccomp:\t0\n" not in Path("/proc/thread-self/status").read_bytes():
             probe = [sys.executable, "-I", "-S", "-c", _PROBE]
@@ -113,7 +119,10 @@ def _may_schedule() -> bool:
 
 
 def _set_cores(thread: int, cores: set[int], *, is_confined: bool) -> None:
-    """With the batch policy, a woken thread does not preempt the holder of the GIL. It also marks confined threads."""
+    """Pin a thread to cores, or unpin one that was pinned.
+
+    A pinned thread gets the batch policy, which identifies it, and keeps it from preempting the holder of the GIL.
+    """
     with contextlib.suppress(OSError):  # the thread has ended
         if sys.platform == "linux" and (is_confined or os.sched_getscheduler(thread) == os.SCHED_BATCH):
             os.sched_setscheduler(thread, os.SCHED_BATCH if is_confined else os.SCHED_OTHER, os.sched_param(0))

@@ -38,7 +38,7 @@ Session = TypeVar("Session", bound=TcpSession)
 
 
 class TcpServer(ABC, Generic[Connection, Session]):
-    """It cannot be restarted. `ended` is called if it exits unexpectedly."""
+    """Accepts and limits connections. It cannot be restarted. `on_exit` is called if it exits unexpectedly."""
 
     def __init__(self, name: str, port: int, settings: ServerSettings, ended: Callable[[], object]) -> None:
         self._name = name
@@ -55,7 +55,7 @@ class TcpServer(ABC, Generic[Connection, Session]):
 
     @abstractmethod
     def _new_connection(self, tls: ssl.SSLContext | None) -> asyncio.Protocol:
-        """A connection, which calls `_connected` once it has its transport."""
+        """Create a connection, which calls `_on_connected` once it has its transport."""
 
     @abstractmethod
     def _begin(self, connection: Connection, peer: tuple[str, int]) -> tuple[Session, Coroutine[Any, Any, None]]:
@@ -63,7 +63,7 @@ class TcpServer(ABC, Generic[Connection, Session]):
 
     @abstractmethod
     def _refusal(self, reason: str) -> bytes:
-        """What a client is sent before its connection is refused."""
+        """Return the bytes that a client is sent before its connection is refused."""
 
     def start(self) -> int:
         """Serve and return the port. Raises OSError if it cannot listen, or InvalidArgument for a bad certificate."""
@@ -149,11 +149,11 @@ class TcpServer(ABC, Generic[Connection, Session]):
 
     def _evict(self) -> bool:
         """Close the oldest connection that is still in its handshake, so that idle sockets cannot lock clients out."""
-        oldest = next((client for client, session in self._sessions.items() if not session.established), None)
-        if oldest is not None:
-            del self._sessions[oldest]
-            oldest.transport.abort()
-        return oldest is not None
+        oldest_client = next((client for client, session in self._sessions.items() if not session.established), None)
+        if oldest_client is not None:
+            del self._sessions[oldest_client]
+            oldest_client.transport.abort()
+        return oldest_client is not None
 
 
 async def start_tls(

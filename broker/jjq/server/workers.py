@@ -23,7 +23,7 @@ def new_loop() -> asyncio.AbstractEventLoop:
 
 
 class Work(enum.Enum):
-    """Reads and large writes can wait for object storage for a minute."""
+    """Selects a call's thread pool. Reads and large writes can wait for object storage for a minute."""
 
     READ = enum.auto()
     WRITE = enum.auto()
@@ -37,7 +37,7 @@ work: ContextVar[Work] = ContextVar("work", default=Work.OTHER)
 
 
 class Workers(ThreadPoolExecutor):
-    """An event loop's default executor, with up to `count` threads for each value of `work`."""
+    """An event loop's default executor, with up to `count` threads for each value of `work_kind`."""
 
     def __init__(self, count: int, name: str) -> None:
         super().__init__(count, name)

@@ -107,9 +107,9 @@ class Caller:
         return f"<Caller {self.name}>"
 
     def authorize(self, operation: str, topic: object, *, named: bool = True) -> None:
-        """Require the permission for an operation in NEEDS, and audit it if that is admin.
+        """Require the permission for an operation in PERMISSION_FOR, and audit it if it needs admin.
 
-        If `topic` is not a name, the permission is required on every topic. `named` is as in `may`.
+        If `topic` is not a name, the permission is required on every topic. `named` is as in `require`.
         """
         name = topic if isinstance(topic, str) else None
         self.may(NEEDS[operation], name, named=named)
@@ -316,7 +316,7 @@ class Guard:
         return Caller(ANYBODY if stored_token is None else stored_token.name, self, secret_hash)
 
     def signer(self, signed: Callable[[str], bool]) -> Caller:
-        """Authenticate the token whose secret hash satisfies `signed`, or raise Unauthorized."""
+        """Authenticate the token whose secret hash satisfies `has_signed`, or raise Unauthorized."""
         secret_hash = next(filter(signed, self._current_tokens() or ()), None)
         if secret_hash is None and self.needs_tokens:
             raise Unauthorized("the ticket is for another URL, or its token was rotated or revoked")
@@ -367,7 +367,7 @@ class Guard:
         log.info("tokens read", extra={"fields": {"tokens": sorted({token.name for token in tokens.values()})}})
 
     def spend(self, token: Token | None, records: int, bytes_: int) -> None:
-        """See `Caller.spend`. Without authentication, all clients share one limit."""
+        """See `Caller.charge_rate_limit`. Without authentication, all clients share one limit."""
         records_per_s = (token and token.records_per_s) or self._settings.token_records_per_s
         bytes_per_s = (token and token.bytes_per_s) or self._settings.token_bytes_per_s
         if records_per_s is None and bytes_per_s is None:
@@ -401,6 +401,6 @@ class Guard:
         return self._subscriptions
 
     def audit(self, caller: Caller, action: str, topic: str | None, **details: Any) -> None:
-        """Log an administrative operation before it runs. `action` is a key of NEEDS."""
+        """Log an administrative operation before it runs. `action` is a key of PERMISSION_FOR."""
         caller.begun.append((action, topic))
         audit_log.info(action, extra={"fields": {"caller": caller.name, "topic": topic, **details}})

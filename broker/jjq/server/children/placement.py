@@ -74,6 +74,7 @@ class Placement:
                 return
 
     def _least_loaded(self) -> int:
+        """Choose the child with the least load, or a new one if that child is busy and the limit allows."""
         children = self.by_child()
         lightest_child = min(children, key=self._load_of, default=0)
         if self._load_of(lightest_child) > BUSY and len(children) < self._limit:

@@ -220,7 +220,10 @@ def _stopping_error() -> RequestError:
 
 
 def _interrupted_error(method: str) -> RequestError:
-    """For a request that outlasted the shutdown grace period. Its worker thread may still complete it."""
+    """Return the error for a request that outlasted the shutdown grace period.
+
+    Its worker thread may still complete it.
+    """
     if method in ("GET", "HEAD"):
         return _stopping_error()
     message = "the broker stopped during this request; check whether it took effect before repeating it"

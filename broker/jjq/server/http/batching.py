@@ -43,7 +43,7 @@ _PendingPush = tuple[Item, "asyncio.Future[Position]"]
 
 @dataclass(slots=True)
 class _TopicQueue:
-    """The pending records of one topic. `busy` means that a write is scheduled or running."""
+    """The pending records of one topic. `is_busy` means that a write is scheduled or running."""
 
     waiting: list[_PendingPush] = field(default_factory=list)
     busy: bool = False
@@ -178,6 +178,7 @@ class Batcher:
 
 
 def _batch_length(requests: Sequence[_PendingPush]) -> int:
+    """Return how many of the leading requests fit one batch. The first always fits."""
     size = 0
     for count, (record, _) in enumerate(requests):
         size += record.size

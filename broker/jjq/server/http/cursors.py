@@ -48,7 +48,7 @@ def offsets_text(offsets: Mapping[int, int]) -> str:
 
 
 def around_offsets(topic_id: str, lineages: Mapping[int, int]) -> tuple[str, str]:
-    """Return the parts of a topic's cursor before and after its offsets."""
+    """Return the text of a topic's cursor before and after its offsets."""
     numbers = [lineage for _, lineage in sorted(lineages.items())]
     return f"{topic_key(topic_id)}=", "@" + ".".join(map(str, numbers[:1] if len(set(numbers)) == 1 else numbers))
 
@@ -82,7 +82,7 @@ def offsets_of(positions: Mapping[int, LogPosition]) -> dict[int, int]:
 
 
 def moved(positions: Mapping[int, LogPosition], offsets: Mapping[int, int]) -> Places:
-    """Return other offsets in the lineages of `positions`."""
+    """Return positions that have these offsets, and the lineages of `positions`."""
     return {partition: LogPosition(offset, positions[partition].lineage) for partition, offset in offsets.items()}
 
 
@@ -106,7 +106,10 @@ class Resumption:
     def add(
         self, topic_id: str, partitions: Sequence[PartitionOffsets], cursor: TopicCursor, topic: Callable[[], Topic]
     ) -> None:
-        """Partitions that the cursor lacks begin at their start. The topic is opened only if a lineage has changed."""
+        """Check one topic's cursor, and record its positions.
+
+        Partitions that the cursor lacks begin at their start. The topic is opened only if a lineage has changed.
+        """
         positions = self._positions[topic_id] = {}
         for bounds in partitions:
             offset = cursor.offsets.get(bounds.partition, bounds.start)
@@ -119,7 +122,7 @@ class Resumption:
             positions[bounds.partition] = LogPosition(offset, bounds.lineage)
 
     def places(self) -> dict[str, Places]:
-        """Raises DataLoss if the cursor has passed records that no longer exist."""
+        """Return the positions by topic ID. Raises DataLoss if the cursor has passed records that no longer exist."""
         if self._loss is not None:
             raise DataLoss(
                 f"{self._loss.message}; to read the records that replaced them, start from `resume` in the details",
@@ -130,7 +133,7 @@ class Resumption:
 
 
 def check_place(topic: Topic, partition: int, position: LogPosition) -> tuple[PartitionOffsets, DataLoss | None]:
-    """Return a partition's current offsets, and the error for a position that its end has moved back over."""
+    """Return a partition's current offsets, and a DataLoss error if the log was rewound to before the position."""
     (partition_read,) = read([PartitionRequest(topic, partition, *position, rows=0)])
     loss = partition_read.check()
     bounds = partition_read.offsets
@@ -149,7 +152,7 @@ def earlier_cursors(row: TopicRow, cursors: Mapping[str, TopicCursor]) -> Iterat
 
 
 def continued(topic: Topic, cursors: Mapping[str, TopicCursor]) -> TopicCursor | None:
-    """The cursor of a corrected topic whose offsets this one keeps, moved to this one."""
+    """Find the cursor of a predecessor with the same offsets, and convert it for this topic. Returns None if absent."""
     row = topic.row
     for topic_id, cursor in earlier_cursors(row, cursors):
         if row.keeps_offsets_of(topic_id):

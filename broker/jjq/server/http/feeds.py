@@ -1,4 +1,4 @@
-"""Feeds shared by event streams, so that new records and chunks of history are read and encoded once."""
+"""Broadcasters, which read and encode a topic's new records and chunks of history once for all its event streams."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ _PAUSE_PER_OBSERVER_S = 1e-3  # each notified stream lists the topics again
 
 
 class Encoding(Protocol):
-    """Converts records to events. Without `own_ids`, an event's ID is the stream's position after it."""
+    """Converts records to events. Without `has_own_ids`, an event's ID is the stream's position after it."""
 
     name: str
     own_ids: bool
@@ -61,7 +61,7 @@ class Encoding(Protocol):
 
 
 class Recipient(Protocol):
-    """The receiving end of a feed."""
+    """Receives a broadcaster's chunks for one stream."""
 
     positions: dict[int, int]
     lineages: dict[int, int]
@@ -88,7 +88,7 @@ class RecordFilter(Protocol):
 class Chunk:
     """The encoded records of one partition in `[start, end)`, excluding lost and filtered ones.
 
-    `first` was the partition's earliest offset when they were read, and `lineage` its lineage.
+    `earliest_offset` was the partition's earliest offset when they were read, and `lineage` its lineage.
     """
 
     def __init__(
@@ -120,14 +120,14 @@ class Chunk:
         end = begin + max(1, _BYTES // max(1, id_bytes))
         if end >= len(self.offsets):
             return self
-        kinds = None if self.kinds is None else self.kinds[begin:end]
+        event_types = None if self.kinds is None else self.kinds[begin:end]
         return Chunk(
             self.partition,
             max(position, self.start),
             self.offsets[end],
             self.offsets[begin:end],
             self.frames[begin:end],
-            kinds,
+            event_types,
             self.first,
             self.lineage,
         )
@@ -141,7 +141,7 @@ class Chunk:
     ) -> bytes:
         """Render the events from `position` on, caching the result for other streams.
 
-        If `id_offsets` is given, each ID consists of these positions between the two strings of `around`.
+        If `id_offsets` is given, each ID consists of these positions between the two strings of `id_affixes`.
         """
         begin = max(position, self.start)
         offsets_key = None if id_offsets is None else tuple(sorted(id_offsets.items()))
@@ -177,7 +177,7 @@ class Chunk:
 
 
 class TopicFeed:
-    """One topic in one encoding. Used from the event loop; reads run in threads."""
+    """Sends one topic to all streams that use one encoding. Used from the event loop; reads run in threads."""
 
     def __init__(self, store: Store, topic: Topic, encoding: Encoding, forget: Callable[[], object]) -> None:
         self._store = store
@@ -195,9 +195,9 @@ class TopicFeed:
         self.positions: dict[int, int] = {}
         self.ended = False
 
-    async def start(self, source: Recipient) -> None:
-        """Keep the feed running until this source leaves."""
-        self._recipients.add(source)
+    async def start(self, recipient: Recipient) -> None:
+        """Keep the broadcaster running until this recipient leaves."""
+        self._recipients.add(recipient)
         async with self._start_lock:
             if self._task is None:
                 partitions = await asyncio.to_thread(self.topic.offsets)
@@ -206,24 +206,24 @@ class TopicFeed:
                 self._fetcher = Fetcher(self.topic, end_positions, shared=True)
                 self._task = asyncio.ensure_future(self._poll_forever())
 
-    def reached(self, source: Recipient) -> bool:
-        """Whether a source has caught up with the feed."""
-        return all(source.positions.get(partition, 0) >= end for partition, end in self.positions.items())
+    def reached(self, recipient: Recipient) -> bool:
+        """Whether a recipient has caught up with the broadcaster."""
+        return all(recipient.positions.get(partition, 0) >= end for partition, end in self.positions.items())
 
-    def join(self, source: Recipient) -> bool:
-        """Start live delivery if the source has caught up, and return whether it has."""
-        if not self.reached(source):
+    def join(self, recipient: Recipient) -> bool:
+        """Start live delivery if the recipient has caught up, and return whether it has."""
+        if not self.reached(recipient):
             return False
-        self._live_recipients[source] = None
+        self._live_recipients[recipient] = None
         return True
 
-    def part(self, source: Recipient) -> None:
-        """Suspend live delivery until the source joins again."""
-        self._live_recipients.pop(source, None)
+    def part(self, recipient: Recipient) -> None:
+        """Suspend live delivery until the recipient joins again."""
+        self._live_recipients.pop(recipient, None)
 
-    def leave(self, source: Recipient) -> None:
-        self.part(source)
-        self._recipients.discard(source)
+    def leave(self, recipient: Recipient) -> None:
+        self.part(recipient)
+        self._recipients.discard(recipient)
         if not self._recipients:
             self._end()
 
@@ -247,8 +247,8 @@ class TopicFeed:
             self.ended = True
             self._forget()
             reason = body_of(error, self._store, streaming=True)
-            for source in self._recipients:
-                source.finish(reason)
+            for recipient in self._recipients:
+                recipient.finish(reason)
         finally:
             listener.close()
 
@@ -293,29 +293,29 @@ class TopicFeed:
     def _encode_chunk(
         self, partition: int, start: int, end: int, records: Sequence[Record], first: int, lineage: int
     ) -> Chunk:
-        encode = self.encoding
+        encoding = self.encoding
         offsets = [record.offset for record in records]
-        return Chunk(partition, start, end, offsets, encode.encode(records), encode.kinds(records), first, lineage)
+        return Chunk(partition, start, end, offsets, encoding.encode(records), encoding.kinds(records), first, lineage)
 
     def _publish(self, chunk: Chunk) -> None:
         self.positions[chunk.partition] = chunk.end
-        for source in list(self._live_recipients):
-            if source.positions.get(chunk.partition, 0) < chunk.end:
-                source.put(chunk)
+        for recipient in list(self._live_recipients):
+            if recipient.positions.get(chunk.partition, 0) < chunk.end:
+                recipient.put(chunk)
 
-    async def history(self, source: Recipient, record_filter: RecordFilter | None) -> Chunk | None:
+    async def history(self, recipient: Recipient, record_filter: RecordFilter | None) -> Chunk | None:
         """Return the next chunk for a lagging stream, or None if it has caught up.
 
         The lagging partitions take turns, so that one that grows faster than the client reads cannot starve the others.
         """
-        positions = source.positions
+        positions = recipient.positions
         lagging_partitions = sorted(
             partition for partition, end in self.positions.items() if positions.get(partition, 0) < end
         )
         if not lagging_partitions:
             return None
-        index = bisect.bisect(lagging_partitions, source.history_partition) % len(lagging_partitions)
-        partition = source.history_partition = lagging_partitions[index]
+        index = bisect.bisect(lagging_partitions, recipient.history_partition) % len(lagging_partitions)
+        partition = recipient.history_partition = lagging_partitions[index]
         start = positions.get(partition, 0)
         end = self.positions[partition]
         if record_filter is not None:
@@ -325,7 +325,7 @@ class TopicFeed:
         if self._redactions.is_due():
             await asyncio.to_thread(self._redactions.check, bool(self._chunks))
         # A later lineage may have other records there.
-        key = partition, start, source.lineages.get(partition, 0), self._redactions.seen
+        key = partition, start, recipient.lineages.get(partition, 0), self._redactions.seen
         chunk_future = self._chunks.get(key)
         if chunk_future is None or (chunk_future.done() and not _covers_offset(chunk_future, start)):
             # Chunks end on multiples of _ROWS, so streams with different starts soon share them.
@@ -423,7 +423,7 @@ class OpenStream(Protocol):
 
 
 class Hub:
-    """All feeds and open streams of a server."""
+    """All broadcasters and open streams of a server."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -433,14 +433,16 @@ class Hub:
 
     def feed(self, topic: Topic, encoding: Encoding) -> TopicFeed:
         key = topic.id, topic.name, encoding.name
-        feed = self._feeds.get(key)
-        if feed is None or feed.ended:
-            feed = self._feeds[key] = TopicFeed(self._store, topic, encoding, functools.partial(self._forget, key))
-        return feed
+        broadcaster = self._feeds.get(key)
+        if broadcaster is None or broadcaster.ended:
+            broadcaster = self._feeds[key] = TopicFeed(
+                self._store, topic, encoding, functools.partial(self._forget, key)
+            )
+        return broadcaster
 
     def _forget(self, key: tuple[str, ...]) -> None:
-        feed = self._feeds.get(key)
-        if feed is not None and feed.ended:
+        broadcaster = self._feeds.get(key)
+        if broadcaster is not None and broadcaster.ended:
             del self._feeds[key]
 
 

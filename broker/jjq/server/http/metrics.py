@@ -138,12 +138,12 @@ class Scrape(Collector):
 
 def _request_metrics(prefix: str, result_label: str, requests: Requests) -> Iterator[Metric]:
     with requests.mutex:
-        running = requests.running.copy()
-        answered = requests.answered.copy()
+        running_counts = requests.running.copy()
+        answer_counts = requests.answered.copy()
         seconds = requests.seconds.copy()
         buckets = requests.buckets.copy()
-    yield family(f"{prefix}_requests_total", "Completed requests.", answered, "operation", result_label)
-    yield family(f"{prefix}_running", "Requests in progress, including streams.", running, "operation")
+    yield family(f"{prefix}_requests_total", "Completed requests.", answer_counts, "operation", result_label)
+    yield family(f"{prefix}_running", "Requests in progress, including streams.", running_counts, "operation")
     yield family(f"{prefix}_request_seconds_total", "Time in requests, including streams.", seconds, "operation")
     latency = HistogramMetricFamily(f"{prefix}_request_duration_seconds", "Request latency.", labels=["operation"])
     for operation, total in seconds.items():

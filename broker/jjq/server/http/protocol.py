@@ -221,7 +221,10 @@ class Connection(HttpToolsProtocol):
         await cycle.send(message)
 
     def _reset_on_close(self, enabled: bool) -> None:
-        """A TCP reset is the only way to tell an HTTP/1.0 client that a body of unknown length is incomplete."""
+        """Choose whether closing the socket sends a TCP reset.
+
+        A TCP reset is the only way to tell an HTTP/1.0 client that a body of unknown length is incomplete.
+        """
         if not self.transport.is_closing() and (sock := self.transport.get_extra_info("socket")) is not None:
             with contextlib.suppress(OSError):  # the client has disconnected
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", enabled, 0))
@@ -296,7 +299,7 @@ class Connection(HttpToolsProtocol):
         return True
 
     def end_stream(self, ending: bytes) -> None:
-        """End a stalled stream with `final`, which the client has a few seconds to read."""
+        """End a stalled stream with `ending`, which the client has a few seconds to read."""
         self.cycle.response_complete = True
         if self.transport.is_closing():
             return

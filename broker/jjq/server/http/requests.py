@@ -94,7 +94,7 @@ class Request:
 
     @property
     def cookies(self) -> dict[str, str]:
-        """Parsed as leniently as browsers do, because other programs on the host may set any cookie."""
+        """The request's cookies. Parsing is lenient, because other programs on the host may set any cookie."""
         return cookie_parser(self.headers.get("cookie", ""))
 
     def token(self) -> str | None:

@@ -103,7 +103,7 @@ header = functools.partial(Parameter, "header")
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Operation:
-    """One method of one path. `action` is a key of `guard.NEEDS`, or None for a public route.
+    """One method of one path. `action` is a key of `guard.PERMISSION_FOR`, or None for a public route.
 
     By default the application authorizes the action on the `topic` parameter, or else on every topic. With a `scope`,
     the handler does so itself: for the topic of a "subscriber", after reading the "body", for the "events" topic, or by

@@ -44,7 +44,7 @@ class HttpServer:
         ended: Callable[[], object] = lambda: None,
         peers: Mapping[str, ProtocolServer] | None = None,
     ) -> None:
-        """`ended` is called if the server exits unexpectedly. `peers` supply the other protocols' statistics."""
+        """`on_exit` is called if the server exits unexpectedly. `peers` supply the other protocols' statistics."""
         self._peers = peers or {}
         self.requests = Counters()
         self.session_count = 0

@@ -28,7 +28,7 @@ class SharedCall(Generic[Result]):
         self._future: asyncio.Future[Result] | None = None
 
     async def result(self, fresh_s: float) -> Result:
-        """Reuses a result that is at most `fresh_s` old."""
+        """Return the call's result, reusing one that is at most `fresh_s` old."""
         if self._future is None or (self._future.done() and time.monotonic() - self._ended_at > fresh_s):
             self._future = in_own_thread(self._run)
             self._future.add_done_callback(asyncio.Future.exception)  # all callers may have given up

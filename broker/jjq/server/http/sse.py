@@ -1,6 +1,6 @@
 """Server-sent event streams.
 
-A client reads history at its own pace until it catches up with the topic's shared feed, and then receives the feed's
+A client reads history at its own pace until it catches up with the topic's broadcaster, and then receives its
 encoded chunks. Idle streams occupy no thread.
 """
 
@@ -71,9 +71,9 @@ class Stream:
     def __init__(
         self, request: Request, source: StreamSource, check: Callable[[], object], begins_at: str = ""
     ) -> None:
-        """`check` raises if the caller has lost access, and runs once per heartbeat interval.
+        """`check_access` raises if the caller has lost access, and runs once per heartbeat interval.
 
-        `begins_at` is the resume ID for a client that disconnects before its first event.
+        `start_id` is the resume ID for a client that disconnects before its first event.
         """
         self.request = request
         self._source = source
@@ -127,7 +127,10 @@ class Stream:
                 self._timer.cancel()
 
     def _opening_fields(self) -> str:
-        """The fields that tell a client where it starts, as an event if reconnecting would start elsewhere."""
+        """Return the fields that tell a client where it starts. They form an event if the start is relative.
+
+        Reconnecting with such a start would begin elsewhere.
+        """
         if not self._begins_at:
             return ""
         arguments = self.request.arguments
@@ -136,7 +139,7 @@ class Stream:
         return f"id: {self._begins_at}\n{_START_EVENT if is_relative else ''}"
 
     def first_turn(self, among: str, count: int) -> int:
-        """Choose the first of `count` topics or partitions to catch up. `among` keeps the choices independent.
+        """Choose the first of `count` topics or partitions to catch up. `salt` keeps the choices independent.
 
         It varies with the resume ID, so that a client that keeps reconnecting does not starve the later ones.
         """
@@ -249,7 +252,7 @@ class Stream:
 
 
 class TopicSource:
-    """Feeds one stream from a topic, starting at the given positions and optionally filtered."""
+    """Produces one stream's events from a topic, starting at the given positions and optionally filtered."""
 
     def __init__(
         self,
@@ -288,9 +291,9 @@ class TopicSource:
     async def _catch_up(self, stream: Stream) -> None:
         if self._feed is not None:
             self._feed.part(self)
-        feed = self._feed = stream.request.state.hub.feed(self._topic, self._encoding)
-        await feed.start(self)
-        while stream.outbox.end is None and not feed.join(self):
+        broadcaster = self._feed = stream.request.state.hub.feed(self._topic, self._encoding)
+        await broadcaster.start(self)
+        while stream.outbox.end is None and not broadcaster.join(self):
             await self.send_history(stream)
 
     async def send_history(self, stream: Stream) -> None:

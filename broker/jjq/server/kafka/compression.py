@@ -17,9 +17,9 @@ _MAX_BLOCKS = 1 << 16
 
 
 def decompress(codec: int, data: bytes, limit: int, use_memory: Callable[[int], object]) -> bytes:
-    """Raises KafkaError for an unknown codec, invalid data, or more than `limit` bytes of output.
+    """Decompress a batch. Raises KafkaError for an unknown codec, invalid data, or more than `limit` bytes of output.
 
-    `use_memory` is given the size of each piece of the output, and may raise.
+    `use_memory` is given the size of each chunk of the output, and may raise.
     """
     if codec != _SNAPPY and codec not in _STREAM_CODECS:
         raise KafkaError(Code.UNSUPPORTED_COMPRESSION_TYPE, f"unknown compression codec {codec}")

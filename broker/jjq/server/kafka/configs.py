@@ -216,10 +216,11 @@ class Configs:
         self._initial_values = dict(self._values)
 
     def _effective_defaults(self) -> TopicConfig:
-        """The default age of a segment follows the retention."""
+        """Return the default settings, with the segment age that this topic's retention implies."""
         return replace(self._default, segment_age_us=replace(self._config, segment_age_us=None).roll_age_us)
 
     def _is_in_effect(self, name: str, text: str) -> bool:
+        """Return whether a stored Kafka value still agrees with the equivalent topic setting."""
         config = self._config
         equivalent = _EQUIVALENTS[name]
         try:
@@ -253,7 +254,7 @@ class Configs:
         ]
 
     def alter(self, name: str, operation: int, text: str | None) -> None:
-        """A value of None means the default."""
+        """Apply one operation to a setting. A value of None means the default."""
         is_list = _find_parser(name) in (_parse_policies, _parse_replicas)
         if operation in (APPEND, SUBTRACT):
             if not is_list or text is None:

@@ -217,7 +217,10 @@ class Connection(asyncio.Protocol):
                     self.take_frames(session, frames)
 
     def _unsent_bytes(self) -> int:
-        """TLS passes a whole response to the socket's transport, without calling `pause_writing`."""
+        """Return the unsent bytes of both the TLS transport and the socket's.
+
+        TLS passes a whole response to the socket's transport, without calling `pause_writing`.
+        """
         return sum(
             transport.get_write_buffer_size()
             for transport in {self.transport, self._socket_transport}

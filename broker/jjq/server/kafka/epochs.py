@@ -23,7 +23,10 @@ def epoch_of(created_at: int, lineage: int) -> int:
 
 
 def hold_s(created_at: int, now: int) -> float:
-    """How long a new topic's records are withheld. Until its first second ends, a replacement would get its epoch."""
+    """Return how long to withhold a new topic's records.
+
+    Until the second of its creation ends, a topic that replaces it would get the same epoch.
+    """
     remaining_s = ((created_at // 1_000_000 + 1) * 1_000_000 - now) / 1e6
     return remaining_s if 0 < remaining_s <= MAX_HOLD_S else 0.0
 

@@ -43,7 +43,8 @@ _MAX_WAIT_S = 60.0
 _LIVE_BYTES = 256 << 10  # after a larger response, the next is unlikely to be in memory
 _MEMORY_SHARE = 8  # a response may take the free budget divided by this number
 _MEMORY_RETRY_S = 0.5
-_MARKERS_FROM = 5  # a version of Fetch; kafka-python 2.0 uses 4, and takes a commit marker for a record
+# The first Fetch version that gets commit markers. kafka-python 2.0 uses 4, and takes a marker for a record.
+_MARKERS_FROM = 5
 
 _Slot = contextlib.AbstractContextManager[object]
 
@@ -131,7 +132,7 @@ class _Fetch:
         return self._has_more or self._response_bytes >= self._min_bytes
 
     def _limit_room(self) -> None:
-        """Responses get shorter as their memory runs out, so no consumer waits for a slower one."""
+        """Shorten the response as response memory runs out, so that no consumer waits for a slower one."""
         memory = self._client.state.response_memory
         free_memory = memory.limit - memory.used
         self._free_bytes = min(self._free_bytes, max(SMALL_BYTES - self._response_bytes, free_memory // _MEMORY_SHARE))
@@ -201,6 +202,7 @@ class _Fetch:
         return PartitionRequest(topic, cursor.partition, cursor.offset, lineage, rows, room, with_base=True)
 
     def _switch_to_successor(self, cursor: _Cursor, topic: Topic) -> None:
+        """Move a cursor to the offset at which its client continues, if the topic was corrected."""
         last_fetch = self._served_position(cursor)
         if last_fetch is not None and last_fetch.topic_id == topic.id:
             return
@@ -208,7 +210,7 @@ class _Fetch:
             continuation = topic.row.swap.continuation
             if not continuation or cursor.partition >= len(continuation.starts):
                 return
-            # Records of a marked topic only move to higher offsets, so the client can continue without skipping any.
+            # With stable offsets, records only move to higher ones, so the client can continue without skipping any.
             is_same_table = bool(continuation.lowest) and last_fetch.row.origin == topic.row.origin
             if not is_same_table and cursor.offset > continuation.starts[cursor.partition]:
                 return
@@ -290,7 +292,7 @@ class _Fetch:
             self._add_chunks(cursor, read, chunks, count, end)
             if count < batch.num_rows or size >= room - room // 8:
                 return
-        if cursor.offset < read.position:  # the last records before the log were not kept in the base
+        if cursor.offset < read.position:  # the last records before the log are not in the base snapshot
             needs_marker = read.position >= read.offsets.end and self._version >= _MARKERS_FROM
             self._add_chunks(cursor, read, [encode_gap(read.position, epoch, marked=needs_marker)], 1, read.position)
 
@@ -335,7 +337,10 @@ class _Fetch:
 
 
 def _pin_topic(topic: Topic) -> Topic:
-    """Producers share the broker's handles, and a push moves one to the successor of a corrected topic."""
+    """Return a copy of a handle that never switches to a successor.
+
+    Producers share the broker's handles, and a push moves one to the successor of a corrected topic.
+    """
     return copy.copy(topic).stay()
 
 
@@ -357,7 +362,10 @@ def _is_deleted(read: PartitionRead) -> bool:
 
 
 async def fetch(client: Client, request: Request) -> Reply:
-    """A fetch that waits occupies no thread. Every fetch is a full one, because no fetch session is ever created."""
+    """Answer a Fetch request.
+
+    A fetch that waits occupies no thread. Every fetch is a full one, because no fetch session is ever created.
+    """
     if request.body.session_id:
         return {"error_code": Code.FETCH_SESSION_ID_NOT_FOUND}
     wait_s = min(request.body.max_wait_ms / 1000, _MAX_WAIT_S)

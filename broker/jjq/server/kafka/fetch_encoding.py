@@ -15,7 +15,7 @@ METADATA = ("_timestamp", "_key", "_headers")
 
 
 def encode_recent(topic: Topic, partition: int, recent: RecentBatch, epoch: int) -> bytes:
-    """Encode all of a follower's batch."""
+    """Encode all records of a batch from the tail cache."""
     if value_lists := recent.values(topic.schema_version):
         timestamps, keys, headers, *data_columns = value_lists
         values = data_columns[0] if topic.schema is None else few_to_values(topic, recent.codec.types, data_columns)
@@ -39,7 +39,7 @@ def encode_stored(
     if batch.schema.names[-1] != "_offset":
         chunks, count = encode_columns(offset, epoch, _to_kafka_columns(topic, batch), append_time, room)
         return chunks, count, offset + count
-    offsets = batch["_offset"].to_pylist()  # the rows of a base
+    offsets = batch["_offset"].to_pylist()  # the rows of a base snapshot
     data, count = encode_sparse(
         offsets, epoch, _to_kafka_columns(topic, batch.drop_columns("_offset")), append_time, room
     )

@@ -63,7 +63,7 @@ def parse(definition: str) -> tuple[Field, ...]:
 
 
 def _group_fields(fields: tuple[Field, ...], version: int) -> Iterator[tuple[struct.Struct | None, list[Field]]]:
-    """A version's fields. Neighbours of a fixed size come together with their format, and the others singly."""
+    """Yield a version's fields: each run of fixed-size ones with its format, and the others singly with None."""
     present_fields = (field for field in fields if version in field.versions)
     for is_fixed, run in itertools.groupby(present_fields, lambda field: field.kind in _FORMATS and not field.is_array):
         if is_fixed:
@@ -142,7 +142,7 @@ def reader(fields: tuple[Field, ...], version: int, flexible: bool) -> Reader:
 
 
 def _value_reader(field: Field, version: int, flexible: bool) -> Reader:
-    """For a struct, or a field that begins with its length."""
+    """Return a function that reads a struct, or a field that begins with its length."""
     is_text = field.kind == "string" and not field.is_array
     nullable = version in field.nullable
     prefix = _INT16 if is_text else _INT32
@@ -181,7 +181,10 @@ def _value_reader(field: Field, version: int, flexible: bool) -> Reader:
 
 
 def _rows_reader(fields: tuple[Field, ...], version: int) -> Callable[[FrameReader, int], list[Any]] | None:
-    """For an array of structs with a fixed size, such as the partitions of a fetch. They are read as named tuples."""
+    """Return a function that reads an array of structs as named tuples, or None if their size is not fixed.
+
+    The partitions of a fetch are an example.
+    """
     runs = list(_group_fields(fields, version))
     if len(runs) != 1 or (layout := runs[0][0]) is None:
         return None
@@ -191,7 +194,7 @@ def _rows_reader(fields: tuple[Field, ...], version: int) -> Callable[[FrameRead
     return lambda source, count: list(map(struct_class, layout.iter_unpack(source.take(count * layout.size))))
 
 
-Writer = Callable[[Any, list[Any]], None]  # appends the parts of a value to a list
+Writer = Callable[[Any, list[Any]], None]  # appends the encoded chunks of a value to a list
 
 
 def writer(fields: tuple[Field, ...], version: int, flexible: bool) -> Writer:
@@ -239,7 +242,7 @@ def _value_writer(field: Field, version: int, flexible: bool) -> Writer:
                 write_element(element, chunks)
         elif code is not None:
             chunks += encode_length(len(value)), struct.pack(f">{len(value)}{code}", *value)
-        elif type(value) is list:  # bytes in pieces, which are then copied only once
+        elif type(value) is list:  # bytes in chunks, which are then copied only once
             chunks += encode_length(sum(map(len, value))), *value
         else:
             data = value.encode() if is_text else value

@@ -1,4 +1,4 @@
-"""Answers the fetches of a consumer that has caught up, on the event loop and from the partitions' followers.
+"""Answers the fetches of a consumer that has caught up, on the event loop and from the tail cache.
 
 It handles only a fetch that continues where the last one ended. Errors, losses and limits are left to `fetch.py`.
 """
@@ -25,15 +25,18 @@ from jjq.system.notification import Listener
 
 _LOOP_BYTES = 32 << 10  # more than this is encoded in a thread
 _RESPONSE_BYTES = 1 << 20
-_FOLLOW_S = 10.0  # Java's client omits partitions from some fetches, so they stay followed for this long
+_FOLLOW_S = 10.0  # Java's client omits partitions from some fetches, so they are tailed for this long
 
 
 class _NotLive(Exception):
-    """The fetch needs more than the followers offer."""
+    """The fetch needs more than the tail cache offers."""
 
 
 async def fetch_live(client: Client, request: Request, deadline: float) -> Reply | None:
-    """Returns None, without any effect on the client's positions, if the fetch must take the general path."""
+    """Answer a fetch from the tail cache.
+
+    Returns None, without any effect on the client's positions, if the fetch must take the general path.
+    """
     try:
         with client.state.guard.subscription(client.caller):
             return await _LiveFetch(client, request).answer(deadline)
@@ -49,7 +52,7 @@ class _LiveFetch:
         self._has_waited = False
         self._encodable_bytes = 0  # the bytes that the running attempt may still encode
         self._partition_keys: set[tuple[str, int]] = set()
-        self._stale_positions: list[ReaderPosition] = []  # of the last attempt, if their followers need a check
+        self._stale_positions: list[ReaderPosition] = []  # of the last attempt, if their cache entries need a check
         for topic in request.body.topics:
             for query in topic.partitions:
                 position = client.served.get((topic.topic, partition := query.partition))
@@ -83,7 +86,7 @@ class _LiveFetch:
         return listener
 
     async def _try_on_loop_or_thread(self, wait: Wait) -> Reply | None:
-        """Attempts on the event loop if that need not block, and otherwise in a thread."""
+        """Try to build the reply on the event loop, or in a thread if that would block."""
         try:
             return self._try_reply(wait, may_block=False)
         except WouldBlock:
@@ -96,7 +99,7 @@ class _LiveFetch:
         return await asyncio.to_thread(self._try_reply, wait, may_block=True)
 
     def _try_reply(self, wait: Wait, *, may_block: bool) -> Reply | None:
-        """The response, if it is due."""
+        """Return the response, or None if it is not due yet."""
         client = self._client
         body = self._request.body
         topics = self._resolve_topics(may_block)

@@ -13,7 +13,7 @@ from jjq.server.kafka.codes import ProtocolError
 __all__ = ["APIS", "PRODUCE"]
 
 # Fields by their snake-case names, with lists of dicts for arrays; omitted ones get defaults. Bytes may be a list of
-# pieces.
+# chunks.
 Reply = dict[str, Any]
 
 _HEADER = struct.Struct(">hhih")  # API key, version, correlation ID, length of the client ID

@@ -61,7 +61,10 @@ class Partitions:
         return name not in self._errors
 
     def find(self, name: str, partition: int, epoch: int = -1) -> tuple[Topic, PartitionOffsets]:
-        """Raises KafkaError or JjqError. `epoch` is the leader epoch that the client believes to be current."""
+        """Return a topic and the offsets of one of its partitions.
+
+        Raises KafkaError or JjqError. `epoch` is the leader epoch that the client believes to be current.
+        """
         if name in self._errors:
             raise KafkaError(self._errors[name].code)
         if (topic_offsets := self._offsets.get(name)) is None:
@@ -158,7 +161,10 @@ def _seek_by_time(topic: Topic, partitions: list[int], milliseconds: int) -> dic
 
 
 def offset_for_leader_epoch(client: Client, request: Request) -> Reply:
-    """After the epoch has changed, a consumer asks how much of what it read is still valid, and goes back there."""
+    """Report the offset at which each requested leader epoch ended.
+
+    After the epoch has changed, a consumer asks how much of what it read is still valid, and goes back there.
+    """
     partitions = Partitions(client, (topic.topic for topic in request.body.topics))
 
     def answer(name: str, query: Any) -> Reply:

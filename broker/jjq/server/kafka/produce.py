@@ -58,7 +58,10 @@ _MAX_HOLD_S = 15.0  # half of the clients' default timeout
 
 
 def init_producer_id(client: Client, request: Request) -> Reply:
-    """IDs are random, so brokers need not agree on a counter, and a client cannot guess the ID of another."""
+    """Give a producer its ID.
+
+    IDs are random, so brokers need not agree on a counter, and a client cannot guess the ID of another.
+    """
     if request.body.transactional_id is not None:
         return coordinator.init_producer_id(client, request)
     if not client.can_somewhere(NEEDS["push"]):
@@ -104,7 +107,7 @@ class ProduceGroup:
         self._memory = memory
         self._decoded_bytes = self._charged_bytes = 0  # bytes of memory
         self.largest = 0  # the size of the largest batch
-        self.small_batches: list[str] = []  # the topic of each
+        self.small_batches: list[str] = []  # one entry for each small batch
         self._received_batches: list[_ReceivedBatch] = []
         self._undecoded_groups: deque[list[_ReceivedBatch]] = deque()
         self._joint_budget = Budget(0, use_memory=self._use_memory)  # for the headers of batches that are joined
@@ -216,8 +219,9 @@ class ProduceGroup:
         return topics
 
     def _use_memory(self, size: int) -> None:
-        """This runs in a thread pool, so it must not wait. The request is decoded again instead.
+        """Charge decoded bytes to the connection, and raise NoMemory if they are not admitted.
 
+        This runs in a thread pool, so it must not wait. The request is decoded again instead.
         Each interruption doubles the charge, which is kept. That limits the attempts, and keeps the queue moving.
         """
         self._decoded_bytes += size
@@ -290,7 +294,10 @@ class ProduceGroup:
         return True
 
     def _prepare_append(self, topic: Topic, partition: int, batch: DecodedBatch) -> tuple[Topic, Append]:
-        """Clients do not retry a refused record, so a cached topic refuses one only if it is still current."""
+        """Return the topic and the append for a batch.
+
+        Clients do not retry a refused record, so a refusal is checked again if the cached topic is out of date.
+        """
         now = store_time_us(self._client.state.store)
         try:
             return topic, _build_append(topic, partition, batch, now)
@@ -303,7 +310,10 @@ class ProduceGroup:
         return current_topic, _build_append(current_topic, partition, batch, now)
 
     def write(self, *, may_block: bool = True) -> None:
-        """Raises TooManyRequests, without writing, while the token is over its rate. It continues after WouldBlock."""
+        """Append the batches, or add them to their transaction.
+
+        Raises TooManyRequests, without writing, while the token is over its rate. It continues after WouldBlock.
+        """
         if self._writes and not self._has_begun:
             self._client.caller.spend(self._record_count, self._body_bytes)
             self._has_begun = True
@@ -451,7 +461,7 @@ def _group_small_batches(batches: Sequence[_ReceivedBatch]) -> deque[list[_Recei
 
 
 def _error_of(request: Append, failure: KafkaError | None) -> KafkaError | None:
-    """Why a batch was not appended. `failure` is that of the whole call."""
+    """Return why a batch was not appended, or None. `failure` is the error of the whole append call."""
     if isinstance(request.refusal, StaleEpoch):
         return KafkaError(Code.INVALID_PRODUCER_EPOCH, "the producer has moved on to a later epoch")
     if isinstance(request.refusal, UnknownProducer):
@@ -502,7 +512,10 @@ def _check_keys(keys: pa.Array | list[bytes | None]) -> None:
 
 
 def _to_microseconds(timestamps: list[int], now: int) -> list[int]:
-    """Kafka's unit is unambiguous, so times near 1970 are accepted, unlike in a push."""
+    """Validate and convert timestamps in milliseconds. A missing one becomes `now`.
+
+    Kafka's unit is unambiguous, so times near 1970 are accepted, unlike in a push.
+    """
     latest_ms = LATEST_US // 1000
     if min(timestamps) < NO_TIMESTAMP or max(timestamps) > latest_ms:
         index = next(i for i, time_ms in enumerate(timestamps) if not NO_TIMESTAMP <= time_ms <= latest_ms)

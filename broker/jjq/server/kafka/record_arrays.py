@@ -235,7 +235,10 @@ def _read_byte_ranges(byte_array: np.ndarray[Any, Any], positions: Numbers) -> _
 
 
 def _gather_bytes(buffer: pa.Buffer, ranges: _ByteRanges) -> pa.Array:
-    """Ascending ranges and the gaps between them form an array without a copy, from which `take` picks the ranges."""
+    """Copy the byte ranges of a buffer into a binary array.
+
+    Ascending ranges and the gaps between them form an array without a copy, from which `take` picks the ranges.
+    """
     rows = len(ranges.start)
     if ranges.is_null.all():
         return pa.nulls(rows, pa.binary())

@@ -45,7 +45,7 @@ _COMMIT_MARKER = bytes.fromhex("20 000000 08 0000 0001 0c 0000 00000000 00")
 
 @dataclass(slots=True)
 class Budget:
-    """What the rest of a request may decompress and decode to."""
+    """The decompressed bytes, and the number of records and headers, that the rest of a request may have."""
 
     bytes: int
     items: int = MAX_ITEMS
@@ -143,7 +143,7 @@ def open_batch(data: bytes, budget: Budget, in_transaction: bool = False) -> Ope
 
 
 def decode_batch(batch: OpenedBatch, budget: Budget) -> DecodedBatch:
-    """Raises KafkaError."""
+    """Decode one batch. Raises KafkaError."""
     return decode_together([batch], budget) or DecodedBatch(_decode_records(*batch, budget), len(batch.body))
 
 
@@ -343,7 +343,7 @@ def encode_batches(
 def encode_columns(
     offset: int, epoch: int, columns: Columns, append_time: bool, max_bytes: int
 ) -> tuple[list[Buffer], int]:
-    """Like `encode_batches`. Returns the pieces of the data, and the number of records."""
+    """Like `encode_batches`. Returns the chunks of the data, and the number of records."""
     if len(columns.timestamps) < ARRAY_ROWS:
         keys, values, headers, timestamps = _columns_to_lists(columns)
         records = zip(timestamps, keys, values, headers or itertools.repeat(None), strict=False)
@@ -368,9 +368,9 @@ def encode_sparse(
 
 
 def encode_gap(end: int, epoch: int, *, marked: bool) -> bytes:
-    """A batch without records for the application, which moves a consumer to `end`.
+    """Encode a batch without records for the application, which moves a consumer to `end`.
 
-    librdkafka fetches past an empty batch, but its reported position stays behind. A `marked` gap holds a commit marker,
+    librdkafka fetches past an empty batch, but its reported position stays behind. `with_marker` adds a commit marker,
     which clients hide and count.
     """
     run = (1, NO_TIMESTAMP, NO_TIMESTAMP, _COMMIT_MARKER) if marked else (0, NO_TIMESTAMP, NO_TIMESTAMP, b"")

@@ -20,7 +20,7 @@ _RETRIABLE_CODES = (Code.KAFKA_STORAGE_ERROR, Code.REQUEST_TIMED_OUT, Code.UNKNO
 
 
 class Refusals:
-    """Thread-safe."""
+    """Counts refusals, and logs them at a limited rate. Thread-safe."""
 
     def __init__(self, requests: Requests) -> None:
         self._requests = requests

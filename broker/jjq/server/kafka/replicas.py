@@ -71,7 +71,10 @@ def factors(state: ServerState, ids: Sequence[str]) -> dict[str, int]:
 
 
 def leader(nodes: Nodes, name: str, partition: int) -> int:
-    """Choose by the topic's name, so that clients meet a replacement on the connection that knows what they read."""
+    """Return the node ID of a partition's leader.
+
+    It depends on the topic's name, so that clients meet a replacement on the connection that knows what they read.
+    """
     return nodes.owner(f"{name} {partition}").id
 
 

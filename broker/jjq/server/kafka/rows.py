@@ -42,7 +42,7 @@ def _encode_delete(topic: Topic, key_format: KeyFormat | None, key: bytes | None
 
 
 def check_partition(topic: Topic, request: Append, partition: int) -> None:
-    """A keyed topic has each key in one partition, which jjq's hash chooses."""
+    """Raise KafkaError unless jjq's hash assigns every key to this partition, as a keyed topic requires."""
     if request.is_small and all(partition_of(key or b"", topic.partitions) == partition for key in keys_of(request)):
         return
     if topic.partitions > 1:

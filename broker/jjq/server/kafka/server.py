@@ -46,7 +46,9 @@ class KafkaServer(TcpServer[Connection, Session]):
 
     def start(self) -> int:
         port = super().start()
-        if self._settings.shared_core and not self._settings.flight:  # otherwise Flight's serves the whole process
+        if (
+            self._settings.shared_core and not self._settings.flight
+        ):  # otherwise Flight's instance serves the whole process
             self._core.start()
         if (age_us := parse_duration(self._settings.group_retention, "group_retention")) is not None:
             start_expiry(self._store, age_us, self._stopped)
@@ -71,7 +73,7 @@ class KafkaServer(TcpServer[Connection, Session]):
 
     @cached_property
     def _shared(self) -> tuple[ServerState, dict[str, Handler]]:
-        """Created for the first client, when the port is known."""
+        """The state and handlers of all connections. They are created for the first client, when the port is known."""
         settings = self._settings
         node = Node.at(settings.advertised_host, settings.advertise_kafka_port or self.port)
         state = ServerState(self._store, settings, self._guard, node, self.requests)

@@ -214,7 +214,10 @@ class Session:
         return group.replies
 
     async def _write_small_group(self, group: produce.ProduceGroup) -> TooManyRequests | None:
-        """A change of thread costs more than a small append that needs no sync, so the event loop tries first."""
+        """Write a small group, and return the rate-limit error if it must wait.
+
+        A change of thread costs more than a small append that needs no sync, so the event loop tries first.
+        """
         with contextlib.suppress(WouldBlock):
             return self.throttle.write(group, may_block=False)
         if not await group.write_shared():
@@ -235,7 +238,7 @@ class Session:
             return group.wants_more and not frames and (source.has_input or len(group.replies) < self._last_group_size)
 
         def read() -> tuple[bool, TooManyRequests | None]:
-            """Also writes a small group that is complete, which saves a change of thread."""
+            """Read the group, and write it if it is small and complete, which saves a change of thread."""
             group.read(frames)
             if group.largest > LARGE_WRITE_BYTES or may_grow():
                 return False, None
@@ -258,7 +261,10 @@ class Session:
         return await asyncio.to_thread(self.throttle.write, group)
 
     def _is_acknowledged(self, request: Request, reply: Reply) -> bool:
-        """With acks=0, closing the connection is the only way to report a failure."""
+        """Return whether a produce request gets a response.
+
+        With acks=0, a failure closes the connection, because there is no other way to report it.
+        """
         if request.body == 0 and any(_find_failures(reply)):
             self.failed = True
         return bool(request.body)
@@ -274,7 +280,10 @@ class Session:
         return {"error_code": code, "mechanisms": [_MECHANISM]}
 
     def _authenticate(self, message: bytes) -> Reply:
-        """The message has an authorisation ID, a user name and a password (RFC 4616). Only the password counts."""
+        """Authenticate the client with a SASL PLAIN message.
+
+        The message has an authorisation ID, a user name and a password (RFC 4616). Only the password counts.
+        """
         had_handshake = self._sasl_version is not None
         self._sasl_version = None
         self.failed = True
@@ -305,7 +314,7 @@ def _try_read_on_loop(group: produce.ProduceGroup, frames: deque[bytes]) -> bool
 
 
 def _answer_api_versions(request: Request) -> Reply:
-    """A client that is too new gets the versions with an error, and asks again."""
+    """List the supported versions. A client that is too new gets them with an error, and asks again."""
     api_keys = [
         {"api_key": api.key, "min_version": api.min_version, "max_version": api.max_version} for api in APIS.values()
     ]
@@ -322,7 +331,7 @@ def _recode_errors(request: Request, reply: Reply) -> Code:
 
 
 def _find_failures(reply: Reply) -> Iterator[Reply]:
-    """The parts of a reply that have an error code."""
+    """Yield the reply and each of its nested replies, if it has an error code."""
     if reply.get("error_code"):
         yield reply
     for value in reply.values():

@@ -21,7 +21,7 @@ _MAX_TOPICS = 5
 
 
 class SmallBatches:
-    """Used from the event loop."""
+    """Counts small batches by topic in windows of time. Used from the event loop."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -32,7 +32,10 @@ class SmallBatches:
         self._counts, self._window_start, self._waited_s = Counter[str](), time.monotonic(), 0.0
 
     def count(self, topics: Collection[str], waited_s: float) -> None:
-        """`topics` has a name for each small batch of a group, whose write took `waited_s`."""
+        """Count small batches, and report them at the end of a busy window.
+
+        `topics` has a name for each small batch of a group, whose write took `waited_s`.
+        """
         self._waited_s += waited_s * len(topics)
         self._counts.update(topics)
         if (seconds := time.monotonic() - self._window_start) < _WINDOW_S:

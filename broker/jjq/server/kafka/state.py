@@ -1,4 +1,4 @@
-"""What all connections of one Kafka server share, and what one connection knows about its client."""
+"""The shared state of a Kafka server, and the state of each of its clients."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ class Nodes(NamedTuple):
 
 
 class ServerState:
-    """Thread-safe. Its methods may block."""
+    """The state that all connections share. Thread-safe. Its methods may block."""
 
     def __init__(self, store: Store, settings: ServerSettings, guard: Guard, node: Node, requests: Requests) -> None:
         self.store = store
@@ -140,7 +140,10 @@ class ServerState:
         return self._nodes
 
     def _holds_address(self) -> bool:
-        """A directory has no list of brokers, so those that may advertise the same address take a lock for it."""
+        """Return whether this broker may coordinate groups at its advertised address.
+
+        A directory has no list of brokers, so those that may advertise the same address take a lock for it.
+        """
         if self.store.read_only or not (self.settings.advertise_host or self.settings.advertise_kafka_port):
             return True
         with self._mutex:
@@ -156,7 +159,10 @@ class ServerState:
         return self._topics.get_all(names, internals(self.store).topics_named)
 
     def kept_offsets(self, names: list[str]) -> dict[str, TopicOffsets]:
-        """Offsets that a client may hold on to. Their topics are marked first, so that no correction renumbers them."""
+        """Return the topics' offsets.
+
+        They are first made stable, so that no correction renumbers what a client stores.
+        """
         stable_ids = set[str]()
         while True:
             keep_offsets(self.store, topics := self.topics(names).values())
@@ -214,7 +220,7 @@ class Failed(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class Client:
-    """Used by one request at a time."""
+    """The state of one connection's client. Used by one request at a time."""
 
     state: ServerState
     host: str
@@ -223,7 +229,8 @@ class Client:
     authenticated: bool = False
     _caller: Caller | None = None
     served: dict[tuple[str, int], Served] = field(default_factory=dict)
-    failed_batches: dict[tuple[str, int, int], Failed] = field(default_factory=dict)  # by topic, partition and producer
+    # Each key is a topic, a partition and a producer.
+    failed_batches: dict[tuple[str, int, int], Failed] = field(default_factory=dict)
     id: str = field(default_factory=lambda: uuid.uuid4().hex)
     seen_transactions: dict[str, tuple[int, int, int]] = field(default_factory=dict)  # the last open one of each ID
     asked_at: float = 0.0  # when the running request was first executed, on the monotonic clock
@@ -232,17 +239,19 @@ class Client:
     fenced_epochs: dict[tuple[str, int], int] = field(default_factory=dict)  # see `idle_epochs.require_validation`
     quiet: dict[tuple[str, int], Quiet] = field(default_factory=dict)
     is_live: bool = False  # the last fetch reached the ends of its partitions
-    settled: set[tuple[str, int]] = field(default_factory=set)  # IDs and creation times of topics past `hold_s`
-    listener: Listener | None = None  # keeps the `followed` partitions followed between fetches
+    # The IDs and creation times of the topics whose `new_topic_delay_s` has passed.
+    settled: set[tuple[str, int]] = field(default_factory=set)
+    listener: Listener | None = None  # keeps `tailed_partitions` in the tail cache between fetches
     followed: frozenset[tuple[str, int]] = frozenset()
     followed_until: float = 0.0
-    withheld: tuple[str, int, int] | None = None  # the topic, partition and offset of a record that waits for memory
+    # The topic, partition and offset of a record that waits for memory.
+    withheld: tuple[str, int, int] | None = None
     # The start of the current hour of each group's audited commits, and their number.
     audited_commits: dict[str, tuple[float, int]] = field(default_factory=dict)
 
     @property
     def caller(self) -> Caller:
-        """Raises Unauthorized."""
+        """The client's identity. Raises Unauthorized."""
         if self._caller is None:
             self._caller = self.state.guard.caller(None)
         return self._caller

@@ -23,19 +23,19 @@ class Throttle:
     def __init__(self, client: Client) -> None:
         self._client = client
         self._delayed_since: float | None = None
-        self._refusal: KafkaError | None = None  # also for the waiting requests, which must not overtake a refused one
+        self._refusal: KafkaError | None = None  # also for the waiting requests, which must not pass a refused one
         self._connection_closing = asyncio.Event()
 
     def reset(self) -> None:
-        """The connection has no request left to answer."""
+        """Forget the delay and the refusal, once the connection has no request left to answer."""
         self._delayed_since = self._refusal = None
 
     def end(self) -> None:
-        """The connection is closing, so the client will resend what is unanswered."""
+        """Stop delaying, because the connection is closing and the client will resend what is unanswered."""
         self._connection_closing.set()
 
     def write(self, group: ProduceGroup, *, may_block: bool = True) -> TooManyRequests | None:
-        """Write or refuse a group. Returns the limit if it has to `wait` and try again."""
+        """Write or refuse a group. Returns the rate-limit error if it has to `wait` and try again."""
         if self._refusal is not None and group.hold_s < math.inf:
             group.refuse(self._refusal)
         else:

@@ -261,7 +261,7 @@ def _check_is_topic(resource: Any) -> None:
 
 
 def alter_configs(client: Client, request: Request) -> Reply:
-    """Unless the request is incremental, the settings that it leaves out return to their defaults."""
+    """Change topic settings. Unless the request is incremental, those that it leaves out return to their defaults."""
     store = client.state.store
     replies = []
     for resource in request.body.resources:

@@ -31,7 +31,7 @@ class _WriteRound:
 
 
 class SharedWriter:
-    """Used from the event loop."""
+    """Collects each topic's appends into rounds, and writes them in a thread. Used from the event loop."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -45,7 +45,7 @@ class SharedWriter:
             await asyncio.wait([self._latest_tasks[key] for key in keys], return_when=asyncio.FIRST_COMPLETED)
 
     def submit(self, topic: Topic, requests: Requests, replies: int) -> asyncio.Future[None]:
-        """The result is done when each request has its offset, refusal or error."""
+        """Add requests to the topic's next round. The future is done when each has its offset, refusal or error."""
         record_batch_work(len(requests))
         if (next_round := self._waiting_rounds.get(key := (topic.id, topic.name))) is None:
             next_round = self._waiting_rounds[key] = _WriteRound()
@@ -71,7 +71,7 @@ class SharedWriter:
             del self._latest_tasks[key]
 
     def _append(self, topic: Topic, requests: Requests) -> None:
-        """An append ends at the first partition that fails, so it is repeated for the others."""
+        """Append the requests. An append ends at the first partition that fails, so it is repeated for the others."""
         record_batch_work(0)
         while requests:
             write = TopicAppend(topic.id, topic.name, requests, 0)

@@ -135,7 +135,7 @@ class Connection(asyncio.Protocol):
         self._discount_broker_delay(started_at)
 
     def _discount_broker_delay(self, started_at: float) -> None:
-        """A slow broker delays heartbeats and input, so that time does not count as the client's silence."""
+        """Exclude the broker's own delay from the client's silence, because it also delays heartbeats and input."""
         if (now := time.monotonic()) - started_at > _QUIET_S:
             self._read_at = min(now, self._read_at + now - started_at)
             self._memory.restart_clock()

@@ -26,7 +26,10 @@ _LOOP_MESSAGES = 64  # more of them are encoded in a thread
 
 
 class Consumer:
-    """For one thread at a time. It waits in its channel's queue while RDY leaves room, and is woken through `wake`."""
+    """Delivers a channel's messages to one client. For one thread at a time.
+
+    It waits in its channel's queue while RDY leaves room, and is woken through `wake`.
+    """
 
     def __init__(self, store: Store, caller: Caller, topic: str, name: str, options: Options, host: str) -> None:
         channel = _open_channel(store, caller, topic, name)
@@ -141,7 +144,7 @@ def _open_channel(store: Store, caller: Caller, topic: str, name: str) -> Channe
 
 
 def _choose_start(store: Store, topic: str, name: str) -> str:
-    """As in nsqd, only the first channel receives the backlog.
+    """Choose where a new channel starts. As in nsqd, only the first channel receives the backlog.
 
     An ephemeral channel of a durable topic never does, or it would replay the entire history at each reconnection.
     """

@@ -32,7 +32,7 @@ class Options:
 
 
 def parse_options(body: bytes) -> Options:
-    """Unknown options are ignored. Null and zero select the default."""
+    """Parse the body of IDENTIFY. Unknown options are ignored. Null and zero select the default."""
     try:
         request = json.loads(body)
     except (ValueError, RecursionError):

@@ -118,7 +118,7 @@ async def mpub(request: Request) -> Response:
 
 
 def _push_messages(request: Request, topic: str, body: bytes) -> None:
-    """Runs in a thread, because splitting a large body would block the event loop."""
+    """Split and push an /mpub body. Run it in a thread, because splitting a large body would block the event loop."""
     binary = request.arguments["binary"]
     if binary is None or binary.lower() in ("0", "f", "false"):
         messages = [line for line in body.split(b"\n") if line]
@@ -156,13 +156,16 @@ def _admin_route(action: str, description: str, call: Callable[..., object], *, 
 
 
 def _empty_topic(store: Store, name: str) -> None:
-    """nsqd drops only the messages that no channel has. Here, a channel has a record as soon as it is pushed."""
+    """Empty a topic unless it has channels.
+
+    nsqd drops only the messages that no channel has. Here, a channel has a record as soon as it is pushed.
+    """
     if not store.channels(name):
         store.empty_topic(name)
 
 
 def _create_channel(request: Request, topic: str, channel: str) -> None:
-    """As in nsqlookupd, the topic need not exist, so that the channel gets its first message."""
+    """Create a channel. As in nsqlookupd, the topic need not exist, so that the channel gets its first message."""
     get_channel(request.store, request.caller, topic, channel, create=True, settings={})
 
 

@@ -54,7 +54,10 @@ _CLOSING = 4
 
 
 class Session:
-    """For one thread at a time, except for `describe` and `published`. `step` and `close` may block."""
+    """The state of one NSQ client.
+
+    It is for one thread at a time, except for `describe` and `publish_counts`. `step` and `close` may block.
+    """
 
     def __init__(
         self, store: Store, settings: ServerSettings, guard: Guard, topics: TopicHandles, peer: tuple[str, int]
@@ -183,7 +186,7 @@ class Session:
                 self._require_caller().authorize("push", partial_command.topic)
 
     def _execute(self, commands: Sequence[Command]) -> None:
-        """Consecutive commands of one kind share a write or a transaction."""
+        """Execute commands. Consecutive ones of one kind share a write or a transaction."""
         for (name, topic, number), batch in itertools.groupby(commands, _BATCH_KEY):
             self._check_tls(name)
             with self._translate_errors(name):

@@ -28,7 +28,7 @@ _MESSAGE_STATES = ("depth", "in_flight", "deferred", "acked", "dead", "lost")
 
 
 def _json(content: Mapping[str, Any]) -> Json:
-    """Without this header, clients expect the envelope that NSQ used before version 1.0."""
+    """Return JSON with NSQ's version header. Without it, clients expect the envelope from before NSQ 1.0."""
     return Json(content, headers={"x-nsq-content-type": "nsq; version=1.0"})
 
 
@@ -81,7 +81,7 @@ def _topic_names(request: Request) -> list[str]:
 
 
 def _channel_names(request: Request) -> list[str] | None:
-    """Return None if the topic does not exist."""
+    """Return the names of the topic's readable channels, or None if the topic does not exist."""
     topic = request.arguments["topic"]
     try:
         channels = request.store.channels(topic)

@@ -64,5 +64,5 @@ def _room_after(value: Any, room: int) -> int:
 
 @functools.lru_cache(16)
 def _decoder(settings: Decoding) -> tuple[threading.Lock, Decoder]:
-    """Keeps the schemas between pages. A decoder is for one thread at a time."""
+    """Return a cached decoder, which keeps its schemas between pages, and the lock that its user must hold."""
     return threading.Lock(), Decoder(settings, wait_s=_WAIT_S)

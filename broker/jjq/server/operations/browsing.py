@@ -32,7 +32,7 @@ def browse(
 ) -> Page:
     """Read the records from `positions` on, or those before them. Each partition's records stay in offset order.
 
-    A partition in `spans` is limited to those ranges of offsets.
+    A partition in `offset_ranges` is limited to those ranges.
     """
     partitions = []
     for bounds in topic.offsets():

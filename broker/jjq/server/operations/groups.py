@@ -38,7 +38,7 @@ def delete(store: Store, caller: Caller, name: str, topic: str | None) -> None:
 
 
 def abort_transaction(store: Store, caller: Caller, name: str) -> bool:
-    """Needs admin permission on the topics of the held records, or on every topic if there are none."""
+    """Abort a transaction. This needs admin on the topics of its pending records, or on every topic if it has none."""
     transactions = transactions_of(store).statistics(None)
     for topic in next((info["topics"] for info in transactions if info["id"] == name), None) or (None,):
         caller.authorize("transaction.abort", topic, named=False)
@@ -53,7 +53,10 @@ def _limit_to_readable(caller: Caller, group: GroupInfo) -> GroupInfo | None:
 
 
 def _authorize_change(store: Store, caller: Caller, operation: str, name: str, topic: str | None) -> None:
-    """As over Kafka's protocol, a topic's readers manage a group's offsets in it, but only its owners add a topic."""
+    """Raise Forbidden unless the caller may change a group's offsets in a topic, or in all of its topics.
+
+    As over Kafka's protocol, a topic's readers manage a group's offsets in it, but only its owners add a topic.
+    """
     if topic is not None:
         caller.authorize(operation, topic)
     try:

@@ -188,7 +188,7 @@ class Internals(Protocol):
         """An unnamed file on the store's disk. Raises OSError."""
 
     def upload(self) -> contextlib.AbstractContextManager[Upload]:
-        """Receive an object in pieces. Call `push_upload` inside the block to keep it."""
+        """Receive an object in chunks. Call `push_upload` inside the block to keep it."""
 
     def push_upload(
         self,
@@ -257,7 +257,7 @@ def maintaining(store: Store) -> Callable[[], bool]:
 
 
 def lock_address(store: Store, node_id: int) -> Lock | None:
-    """The right to coordinate Kafka's groups at an advertised address, or None if another broker has it."""
+    """Lock the right to coordinate Kafka's groups at an advertised address. Returns None if another broker has it."""
     return store.context.coordinator.lock_subscriber(f"kafka-{node_id}")  # never a subscriber's ID
 
 
@@ -298,7 +298,7 @@ def physical_schema(topic: Topic, version: int) -> Any:
 
 
 def keep_offsets(store: Store, topics: Iterable[Topic]) -> None:
-    """`Topic.keep_offsets` for many topics at once."""
+    """Make the offsets of many topics stable at once, so that no correction renumbers them."""
     require_stable_offsets(store.context, (topic.row for topic in topics))
 
 
@@ -307,7 +307,7 @@ def report_small_batches(store: Store, rates: Mapping[str, int]) -> None:
 
 
 def successor_of(store: Store, file: StagedFile) -> TopicRow | None:
-    """The topic that continues the corrected one for which a file was staged."""
+    """Return the successor of the topic for which a file was staged, if that topic was corrected."""
     return successor(store.context.catalog.driver, file.topic_id, file.topic)
 
 

@@ -16,7 +16,10 @@ HIDDEN_TOPIC = "(hidden)"  # released clients expect text, and no topic can have
 
 
 def may_see_reader(caller: Caller, sources: Collection[str], targets: Collection[str]) -> bool:
-    """The caller must be able to read all sources, and know of all targets, because even a name can reveal a topic."""
+    """Return whether the caller may see a reader with these sources and targets.
+
+    The caller must be able to read all sources, and know of all targets, because even a name can reveal a topic.
+    """
     if not all(caller.can(NEEDS["stats"], name) for name in sources):
         return False
     if not all(caller.can(NEEDS["topic.list"], name) for name in targets):
@@ -59,7 +62,7 @@ def visible_jobs(caller: Caller, jobs: Iterable[Job | Reader]) -> list[Job | Rea
 
 
 def visible_readers(store: Store, caller: Caller, readers: Iterable[Reader]) -> list[Reader]:
-    """Also hide the store's location, which the reason for a pipe's stop may have."""
+    """Keep the readers that the caller may see, and hide the store's location in the reason for a pipe's stop."""
     return [
         hide_location(store, reader) if reader["kind"] == "pipe" else reader for reader in visible_jobs(caller, readers)
     ]

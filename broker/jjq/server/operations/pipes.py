@@ -27,7 +27,10 @@ _PREVIEW_BYTES = 1 << 20
 def create_pipe(
     store: Store, caller: Caller, options: dict[str, Any], name: Any, start: Any, exist_ok: bool
 ) -> dict[str, Any]:
-    """A registry needs admin on every topic, because brokers will send it requests with their credentials."""
+    """Authorize and create a pipe.
+
+    A registry needs admin on every topic, because brokers will send it requests with their credentials.
+    """
     settings = PipeSettings.of(options | {key: check_name(options.get(key), "topic") for key in ("source", "target")})
     name = None if name is None else check_name(name, "pipe")
     caller.may(NEEDS["read"], settings.source)
@@ -55,7 +58,7 @@ def _authorize_change(
 
 
 def alter_pipe(store: Store, caller: Caller, name: Any, changes: dict[str, Any]) -> dict[str, Any]:
-    """Needs the same permissions as creating the pipe."""
+    """Change a pipe's settings. This needs the same permissions as creating the pipe."""
     _authorize_change(store, caller, name, changes, "pipe.alter")
     pipe = internals(store).pipes.alter(name, changes, lambda topic, _: caller.may(NEEDS["push"], topic))
     forget_dead_letter_routes()
@@ -63,7 +66,10 @@ def alter_pipe(store: Store, caller: Caller, name: Any, changes: dict[str, Any])
 
 
 def rebuild_pipe(store: Store, caller: Caller, name: Any, changes: dict[str, Any], accept_loss: bool) -> None:
-    """The dead letters are replaced too, which needs admin on their topic unless the pipe has created it."""
+    """Authorize and start a rebuild.
+
+    The dead letters are replaced too, which needs admin on their topic unless the pipe has created it.
+    """
     pipe = _authorize_change(store, caller, name, changes, "pipe.rebuild")
     pipes = internals(store).pipes
     if pipe["dead_letter"] not in pipes.dead_letter_routes():
@@ -78,7 +84,10 @@ def dead_letter_routes(store: Store, topic: str) -> list[tuple[str, str]]:
 
 @functools.lru_cache(1)
 def _dead_letter_routes(store: Store, _second: int) -> dict[str, list[tuple[str, str]]]:
-    """Permissions are checked for every request and listed topic, so the catalog is asked at most once a second."""
+    """Return the routes of all dead-letter topics, cached for the current second.
+
+    Permissions are checked for every request and listed topic, so the catalog is asked at most once a second.
+    """
     return internals(store).pipes.dead_letter_routes()
 
 
@@ -86,7 +95,10 @@ forget_dead_letter_routes = _dead_letter_routes.cache_clear
 
 
 def visible_pipes(store: Store, caller: Caller, pipes: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """The reason for a stop quotes the source's records, so a pipe is shown only to those who may read them."""
+    """Return the pipes that the caller may see, without the names that it may not.
+
+    The reason for a stop quotes the source's records, so a pipe is shown only to those who may read them.
+    """
     return [
         _redact_pipe(store, caller, pipe)
         for pipe in pipes
@@ -103,7 +115,7 @@ def list_pipes(store: Store, caller: Caller) -> list[dict[str, Any]]:
 
 
 def find_pipe(store: Store, caller: Caller, name: Any, operation: str | None = None) -> dict[str, Any]:
-    """A pipe, after authorizing the operation on its target or, without one, the caller to see it."""
+    """Describe a pipe, after authorizing `operation` on its target. Without one, the caller need only see the pipe."""
     return _redact_pipe(store, caller, _authorized_pipe(store, caller, name, operation))
 
 

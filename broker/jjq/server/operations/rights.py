@@ -76,7 +76,7 @@ def check_may_resume(caller: Caller, writer_id: str, run_id: str) -> None:
 
 
 def check_former_name(caller: Caller, operation: str, topic: TopicRow) -> None:
-    """A replaced topic also needs the permissions of the name that it had, so that a rename does not publish it."""
+    """For a replaced topic, also require the permission on its former name, so that a rename does not publish it."""
     if is_replaced(topic.name):
         try:
             caller.may(NEEDS[operation], topic.last_visible_as, named=False)
@@ -87,7 +87,8 @@ def check_former_name(caller: Caller, operation: str, topic: TopicRow) -> None:
 def visible_versions(store: Store, caller: Caller, topic: Topic, versions: list[Version]) -> list[Version]:
     """Hide the writers of versions from under a name that the caller may not read, and mark those it cannot read.
 
-    Only a replaced topic that is still kept tells a former name. Without that, the caller must be able to read every topic.
+    Only a replaced topic that is still retained records a former name. Without one, the caller must be able to read
+    every topic.
     """
     if caller.can(NEEDS["read"], None) or not any(
         v.writer or (v.readable and v.topic_id != topic.id) for v in versions

@@ -48,19 +48,21 @@ def search(
 ) -> Page:
     """Find records from `start` on, one partition at a time. With `backwards`, find those before it, newest first.
 
-    A backward search of a partition in `spans` is limited to those ranges of offsets.
+    A backward search of a partition in `offset_ranges` is limited to those ranges.
     """
     scan = _TextScan(topic, text, ignore_case)
-    goals = {
+    stop_offsets = {
         bounds.partition: bounds.start if backwards else bounds.end
         for bounds in topic.offsets()
         if bounds.partition in start
     }
     if backwards:
-        partitions = (scan.backwards(p, spans.get(p, [OffsetInterval(goal, start[p])])) for p, goal in goals.items())
+        partitions = (
+            scan.backwards(p, spans.get(p, [OffsetInterval(goal, start[p])])) for p, goal in stop_offsets.items()
+        )
         steps = iter(heapq.merge(*partitions, key=attrgetter("timestamp"), reverse=True))
     else:
-        steps = (step for p, goal in goals.items() for step in scan.forwards(p, start[p], goal))
+        steps = (step for p, goal in stop_offsets.items() for step in scan.forwards(p, start[p], goal))
     positions = dict(start)
     matches = list[Record]()
     size = 0
@@ -75,7 +77,7 @@ def search(
                 if len(matches) >= limit or size > RESPONSE_BYTES:
                     return Page(matches, positions, end=False)
             elif time.monotonic() > deadline:
-                return Page(matches, positions, end=positions == goals)
+                return Page(matches, positions, end=positions == stop_offsets)
     except JjqError:
         if not matches:
             raise

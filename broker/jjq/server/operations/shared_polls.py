@@ -1,4 +1,4 @@
-"""Updates the followers of all of an event loop's ready consumers in one call of one thread."""
+"""Updates the tail cache for all of an event loop's ready consumers in one call of one thread."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ class SharedPolls:
         self._task: asyncio.Task[None] | None = None
 
     async def update(self, positions: Iterable[ReaderPosition], wait: Wait) -> None:
-        """Afterwards, `Followers.unread` usually need not block. If it must, the caller's own call finds the reason."""
+        """Update the tail cache, so that reading it usually need not block.
+
+        Errors are ignored here. The caller's own read finds them.
+        """
         self._positions.extend(positions)
         self._waits.append(wait)
         if self._task is None or self._task.done():

@@ -28,7 +28,10 @@ class SharedTokens(TokenFile):
         self._thread: threading.Thread | None = None
 
     def _read_clock(self) -> None:
-        """Tokens expire on the store's clock. Reading it can take a query, which a request must not wait for."""
+        """Measure the difference between the store's clock and the monotonic one.
+
+        Tokens expire on the store's clock. Reading it can take a query, which a request must not wait for.
+        """
         self._offset_us = store_time_us(self._store) - time.monotonic_ns() // 1000
 
     def signature(self) -> object:

@@ -57,7 +57,7 @@ def _check_inline_rows(topic: Topic, rows: StagedRows, now_us: int) -> None:
 
 
 def check_for_draft(store: Store, files: list[StagedFile], trusted: Mapping[str, StagedFile]) -> None:
-    """Verify the files of a correction's copy. `trusted` is as in `commit`."""
+    """Verify the files of a correction's copy. `trusted_files` is as in `commit`."""
     for file in files:
         if type(file) is not StagedFile:
             raise InvalidArgument(f"{file.uuid} has its own rows or schema; add it to the draft with a commit")
@@ -68,7 +68,7 @@ def check_for_draft(store: Store, files: list[StagedFile], trusted: Mapping[str,
 def commit(
     store: Store, caller: Caller, files: list[StagedFile], trusted: Mapping[str, StagedFile], **options: Any
 ) -> dict[str, Any]:
-    """Verify and commit files. `trusted` holds, by UUID, the fingerprints of files that this broker staged."""
+    """Verify and commit files. `trusted_files` has, by UUID, the fingerprints of files that this broker staged."""
     if not files:  # an empty batch still advances the writer
         caller.may_somewhere(NEEDS["commit"])
     check_may_write_as(store, caller, options.get("writer_id"))

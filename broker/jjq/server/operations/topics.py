@@ -42,7 +42,7 @@ class RecentHandles:
 
 
 class TopicHandles:
-    """Thread-safe. `open_topic` works like `Store.topic_on_first_use`."""
+    """Opens and caches topic handles by name. Thread-safe. `open_topic` works like `Store.topic_on_first_use`."""
 
     def __init__(self, open_topic: Callable[[str, Callable[[Topic], object]], Topic]) -> None:
         self._open = open_topic
@@ -58,7 +58,7 @@ class TopicHandles:
         return self.get(name)
 
     def get_all(self, names: Iterable[str], open_all: Callable[[Collection[str]], list[Topic]]) -> dict[str, Topic]:
-        """Those of the topics that exist. The handles of all recent callers are renewed together."""
+        """Return handles for those of the topics that exist. The handles of all recent callers are renewed together."""
         topics = {name: self.get(name) for name in names}
         self._requested_names.update(topics)
         if None in topics.values():

@@ -69,10 +69,10 @@ async def post_event(request: Request) -> Response:
     return Response(b'{"id":"%b"}' % new_id.encode(), media_type=JSON)
 
 
-def checked_type(kind: str) -> str:
-    if not kind.isprintable() and any(unicodedata.category(character) == "Cc" for character in kind):
+def checked_type(event_type: str) -> str:
+    if not event_type.isprintable() and any(unicodedata.category(character) == "Cc" for character in event_type):
         raise RequestError("the type must not contain control characters, such as line breaks")
-    return kind
+    return event_type
 
 
 def _is_utf8(body: bytes) -> bool:
@@ -144,7 +144,7 @@ class TypeFilter:
         return [i for i, kind in enumerate(kinds) if match_cache[kind]]
 
     def mask(self, column: pa.Array) -> pa.Array:
-        """Match each distinct type once."""
+        """Return a boolean array that marks the matching types. Each distinct type is matched only once."""
         encoded = column.dictionary_encode()
         matches = self._match(encoded.dictionary).take(encoded.indices)
         return pc.fill_null(matches, self._matches_null)

@@ -208,9 +208,9 @@ class _Member(TopicSource):
 
 
 class _MultiTopicSource:
-    """Feeds one stream from several topics.
+    """Produces one stream's events from several topics.
 
-    It reads their histories in turn, then joins all live feeds. When a topic is created or deleted, it repeats this
+    It reads their histories in turn, then joins their broadcasters. When a topic is created or deleted, it repeats this
     from its current positions.
     """
 
@@ -283,7 +283,7 @@ class _MultiTopicSource:
         return member
 
     def _join_feeds(self) -> bool:
-        """Join all feeds or none. No record can arrive in between, because this never yields."""
+        """Join all broadcasters or none. No record can arrive in between, because this never yields."""
         if not all(member.feed.reached(member) for member in self._members.values()):
             return False
         return all(member.feed.join(member) for member in self._members.values())
@@ -306,7 +306,7 @@ class _MultiTopicSource:
         self._cursors[member.topic.id] = member.cursor()
 
     def around(self, member: _Member) -> tuple[str, str]:
-        """Return the parts of an event ID before and after one topic's cursor."""
+        """Return the text of an event ID before and after one topic's cursor."""
         topic_cursors = list(self._cursors.values())
         index = list(self._cursors).index(member.topic.id)
         prefix = "".join(f"{cursor};" for cursor in topic_cursors[:index])
@@ -412,8 +412,10 @@ class _Page:
         if not ready_ids:
             return False
         # Rotate the first topic with the position, so that single-record requests starve no topic.
-        first = sum(offset for places in self.places.values() for offset, _ in places.values()) % len(ready_ids)
-        self._fetch_shares(ready_ids[first:] + ready_ids[:first], topics)
+        first_index = sum(offset for positions in self.places.values() for offset, _ in positions.values()) % len(
+            ready_ids
+        )
+        self._fetch_shares(ready_ids[first_index:] + ready_ids[:first_index], topics)
         return bool(self.records or self.lost)
 
     def _list_topics(self) -> dict[str, TopicOffsets]:

@@ -111,7 +111,7 @@ def values_as_bytes(topic: str) -> Iterator[None]:
 
 
 def _push_document(request: Request, data: bytes) -> Positions:
-    """Runs in a thread, because parsing a large body would block the event loop."""
+    """Parse and push a JSON body. Run it in a thread, because parsing a large body would block the event loop."""
     body = parse_json(data, exact=True)
     is_batch = isinstance(body, dict) and "records" in body
     if not is_batch and (not isinstance(body, dict) or "value" not in body):  # a bare row, or a bare list of records

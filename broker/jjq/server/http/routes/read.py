@@ -90,7 +90,7 @@ async def read_records(request: Request) -> Any:
 
 
 async def _next_page(request: Request) -> tuple[list[Record], str]:
-    """The records and the cursor after them. The wait goes on after a correction that keeps the offsets."""
+    """Return a page's records and the cursor after them. The wait continues after a correction that keeps offsets."""
     arguments = request.arguments
     start = arguments["start"] or "earliest"
     deadline = time.monotonic() + (arguments["timeout"] or 0.0)
@@ -326,6 +326,11 @@ def _arrow_pieces(reader: pa.RecordBatchReader, check: Callable[[], object]) -> 
 async def follow_records(request: Request) -> Stream:
     arguments = request.arguments
     start = arguments["last_event_id"] or arguments["start"] or "latest"
-    topic, starts = await request.read_topic(lambda topic: (topic, _resolve_start(request, topic, start)))
+    topic, start_positions = await request.read_topic(lambda topic: (topic, _resolve_start(request, topic, start)))
     check = functools.partial(request.allow, "read", topic.name)
-    return Stream(request, TopicSource(topic, RecordEncoding(), starts), check, format_cursor({topic.id: starts}))
+    return Stream(
+        request,
+        TopicSource(topic, RecordEncoding(), start_positions),
+        check,
+        format_cursor({topic.id: start_positions}),
+    )

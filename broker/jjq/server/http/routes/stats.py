@@ -131,7 +131,7 @@ class _StatsSource:
 
 
 def _encode_event(request: Request, stats: dict[str, Any]) -> bytes:
-    """Runs in a thread, because encoding thousands of topics is slow."""
+    """Encode the visible statistics as an event. Run it in a thread, because encoding thousands of topics is slow."""
     return b"event: stats\ndata: %b\n\n" % encode_json(visible(request, stats))
 
 

@@ -115,7 +115,7 @@ def described_after_change(topic: Topic, settings: dict[str, Any]) -> dict[str, 
 
 
 def described_columns(topic: Topic) -> list[dict[str, Any]] | None:
-    """A list, because JavaScript reorders the keys of an object that look like numbers."""
+    """Describe the columns as a list, because JavaScript reorders the keys of an object that look like numbers."""
     fields = topic.schema or ()
     return [{"name": field.name, "type": str(field.type), "nullable": field.nullable} for field in fields] or None
 
@@ -209,8 +209,8 @@ async def trim_topic(request: Request) -> dict[str, Any]:
     before = (await request.document())["before"]
 
     def trim() -> dict[str, Any]:
-        starts = request.topic().trim(checked_start(before, request.topic))
-        return {"starts": {str(partition): offset for partition, offset in starts.items()}}
+        start_offsets = request.topic().trim(checked_start(before, request.topic))
+        return {"starts": {str(partition): offset for partition, offset in start_offsets.items()}}
 
     return await request.run(trim)
 

@@ -33,7 +33,7 @@ def check_topics(client: Client, group: str, topics: Collection[str]) -> None:
 
 
 def check_newcomer(client: Client, group: str, subscribed_topics: Collection[str]) -> None:
-    """A new member must be allowed to read one of the group's topics, so that strangers cannot disturb the group.
+    """Check that a new member may read one of the group's topics, so that strangers cannot disturb the group.
 
     It need not read them all, because the releases of a service can have different topics and tokens.
     """
@@ -68,7 +68,10 @@ def generation_of(body: Any) -> int:
 
 
 def commit(client: Client, body: Any, generation: int | None) -> Codes | None:
-    """Store or hold offsets, and return the errors of single partitions. Returns None if the generation is stale."""
+    """Commit offsets, or add them to a transaction.
+
+    Returns the errors of single partitions, or None if the generation is stale.
+    """
     if generation is None:  # otherwise a stranger could add a topic of its own to the group, and then join it
         group_topics = committed_topics(client, body.group_id)
         if any(topic.name not in group_topics for topic in body.topics):

@@ -46,7 +46,7 @@ class Heartbeat(NamedTuple):
     epoch: int
     profile: Profile
     owned: frozenset[tuple[bytes, int]] | None  # topic IDs and partition numbers, if the member reports them
-    # Finds those of some partitions that have offsets in open transactions; see `handover.py`.
+    # Returns which of the given partitions have offsets in open transactions; see `handover.py`.
     unstable: Callable[[set[tuple[str, int]]], Collection[tuple[str, int]]] = lambda _: ()
 
 
@@ -60,7 +60,7 @@ class Member:
     previous_epoch: int = JOIN
     target: frozenset[Partition] = frozenset()
     held: Mapping[Partition, int] = field(default_factory=dict)  # the epoch in which it got each partition
-    revoking: frozenset[Partition] = frozenset()  # held until the member confirms that it gave them up
+    revoking: frozenset[Partition] = frozenset()  # owned until the member confirms their release
     seen_epoch: int = field(default=JOIN, compare=False)  # the highest epoch in its heartbeats
     session_ends: float = field(default=math.inf, compare=False)
     revocation_ends: float = field(default=math.inf, compare=False)
@@ -134,7 +134,7 @@ class ConsumerGroup:
         member = group.member(beat.member_id, beat.profile.instance_id)
         if beat.epoch not in (JOIN, member.epoch, member.previous_epoch):
             raise KafkaError(Code.FENCED_MEMBER_EPOCH, f"the member's epoch is {member.epoch}, not {beat.epoch}")
-        if JOIN < beat.epoch < member.seen_epoch:  # a later heartbeat has overtaken it
+        if JOIN < beat.epoch < member.seen_epoch:  # a later heartbeat has already been applied
             return self
         seen_epoch = max(member.seen_epoch, beat.epoch)
         deadline = now + beat.profile.session_s

@@ -74,7 +74,10 @@ def read_heartbeat(client: Client, request: Request, group: ConsumerGroup, topic
 
 
 def heartbeat_reply(body: Any, group: ConsumerGroup) -> Reply:
-    """Include the assignment if it has changed, or if the request has all fields, as it does after an error."""
+    """Build the reply to a heartbeat.
+
+    It includes the assignment if that has changed, or if the request has all fields, as it does after an error.
+    """
     if body.member_epoch < JOIN:
         return {"member_id": body.member_id, "member_epoch": body.member_epoch}
     member = group.members[body.member_id]

@@ -65,21 +65,21 @@ class Coordinator:
     async def join(self, client: Client, request: Request) -> Reply:
         body = request.body
         try:
-            application = _parse_join_request(client, request)
-            group = await self._access_group(client, body.group_id, [body.member_id], application.topics)
-            instance_id = application.instance_id if application.protocol_type == "consumer" else None
+            join_request = _parse_join_request(client, request)
+            group = await self._access_group(client, body.group_id, [body.member_id], join_request.topics)
+            instance_id = join_request.instance_id if join_request.protocol_type == "consumer" else None
             if isinstance(group, SavedConsumerGroup) and instance_id is not None:
                 await group.change(lambda state: state.remove_away(instance_id))
-                group = await self._access_group(client, body.group_id, [body.member_id], application.topics)
+                group = await self._access_group(client, body.group_id, [body.member_id], join_request.topics)
             if isinstance(group, SavedConsumerGroup):
-                if application.protocol_type != "consumer":
+                if join_request.protocol_type != "consumer":
                     raise KafkaError(Code.INCONSISTENT_GROUP_PROTOCOL)
                 raise _wait_for_other_protocol(client, group)
-            if not body.member_id and application.instance_id is None and request.version >= _ID_REQUIRED_FROM:
+            if not body.member_id and join_request.instance_id is None and request.version >= _ID_REQUIRED_FROM:
                 # A client that abandons its first request would otherwise come back as a second member.
                 return {
                     "error_code": Code.MEMBER_ID_REQUIRED,
-                    "member_id": self._offer_member_id(body.group_id, application),
+                    "member_id": self._offer_member_id(body.group_id, join_request),
                 }
             member_id = body.member_id
             new_id = ""
@@ -89,9 +89,9 @@ class Coordinator:
             if not member_id:
                 self._check_member_limit()
                 self._groups.keep(group)
-            join_result = await group.join(member_id, application, new_id)
+            join_result = await group.join(member_id, join_request, new_id)
             # Save a static member's new ID. A coordinator that had the old one would fence the member.
-            if application.instance_id is not None:
+            if join_request.instance_id is not None:
                 await group.save()
         except KafkaError as error:
             return {"error_code": error.code, "member_id": body.member_id}
@@ -106,7 +106,7 @@ class Coordinator:
             join_result = join_result._replace(leader=leader, members=[])
         return {
             "generation_id": join_result.generation,
-            "protocol_type": application.protocol_type,
+            "protocol_type": join_request.protocol_type,
             "protocol_name": join_result.protocol,
             "leader": join_result.leader,
             "skip_assignment": join_result.skip_assignment,
@@ -146,7 +146,10 @@ class Coordinator:
         return {"assignment": assignment, "protocol_type": group.protocol_type, "protocol_name": group.protocol}
 
     async def _hand_over_partitions(self, group: SavedGroup, body: Any, assignment: bytes) -> None:
-        """See `handover`. The generation is saved, so the former owners can add no further offsets."""
+        """Wait until no transaction has offsets in a member's new partitions, and then record it as their owner.
+
+        See `handover`. The generation is saved, so the former owners can add no further offsets.
+        """
         partitions = (
             (topic, number) for topic, numbers in assigned_partitions(assignment).items() for number in numbers
         )
@@ -176,12 +179,12 @@ class Coordinator:
 
     async def consumer_heartbeat(self, client: Client, request: Request) -> Reply:
         body = request.body
-        joins = request.body.member_epoch == JOIN
-        if joins and not body.member_id and request.version == 0:  # from version 1, the client chooses its ID
+        is_join = request.body.member_epoch == JOIN
+        if is_join and not body.member_id and request.version == 0:  # from version 1, the client chooses its ID
             body.member_id = str(uuid.uuid4())
 
         def transition(saved_group: SavedConsumerGroup, state: ConsumerGroup) -> ConsumerGroup:
-            topics = self._topics.get(fresh=joins)
+            topics = self._topics.get(fresh=is_join)
             beat = consumer_messages.read_heartbeat(client, request, state, topics)
             find_unstable = functools.partial(
                 handover.withheld, self._state, saved_group.name, saved_group.withheld_since
@@ -190,11 +193,11 @@ class Coordinator:
 
         try:
             consumer_messages.check_heartbeat(body)
-            group = await self._access_group(client, body.group_id, [body.member_id], frozenset() if joins else None)
-            if joins and (isinstance(group, SavedGroup) or not group.value.find(body.member_id, body.instance_id)):
+            group = await self._access_group(client, body.group_id, [body.member_id], frozenset() if is_join else None)
+            if is_join and (isinstance(group, SavedGroup) or not group.value.find(body.member_id, body.instance_id)):
                 self._check_member_limit()
             if isinstance(group, SavedGroup):
-                if not joins:
+                if not is_join:
                     raise KafkaError(Code.UNKNOWN_MEMBER_ID)
                 if group.members and group.protocol_type != "consumer":
                     raise KafkaError(Code.GROUP_ID_NOT_FOUND, f"{group.name!r} is not a group of consumers")

@@ -73,7 +73,7 @@ class Group:
     """The members of a classic group, and the state of its rebalance.
 
     `next_generation` saves and returns a new generation, or raises KafkaError.
-    `changed` is called when a member has been removed or replaced, and when the assignments have arrived.
+    `on_change` is called when a member has been removed or replaced, and when the assignments have arrived.
     """
 
     def __init__(self, next_generation: Callable[[], Awaitable[int]], changed: Callable[[], object]) -> None:
@@ -169,13 +169,16 @@ class Group:
             raise KafkaError(Code.REBALANCE_IN_PROGRESS)
 
     def check_commit(self, member_id: str, instance_id: str | None, generation: int) -> None:
-        """Members may commit until they have all rejoined, and again once they have their assignments."""
+        """Raise KafkaError unless the member may commit now.
+
+        Members may commit until they have all rejoined, and again once they have their assignments.
+        """
         self._validate_member(member_id, instance_id, generation)
         if self.state == SYNCING and member_id not in self._revoking_ids:
             raise KafkaError(Code.REBALANCE_IN_PROGRESS)
 
     def leave(self, member_id: str, instance_id: str | None) -> None:
-        """An administrator may name a static member by its instance ID alone."""
+        """Remove a member. An administrator may name a static member by its instance ID alone."""
         static_member = None if member_id else self._find_static_member(instance_id)
         self._remove_and_rebalance(static_member or self._require_member(member_id, instance_id))
 
@@ -189,7 +192,7 @@ class Group:
             self._remove_and_rebalance(member)
 
     def close(self, code: Code) -> None:
-        """Stop coordinating the group, and answer the waiting members with `code`. It does not call `changed`."""
+        """Stop coordinating the group, and answer the waiting members with `code`. It does not call `on_change`."""
         for member in list(self.members.values()):
             self._drop_member(member, code)
         self._enter_state(EMPTY)
@@ -262,7 +265,10 @@ class Group:
         return {member.id for member in hidden_members if owns_partitions(member.application.protocols[_COOPERATIVE])}
 
     def _build_join_result(self, member: Member) -> Joined:
-        """The leader is told only of the members whose topics it may read. Any others get no partitions."""
+        """Build the reply to a member's join.
+
+        The leader is told only of the members whose topics it may read. Any others get no partitions.
+        """
         candidates = self.members.values() if member.id == self.leader else ()
         members = [other for other in candidates if member.application.can_read(other.application.topics)]
         return Joined(self.generation, self.protocol, self.leader, member.id, members)

@@ -1,7 +1,7 @@
 """Ends the transactions of a partition's former owner before another member gets that partition.
 
 A processor restores its state up to the end of a changelog, and then continues from the committed offset. That end
-excludes held records, so a commit in between would lose an update.
+excludes pending records, so a commit in between would lose an update.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ POLL_S = 0.1
 def has_pending_offsets(
     state: ServerState, group: str, partitions: Collection[tuple[str, int]], is_overdue: bool
 ) -> bool:
-    """Whether transactions hold offsets of the partitions. If overdue, it also ends them for the next call. It blocks."""
+    """Return whether open transactions have offsets in the partitions. It blocks.
+
+    With `is_overdue`, it also ends those transactions, so that the next call does not find them.
+    """
     transactions = state.transactions
 
     def find_pending_ids() -> set[str]:

@@ -158,7 +158,7 @@ class SavedConsumerGroup(_PersistentGroup):
         self.value = from_state(saved_state, time.monotonic())
         self.topics = self.value.subscribed
         self.state = self.value.state
-        self.withheld_since: dict[tuple[str, int], float] = {}  # see `handover.withheld`
+        self.withheld_since: dict[tuple[str, int], float] = {}  # see `handover.withhold_partitions`
         self._timer: asyncio.TimerHandle | None = None
         self._set_timer()
 
@@ -323,23 +323,23 @@ class SavedGroups:
 
 
 def _to_saved_member(member: Member) -> SavedMember:
-    application = member.application
+    join_request = member.application
     return SavedMember(
         member.id,
-        application.instance_id,
-        application.client_id,
-        application.host,
-        application.session_s,
-        application.rebalance_s,
-        sorted(application.topics),
-        assigned_partitions(member.assignment) if application.protocol_type == "consumer" else {},
-        {name: base64.b64encode(metadata).decode() for name, metadata in application.protocols.items()},
+        join_request.instance_id,
+        join_request.client_id,
+        join_request.host,
+        join_request.session_s,
+        join_request.rebalance_s,
+        sorted(join_request.topics),
+        assigned_partitions(member.assignment) if join_request.protocol_type == "consumer" else {},
+        {name: base64.b64encode(metadata).decode() for name, metadata in join_request.protocols.items()},
         base64.b64encode(member.assignment).decode(),
     )
 
 
 def _load_member(saved_member: SavedMember, protocol_type: str) -> Member:
-    application = Application(
+    join_request = Application(
         saved_member.instance_id,
         saved_member.client_id,
         saved_member.host,
@@ -349,4 +349,4 @@ def _load_member(saved_member: SavedMember, protocol_type: str) -> Member:
         {name: base64.b64decode(metadata) for name, metadata in (saved_member.protocols or {}).items()},
         frozenset(saved_member.topics),
     )
-    return Member(saved_member.id, application, base64.b64decode(saved_member.assignment))
+    return Member(saved_member.id, join_request, base64.b64decode(saved_member.assignment))

@@ -39,9 +39,10 @@ _log = logging.getLogger("jjq.transactions")
 
 
 def may_use(client: Client, transaction: Transaction) -> bool:
-    """Tokens name topics, so the right to an ID follows from the topics that it writes to.
+    """Return whether the client may use a transactional ID.
 
-    Until it has any, a token must share a writable topic with the ID's last one, and may read the topics of its offsets.
+    Tokens name topics, so the right to an ID follows from the topics that it writes to. Until it has any, a token must
+    share a writable topic with the ID's last token, and be allowed to read the topics of its offsets.
     """
     write = NEEDS["push"]
     read = NEEDS["subscriber.use"]
@@ -85,7 +86,10 @@ def change(client: Client, name: str, step: Callable[[TransactionRow, Transactio
 
 
 def fence_after_failover(client: Client, row: TransactionRow, transaction: Transaction) -> None:
-    """Keep a producer from continuing after records that may be lost. Raises TransactionConflict, so that `change` reloads."""
+    """Fence a producer whose records a failover may have lost.
+
+    It then raises TransactionConflict, so that `change_transaction` reloads the state.
+    """
     if transaction.predates(row.server):
         client.state.transactions.save(row._replace(phase=Phase.CANCELLED))
         _log.warning("fenced the transactional ID %r, because a failover or restore may have lost its records", row.id)
@@ -159,7 +163,10 @@ def _partition_error_code(client: Client, name: str, partition: int) -> Code:
 
 
 def add_offsets(client: Client, request: Request) -> Reply:
-    """The group is checked when its offsets arrive, so an open transaction needs no write."""
+    """Answer AddOffsetsToTxn by beginning a transaction if none is open.
+
+    The group is checked when its offsets arrive, so an open transaction needs no write.
+    """
     with answering(client, request, reply := Reply()):
         _begin_transaction(client, request.body.transactional_id, _sender_of(request.body), ())
     return reply
@@ -184,7 +191,7 @@ def _begin_transaction(client: Client, name: str, sender: Producer, partitions: 
 def hold_offsets(
     client: Client, body: Any, generation: int | None, offsets: Sequence[GroupOffset], epochs: bool
 ) -> bool:
-    """Hold offsets that the group's coordinator has checked. Returns False if the generation is stale."""
+    """Add offsets to a transaction after the group's checks. Returns False if the generation is stale."""
 
     def buffer_offsets(row: TransactionRow, old_state: Transaction) -> None:
         new_state = old_state.holding_offsets(
@@ -203,7 +210,10 @@ def hold_offsets(
 
 
 def end(client: Client, request: Request) -> Reply:
-    """The outcome is saved before any file is written, so that nothing can abort a commit that repair could restore."""
+    """Commit or abort a transaction.
+
+    The outcome is saved before any file is written, so that nothing can abort a commit that repair could restore.
+    """
     body = request.body
     transactions = client.state.transactions
 
@@ -255,7 +265,7 @@ def answering(client: Client, request: Request, reply: Reply) -> Iterator[None]:
 def _check_brokers(client: Client, name: str, code: Code) -> None:
     """Refuse transactions while a broker that lacks them shares the store.
 
-    An older broker would give a consumer its committed offsets while newer ones are held.
+    An older broker would give a consumer its committed offsets while newer ones are pending.
     """
     cluster = cluster_of(client.state.store)
     if cluster is None:
@@ -266,7 +276,7 @@ def _check_brokers(client: Client, name: str, code: Code) -> None:
 
 
 def _log_refusal(client: Client, name: str, code: Code, reason: str) -> KafkaError:
-    """These responses have no room for a message."""
+    """Log a refusal and return its error. These responses have no room for a message."""
     client.state.refusals.warn(("transaction", code), f"refused the transactional ID {name!r}: {reason}")
     return KafkaError(code, reason)
 

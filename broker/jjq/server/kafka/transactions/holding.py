@@ -1,4 +1,4 @@
-"""Holds the batches of a transaction's produce requests. Whatever could make the commit fail is refused here."""
+"""Buffers the batches of a transaction's produce requests. Whatever could make the commit fail is refused here."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ Write = tuple[Topic, int, Append]
 
 
 def hold(client: Client, name: str, writes: Sequence[Write]) -> list[KafkaError | None]:
-    """Return each write's error, or give it the offset that it gets unless another writer commits first."""
+    """Buffer writes in a transaction, and return the error of each, or None.
+
+    An accepted write is given the offset that it will have unless another writer commits first.
+    """
     topics = [topic for topic, _, _ in writes]
     try:
         with client.translated(Code.INVALID_RECORD):

@@ -1,4 +1,4 @@
-"""What clients learn about transactions without changing them."""
+"""The requests that list and describe transactions and producers."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def describe_transactions(client: Client, request: Request) -> Reply:
 
 
 def describe_producers(client: Client, request: Request) -> Reply:
-    """List the producers with held records. Flink looks for the transactions that it must abort in this way."""
+    """List the producers with pending records. Flink looks for the transactions that it must abort in this way."""
     store = client.state.store
     active_producers = dict[Partition, list[Reply]]()
     for _, transaction in _load_transactions(client.state.transactions.all(only_open=True), store_time_us(store)):

@@ -3,9 +3,9 @@
 KafkaJS retries no error of AddOffsetsToTxn or EndTxn, and none of these in TxnOffsetCommit. After a failed EndTxn, its
 producer can neither commit nor abort. Sarama gives up after five seconds.
 
-Some requests are refused once to learn whether their client still waits (see `Unconfirmed`). Here, a connection that
-stays open during a pause stands in for that proof, because clients close the connections that they abandon. A network
-partition can hide that, so a request is never confirmed for a transaction that began after its arrival.
+Some requests are refused once to learn whether their client still waits (see `UnconfirmedRequest`). Here, a connection
+that stays open during a pause stands in for that proof, because clients close the connections that they abandon. A
+network partition can hide that, so a request is never confirmed for a transaction that began after its arrival.
 """
 
 from __future__ import annotations

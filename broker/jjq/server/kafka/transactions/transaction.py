@@ -50,7 +50,10 @@ class Unconfirmed(KafkaError):
 
 @dataclass(frozen=True)
 class Transaction:
-    """`held` and `bytes` describe the open transaction, and have no meaning after its end."""
+    """The state of one transactional ID. Its field names are stored as JSON keys.
+
+    `held` and `bytes` describe the open transaction, and have no meaning after its end.
+    """
 
     producer: int = -1
     epoch: int = -1
@@ -73,7 +76,10 @@ class Transaction:
 
     @classmethod
     def from_row(cls, row: TransactionRow, now: int) -> Transaction:
-        """A transaction that has timed out or was cancelled counts as aborted, and its producer as fenced."""
+        """Load the state from its row.
+
+        A transaction that has timed out or was cancelled counts as aborted, and its producer as fenced.
+        """
         if not row.state:
             return cls()
         document = json.loads(row.state)
@@ -113,7 +119,7 @@ class Transaction:
 
     @property
     def partitions(self) -> Mapping[Partition, int]:
-        """`held`, or nothing after the transaction's end."""
+        """The record count of each partition in the transaction. It is empty after the transaction's end."""
         return self.held if self.phase in (Phase.OPEN, Phase.COMMITTING) else {}
 
     def predates(self, server: str) -> bool:
@@ -161,7 +167,7 @@ class Transaction:
     def holding(
         self, batches: Iterable[TransactionBatch], max_bytes: int
     ) -> tuple[Transaction, list[BufferedBatch | KafkaError]]:
-        """Accept, recognise or refuse each batch."""
+        """Return the state after these batches, and whether each was accepted, recognised as a repeat or refused."""
         record_counts = dict(self.held)
         sequences = dict(self.sequences)
         total_bytes = self.bytes
@@ -191,7 +197,7 @@ class Transaction:
         return replace(self, held=record_counts, sequences=sequences, bytes=total_bytes), outcomes
 
     def holding_offsets(self, sender: Producer, group: str, connection: str, seen_serial: Serial | None) -> Transaction:
-        """The state after a request to hold a group's offsets.
+        """Return the state after a request to add a group's offsets.
 
         `seen_serial` is the last transaction that the connection saw open.
 

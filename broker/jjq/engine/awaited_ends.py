@@ -16,7 +16,7 @@ _Partitions = tuple[tuple[str, int], ...]
 
 
 class _PartitionWatch:
-    """The handles of some partitions, and a listener that keeps them followed."""
+    """The handles of some partitions, and a listener that keeps them in the tail cache."""
 
     def __init__(self, context: Context, partitions: _Partitions) -> None:
         self._context = context
@@ -29,20 +29,26 @@ class _PartitionWatch:
         self.listener = context.listen_to(lambda: partitions)
 
     def has_moved(self, parts: Sequence[PartitionRead]) -> bool:
-        """Raises TopicDeleted also for a replaced topic, whose ends never move. A live part still has its name."""
-        for topic_id in {part.wanted.topic.id for part in parts if not part.is_live}:
+        """Returns whether any end offset has moved.
+
+        Raises TopicDeleted also for a replaced topic, whose offsets never move. A live read needs no such check.
+        """
+        for topic_id in {read.wanted.topic.id for read in parts if not read.is_live}:
             row = self._context.topic_row(topic_id)
             check_named(topic_id, row.name)
             self.topics[topic_id] = open_topic(self._context, row)
         return _have_moved(parts)
 
 
-def _have_moved(parts: Sequence[PartitionRead]) -> bool:
-    return any(part.offsets.end != part.wanted.offset for part in parts)
+def _have_moved(reads: Sequence[PartitionRead]) -> bool:
+    return any(read.offsets.end != read.wanted.offset for read in reads)
 
 
 class AwaitedEndOffsets:
-    """Callers repeat their waits, so partitions stay followed for a while after each one. Thread-safe."""
+    """Waits for partitions to grow. Thread-safe.
+
+    Callers repeat their waits, so the partitions stay in the tail cache for a while after each one.
+    """
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -55,11 +61,11 @@ class AwaitedEndOffsets:
         watch = self._watches.setdefault(partitions, watch)
         watch.used_at = time.monotonic() + seconds
         watch.listener.arm()
-        positions = [
+        requests = [
             PartitionRequest(watch.topics[topic_id], partition, end, rows=0) for topic_id, partition, end in ends
         ]
-        with WaitingRead(self._context, seconds) as waiting:
-            return _have_moved(waiting.parts(positions, 1, watch.has_moved))
+        with WaitingRead(self._context, seconds) as waiting_read:
+            return _have_moved(waiting_read.parts(requests, 1, watch.has_moved))
 
     def release_unused(self) -> None:
         for partitions, watch in self._watches.copy().items():

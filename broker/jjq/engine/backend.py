@@ -381,7 +381,7 @@ class Engine(Backend):
         return self.context.catalog.topic_ids()
 
     def topics_named(self, names: Collection[str]) -> list[Topic]:
-        """Those of the topics that exist, in one query."""
+        """Returns the named topics that exist, in one query."""
         self.context.check_open()
         self.context.release_deleted()
         rows = [row for row in self.context.catalog.topics(names) if not is_hidden(row.name)]

@@ -31,7 +31,7 @@ class _Step:
 
 
 def _duty_of(pipe: PipeRow) -> str:
-    """A rebuild stays with its pipe, which it must overtake."""
+    """Returns the name of a pipe's duty. A rebuild shares the duty of its pipe, which it must catch up with."""
     return f"pipe {pipe.visible_name}"
 
 

@@ -33,11 +33,11 @@ class BaseReplaced(Exception):
 
 
 def bases_of(topic: Topic) -> dict[int, TableSnapshot]:
-    """By partition. The topic's handle is refreshed if one has a newer schema."""
-    bases = context_of(topic).catalog.snapshots.bases(topic.id)
-    if any(base.schema_version > topic.schema_version for base in bases):
+    """Returns the base snapshot of each partition that has one. Refreshes the handle if one has a newer schema."""
+    base_snapshots = context_of(topic).catalog.snapshots.bases(topic.id)
+    if any(snapshot.schema_version > topic.schema_version for snapshot in base_snapshots):
         topic.refresh()
-    return {base.partition: base for base in bases}
+    return {snapshot.partition: snapshot for snapshot in base_snapshots}
 
 
 def may_have_bases(topic: Topic) -> bool:
@@ -46,13 +46,15 @@ def may_have_bases(topic: Topic) -> bool:
 
 
 @contextlib.contextmanager
-def _open_base(topic: Topic, base: TableSnapshot) -> Iterator[SnapshotFile]:
-    """Raises BaseReplaced or DamagedSegment if the file cannot be read."""
+def _open_base(topic: Topic, base_snapshot: TableSnapshot) -> Iterator[SnapshotFile]:
+    """Opens a base snapshot. Raises BaseReplaced or DamagedSegment if its file cannot be read."""
     context = context_of(topic)
     try:
-        yield SnapshotFile(context, topic.name, base)
+        yield SnapshotFile(context, topic.name, base_snapshot)
     except Unusable as error:
-        Locator(context, topic, skip=False).recover(error, [TablePart(base.partition, base.start, base.end, None, ())])
+        Locator(context, topic, skip=False).recover(
+            error, [TablePart(base_snapshot.partition, base_snapshot.start, base_snapshot.end, None, ())]
+        )
         raise BaseReplaced from error
 
 
@@ -66,32 +68,36 @@ def rows_of(
 
 
 def _drop_hashed_deletes(topic: Topic, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    """With `sequence_by`, a base's deletes have only a hash of their key, which is of no use to a consumer."""
+    """With `sequence_by`, drops a base's deletes. They have only a hash of their key, which no consumer can use."""
     return (latest.without_deletes(topic, batch) for batch in batches) if topic.config.sequence_by else batches
 
 
 def _query_bases(topic: Topic, partitions: Sequence[int], query: Callable[[SnapshotFile], Result]) -> dict[int, Result]:
     """Calls `query` with the base of each of the partitions that has one. Requests to object storage overlap."""
 
-    def query_base(base: TableSnapshot) -> tuple[int, Result]:
-        with _open_base(topic, base) as file:
-            return base.partition, query(file)
+    def query_base(base_snapshot: TableSnapshot) -> tuple[int, Result]:
+        with _open_base(topic, base_snapshot) as file:
+            return base_snapshot.partition, query(file)
 
     while partitions and may_have_bases(topic):
-        bases = list(filter(None, map(bases_of(topic).get, partitions)))
+        base_snapshots = list(filter(None, map(bases_of(topic).get, partitions)))
         with contextlib.suppress(BaseReplaced):
-            return dict(overlapped(query_base, bases) if any(base.key for base in bases) else map(query_base, bases))
+            return dict(
+                overlapped(query_base, base_snapshots)
+                if any(snapshot.key for snapshot in base_snapshots)
+                else map(query_base, base_snapshots)
+            )
     return {}
 
 
 def seek_in_bases(topic: Topic, times: Mapping[int, int]) -> dict[int, tuple[int, int]]:
     """The offset and timestamp of the first row at or after its partition's time, in each base that has one."""
-    user = topic.select(topic._with_deleted([]))
+    user_schema = topic.select(topic._with_deleted([]))
 
     def seek(file: SnapshotFile) -> tuple[int, int] | None:
         ts_us = times[file.snapshot.partition]
         ranges = [(start, end) for start, end, max_ts in file.batch_times() if max_ts >= ts_us]
-        for rows in _drop_hashed_deletes(topic, file.rows(ranges, user, ("_timestamp", "_offset"))):
+        for rows in _drop_hashed_deletes(topic, file.rows(ranges, user_schema, ("_timestamp", "_offset"))):
             stamps = rows["_timestamp"].view(pa.int64())
             if (index := pc.index(pc.greater_equal(stamps, ts_us), True).as_py()) >= 0:
                 return rows["_offset"][index].as_py(), stamps[index].as_py()
@@ -116,17 +122,22 @@ def highest_times(topic: Topic) -> dict[int, int]:
 
 
 def unread_rows(context: Context, positions: Sequence[tuple[str, TableSnapshot, int]]) -> list[int]:
-    """For each topic name, base and offset, the number of rows from that offset on. It reads at most one batch of each."""
+    """For each topic name, base snapshot and offset, counts the rows from that offset on.
+
+    It reads at most one batch of each snapshot.
+    """
 
     def count(position: tuple[str, TableSnapshot, int]) -> int:
-        name, base, offset = position
-        if base.start < offset < base.end:
+        name, base_snapshot, offset = position
+        if base_snapshot.start < offset < base_snapshot.end:
             with contextlib.suppress(Unusable):  # the consumer's read reports any damage
-                file = SnapshotFile(context, name, base)
+                file = SnapshotFile(context, name, base_snapshot)
                 later_counts = {start: rows for start, rows, _ in file.outline(()) if start >= offset}
-                partial_batch = file.rows([(offset, min(later_counts, default=base.end))], _NO_COLUMNS, ("_offset",))
+                partial_batch = file.rows(
+                    [(offset, min(later_counts, default=base_snapshot.end))], _NO_COLUMNS, ("_offset",)
+                )
                 return sum(map(len, partial_batch)) + sum(later_counts.values())
-        return max(0, min(base.rows, base.end - offset))
+        return max(0, min(base_snapshot.rows, base_snapshot.end - offset))
 
-    is_remote = any(base.key and base.start < offset for _, base, offset in positions)
+    is_remote = any(snapshot.key and snapshot.start < offset for _, snapshot, offset in positions)
     return list(overlapped(count, positions) if is_remote else map(count, positions))

@@ -133,7 +133,7 @@ class _Condition:
         return f"objects of {self._topic.id}" if self._has_objects else None
 
     def record(self, tx: Statements, positions: Positions) -> None:
-        """Notes an overwrite, and lets large objects outlive the records whose headers the commit has copied."""
+        """Records an overwrite, and lets large objects outlive the records whose headers the commit has copied."""
         written_ranges = positions[self.files[0].topic]
         topic_id = self._topic.id
         if isinstance(self._point, OverwritePoint):

@@ -1,4 +1,4 @@
-"""Remembers where changes to a topic closed its segments early, so that `retention_segments` does not count the pieces."""
+"""Remembers which segments a change to their topic closed early, so that `retention_segments` does not count them."""
 
 from __future__ import annotations
 
@@ -21,16 +21,20 @@ def close_early(context: Context, lock: TopicLock, topic: TopicRow) -> TopicRow:
     if topic.config.get("retention_segments") is None:
         lock.close_active("altered")
         return topic
-    ends_before = {(row.partition, row.end_offset) for row in context.catalog.partitions(topic.id)}
+    end_offsets_before = {(row.partition, row.end_offset) for row in context.catalog.partitions(topic.id)}
     lock.close_active("altered")
-    ends_after = {(row.partition, row.end_offset) for row in context.catalog.partitions(topic.id)}
-    if new_ends := ends_after - ends_before:
+    end_offsets_after = {(row.partition, row.end_offset) for row in context.catalog.partitions(topic.id)}
+    if new_end_offsets := end_offsets_after - end_offsets_before:
         source = context.reader(topic.id, topic.name).source
-        coverages = source.cover([OffsetRange(partition, 0, end) for partition, end in sorted(ends_after)])
-        retained_ends = {(offsets.partition, segment.end) for offsets, segments in coverages for segment in segments}
+        coverages = source.cover([OffsetRange(partition, 0, end) for partition, end in sorted(end_offsets_after)])
+        retained_end_offsets = {
+            (offsets.partition, segment.end) for offsets, segments in coverages for segment in segments
+        }
         topic = context.topic_row(topic.id)
-        early_ends = new_ends | retained_ends.intersection(map(tuple, topic.config.get(CLOSED_EARLY, ())))
-        topic = replace(topic, config=topic.config | {CLOSED_EARLY: sorted(map(list, early_ends))})
+        early_end_offsets = new_end_offsets | retained_end_offsets.intersection(
+            map(tuple, topic.config.get(CLOSED_EARLY, ()))
+        )
+        topic = replace(topic, config=topic.config | {CLOSED_EARLY: sorted(map(list, early_end_offsets))})
         lock.save(topic)
     return topic
 

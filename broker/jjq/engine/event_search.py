@@ -29,11 +29,11 @@ def read_matching(
         start = part.wanted.offset
         slices = reader.of_types(plan, matches)
         end = plan[-1].end if plan else start
-        user = part.schema(slices)
+        user_schema = part.schema(slices)
         searched_end = start
         match_ranges: list[tuple[int, int]] = []
         try:
-            for batch in reader.read(slices, pa.schema([user.field(column)]), ("_offset",), max_bytes):
+            for batch in reader.read(slices, pa.schema([user_schema.field(column)]), ("_offset",), max_bytes):
                 _extend_ranges(match_ranges, batch.column(1).filter(matches(batch.column(0))).to_pylist())
                 searched_end = batch.column(1)[-1].as_py() + 1
         except JjqError:
@@ -44,9 +44,9 @@ def read_matching(
         nearby_slices = [overlap for log_slice in slices for overlap in _intersect(log_slice, match_ranges)]
         size = 0
         try:
-            for batch in reader.read(nearby_slices, user, METADATA, max_bytes):
-                batches.append(batch.filter(matches(batch.column(user.get_field_index(column)))))
-                searched_end = batch.column(len(user) + METADATA.index("_offset"))[-1].as_py() + 1
+            for batch in reader.read(nearby_slices, user_schema, METADATA, max_bytes):
+                batches.append(batch.filter(matches(batch.column(user_schema.get_field_index(column)))))
+                searched_end = batch.column(len(user_schema) + METADATA.index("_offset"))[-1].as_py() + 1
                 if (size := size + batches[-1].nbytes) > max_bytes:
                     return batches, searched_end
         except JjqError:

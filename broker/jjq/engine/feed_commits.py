@@ -32,7 +32,7 @@ class FeedCommits:
         self._lineages = self._driver.rows("topic_lineage_starts", topic_id=topic.id)
 
     def _valid_ends(self, row: FeedVersionRow) -> list[int]:
-        """Leaves out the offsets that were reused after the version lost its last records."""
+        """Returns a version's end offsets, without the offsets that were reused after it lost its last records."""
         end_offsets = row.ends + [0] * (self._topic.partitions - len(row.ends))
         for partition, lineage, start in self._lineages:
             if partition < len(row.lineages) and lineage > row.lineages[partition]:
@@ -83,12 +83,14 @@ class FeedCommits:
             return -1
         return commit_times.thinned_until(self._driver, self._topic.id) or -1
 
-    def _commit_times(self, since: int, ends: Sequence[int]) -> list[tuple[int, int, int]]:
+    def _commit_times(self, since: int, end_offsets: Sequence[int]) -> list[tuple[int, int, int]]:
         count = _TIMES_AT_ONCE
         while True:
             rows = self._driver.rows("commit_times_since", topic_id=self._topic.id, ts=since, count=count)
             commits = [(int(p), offset, time) for time, offsets in rows for p, offset in json.loads(offsets).items()]
-            needed_commits = [commit for commit in commits if commit[0] < len(ends) and commit[1] < ends[commit[0]]]
+            needed_commits = [
+                commit for commit in commits if commit[0] < len(end_offsets) and commit[1] < end_offsets[commit[0]]
+            ]
             if len(rows) < count or needed_commits[-1:] != commits[-1:]:
                 return needed_commits
             count *= 4
@@ -98,8 +100,8 @@ class FeedCommits:
         partitions = range(self._topic.partitions)
         if ts <= visible_from(self._topic):
             return [0] * len(partitions), True
-        min_ends = [0] * len(partitions)
-        max_ends = [MAX_OFFSET] * len(partitions)
+        min_offsets = [0] * len(partitions)
+        max_offsets = [MAX_OFFSET] * len(partitions)
         is_exact = True
         if has_times := commit_times.has_commit_times(self._topic.config):
             self._reader.await_time(partitions, ts)
@@ -108,14 +110,14 @@ class FeedCommits:
             self._reader.source.await_writes(partitions, ts)
             if ts > self._context.now_us():
                 return [bounds.end for bounds in self._reader.source.offsets(partitions)], True
-            min_ends, max_ends, is_exact = self._end_bounds(ts)
-            if min_ends != max_ends:  # the version may have pushes that are not visible yet
+            min_offsets, max_offsets, is_exact = self._end_bounds(ts)
+            if min_offsets != max_offsets:  # the version may have pushes that are not visible yet
                 self._reader.source.await_writes(partitions, ts)
-        current_ends = [bounds.end for bounds in self._reader.source.offsets(partitions)]
-        min_ends = list(map(min, min_ends, current_ends))
-        max_ends = list(map(min, max_ends, current_ends))
+        end_offsets = [bounds.end for bounds in self._reader.source.offsets(partitions)]
+        min_offsets = list(map(min, min_offsets, end_offsets))
+        max_offsets = list(map(min, max_offsets, end_offsets))
         # Broker timestamps are the times of pushes. Producer timestamps only divide the pushes of one version.
-        undecided_partitions = [p for p in partitions if min_ends[p] < max_ends[p]]
+        undecided_partitions = [p for p in partitions if min_offsets[p] < max_offsets[p]]
         seek_offsets = (
             self._reader.seek_times(undecided_partitions, ts, by_commit=has_times, as_of=True)
             if undecided_partitions
@@ -123,19 +125,22 @@ class FeedCommits:
         )
         for partition, offset in zip(undecided_partitions, seek_offsets, strict=True):
             if offset is not None:
-                max_ends[partition] = max(min_ends[partition], min(offset, max_ends[partition]))
+                max_offsets[partition] = max(min_offsets[partition], min(offset, max_offsets[partition]))
         # A push before the cut may have arrived after `ts` with an older timestamp.
-        return max_ends, is_exact and (has_times or max_ends == min_ends)
+        return max_offsets, is_exact and (has_times or max_offsets == min_offsets)
 
     def _end_bounds(self, ts: int) -> tuple[list[int], list[int], bool]:
-        """The ends that the versions allow at a past time, and whether they leave no room for a later, late change."""
+        """Returns the lowest and highest end offsets that the versions allow at a past time.
+
+        The third value says whether they rule out a change that arrives late.
+        """
         driver = self._driver
         topic = self._topic
         last_row = feed_versions.last_where(driver, topic, lambda row: row.recorded_at < ts)
-        min_ends = self._valid_ends(last_row) if last_row else [0] * topic.partitions
+        min_offsets = self._valid_ends(last_row) if last_row else [0] * topic.partitions
         unchanged_until = last_row.current_until if last_row else min(topic.created_at, topic.named_at)
         if ts <= unchanged_until:
-            return min_ends, min_ends, True
+            return min_offsets, min_offsets, True
         number = last_row.number if last_row else -1
         next_rows = feed_versions.after(driver, topic, number, 1)
         is_open = not next_rows
@@ -145,15 +150,15 @@ class FeedCommits:
             next_rows = feed_versions.after(driver, topic, number, 1)
             if not next_rows:
                 if not is_recorded:
-                    return min_ends, [MAX_OFFSET] * len(min_ends), False
+                    return min_offsets, [MAX_OFFSET] * len(min_offsets), False
                 is_saved = self._set_current_until(number, ts)
-                return min_ends, min_ends, is_saved
+                return min_offsets, min_offsets, is_saved
         if next_rows[0].recorded_at < ts:  # a concurrent listing had read the clock already
             return self._end_bounds(ts)
         is_known = self._directly_follows(last_row, next_rows[0])
         if is_known and next_rows[0].operation not in ("push", "unknown"):
-            return min_ends, min_ends, True
-        return min_ends, self._valid_ends(next_rows[0]), is_known and not is_open
+            return min_offsets, min_offsets, True
+        return min_offsets, self._valid_ends(next_rows[0]), is_known and not is_open
 
     def _set_current_until(self, number: int, ts: int) -> bool:
         values = {"origin": self._topic.origin, "number": number, "ts": ts}

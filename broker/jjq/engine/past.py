@@ -59,8 +59,8 @@ def check_end(context: Context, topic: TopicState, ts_us: int) -> None:
     seeks = list(zip(reader.source.offsets(partitions), reader.seek_times(partitions, ts_us), strict=True))
     if any(offsets.start != (offsets.end if end is None else end) for offsets, end in seeks):
         return
-    starts = {offsets.partition: offsets.start for offsets, _ in seeks}
-    if topic.row.swap.backdated and count_older_rows(cast(TableSource, topic), iso(ts_us), starts):
+    start_offsets = {offsets.partition: offsets.start for offsets, _ in seeks}
+    if topic.row.swap.backdated and count_older_rows(cast(TableSource, topic), iso(ts_us), start_offsets):
         return
     check_replaced(topic, [At(ts_us)])
 
@@ -93,21 +93,21 @@ def _state_in(topic: TopicRow, state: versions.VersionState, recorded_at: int) -
     """Returns a state in the offsets of a topic, if it is of that topic or a revert has copied it there."""
     if state.topic_id == topic.id:
         return state
-    original = topic.swap.original(state.topic_id)
-    if original is None or recorded_at < original.emptied_at:
+    reverted_topic = topic.swap.original(state.topic_id)
+    if reverted_topic is None or recorded_at < reverted_topic.emptied_at:
         return None
-    positions = original.places_in_copy(state.places, state.starts)
+    positions = reverted_topic.places_in_copy(state.places, state.starts)
     if positions is None:
         return None
-    ends = [end for end, _ in positions]
+    end_offsets = [end for end, _ in positions]
     lineages = [lineage for _, lineage in positions]
-    return state._replace(topic_id=topic.id, starts=sum(first_starts(topic)), ends=ends, lineages=lineages)
+    return state._replace(topic_id=topic.id, starts=sum(first_starts(topic)), ends=end_offsets, lineages=lineages)
 
 
 def record_current(
     context: Context, topic: TopicRow, *, for_feed: bool = False, ends: Mapping[int, int] | None = None
 ) -> bool:
-    """Gives a version to any latest pushes, or to those before `ends`. Returns False if it cannot."""
+    """Gives a version to any latest pushes, or to those before `end_offsets`. Returns False if it cannot."""
     try:
         # A concurrent listing can win with an earlier state. A second winner has read the table after this call began.
         if not _record_current(context, topic, for_feed, ends or {}):

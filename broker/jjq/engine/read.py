@@ -1,14 +1,15 @@
 """Reads from positions in a log, for subscribers, channels, pipes, Kafka's fetches and HTTP's polls and streams.
 
-`read` takes positions in any topics and partitions, and returns a `PartitionRead` for each. A part has its partition's offsets,
-and gives a batch, nothing at the end of the log, or a `Loss`. `WaitingRead` repeats a read until something arrives.
+`read` takes positions in any topics and partitions, and returns a `PartitionRead` for each. That has its partition's
+offsets, and gives a batch, nothing at the end of the log, or a `ReadLoss`. `WaitingRead` repeats a read until something
+arrives.
 A caller that accepts gaps in the offsets can have a partition's base too, as the beginning of its log.
 
-A shared store answers for all positions in two statements. A directory does nothing until a part is used. A read that
-waits gets the ends of followed partitions, and their newest records, from memory.
+A shared store answers for all positions in two statements. A directory does nothing until a `PartitionRead` is used. A
+read that waits gets the end offsets and the newest records from the tail cache, for the partitions that it has.
 
 Reads of ranges and tables are scans, in `scans/`. Consumers that have caught up may also bypass this module: they
-take batches from `Followers.unread`, and return here after anything unusual.
+take batches from the tail cache, and return here after anything unusual.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ Result = TypeVar("Result")
 class PartitionRequest(NamedTuple):
     """A position to read from, and the limits of its batch. Without a lineage, reused offsets go unnoticed.
 
-    `with_base` makes `PartitionRead.batches` give the rows of the partition's base, where the position would have expired.
+    With `with_base`, a position that would have expired gets the rows of the partition's base snapshot.
     """
 
     topic: Topic
@@ -82,7 +83,8 @@ class PartitionRead:
         self._offsets = None if pinned is None else pinned.offsets(wanted.partition)
         self._slices: list[Slice] | None = None
         self._name = self.reader.pinned_name
-        self._bases: dict[str, dict[int, TableSnapshot]] = {}  # by topic ID; the parts of a read share it
+        # By topic ID and partition. All results of one `read` share it.
+        self._bases: dict[str, dict[int, TableSnapshot]] = {}
         self.position = wanted.offset  # after the batches that have been taken
 
     @property
@@ -98,20 +100,20 @@ class PartitionRead:
 
     @property
     def base(self) -> TableSnapshot | None:
-        """The partition's base, if that is wanted and the position is in it."""
+        """The partition's base snapshot, if the request allows it and the position is in it."""
         topic, partition, offset, *_ = self.wanted
         if not self.wanted.with_base or offset >= self.offsets.start:
             return None
-        base = self._bases.get(topic.id, {}).get(partition)
-        # A directory's offsets may have been read after another part looked up the bases.
-        if topic.id not in self._bases or not (self.reader.is_remote or (base and offset < base.end)):
+        snapshot = self._bases.get(topic.id, {}).get(partition)
+        # A directory's offsets may have been read after another partition's read looked up the bases.
+        if topic.id not in self._bases or not (self.reader.is_remote or (snapshot and offset < snapshot.end)):
             self._bases[topic.id] = bases_of(topic)
-            base = self._bases[topic.id].get(partition)
-        return base if base is not None and base.start <= offset < base.end else None
+            snapshot = self._bases[topic.id].get(partition)
+        return snapshot if snapshot is not None and snapshot.start <= offset < snapshot.end else None
 
     @property
     def known_rows(self) -> int:
-        """How many of the wanted records are known to exist, without asking the store."""
+        """How many of the requested records are known to exist, without asking the store."""
         return 0 if self._offsets is None else max(0, min(self.wanted.rows, self._offsets.end - self.wanted.offset))
 
     def has_news(self) -> bool:
@@ -133,7 +135,7 @@ class PartitionRead:
             self._name = topic.name
 
     def _switch(self) -> bool:
-        """Moves a subscriber's or channel's part to the successor of a corrected topic. Returns whether it has moved."""
+        """Moves a subscriber's or channel's read to the successor of a corrected topic. Returns whether it moved."""
         topic = self.wanted.topic
         if topic._switches != "to consume":
             return False
@@ -144,7 +146,7 @@ class PartitionRead:
         return has_moved
 
     def check(self) -> Loss | None:
-        """The loss, if the position has expired or its offset was reused. Only `read` finds missing records."""
+        """Returns the loss if the position has expired or its offset was reused. Only `read` finds missing records."""
         topic, partition, offset, lineage, *_ = self.wanted
         if not self.offsets.start <= offset <= self.offsets.end:  # another consumer may have gone on in a successor
             self._switch()
@@ -206,12 +208,12 @@ class PartitionRead:
         The first is read now. An error after it ends the batches, and is left to the next read. The topic's handle is
         refreshed if the records have a newer schema. `max_objects` limits the segments, if any of them is archived.
 
-        The rows of a `base` always have `_offset`. Once they are exhausted, `position` is the base's end.
+        The rows of a base snapshot always have `_offset`. Once they are exhausted, `next_offset` is its end.
         """
 
         def start(slices: list[Slice]) -> Iterator[pa.RecordBatch]:
-            if (base := self.base) is not None:
-                batches = self._base_rows(base, self.schema((), columns), metadata)
+            if (base_snapshot := self.base) is not None:
+                batches = self._base_rows(base_snapshot, self.schema((), columns), metadata)
             elif not slices:
                 return iter(())
             else:
@@ -219,23 +221,28 @@ class PartitionRead:
                     slices = self._slices = slices[:max_objects]
                 cache = pins or context_of(self.wanted.topic).hot.consumer
                 batches = self.reader.read(slices, self.schema(slices, columns), metadata, self.max_bytes, cache=cache)
-            return self._advance_through(next(batches, None), batches, base)
+            return self._advance_through(next(batches, None), batches, base_snapshot)
 
         return self.or_loss(start)
 
-    def _base_rows(self, base: TableSnapshot, user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
-        rows = rows_of(self.wanted.topic, base, self.wanted.offset, user, metadata)
+    def _base_rows(
+        self, base_snapshot: TableSnapshot, user_schema: pa.Schema, metadata: Sequence[str]
+    ) -> Iterator[pa.RecordBatch]:
+        rows = rows_of(self.wanted.topic, base_snapshot, self.wanted.offset, user_schema, metadata)
         return rebatch(rows, self.max_bytes, self.wanted.rows)
 
     def _advance_through(
-        self, first_batch: pa.RecordBatch | None, later_batches: Iterator[pa.RecordBatch], base: TableSnapshot | None
+        self,
+        first_batch: pa.RecordBatch | None,
+        later_batches: Iterator[pa.RecordBatch],
+        snapshot: TableSnapshot | None,
     ) -> Iterator[pa.RecordBatch]:
         with contextlib.suppress(JjqError, BaseReplaced):
             for batch in itertools.chain(() if first_batch is None else (first_batch,), later_batches):
-                self.position = self.position + len(batch) if base is None else batch["_offset"][-1].as_py() + 1
+                self.position = self.position + len(batch) if snapshot is None else batch["_offset"][-1].as_py() + 1
                 yield batch
-            if base is not None:
-                self.position = base.end
+            if snapshot is not None:
+                self.position = snapshot.end
 
     def schema(self, slices: Sequence[Slice], columns: Sequence[str] | None = None) -> pa.Schema:
         """The columns to read from these slices."""
@@ -260,7 +267,7 @@ class PartitionRead:
         return loss
 
     def read_surviving(self) -> Iterator[pa.RecordBatch]:
-        """All the wanted records that still exist, with METADATA."""
+        """Returns all the requested records that still exist, with METADATA."""
         _, partition, offset, _, rows, max_bytes, _ = self.wanted
         slices = self.reader.plan(partition, offset, min(self.offsets.end, offset + rows), skip_lost=True)
         cache = context_of(self.wanted.topic).hot.consumer
@@ -268,7 +275,7 @@ class PartitionRead:
 
 
 class LivePartitionRead(PartitionRead):
-    """A part whose offsets and records come from the partition's follower. Only its `slices` need the store."""
+    """A read whose offsets and records come from the tail cache. Only its `slices` need the store."""
 
     __slots__ = ("recent",)
     is_live = True
@@ -288,10 +295,12 @@ class LivePartitionRead(PartitionRead):
         pins: SegmentPins | None = None,
     ) -> Iterator[pa.RecordBatch] | Loss:
         _, partition, offset, _, rows, *_ = self.wanted
-        user = self.schema((), columns)
+        user_schema = self.schema((), columns)
         stop = offset + rows
         batches = (
-            batch.columns(self.reader.topic, partition, user, metadata)[max(0, offset - batch.base) : stop - batch.base]
+            batch.columns(self.reader.topic, partition, user_schema, metadata)[
+                max(0, offset - batch.base) : stop - batch.base
+            ]
             for batch in self.recent
             if batch.base < stop and rows
         )
@@ -310,43 +319,48 @@ def rewound(topic: Topic, partition: int, offset: int, resume: int) -> Loss:
 def read(
     wanted: Sequence[PartitionRequest], max_bytes: int = MAX_INT, *, max_rows: int = MAX_INT, wait: Wait | None = None
 ) -> list[PartitionRead]:
-    """A part for each position, all in one store. Raises StoreError.
+    """Returns a `PartitionRead` for each request. All must be for one store. Raises StoreError.
 
-    Where records are fetched at once, the parts that have any share `max_bytes`, and those after the first `max_rows`
-    records are left until they are read. With `wait`, followed partitions answer from memory where they can. Their
-    ends are then not those of one moment.
+    Where records are fetched at once, the reads that have any share `max_bytes`, and those after the first `max_rows`
+    records are left until they are read. With `wait`, the tail cache answers from memory where it can. The
+    end offsets are then not those of one moment.
     """
-    live_parts = {} if wait is None else _live_parts(wanted, wait)
-    store_positions = [position for number, position in enumerate(wanted) if number not in live_parts]
-    store_parts = map(
+    live_reads = {} if wait is None else _live_parts(wanted, wait)
+    store_requests = [request for number, request in enumerate(wanted) if number not in live_reads]
+    store_reads = map(
         PartitionRead,
-        store_positions,
-        pin_readers([(log_reader(position.topic), _offset_range(position)) for position in store_positions]),
+        store_requests,
+        pin_readers([(log_reader(request.topic), _offset_range(request)) for request in store_requests]),
     )
-    parts = [live_parts.get(number) or next(store_parts) for number in range(len(wanted))]
-    due_parts = []
+    reads = [live_reads.get(number) or next(store_reads) for number in range(len(wanted))]
+    due_reads = []
     checked_handles = set()
-    for part in parts:
-        topic = part.wanted.topic
-        if part._name != topic.name and (id(topic) not in checked_handles or topic.id != part.reader.topic_id):
+    for partition_read in reads:
+        topic = partition_read.wanted.topic
+        if partition_read._name != topic.name and (
+            id(topic) not in checked_handles or topic.id != partition_read.reader.topic_id
+        ):
             checked_handles.add(id(topic))
-            with contextlib.suppress(TopicDeleted):  # the part reports it
-                part._switch()  # even without news, which a corrected topic never has again
-        part._bases = parts[0]._bases
-        if part.known_rows and max_rows > 0:
-            due_parts.append(part)
-            max_rows -= part.known_rows
+            with contextlib.suppress(TopicDeleted):  # it is raised when the read is used
+                partition_read._switch()  # even without news, which a corrected topic never has again
+        partition_read._bases = reads[0]._bases
+        if partition_read.known_rows and max_rows > 0:
+            due_reads.append(partition_read)
+            max_rows -= partition_read.known_rows
     plans = []
-    for part in due_parts:
-        part.max_bytes = max(1, min(part.max_bytes, max_bytes // len(due_parts)))
-        if part.is_live:
+    for partition_read in due_reads:
+        partition_read.max_bytes = max(1, min(partition_read.max_bytes, max_bytes // len(due_reads)))
+        if partition_read.is_live:
             continue
-        with contextlib.suppress(DataLoss):  # the part reports it
+        with contextlib.suppress(DataLoss):  # it is reported when the read is used
             plans.append(
-                (part.reader, list(itertools.takewhile(lambda log_slice: not log_slice.cold_url, part.slices)))
+                (
+                    partition_read.reader,
+                    list(itertools.takewhile(lambda log_slice: not log_slice.cold_url, partition_read.slices)),
+                )
             )
     fetch_streams(plans)
-    return parts
+    return reads
 
 
 def _live_parts(wanted: Sequence[PartitionRequest], wait: Wait) -> dict[int, PartitionRead]:
@@ -359,45 +373,47 @@ def _live_parts(wanted: Sequence[PartitionRequest], wait: Wait) -> dict[int, Par
     }
 
 
-def _offset_range(wanted: PartitionRequest) -> OffsetRange:
-    start = min(wanted.offset, MAX_INT)  # a client may send any offset
-    return OffsetRange(wanted.partition, start, start + wanted.rows)
+def _offset_range(request: PartitionRequest) -> OffsetRange:
+    start = min(request.offset, MAX_INT)  # a client may send any offset
+    return OffsetRange(request.partition, start, start + request.rows)
 
 
 def batches_of(
     parts: Sequence[PartitionRead], metadata: Sequence[str]
 ) -> Iterator[Iterator[pa.RecordBatch] | Loss | JjqError]:
-    """`PartitionRead.batches`, or its error, for each part in turn. The requests for archived records overlap."""
+    """Yields `PartitionRead.batches`, or its error, for each read in order. Requests for archived records overlap."""
 
-    def start(part: PartitionRead) -> Iterator[pa.RecordBatch] | Loss | JjqError:
+    def start(partition_read: PartitionRead) -> Iterator[pa.RecordBatch] | Loss | JjqError:
         try:
-            return part.batches(None, metadata)
+            return partition_read.batches(None, metadata)
         except JjqError as error:
             return error
 
     archived_count = 0
-    for part in (part for part in parts if not part.is_live):
+    for partition_read in (partition_read for partition_read in parts if not partition_read.is_live):
         with contextlib.suppress(JjqError):
             archived_count += (
-                bool(base.key) if (base := part.base) else any(log_slice.cold_url for log_slice in part.slices)
+                bool(snapshot.key)
+                if (snapshot := partition_read.base)
+                else any(log_slice.cold_url for log_slice in partition_read.slices)
             )
     return overlapped(start, parts) if archived_count > 1 else map(start, parts)
 
 
-def _have_news(parts: Sequence[PartitionRead]) -> bool:
-    return any(part.has_news() for part in parts)
+def _have_news(reads: Sequence[PartitionRead]) -> bool:
+    return any(partition_read.has_news() for partition_read in reads)
 
 
 class WaitingRead(Waiting):
     """A wait whose attempts call `poll`. It listens to the partitions of the latest poll. Close it afterwards.
 
-    The partitions are followed once a poll has found nothing. To keep them followed between reads, hold an armed
-    listener for them.
+    They enter the tail cache once a poll has found nothing. To keep them there between reads, hold an armed
+    listener for the partitions.
     """
 
     def __init__(self, context: Context, seconds: float) -> None:
-        positions = self._wanted = list[PartitionRequest]()
-        listener = context.listen_to(lambda: [(position.topic.id, position.partition) for position in positions])
+        requests = self._wanted = list[PartitionRequest]()
+        listener = context.listen_to(lambda: [(request.topic.id, request.partition) for request in requests])
         super().__init__(listener, seconds, _POLL_S)
         self._may_wait = seconds > 0
         self._should_arm = False
@@ -414,11 +430,11 @@ class WaitingRead(Waiting):
         max_bytes: int,
         suffice: Callable[[list[PartitionRead]], bool] = _have_news,
     ) -> list[PartitionRead]:
-        """Returns as soon as the parts `suffice`, and otherwise at the end of the wait."""
+        """Returns the reads as soon as they satisfy `are_enough`, and otherwise at the end of the wait."""
 
         def attempt(wait: Wait) -> list[PartitionRead]:
-            parts = self.poll(wanted, max_bytes, wait)
-            return parts if suffice(parts) or wait.is_last else []
+            reads = self.poll(wanted, max_bytes, wait)
+            return reads if suffice(reads) or wait.is_last else []
 
         return self.until(attempt) if self.left_s else attempt(self.next_attempt())
 

@@ -32,11 +32,14 @@ def with_redaction(
     *,
     finished: bool,
 ) -> TopicRow:
-    """`keys_end` has, by partition, the offset after the last record that loses its key but keeps values."""
+    """Returns the topic's row with an entry for this redaction.
+
+    `keys_end` has, by partition, the offset after the last record that loses its key but keeps values.
+    """
     now = max(now, last_redacted(row) + 1)  # streams rely on the order, even if the clock steps back
     entry = {"at": now, "finished": finished, "times": with_erased_times(row, erased, now if finished else None)}
-    if key_ends := [*row.config.get(REDACTED, {}).get("keys_end", {}).items(), *keys_end.items()]:
-        entry["keys_end"] = dict(sorted(key_ends))  # the highest of each partition
+    if key_end_offsets := [*row.config.get(REDACTED, {}).get("keys_end", {}).items(), *keys_end.items()]:
+        entry["keys_end"] = dict(sorted(key_end_offsets))  # the highest of each partition
     if effects and not finished:
         entry["effects"] = effects
     return replace(row, config=row.config | {REDACTED: entry})
@@ -52,7 +55,7 @@ def is_finished(row: TopicRow) -> bool:
 
 
 class RedactionWatch:
-    """Guards one reader's buffers. `seen` changes with each redaction that it notices."""
+    """Guards one reader's buffers. `last_state` changes with each redaction that it notices."""
 
     def __init__(self, topic: Topic) -> None:
         self._topic = topic

@@ -89,8 +89,8 @@ def stats(context: Context, topic: str | None = None) -> dict[str, Any]:
         "hot": context.hot.stats(),
         "maintenance": last_run(context),
     }
-    broker_timed = {handle.name for handle in handles.values() if handle.config.timestamps == "broker"}
-    return statistics | {"readers": describe_readers(context, statistics, jobs, broker_timed)}
+    broker_timed_topics = {handle.name for handle in handles.values() if handle.config.timestamps == "broker"}
+    return statistics | {"readers": describe_readers(context, statistics, jobs, broker_timed_topics)}
 
 
 def save_small_batches(context: Context, rates: Mapping[str, int]) -> None:
@@ -164,12 +164,12 @@ def _topic_figures(context: Context, topic: Topic) -> TopicFigures:
     active_sizes = log_reader(topic).source.active_bytes(range(len(bounds)))
     kinds = context.catalog.segments_by_kind(topic.id)
     closed_bytes = sum(size for _, size in kinds.values())
-    closed_ends = {row.partition: row.end_offset for row in context.catalog.partitions(topic.id)}
+    closed_end_offsets = {row.partition: row.end_offset for row in context.catalog.partitions(topic.id)}
     # An empty active file does not count as pushed bytes.
     unclosed_bytes = sum(
         size or 0
         for offsets, size in zip(bounds, active_sizes, strict=True)
-        if offsets.end > closed_ends[offsets.partition]
+        if offsets.end > closed_end_offsets[offsets.partition]
     )
     return TopicFigures(
         paused=topic._log.is_paused(),  # the handle is new, so it needs no lookup of a successor
@@ -198,8 +198,8 @@ def _count_recent_records(context: Context, topic: Topic, bounds: list[Partition
         }
     except DamagedSegment:
         return None
-    starts = {partition: offset for partition, offset in first_offsets.items() if offset is not None}
-    return sum(max(0, offsets.end - starts.get(offsets.partition, offsets.end)) for offsets in bounds)
+    start_offsets = {partition: offset for partition, offset in first_offsets.items() if offset is not None}
+    return sum(max(0, offsets.end - start_offsets.get(offsets.partition, offsets.end)) for offsets in bounds)
 
 
 def _first_recent_offset(context: Context, topic: Topic, partition: int) -> int | None:

@@ -83,7 +83,7 @@ def create(
     schema_version: int = 1,
     topic_id: str | None = None,
 ) -> TopicRow:
-    """See `Store.create_topic`. `stored` has further entries to keep beside the settings."""
+    """See `Store.create_topic`. `stored_state` has further entries to keep beside the settings."""
     if name.endswith(EPHEMERAL):
         settings = {"ephemeral": True, **settings}
     defaults = defaults or TopicConfig(compression=DEFAULT_COMPRESSION)
@@ -288,6 +288,6 @@ def _change_under_lock(
 
 
 def _copy_advice(topic: TopicState) -> str:
-    """With a history, the remaining records lack the rows that have not changed recently."""
+    """Returns the advice to copy a topic. With a history, its records lack the rows that have not changed recently."""
     contents = "current rows" if topic.key or topic.config.history_us else "records in time order"
     return f"copy its {contents} to a new topic, but {COPY_LOSES}"

@@ -164,27 +164,27 @@ class Verifier:
         self._check_objects(partitions)
         for files in partitions:
             self._check_partition(files)
-        for base in self._catalog.snapshots.bases(topic.id) if has_bases(topic.config) else ():
-            self._check_base(partitions[base.partition], base)
+        for base_snapshot in self._catalog.snapshots.bases(topic.id) if has_bases(topic.config) else ():
+            self._check_base(partitions[base_snapshot.partition], base_snapshot)
 
-    def _check_base(self, files: PartitionSegments, base: TableSnapshot) -> None:
-        """Other snapshots are caches, which maintenance checks and rebuilds."""
-        if base.key is not None and self._bucket_is_down:
+    def _check_base(self, files: PartitionSegments, snapshot: TableSnapshot) -> None:
+        """Checks the file of a base snapshot. Other snapshots are caches, which maintenance checks and rebuilds."""
+        if snapshot.key is not None and self._bucket_is_down:
             return
         try:
-            _, error = _check_object((files, base.file, self._is_sampled()))
+            _, error = _check_object((files, snapshot.file, self._is_sampled()))
         except ObjectStoreUnavailable as outage:
             self._report_outage(outage)
             return
-        self._report.bytes += base.length
-        if error is not None and base in self._catalog.snapshots.bases(base.topic_id):
-            path = error.path if isinstance(error, DamagedSegment) else files.location(base.file)
+        self._report.bytes += snapshot.length
+        if error is not None and snapshot in self._catalog.snapshots.bases(snapshot.topic_id):
+            path = error.path if isinstance(error, DamagedSegment) else files.location(snapshot.file)
             code, advice = (
                 ("missing", RESTORE_OR_REPAIR) if isinstance(error, FileNotFoundError) else ("damaged", RUN_REPAIR)
             )
-            message = f"{path} is {code}: it is the base, with the table's rows before offset {base.end}"
+            message = f"{path} is {code}: it is the base, with the table's rows before offset {snapshot.end}"
             self._report.problems.append(
-                Problem(code, message, advice, files.topic.name, base.partition, path, base.start, base.end)
+                Problem(code, message, advice, files.topic.name, snapshot.partition, path, snapshot.start, snapshot.end)
             )
 
     def _check_objects(self, partitions: list[PartitionSegments]) -> None:
@@ -310,7 +310,7 @@ class Verifier:
         return True
 
     def _list_consumers(self) -> list[_Consumer]:
-        """A consumer without any position is damaged, unless it was deleted while this ran."""
+        """Lists the subscribers and channels. One without any position is damaged, unless it was just deleted."""
         catalog = self._catalog
         return [
             _Consumer(f"subscriber {subscriber.name!r}", subscriber.topic_id, positions)

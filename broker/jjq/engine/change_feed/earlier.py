@@ -31,7 +31,7 @@ _AHEAD_BYTES = 1 << 20  # a snapshot of up to this size is fetched from object s
 
 
 class EarlierRecords:
-    """The lookups of one read. `user` and `metadata` are those of `working_columns`."""
+    """The lookups of one read. `user_schema` and `metadata` are those of `working_columns`."""
 
     def __init__(self, locator: Locator, user: pa.Schema, metadata: Sequence[str]) -> None:
         self._locator = locator
@@ -53,7 +53,7 @@ class EarlierRecords:
     def find(self, parts: Sequence[TablePart], records: Mapping[int, pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         """The records with these keys in the parts' snapshots, and then the winners in their tails, including deletes.
 
-        Raises DataLoss and Unusable.
+        Raises DataLoss and UnusableSnapshot.
         """
         context = self._locator.context
         keys = pa.concat_arrays([batch["_key"] for batch in records.values()])
@@ -152,8 +152,8 @@ class EarlierRecords:
     def _starting_index(self, partition: int, tail: Sequence[Slice]) -> tuple[TailIndex, int]:
         """The index to start from, and the size to which it may grow. Sorting would not pay for a single lookup."""
         name = (self._topic.id, partition)
-        starts = [start for start, _ in offset_ranges_of(tail)]
-        basis = (starts, tail[-1].lineage, self._key_columns, self._locator.skip)
+        start_offsets = [start for start, _ in offset_ranges_of(tail)]
+        basis = (start_offsets, tail[-1].lineage, self._key_columns, self._locator.skip)
         if (
             (index := self._current_index.get(partition)) is not None
             and index.basis == basis

@@ -1,4 +1,4 @@
-"""Follows each key through consecutive records, and gives the images of its row before and after each change."""
+"""Builds the images of each key's row before and after each change in consecutive records."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _PREIMAGE = "update_preimage"
 
 
 def images(rows: pa.RecordBatch, first: int, key: str, sequence_by: str | None, schema: pa.Schema) -> pa.RecordBatch:
-    """The feed of `rows[first:]`. The rows before those are earlier records of their keys, oldest first."""
+    """Returns the feed of `rows[first_change:]`. The other rows are their keys' earlier records, oldest first."""
     slots = rows[key].dictionary_encode().indices.cast(pa.int64())
     order = pc.array_sort_indices(slots).cast(pa.int64())  # stable, so each key's records stay in order
     if sequence_by is not None:
@@ -44,7 +44,10 @@ def images(rows: pa.RecordBatch, first: int, key: str, sequence_by: str | None, 
 
 
 def in_batches(feed: pa.RecordBatch, target_bytes: int) -> Iterator[pa.RecordBatch]:
-    """Never separates the two images of an update, so that a read can resume after the last offset of a batch."""
+    """Splits a feed into batches of about `target_bytes`.
+
+    The two images of an update stay together, so that a read can resume after the last offset of a batch.
+    """
     step = max(1, len(feed) * target_bytes // max(1, feed.nbytes))
     while len(feed) > step:
         count = step + (feed[CHANGE_TYPE][step - 1].as_py() == _PREIMAGE)

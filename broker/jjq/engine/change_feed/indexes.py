@@ -26,7 +26,10 @@ Name = tuple[str, int]  # topic ID and partition
 
 
 class Indexes:
-    """Thread-safe. As in `TailIndexes`, the partitions of one topic do not displace each other."""
+    """The tail indexes of a store's change feeds. Thread-safe.
+
+    As in `TailIndexes`, the partitions of one topic do not displace each other.
+    """
 
     def __init__(self) -> None:
         self._indexes: dict[Name, list[TailIndex]] = {}  # least recently used first, at both levels

@@ -83,7 +83,7 @@ def new(topic: Topic, name: str, settings: Mapping[str, Any]) -> tuple[ChannelRo
 
 def _apply_settings(row: ChannelRow, settings: Mapping[str, Any]) -> ChannelRow:
     row = replace(row, **{name: settings[name] for name in ("max_attempts", "dead_letter") if name in settings})
-    row = replace(row, dead_letter=str(row.dead_letter))  # not an AppendOnly
+    row = replace(row, dead_letter=str(row.dead_letter))  # not an AppendOnlyName
     if "ack_timeout" in settings:
         row = replace(row, ack_timeout_us=parse_duration(settings["ack_timeout"], "ack_timeout") or 0)
     if row.dead_letter == row.topic:

@@ -61,7 +61,7 @@ def _call_guarded(call: Callable[..., Any], *arguments: Any, **keywords: Any) ->
 
 
 class EngineChannel(Channel):
-    """A server that waits by itself calls `begin_receive`, and `end_receive` once it is woken."""
+    """A channel's consumer. A server that waits by itself calls `begin_receive`, and `end_receive` once it is woken."""
 
     _internal = Channel._internal | {
         "ack_soon",
@@ -72,7 +72,7 @@ class EngineChannel(Channel):
         "share_records",
     }
     _shares_records = False
-    _worker_wait_s = None  # a receive that ends loses its turn, and must ask the store
+    _worker_wait_s = None  # a receive that ends loses its position in the queue, and must ask the store
 
     def __init__(
         self,
@@ -134,7 +134,10 @@ class EngineChannel(Channel):
             raise
 
     async def _areceive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
-        """Records that a blocked loop does not collect are released before they time out, and the call asks again."""
+        """Waits for deliveries in an event loop.
+
+        Records that a blocked loop does not collect are released before they time out, and the call asks again.
+        """
         owner: ChannelOwner = _call_guarded(self._own)
         deadline = None if seconds is None else time.monotonic() + seconds
         is_starved = False
@@ -153,7 +156,7 @@ class EngineChannel(Channel):
     async def _await_dispatch(
         self, max_records: int, seconds: float | None, max_bytes: int, collect_s: float | None
     ) -> list[Delivery] | None:
-        """Returns None if the records were not collected in time."""
+        """Waits for one dispatch and returns its deliveries, or None if they were not collected in time."""
         import asyncio  # imported lazily to keep `import jjq` fast
 
         loop = asyncio.get_running_loop()
@@ -183,7 +186,7 @@ class EngineChannel(Channel):
                 timer.cancel()
 
     def begin_receive(self, most: int, most_bytes: int, wake: Callable[[], object]) -> Receive:
-        """Joins the channel's queue without blocking. The caller may change the result's `most` while it waits."""
+        """Joins the channel's queue without blocking. The caller may change `max_records` while the receive waits."""
         receive = Receive(self, most, most_bytes, wake, self._opened_at)  # a subscription is one long wait
         self._new_receive(receive).join(receive)
         return receive
@@ -411,7 +414,10 @@ class EngineChannel(Channel):
             _call_guarded(self._close if self._context.cluster is None else self._close_in_thread, owner)
 
     def _close_in_thread(self, owner: ChannelOwner) -> None:
-        """In an outage, each step would retry for `retry_s`, and so would the threads whose locks it needs."""
+        """Closes the consumer in another thread, and waits at most `_CLOSE_S` for that.
+
+        In an outage, each step would retry for `retry_s`, and so would the threads whose locks it needs.
+        """
         if self._closing is not None:
             wait([self._closing], _CLOSE_S)
             return

@@ -50,7 +50,7 @@ def created_for(context: Context, row: TopicRow) -> tuple[str, str] | None:
         return topic, channel
     if not row.name.endswith(".dead"):
         return None
-    # Version 0.2.0 kept no record, so a topic with a default name is recognised by its oldest letter.
+    # Version 0.2.0 kept no record, so a topic with a default name is recognised by its oldest dead letter.
     handle = open_topic(context, row)
     with contextlib.suppress(DamagedSegment):
         bounds = handle.offsets()[0]

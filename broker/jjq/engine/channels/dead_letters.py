@@ -81,7 +81,7 @@ def bury(
 
 
 def _divert_to_new_topic(context: Context, channel: ChannelRow, state: ChannelState, error: Exception) -> ChannelRow:
-    """Gives a channel a new dead-letter topic, since records that its own refuses would block their keys forever."""
+    """Gives a channel a new dead-letter topic. Records that the old one refuses would block their keys forever."""
     if (current_row := state.row()).dead_letter != channel.dead_letter:
         return current_row  # another consumer was first
     name = dead_letter_topics.default_name(context, channel.topic, channel.name, unused=True)
@@ -167,7 +167,7 @@ def _object_digest(headers: Pairs) -> str | None:
 
 
 def _dead_letter_headers(batch: pa.RecordBatch, channel: ChannelRow, lease: Lease) -> Iterator[Pairs]:
-    """Each record's own headers, followed by its origin and the reason for the failure."""
+    """Each record's own headers, followed by its source position and the reason for the failure."""
     timestamps = batch.column("_timestamp").cast(pa.int64()).to_pylist()
     offsets = batch.column("_offset").to_pylist()
     for headers, offset, timestamp in zip(batch.column("_headers").to_pylist(), offsets, timestamps, strict=True):
@@ -205,17 +205,17 @@ def revive(context: Context, topic: Topic, channel: ChannelRow, state: ChannelSt
         if start >= end:
             return count
         topic.catch_up()
-        origins = letter_origins.source_positions(
+        source_positions = letter_origins.source_positions(
             topic, channel, dead_letter_topic.records(dead_letter_topic.plan(0, start, end, skip_lost=True))
         )
         revivals = [
-            (origin.partition, origin.offset, key_hash(origin.letter.key) if channel.ordered else None)
-            for origin in letter_origins.remaining(topic, origins)
+            (source.partition, source.offset, key_hash(source.letter.key) if channel.ordered else None)
+            for source in letter_origins.remaining(topic, source_positions)
         ]
         guard = position[1] & REVIVAL_GUARD if end < bounds.end else 0
         if state.revive(position, (dead_letter_topic.id, end | guard), revivals, now):
             count += len(revivals)
-            if expired_count := len(origins) - len(revivals):
+            if expired_count := len(source_positions) - len(revivals):
                 _log.warning(
                     "channel %r cannot revive %s whose records have left topic %r; read them from topic %r",
                     channel.name,

@@ -22,11 +22,12 @@ Receive = TypeVar("Receive", bound=Queued)
 
 
 class DispatchState(NamedTuple, Generic[Receive]):
-    """Times are monotonic."""
+    """The queue and the schedule of one channel in one process. Times are monotonic."""
 
     queue: tuple[Receive, ...] = ()  # the longest wait first
-    full: frozenset[Hashable] = frozenset()  # consumers that must settle first; their receives keep their position
-    freed: frozenset[Hashable] = frozenset()  # consumers that have settled a delivery since the dispatch began
+    # These must settle a delivery first. Their receives keep their position in the queue.
+    full: frozenset[Hashable] = frozenset()
+    freed: frozenset[Hashable] = frozenset()  # these have settled a delivery since the dispatch began
     may_have_more: bool = True  # no dispatch has reached the end of the channel since the last periodic check
     is_notified: bool = False  # a change was announced since the last dispatch began
     runners: frozenset[Hashable] = frozenset()  # they are running dispatches, and the last to stop schedules the next
@@ -34,17 +35,18 @@ class DispatchState(NamedTuple, Generic[Receive]):
     check_at: float = math.inf  # the next periodic check
     standby_until: float = math.inf  # the same, while another process is watching the channel
     ack_at: float = math.inf  # when the pending acknowledgements stop waiting for a dispatch
-    uncollected: tuple[tuple[float, Receive], ...] = ()  # these lose their records unless they collect them in time
+    # These lose their records unless they collect them in time.
+    uncollected: tuple[tuple[float, Receive], ...] = ()
 
     @property
     def ready(self) -> tuple[Receive, ...]:
-        """The receives that can take records, in the order of their turns."""
+        """The receives that can take records, the longest wait first."""
         return (
             tuple(receive for receive in self.queue if receive.consumer not in self.full) if self.full else self.queue
         )
 
     def needs_dispatch(self, *, is_watching: bool) -> bool:
-        """Notifications count only in the process that is watching the channel."""
+        """Whether a receive may get records now. Notifications count only in the process that watches the channel."""
         return (self.may_have_more or (is_watching and self.is_notified)) and bool(self.ready)
 
     def is_due(self, now: float, *, is_watching: bool) -> bool:
@@ -73,7 +75,7 @@ class DispatchState(NamedTuple, Generic[Receive]):
         return self._replace(is_notified=True)
 
     def free(self, consumer: Hashable) -> DispatchState[Receive]:
-        """A consumer has settled a delivery."""
+        """Records that a consumer has settled a delivery."""
         return self._replace(full=self.full - {consumer}, freed=self.freed | {consumer})
 
     def check(self) -> DispatchState[Receive]:
@@ -108,13 +110,16 @@ class DispatchState(NamedTuple, Generic[Receive]):
         return self._replace(uncollected=tuple(entry for entry in self.uncollected if entry[1] is not receive))
 
     def begin_dispatch(self) -> DispatchState[Receive]:
-        """Until the dispatch ends, there may be more, so a dispatch that is interrupted is repeated."""
+        """Records the start of a dispatch. It sets `may_have_more`, so that an interrupted dispatch is repeated."""
         return self._replace(freed=frozenset(), may_have_more=True, is_notified=False)
 
     def end_dispatch(
         self, served: Collection[Receive], full: Collection[Hashable], *, at_end: bool
     ) -> DispatchState[Receive]:
-        """A dispatch that found a consumer full has not reached the end, because that consumer may have room by now."""
+        """Removes the served receives from the queue, and records which consumers are full.
+
+        A dispatch that found a consumer full has not reached the end, because that consumer may have room by now.
+        """
         full_consumers = self.full.union(full) - self.freed
         return self._replace(full=full_consumers, may_have_more=bool(full) or not at_end).leave(served)
 
@@ -122,7 +127,7 @@ class DispatchState(NamedTuple, Generic[Receive]):
 def shares(limits: Sequence[int], available: int) -> list[int]:
     """Divides the available records evenly among the first receives, which want these numbers.
 
-    The last one that has a share asks for all that it wants, because `available` omits the records that are due again.
+    The last one with a share asks for all that it wants, because `available_count` omits records that are due again.
     """
     count = max(1, min(len(limits), available))
     share_sizes = list(limits[:count])

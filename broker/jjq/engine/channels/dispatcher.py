@@ -24,14 +24,14 @@ class Owner(Protocol):
 
 
 class Dispatcher:
-    """Thread-safe. Nothing that it runs waits for a channel's lock, a sync or a bucket."""
+    """Runs the dispatches that are due. Thread-safe. Nothing in it waits for a channel's lock, a sync or a bucket."""
 
     def __init__(self, requests: ChannelRequests) -> None:
         self._requests = requests
         self._mutex = threading.RLock()
         self._due_times: dict[Owner, float] = {}
         self._watching_owners: set[Owner] = set()
-        self._riders: set[Owner] = set()  # they have work that can join any transaction
+        self._riders: set[Owner] = set()  # their acknowledgements can join any transaction
         self._alarm = Listener(list)
         self._alarm.is_notified = True  # so its `sleep` reads the process's file events, if there are any
         self._thread: threading.Thread | None = None

@@ -24,7 +24,7 @@ from jjq.storage.following.follower import Wait
 CHECK_S = 1.0  # the interval between checks for dead consumers and lost notifications
 _LATE_S = 0.005  # a timer may fire slightly early
 _POLL_S = 0.02  # the interval between dispatches without notifications
-_BULK_RECORDS = 256  # receiving this many at once gains nothing from the followers
+_BULK_RECORDS = 256  # receiving this many at once gains nothing from the tail cache
 
 
 class Consumer(Protocol):
@@ -49,7 +49,7 @@ class Consumer(Protocol):
 
 @dataclass(eq=False, slots=True)
 class Receive:
-    """A call that waits for up to `most` records. `wake` is called once, in any thread, and must not block."""
+    """A call that waits for records. `wake` is called once, in any thread, and must not block."""
 
     consumer: Consumer
     most: int
@@ -66,7 +66,9 @@ class Receive:
 
 @dataclass(eq=False, slots=True)
 class Dispatch:
-    """Without `wait`, a dispatch asks the store and relies on no notification.
+    """One attempt to give records to some waiting receives.
+
+    Without `wait`, it asks the store and relies on no notification.
 
     Without `may_block`, it dispatches only new records that are in memory. It raises WouldBlock if there is other work.
     """
@@ -91,7 +93,10 @@ class _CachedState(NamedTuple):
 
 
 class ChannelLeaser:
-    """For one thread at a time. The caller serves a dispatch's requests between `plan` and `collect`."""
+    """Plans a channel's leases and turns them into deliveries. For one thread at a time.
+
+    The caller serves a dispatch's requests between `plan` and `collect`.
+    """
 
     def __init__(self, context: Context, topic: Topic, row: ChannelRow, clock: Callable[[], int]) -> None:
         self._context = context
@@ -103,11 +108,11 @@ class ChannelLeaser:
         self.listener = context.listen(lambda: topics, channel=row.id)
         self.reader = ChannelReader(topic, row, self._state, self._shared.requests)
         self.local_consumers: Callable[[], set[str | None]] = set  # those that are known to be alive
-        self.is_behind = True  # working off a backlog, for which following the partitions would only add cost
+        self.is_behind = True  # working off a backlog, for which the tail cache would only add cost
         self.is_outdated = False  # others have probably moved the positions, so reading them saves a transaction
         self.next_due = NEVER
         self._cached_state: _CachedState | None = None
-        self._before_request = 0, 0.0  # the `token` and `at` of the state that the dispatch's requests will return
+        self._before_request = 0, 0.0  # the `token` and `read_at` of the state that the requests will return
         self._check_at = 0.0
         self._joins_until_sweep = 0
 
@@ -194,7 +199,7 @@ class ChannelLeaser:
         return cached_state.state if cached_state.state.paused or cached_state.state.next_due > self._clock() else None
 
     def _read_state(self, dispatch: Dispatch) -> LeaseState | None:
-        """Returns None if the dispatch must start again, because there are new partitions to follow and read."""
+        """Reads the channel's state. Returns None if there are new partitions, and the dispatch must start again."""
         self._cached_state, self._before_request = None, (self.listener.token, monotonic())
         consumer = dispatch.receives[0].consumer
         state = self._state.state(consumer._consumer_id or "", self._clock())
@@ -202,7 +207,7 @@ class ChannelLeaser:
         return None if self._apply_state(dispatch, state) else state
 
     def _apply_state(self, dispatch: Dispatch, state: LeaseState) -> bool:
-        """Returns whether the state has new partitions."""
+        """Updates the cached state and the reader's positions. Returns whether there are new partitions."""
         is_stable = dispatch.wait is not None and (state.paused or not state.ready)
         self._cached_state = _CachedState(state, *self._before_request) if is_stable else None
         self.next_due = state.next_due
@@ -251,7 +256,10 @@ class ChannelLeaser:
     # After the transaction
 
     def collect(self, dispatch: Dispatch) -> None:
-        """Sets the results of the receives that got records or an error. Raises WouldBlock if a blocking dispatch must follow."""
+        """Sets the results of the receives that got records or an error.
+
+        Raises WouldBlock if a blocking dispatch must follow.
+        """
         is_blocked = False
         for receive, request in dispatch.requests.items():
             measurement = receive.measured

@@ -20,8 +20,8 @@ class SourcePosition(NamedTuple):
 
 
 def source_positions(topic: Topic, channel: ChannelRow, letters: Iterable[Record]) -> list[SourcePosition]:
-    """Those of the letters that are from this channel."""
-    own_origins = []
+    """Returns the source positions of the dead letters that are from this channel."""
+    positions = []
     continuation = topic.row.swap.continuation
     for dead_letter in letters:
         headers = {name: value.decode(errors="replace") for name, value in origin_of(dead_letter).items()}
@@ -36,49 +36,49 @@ def source_positions(topic: Topic, channel: ChannelRow, letters: Iterable[Record
                 source_position = int(headers["partition"]), int(headers["offset"]), int(headers.get("timestamp", 0))
             except (KeyError, ValueError):
                 continue
-            own_origins.append(SourcePosition(dead_letter, topic_id, *source_position))
-    return own_origins
+            positions.append(SourcePosition(dead_letter, topic_id, *source_position))
+    return positions
 
 
 def remaining(topic: Topic, candidates: Sequence[SourcePosition]) -> list[SourcePosition]:
-    """The origins whose records the topic still has, with their current offsets.
+    """Returns the positions whose records the topic still has, with their current offsets.
 
     A record before a removed one has a higher offset now, and is found by its timestamp, key and value.
     """
     bounds = {offsets.partition: offsets for offsets in topic.offsets()}
-    surviving_origins = list[SourcePosition]()
-    moved_origins = dict[tuple[int, int], list[SourcePosition]]()
-    for origin in (origin for origin in candidates if origin.partition in bounds):
-        _, topic_id, partition, offset, timestamp = origin
+    surviving_positions = list[SourcePosition]()
+    moved_positions = dict[tuple[int, int], list[SourcePosition]]()
+    for position in (position for position in candidates if position.partition in bounds):
+        _, topic_id, partition, offset, timestamp = position
         if topic_id in topic.row.swap.originals:  # its offset says nothing in the copy
-            moved_origins.setdefault((partition, timestamp), []).append(origin._replace(offset=0))
+            moved_positions.setdefault((partition, timestamp), []).append(position._replace(offset=0))
         elif not translate(topic.row, topic_id, partition, offset).is_past_removals:
-            moved_origins.setdefault((partition, timestamp), []).append(origin)
+            moved_positions.setdefault((partition, timestamp), []).append(position)
         elif offset >= bounds[partition].start:
-            surviving_origins.append(origin)
-    for (partition, timestamp), sought_origins in moved_origins.items():
+            surviving_positions.append(position)
+    for (partition, timestamp), sought_positions in moved_positions.items():
         start = min(
-            max(bounds[partition].start, min(origin.offset for origin in sought_origins)), bounds[partition].end
+            max(bounds[partition].start, min(position.offset for position in sought_positions)), bounds[partition].end
         )
         slices = topic.plan(partition, start, bounds[partition].end, skip_lost=True)
         for record in topic.records(topic.reader.within(slices, timestamp, timestamp + 1)):
-            if match := next((origin for origin in sought_origins if _is_copy(origin, record)), None):
-                surviving_origins.append(match._replace(offset=record.offset))
-                sought_origins.remove(match)
-                if not sought_origins:
+            if match := next((position for position in sought_positions if _is_copy(position, record)), None):
+                surviving_positions.append(match._replace(offset=record.offset))
+                sought_positions.remove(match)
+                if not sought_positions:
                     break
-    return surviving_origins
+    return surviving_positions
 
 
-def _is_copy(origin: SourcePosition, record: Record) -> bool:
-    dead_letter = origin.letter
-    if record.offset < origin.offset or (record.timestamp, record.key) != (origin.timestamp, dead_letter.key):
+def _is_copy(position: SourcePosition, record: Record) -> bool:
+    dead_letter = position.letter
+    if record.offset < position.offset or (record.timestamp, record.key) != (position.timestamp, dead_letter.key):
         return False
     return _is_same(record.value, dead_letter.value)
 
 
 def _is_same(value: object, old_value: object) -> bool:
-    """Either topic may have gained columns or nested fields, or wider types."""
+    """Compares two values, allowing for the columns, nested fields and wider types that either topic has gained."""
     if isinstance(value, dict) and isinstance(old_value, dict):
         return all(_is_same(value[name], old_value[name]) for name in value.keys() & old_value.keys())
     if isinstance(value, list | tuple) and isinstance(old_value, list | tuple):

@@ -1,4 +1,4 @@
-"""Offers of records that a partition's follower has in memory."""
+"""Offers of records that the tail cache has in memory."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ class LiveOffer(NamedTuple):
 
 
 def live_offer(topic: Topic, unread: Unread, start: int, want: int, *, shared: bool) -> LiveOffer | None:
-    """About `want` records from `start` on, or None if they are in a much larger batch, which is better read ahead."""
+    """Offers about `wanted_rows` records from `start` on.
+
+    Returns None if they are in a much larger batch, which is better read ahead.
+    """
     partition = unread.offsets.partition
     size = 0
     records: list[Record] = []

@@ -33,7 +33,7 @@ class ChannelSurvey(NamedTuple):
 
 
 class OpenChannels:
-    """Thread-safe."""
+    """The state that a process's channels in one store share. Thread-safe."""
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver

@@ -37,7 +37,10 @@ _DISPATCH_RECEIVES = 64  # the most that one transaction serves
 
 
 class ChannelOwner:
-    """Thread-safe. `_mutex` guards `_dispatch_state` and is never held during I/O. `dispatch_lock` is held for a whole dispatch."""
+    """Serves the consumers of one channel in this process. Thread-safe.
+
+    `_mutex` guards `_dispatch_state` and is never held during I/O. `dispatch_lock` is held for a whole dispatch.
+    """
 
     def __init__(self, context: Context, topic: Topic, row: ChannelRow, clock: Callable[[], int]) -> None:
         self._context = context
@@ -68,7 +71,7 @@ class ChannelOwner:
         """Queues a receive, and runs the dispatches that it needs in this thread.
 
         With `is_last`, it leaves the queue afterwards, and has seen all earlier changes to the channel. With `directly`,
-        the dispatches ask the store instead of the followers.
+        the dispatches ask the store instead of the tail cache.
         """
         sole_receive = receive if in_main_thread() else None
         try:
@@ -109,7 +112,7 @@ class ChannelOwner:
                 receive.wake()
 
     def leave(self, receive: Receive) -> list[Delivery]:
-        """Like `interrupt`. The first call returns the deliveries that the receive was dispatched."""
+        """Like `interrupt`. The first call returns the deliveries that were dispatched to the receive."""
         with self._mutex:
             self.interrupt(receive)
             deliveries = receive.deliveries
@@ -128,7 +131,7 @@ class ChannelOwner:
                     self._schedule()
 
     def acknowledge(self, request: FinishRequest, served: Callable[[], object], *, is_urgent: bool) -> None:
-        """Adds an acknowledgement to the next dispatch, without blocking. `served` must not block either."""
+        """Adds an acknowledgement to the next dispatch, without blocking. `on_served` must not block either."""
         with self._mutex:
             self._acks[request] = served
             self._dispatch_state = self._dispatch_state.acknowledge_by(monotonic() + (0 if is_urgent else ACK_DELAY_S))
@@ -339,7 +342,7 @@ class ChannelOwner:
         )
 
     def _hand_out_locked(self, dispatch: Dispatch) -> list[tuple[Consumer, list[Delivery]]]:
-        """Returns the deliveries of the receives that have ended since the dispatch began."""
+        """Gives the receives their results. Returns the deliveries of those that ended during the dispatch."""
         if must_queue := self._must_queue(dispatch):
             self.leaser.is_behind = False  # so the next dispatch arms the listener, whose connection the lock needs
         dispatch_state = self._dispatch_state.end_dispatch(
@@ -395,5 +398,5 @@ def _weak_callback(method: Callable[[], None]) -> Callable[[], None]:
 
 
 def _copy_error(error: Exception) -> Exception:
-    """Each thread raises its own error, because raising changes the traceback."""
+    """Copies an error for another thread, because raising changes the traceback."""
     return copy.copy(error) if isinstance(error, JjqError) else error

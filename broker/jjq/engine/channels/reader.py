@@ -46,7 +46,7 @@ class ChannelReader:
         self._followers = context_of(topic).followers
         self._cache = context_of(topic).hot.decoded
         self._offered_lookaheads: list[Lookahead] = []  # in the current dispatch
-        self._live_offers: dict[int, LiveOffer] = {}  # by partition, if the last offers came from the followers
+        self._live_offers: dict[int, LiveOffer] = {}  # by partition, if the last offers came from the tail cache
         self._end_positions: dict[int, LogPosition] | None = None  # likewise
         self._has_buffers = False
 
@@ -81,7 +81,7 @@ class ChannelReader:
 
     @property
     def is_live(self) -> bool:
-        """Whether the last offers came from the followers."""
+        """Whether the last offers came from the tail cache."""
         return self._end_positions is not None
 
     def is_at_end(self) -> bool:
@@ -94,7 +94,10 @@ class ChannelReader:
         )
 
     def live_offers(self, wanted_rows: int, wait: Wait, *, shared: bool) -> list[Offer] | None:
-        """`offers` from the followers alone, or None if the channel is catching up. See `live_records` for `shared`."""
+        """Like `offers`, but only from the tail cache. Returns None if the channel is catching up.
+
+        See `live_records` for `shared`.
+        """
         self._live_offers = {}
         self._end_positions = None
         if self._has_buffered_rows():
@@ -147,12 +150,12 @@ class ChannelReader:
             if is_short and reads_by_partition is None:
                 allowed_bytes = self._cache.read_ahead_bytes()
                 requests = [
-                    later.wanted(self._positions[later.partition], wanted_rows, allowed_bytes)
-                    for later in order[step - 1 :]
+                    later_lookahead.wanted(self._positions[later_lookahead.partition], wanted_rows, allowed_bytes)
+                    for later_lookahead in order[step - 1 :]
                 ]
                 try:
                     reads = read(requests, _OFFER_BYTES, max_rows=wanted_rows - rows, wait=wait)
-                    reads_by_partition = {part.wanted.partition: part for part in reads}
+                    reads_by_partition = {pending_read.wanted.partition: pending_read for pending_read in reads}
                 except StoreError:
                     if not offers:
                         raise

@@ -30,16 +30,22 @@ def resolve_positions(
     """
     bounds = {offsets.partition: offsets for offsets in topic.offsets()}
     offsets = topic.resolve(start, partitions=list(bounds))
-    bases = bases_of(topic) if with_base else {}  # last, so that they have any records that the log has just dropped
-    if bases:
-        bounds |= {p: replace(bounds[p], start=base.start) for p, base in bases.items()}
-        starts = parse_for(start, topic.partitions, now=topic._log.now_us())
+    # Fetch these last, so that they have any records that the log has just dropped.
+    base_snapshots = bases_of(topic) if with_base else {}
+    if base_snapshots:
+        bounds |= {p: replace(bounds[p], start=snapshot.start) for p, snapshot in base_snapshots.items()}
+        requested_starts = parse_for(start, topic.partitions, now=topic._log.now_us())
         base_hits = seek_in_bases(
-            topic, {p: requested_start.us for p, requested_start in starts.items() if isinstance(requested_start, At)}
+            topic,
+            {
+                p: requested_start.us
+                for p, requested_start in requested_starts.items()
+                if isinstance(requested_start, At)
+            },
         )
         offsets |= {p: offset for p, (offset, _) in base_hits.items()}
-        for p in bases:
-            if not isinstance(requested_start := starts.get(p, Edge.EARLIEST), (At, int)):
+        for p in base_snapshots:
+            if not isinstance(requested_start := requested_starts.get(p, Edge.EARLIEST), (At, int)):
                 offsets[p] = offset_of(requested_start, bounds[p], topic.name, lambda _: None, False)
     positions: dict[int, LogPosition] = {}
     for partition, offset in offsets.items():

@@ -1,7 +1,8 @@
 """Merges a topic's partitions fairly into one stream of records.
 
-Where each read costs round trips, one refresh checks all partitions that have nothing buffered, and fetches their next records.
-A call with a `Wait` first asks the partitions' followers, and reads only the partitions that they cannot answer for.
+Where each read costs round trips, one refresh checks all partitions that have nothing buffered, and fetches their next
+records.
+A call with a `Wait` first asks the tail cache, and reads only the partitions that it cannot answer for.
 """
 
 from __future__ import annotations
@@ -82,8 +83,8 @@ class Fetcher:
     given, from `new_positions`. Without `new_partitions`, they are ignored. With `shared`, the caller must not modify
     what it takes, because other fetchers get the same objects.
 
-    DataLoss, TopicDeleted and StoreClosed are raised immediately. After DataLoss, the caller may `move` or `hold` the
-    partition. DamagedSegment and StoreError are always held, so that one partition cannot block the others.
+    DataLoss, TopicDeleted and StoreClosed are raised immediately. After DataLoss, the caller may use `move` or
+    `postpone_error`. DamagedSegment and StoreError are always postponed, so that one partition cannot block the others.
     """
 
     def __init__(
@@ -100,7 +101,7 @@ class Fetcher:
         self._columns = columns
         self._shared = shared
         self._context = context_of(topic)
-        self._live_partitions: set[int] = set()  # the partitions whose followers have answered for the running call
+        self._live_partitions: set[int] = set()  # those for which the tail cache has answered in the running call
         self._newest_batch: LiveRecords | None = None
         self._topic = topic
         self._reader = WindowReader(topic, columns, pins)
@@ -117,7 +118,7 @@ class Fetcher:
         self._filled_partitions: deque[int] = deque()  # the partitions that had records at the last refresh
         self._recheck_at = 0.0
         self._redactions = RedactionWatch(topic)
-        self._postponed_errors: dict[int, tuple[JjqError, dict[int, int]]] = {}  # see `hold`
+        self._postponed_errors: dict[int, tuple[JjqError, dict[int, int]]] = {}  # see `postpone_error`
         self._raised_error: JjqError | None = None
 
     def __repr__(self) -> str:
@@ -126,15 +127,17 @@ class Fetcher:
 
     def _add_new_partitions(self) -> bool:
         """Adds the topic's new partitions. Returns whether there were any, or the handle has switched to a successor."""
-        if self._live_partitions:  # their followers have shown the topic's name and partitions
+        if self._live_partitions:  # the tail cache has shown the topic's name and partitions
             return False
         topic_id = self._topic.id
         self._topic.catch_up()  # before clearing the flag, so that a failure is retried
         self._reader.may_have_grown = False
         known_count = len(self._windows)
         if self._new_partitions and self._topic.partitions != known_count:
-            starts = dict.fromkeys(range(self._topic.partitions), LogPosition(0, 0))
-            for partition, position in (starts if self._new_positions is None else self._new_positions()).items():
+            start_positions = dict.fromkeys(range(self._topic.partitions), LogPosition(0, 0))
+            for partition, position in (
+                start_positions if self._new_positions is None else self._new_positions()
+            ).items():
                 if partition not in self._windows:
                     self._add_window(partition, position)
         return len(self._windows) > known_count or self._topic.id != topic_id
@@ -187,7 +190,7 @@ class Fetcher:
         return not self._postponed_errors and not any(window.has_records() for window in self._windows.values())
 
     def _fill_from_followers(self, wait: Wait) -> bool:
-        """Fills the empty windows from their followers. Returns whether the fetcher is known to have nothing."""
+        """Fills the empty windows from the tail cache. Returns whether the fetcher is known to have nothing."""
         self._context.check_open()
         self._drop_redacted()
         topic = self._topic
@@ -267,15 +270,15 @@ class Fetcher:
                 return next_partition
 
     def ready(self) -> int | None:
-        """The next partition in rotation that has a decoded record, if any. After None, use `waiting`."""
+        """The next partition in rotation that has a decoded record, if any. After None, use `next_partition`."""
         if self._redactions.is_due():
             return None
         return next((partition for partition in self._rotation() if self._windows[partition].ready), None)
 
     def buffered(self) -> int | None:
-        """Like `waiting`, but only among the records that a recent refresh found.
+        """Like `next_partition`, but only among the records that a recent refresh found.
 
-        After None, the caller must use `waiting` or `take_many`. The cost does not depend on the number of partitions.
+        After None, use `next_partition` or `take_many`. The cost does not depend on the number of partitions.
         """
         self._drop_redacted()
         filled_partitions = self._filled_partitions
@@ -327,14 +330,14 @@ class Fetcher:
         self._first_index = (self._index[partition] + 1) % len(self._order)
 
     def has(self, partition: int) -> bool:
-        """Whether a partition has a record. Read errors are held."""
+        """Whether a partition has a record. Read errors are postponed."""
         self._drop_redacted()
         if not self._windows[partition].has_records():
             self._refresh({})
         return self._load_window(partition)
 
     def _load_window(self, partition: int, rows: int = DECODE_ROWS) -> bool:
-        """Like `has`, without a refresh. `rows` is how many records the caller wants."""
+        """Like `has_record`, without a refresh. `rows` is how many records the caller wants."""
         if partition in self._postponed_errors:
             return False
         if partition in self._live_partitions:
@@ -365,7 +368,7 @@ class Fetcher:
         return True
 
     def _raise_postponed_error(self, *, nothing_else: bool = False) -> None:
-        """Raises the first held error that is due."""
+        """Raises the first postponed error that is due."""
         for partition, (error, end_offsets) in self._postponed_errors.items():
             if nothing_else or all(
                 other in self._postponed_errors or self._windows[other].offset >= end
@@ -421,7 +424,7 @@ class Fetcher:
             raise
 
     def _take_many(self, max_records: int, max_bytes: int, start_offsets: dict[int, int]) -> list[Record]:
-        """`start_offsets` collects the positions before the take."""
+        """Takes the records for `take_many`. `start_offsets` collects the offsets before the take."""
         if has_checked := self._reader.may_have_grown:  # one query for each take is enough
             self._add_new_partitions()
         self._raise_postponed_error()
@@ -480,7 +483,7 @@ class Fetcher:
         return partitions
 
     def _take_into(self, records: list[Record], partition: int, count: int, budget: _ByteBudget) -> bool:
-        """Returns False at the end of the partition."""
+        """Moves up to `count` records of a partition to `records`. Returns False at the end of the partition."""
         window = self._windows[partition]
         while count and self._load_window(partition, count):
             fit_count = budget.fitting(records, window, min(count, len(window.ready)))

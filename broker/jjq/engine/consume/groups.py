@@ -84,7 +84,7 @@ def _topics_of_group(state: GroupState, offsets: list[GroupOffset]) -> set[str]:
 
 
 def _read_topic_offsets(context: Context, topics: set[str]) -> dict[str, TopicOffsets | None]:
-    """Those of the topics that exist, with None for a damaged one."""
+    """Returns the offsets of the topics that exist, with None for a damaged one."""
     try:
         return dict(context.storage.topics.offsets(sorted(topics), None)) if topics else {}
     except DamagedSegment:
@@ -105,19 +105,21 @@ def _add_bases(context: Context, groups: list[GroupInfo], topic_offsets: dict[st
         return
     topic_ids = {topic_id for _, _, topic_id in lags_before_start}
     only_topic = topic_ids.pop() if len(topic_ids) == 1 else None
-    bases = {(base.topic_id, base.partition): base for base in context.catalog.snapshots.bases(only_topic)}
+    base_snapshots = {
+        (snapshot.topic_id, snapshot.partition): snapshot for snapshot in context.catalog.snapshots.bases(only_topic)
+    }
     lags_with_base = []
     positions = []
     for group, index, topic_id in lags_before_start:
         lag = group.partitions[index]
-        if base := bases.get((topic_id, lag.partition)):
-            lags_with_base.append((group, index, base))
-            positions.append((lag.topic, base, lag.position or 0))
+        if base_snapshot := base_snapshots.get((topic_id, lag.partition)):
+            lags_with_base.append((group, index, base_snapshot))
+            positions.append((lag.topic, base_snapshot, lag.position or 0))
     counts = unread_rows(context, positions)
-    for (group, index, base), base_rows in zip(lags_with_base, counts, strict=True):
+    for (group, index, base_snapshot), base_rows in zip(lags_with_base, counts, strict=True):
         lag = group.partitions[index]
-        lost = 0 if lag.position is None else max(base.start - lag.position, 0)
-        log_records = max(lag.end - base.end, 0)
+        lost = 0 if lag.position is None else max(base_snapshot.start - lag.position, 0)
+        log_records = max(lag.end - base_snapshot.end, 0)
         group.partitions[index] = replace(lag, records=base_rows + log_records, lost=lost)
 
 

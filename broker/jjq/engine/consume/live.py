@@ -1,4 +1,4 @@
-"""Decodes a follower's batches for consumers that take `Record` objects."""
+"""Decodes the tail cache's batches for consumers that take `Record` objects."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from jjq.storage.following.recent import RecentBatch
 
 
 class LiveRecords(list[Record]):
-    """The records of one batch. `size` is their `bytes_of`, and `encoded` caches a broker's replies."""
+    """The records of one batch. `size` is their `bytes_of`, and `encoded_replies` caches a broker's replies."""
 
     def __init__(self, records: list[Record]) -> None:
         super().__init__(records)

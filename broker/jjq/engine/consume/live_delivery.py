@@ -1,4 +1,4 @@
-"""Live delivery: a broker's consumer at the end of a log takes the followers' batches as they are.
+"""Live delivery: a broker's consumer at the end of a log takes the tail cache's batches as they are.
 
 The batches after the consumer's positions are its output buffer. Taking them reads nothing and changes nothing, so a
 reply may be lost. Anything unusual ends live delivery, and the consumer continues with an ordinary read.

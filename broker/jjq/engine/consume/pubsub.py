@@ -28,7 +28,7 @@ _subscriptions: weakref.WeakSet[EnginePubSub] = weakref.WeakSet()
 
 @dataclass(slots=True)
 class _TopicReading:
-    """One topic that a subscription follows, for its name, for patterns, or for both."""
+    """One topic that a subscription reads, for its name, for patterns, or for both."""
 
     topic: Topic
     fetcher: Fetcher
@@ -43,9 +43,8 @@ class EnginePubSub(PubSub):
         super().__init__(context, **settings)
         self._context = context
         self._readings: dict[str, _TopicReading] = {}  # by topic ID
-        self._departures: dict[
-            str, tuple[TopicRow, dict[int, LogPosition]]
-        ] = {}  # by name, topics that may have a successor
+        # By name, the topics that may have a successor.
+        self._departures: dict[str, tuple[TopicRow, dict[int, LogPosition]]] = {}
         self._registration = context.coordinator.registration()
         self._first_index = 0  # the index of the topic to try first; rotates for fairness
         self._catalog_seen: tuple[tuple[str, str], ...] = ()
@@ -167,16 +166,19 @@ class EnginePubSub(PubSub):
         return None
 
     def _have_topics_changed(self, wait: Wait | None) -> bool:
-        """A waiting call relies on notifications until its last attempt, so a live message costs no query."""
+        """Whether the list of topics has changed.
+
+        A waiting call relies on notifications until its last attempt, so a live message costs no query.
+        """
         listener = self._listener
-        followers = self._context.followers
+        tail_cache = self._context.followers
         wakes = listener.other_wakes
         now = time.monotonic()
         if wait is not None and not wait.is_last and wakes == self._last_listing[0] and now < self._last_listing[1]:
             return False
-        is_armed = listener.is_notified and followers.has_reader(listener)
+        is_armed = listener.is_notified and tail_cache.has_reader(listener)
         has_changed = tuple(self._context.catalog.topic_ids().items()) != self._catalog_seen
-        self._last_listing = wakes if is_armed and not has_changed else -1, now + followers.watch.poll_s
+        self._last_listing = wakes if is_armed and not has_changed else -1, now + tail_cache.watch.poll_s
         return has_changed
 
     def _buffer_record(self, wait: Wait | None) -> bool:

@@ -45,9 +45,10 @@ class EngineSubscriber(Subscriber):
         self._popping: Fetcher | None = None
         self._polling: Fetcher | None = None
         self._committed_positions: dict[int, LogPosition] = {}  # the last committed polling position
-        self._recheck_at = 0.0  # when `_polling` is next compared with the cursor
-        self.seeks = 0  # the subscriber's count of seeks, as known to `_polling`
-        self._is_fenced = False  # `_polling` predates another handle's seek or takeover, and must not be committed
+        self._recheck_at = 0.0  # when `_poll_fetcher` is next compared with the cursor
+        self.seeks = 0  # the subscriber's count of seeks, as known to `_poll_fetcher`
+        # Whether `_poll_fetcher` predates another handle's seek or takeover, and so must not be committed.
+        self._is_fenced = False
         self._listener = context.listen(lambda: [topic])
         self.shares_records = False  # set by a broker, which never modifies them
         self._cursor_checks: dict[bool, tuple[int, float]] = {}  # see `_must_check_cursor`
@@ -278,7 +279,10 @@ class EngineSubscriber(Subscriber):
             return {} if self._polling is None else self._polling.places()
 
     def poll_from(self, places: Mapping[int, LogPosition], seeks: int | None = None) -> None:
-        """`seeks` is that of the handle that reached these positions. If it is out of date, they are not used."""
+        """Polls from these positions on, and from the cursors in the other partitions.
+
+        `seeks` is that of the handle that reached the positions. If it is out of date, they are not used.
+        """
         with self._mutex:
             self._check_open()
             self.seeks = self._context.catalog.seeks(self.id)  # before the cursors, so that no seek is missed

@@ -23,32 +23,32 @@ def tail(
     metadata: Sequence[str],
     seconds: float,
 ) -> Iterator[tuple[int, LogPosition, list[Slice], pa.RecordBatch]]:
-    """For `seconds`, yields each batch with its partition, the place after it and its plan.
+    """For `seconds`, yields each batch with its partition, the position after it and its plan.
 
     The plan shows the batch's schema, so it is empty for a live batch whose schema an earlier plan has shown.
 
-    It ends early at an error or loss, or if the record before a place is gone. A planned read then tells the reason.
+    It ends early at an error or loss, or if the record before a position is gone. A planned read then gives the reason.
     """
     requests = {partition: PartitionRequest(topic, partition, *position) for partition, position in places.items()}
     shown_version = -1
     with WaitingRead(context, seconds) as waiting_read, contextlib.suppress(JjqError):
         while waiting_read.left_s:
-            for part in waiting_read.parts(list(requests.values()), BATCH_BYTES):
-                if not part.has_news():
+            for read in waiting_read.parts(list(requests.values()), BATCH_BYTES):
+                if not read.has_news():
                     continue
-                if 0 < part.position <= part.offsets.start or isinstance(
-                    batches := part.batches(columns, metadata), Loss
+                if 0 < read.position <= read.offsets.start or isinstance(
+                    batches := read.batches(columns, metadata), Loss
                 ):
                     return
-                partition, lineage = part.wanted.partition, part.offsets.lineage
+                partition, lineage = read.wanted.partition, read.offsets.lineage
                 slices = (
                     []
-                    if isinstance(part, LivePartitionRead) and part.recent[-1].version <= shown_version
-                    else part.slices
+                    if isinstance(read, LivePartitionRead) and read.recent[-1].version <= shown_version
+                    else read.slices
                 )
                 shown_version = max(
                     [shown_version, *(log_slice.segment.schema_version for log_slice in slices if log_slice.segment)]
                 )
                 for batch in batches:
-                    yield partition, LogPosition(part.position, lineage), slices, batch
-                requests[partition] = PartitionRequest(topic, partition, part.position, lineage)
+                    yield partition, LogPosition(read.position, lineage), slices, batch
+                requests[partition] = PartitionRequest(topic, partition, read.position, lineage)

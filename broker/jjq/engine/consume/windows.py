@@ -27,7 +27,7 @@ _VALUE_BYTES = 8  # the size that `bytes_of` assigns to values other than text a
 
 @dataclass(slots=True, weakref_slot=True)
 class Window:
-    """One partition's read-ahead. `ready` starts at `offset`, and the rest of `batch` follows it."""
+    """One partition's read-ahead. `records` starts at `offset`, and the rest of `batch` follows it."""
 
     partition: int
     offset: int
@@ -35,23 +35,22 @@ class Window:
     rows: int = _FIRST_ROWS  # the size of the next read
     batch: pa.RecordBatch | None = None
     batch_bytes: int = 0
-    decoded: int = 0  # rows of `batch` already moved to `ready`
+    decoded: int = 0  # rows of `batch` already moved to `records`
     ready: deque[Record] = field(default_factory=deque)
-    bytes: int = 0  # an upper bound of the Arrow size of `ready`
+    bytes: int = 0  # an upper bound of the Arrow size of `records`
     most_bytes: int = 0  # the same, as measured by `bytes_of`
     checked: bool = False  # the position was checked against the catalog; needed once per file
     file: str = ""  # the active file at that check; a later one may belong to another lineage
     end: int = 0  # the offset after the read-ahead
     wants_prefetch: bool = False  # the next take should start a prefetch
-    at_end: bool = False  # `ready` reached the end of the partition when it was read
+    at_end: bool = False  # `records` reached the end of the partition when it was read
     crossed: bool = False  # the read-ahead includes segments other than the active one
-    part: PartitionRead | None = (
-        None  # from the last refresh; once it is used up, the window stays empty until the next one
-    )
+    # From the last refresh. Once it is used up, the window stays empty until the next one.
+    part: PartitionRead | None = None
     charged_to: DecodedCache | None = None  # the cache that counts the read-ahead
 
     def has_records(self) -> bool:
-        """Whether any are buffered, or known from a refresh."""
+        """Whether any records are buffered, or known from a refresh."""
         if self.ready or self.batch is not None:
             return True
         return self.part is not None and self.part.wanted.offset == self.offset and self.part.known_rows > 0
@@ -100,7 +99,7 @@ class WindowReader:
         return bool(window.ready) or self._decode(window, rows) or (self._fill(window) and self._decode(window, rows))
 
     def refresh(self, empty_windows: Collection[Window], filled_count: int) -> dict[int, int]:
-        """Prepares the next fill of several windows in one read. Returns their partitions' ends.
+        """Prepares the next fill of several windows in one read. Returns their partitions' end offsets.
 
         `filled_count` is the number of other windows that hold records.
         """
@@ -108,10 +107,10 @@ class WindowReader:
         window_bytes = _WINDOW_BYTES[1]
         budget = max(self.read_ahead.max_bytes - filled_count * window_bytes, self._window_bytes * len(empty_windows))
         max_bytes = self._cache.read_ahead_bytes()
-        parts = read([self._read_request(window, max_bytes) for window in empty_windows], budget)
-        for window, part in zip(empty_windows, parts, strict=True):
-            window.part = part
-        return {part.wanted.partition: part.offsets.end for part in parts}
+        reads = read([self._read_request(window, max_bytes) for window in empty_windows], budget)
+        for window, partition_read in zip(empty_windows, reads, strict=True):
+            window.part = partition_read
+        return {partition_read.wanted.partition: partition_read.offsets.end for partition_read in reads}
 
     def fill_with(self, window: Window, batches: Sequence[LiveRecords]) -> None:
         """Gives an empty window the records from its position to the end of the partition."""
@@ -136,7 +135,7 @@ class WindowReader:
                 chunk = chunk.slice(0, max(1, min(chunk.num_rows // 2, chunk.num_rows * _DECODE_BYTES // size)))
             records = to_records(self._topic.name, chunk, self._is_raw)
             window.bytes, window.most_bytes = size, size if self._is_raw else self._max_record_bytes(chunk, size)
-            window.decoded += chunk.num_rows  # as in `take`
+            window.decoded += chunk.num_rows  # in one step with the next line, as in `Fetcher.take`
             window.ready.extend(records)
             if window.decoded >= window.batch.num_rows:
                 window.batch = None
@@ -158,12 +157,12 @@ class WindowReader:
     def _fill(self, window: Window) -> bool:
         """Reads ahead from the position. Returns False at the end of the partition."""
         window.at_end = False
-        if (part := window.part) is not None:
-            if part.wanted.offset != window.offset:
+        if (partition_read := window.part) is not None:
+            if partition_read.wanted.offset != window.offset:
                 return False
             window.part = None  # after an error, the next refresh checks the partition again
-            has_batch = self._read(window, part)
-            window.part = part
+            has_batch = self._read(window, partition_read)
+            window.part = partition_read
             return has_batch
         partition = window.partition
         reader = log_reader(self._topic)
@@ -190,34 +189,37 @@ class WindowReader:
                 return self._buffer(window, live_batch, self._window_bytes)
         # Adding partitions closes all active files, so every reader passes here afterwards.
         self.may_have_grown = True
-        part = PartitionRead(self._read_request(window, min(self._window_bytes, self._cache.read_ahead_bytes())))
-        part.offsets  # noqa: B018 - opens the active file
+        partition_read = PartitionRead(
+            self._read_request(window, min(self._window_bytes, self._cache.read_ahead_bytes()))
+        )
+        partition_read.offsets  # noqa: B018 - opens the active file
         if not self._is_on_checked_file(window) and (active_segments := reader.live.segments(partition)):
             window.checked, window.file = False, active_segments[0].uuid
-            part = PartitionRead(part.wanted)  # the lineage must be read after the file is noted
-        return self._read(window, part)
+            # Read the lineage again, now that the file is recorded.
+            partition_read = PartitionRead(partition_read.wanted)
+        return self._read(window, partition_read)
 
-    def _read(self, window: Window, part: PartitionRead) -> bool:
-        """Buffers a part's batch. Returns False if there is none, and raises DataLoss."""
+    def _read(self, window: Window, partition_read: PartitionRead) -> bool:
+        """Buffers a read's batch. Returns False if there is none, and raises DataLoss."""
         # Later archived segments are left to prefetching, which a peek does not start.
-        outcome = part.read(self._columns, max_objects=1, pins=self._pins)
+        outcome = partition_read.read(self._columns, max_objects=1, pins=self._pins)
         if not isinstance(outcome, Loss) or outcome.kind != "rewound":
-            window.lineage = max(window.lineage, part.offsets.lineage)
+            window.lineage = max(window.lineage, partition_read.offsets.lineage)
         if isinstance(outcome, Loss):
             raise outcome.error
         window.checked = True
         if outcome is None:
             return False
-        self._buffer(window, outcome, part.max_bytes)
+        self._buffer(window, outcome, partition_read.max_bytes)
         if self._pins is not None:
-            reader = part.reader.origin
-            slices = part.slices
+            reader = partition_read.reader.origin
+            slices = partition_read.slices
             self._pins.enter(
                 reader, window.partition, [s.segment for s in slices if s.segment and s.start < window.end]
             )
             segment = next((log_slice for log_slice in slices if window.end < log_slice.end), slices[-1]).segment
             window.crossed = True
-            if segment is not None and window.end < part.offsets.end:
+            if segment is not None and window.end < partition_read.offsets.end:
                 stop_offset = window.end + window.rows
                 is_compressed = self._topic.config.compression is not None
                 window.wants_prefetch = reader.is_worth_loading(window.partition, segment, stop_offset, is_compressed)

@@ -29,7 +29,7 @@ class EngineJobs:
         self._catalog = JobListCatalog(context.catalog.driver)
 
     def all(self, topic: str | None) -> list[Job]:
-        return [measured.job for measured in self.measure(topic)]
+        return [measured_job.job for measured_job in self.measure(topic)]
 
     def measure(self, topic: str | None) -> list[MeasuredJob]:
         """Like `all`, with the position of each job's unread records."""
@@ -42,16 +42,16 @@ class EngineJobs:
         tables = Tables(self._context)
         now = self._context.now_us()
         deployments = [Deployment(query, query_sources(tables, query.progress)) for query in queries]
-        listed = [
+        listed_deployments = [
             deployment
             for deployment in without_superseded(deployments, now)
             if deployment.query.written_at > entries.retired_writers.get(deployment.query.writer, 0)
         ]
         rows = [tables.current(export.origin) for export in exports]
-        rows += [source.row for deployment in listed for source in deployment.sources]
+        rows += [source.row for deployment in listed_deployments for source in deployment.sources]
         tables.load_offsets({row.name for row in rows if row is not None})
 
-        query_jobs = [query_status(tables, query, sources, now) for query, sources in listed]
+        query_jobs = [query_status(tables, query, sources, now) for query, sources in listed_deployments]
         export_jobs = [export_status(tables, export, now) for export in exports]
         return with_states(self._context, _latest(query_jobs, topic) + _latest(export_jobs, topic))
 
@@ -89,16 +89,18 @@ class EngineJobs:
 
 
 def _latest(jobs: list[MeasuredJob | None], topic: str | None) -> list[MeasuredJob]:
-    existing = [measured for measured in jobs if measured is not None]
-    wanted = [measured for measured in existing if topic is None or topic in topics_of(measured.job)]
-    wanted.sort(key=lambda measured: measured.job["committed_at"], reverse=True)
-    return wanted[:MAX_LISTED]
+    existing_jobs = [measured_job for measured_job in jobs if measured_job is not None]
+    selected_jobs = [
+        measurement for measurement in existing_jobs if topic is None or topic in topics_of(measurement.job)
+    ]
+    selected_jobs.sort(key=lambda measurement: measurement.job["committed_at"], reverse=True)
+    return selected_jobs[:MAX_LISTED]
 
 
 def _check_location(location: object) -> str:
-    """Returns text that every listing can encode. A path that is not valid Unicode gets escapes."""
+    """Returns the location as text that every listing can encode. A path that is not valid Unicode gets escapes."""
     if isinstance(location, str):
-        encoded = location.encode(errors="backslashreplace")
-        if 0 < len(encoded) <= _MAX_LOCATION_BYTES:
-            return encoded.decode()
+        location_bytes = location.encode(errors="backslashreplace")
+        if 0 < len(location_bytes) <= _MAX_LOCATION_BYTES:
+            return location_bytes.decode()
     raise InvalidArgument(f"a location must be text of 1 to {_MAX_LOCATION_BYTES} bytes, not {short_repr(location)}")

@@ -45,34 +45,34 @@ class Query:
 
 
 def load_queries(driver: Driver, reported: Mapping[str, QueryProgress]) -> list[Query]:
-    """Returns the writers of queries. `reported` has the progress that their sources have recorded, by writer."""
+    """Returns the writers of queries. `reported_progress` has what their sources have recorded, by writer."""
     queries = []
     for writer, query_id, _, updated_at, run_id in driver.rows("writers_with_runs"):
         record = RunId.parse(run_id).query
         if record is None:
             continue
-        committed = QueryProgress(updated_at, record.info.source_offsets)
-        progress = max(committed, reported.get(writer, committed))
+        committed_progress = QueryProgress(updated_at, record.info.source_offsets)
+        progress = max(committed_progress, reported.get(writer, committed_progress))
         queries.append(Query(writer, query_id, record, updated_at, progress))
     return _with_shared_progress(queries)
 
 
 def _with_shared_progress(queries: list[Query]) -> list[Query]:
     """Gives the writers of one foreachBatch function their latest progress, so that a rare write does not seem stalled."""
-    shared = []
+    updated_queries = []
     writers_by_query: dict[str | None, list[Query]] = {}
     for query in queries:
         if query.is_in_foreach_batch:
             writers_by_query.setdefault(query.query_id, []).append(query)
         else:
-            shared.append(query)
+            updated_queries.append(query)
     for writers in writers_by_query.values():
         for query in writers:
             siblings = [writer for writer in writers if not _may_be_trial(writer.record, query.record)]
             written_at = max(sibling.written_at for sibling in siblings)
             progress = max(sibling.progress for sibling in siblings)
-            shared.append(replace(query, written_at=written_at, progress=progress))
-    return shared
+            updated_queries.append(replace(query, written_at=written_at, progress=progress))
+    return updated_queries
 
 
 def finished_offsets(driver: Driver, last_commit: BatchRecord) -> tuple[str, ...]:
@@ -82,14 +82,17 @@ def finished_offsets(driver: Driver, last_commit: BatchRecord) -> tuple[str, ...
     batches = last_batches(driver, last_commit.query_id)
     siblings = [batch for batch in batches if not _may_be_trial(batch.query, last_commit.query)]
     last_write = max(siblings, key=lambda batch: batch.updated_at, default=last_commit)
-    committed = QueryProgress(last_write.updated_at, last_write.query.info.source_offsets)
-    reported = JobListCatalog(driver).progress(last_write.writer)
-    return max(committed, reported or committed).source_offsets
+    committed_progress = QueryProgress(last_write.updated_at, last_write.query.info.source_offsets)
+    reported_progress = JobListCatalog(driver).progress(last_write.writer)
+    return max(committed_progress, reported_progress or committed_progress).source_offsets
 
 
-def _may_be_trial(record: QueryRecord, original: QueryRecord) -> bool:
-    """A copied checkpoint has the query's ID and newer writers. One that moves to another machine keeps its writers."""
-    return record.checkpoint != original.checkpoint and record.started_at > original.started_at
+def _may_be_trial(record: QueryRecord, original_record: QueryRecord) -> bool:
+    """Returns whether a writer may belong to a trial run from a copy of the original's checkpoint.
+
+    A copied checkpoint has the query's ID and newer writers. One that moves to another machine keeps its writers.
+    """
+    return record.checkpoint != original_record.checkpoint and record.started_at > original_record.started_at
 
 
 def record_progress(
@@ -117,9 +120,11 @@ def record_progress(
     if offsets == record.info.source_offsets:
         return
     catalog = JobListCatalog(context.catalog.driver)
-    earlier = catalog.progress(last_write.writer)
+    last_progress = catalog.progress(last_write.writer)
     is_repeat = (
-        earlier is not None and earlier.source_offsets == offsets and earlier.finished_at > last_write.updated_at
+        last_progress is not None
+        and last_progress.source_offsets == offsets
+        and last_progress.finished_at > last_write.updated_at
     )
     if not is_repeat:  # each restart reports again, even if the query then fails
         catalog.save_progress(last_write.writer, QueryProgress(context.now_us(), offsets))

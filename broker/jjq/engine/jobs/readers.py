@@ -76,8 +76,8 @@ class _ReaderStatus:
 def describe_readers(
     context: Context, stats: Mapping[str, Any], jobs: Sequence[MeasuredJob], broker_timed: Collection[str]
 ) -> list[Reader]:
-    """Returns the status of the readers in `stats`. In the topics `broker_timed`, a record's age is its waiting time."""
-    readers = [_job(measured) for measured in jobs]
+    """Returns the status of the readers in `stats`. In `broker_timed_topics`, a record's age is its waiting time."""
+    readers = [_job(measured_job) for measured_job in jobs]
     readers += [_pipe(pipe) for pipe in stats["pipes"]]
     readers += [_subscriber(subscriber, broker_timed) for subscriber in stats["subscribers"]]
     readers += _channels(context, stats, broker_timed)
@@ -91,15 +91,15 @@ def describe_readers(
     return [reader.to_entry() for reader in readers]
 
 
-def _job(measured: MeasuredJob) -> _ReaderStatus:
-    job = measured.job
-    copied = ("kind", "id", "name", "sources", "lag", "lost", "targets", "dead", "dead_letter")
+def _job(measured_job: MeasuredJob) -> _ReaderStatus:
+    job = measured_job.job
+    copied_keys = ("kind", "id", "name", "sources", "lag", "lost", "targets", "dead", "dead_letter")
     return _ReaderStatus(
-        **{key: job[key] for key in copied},
+        **{key: job[key] for key in copied_keys},
         is_outdated=job["outdated"],
-        waiting_s=measured.undated_waiting_s,
-        unknown_s=measured.unknown_s,
-        backlogs=measured.backlogs,
+        waiting_s=measured_job.undated_waiting_s,
+        unknown_s=measured_job.unknown_s,
+        backlogs=measured_job.backlogs,
     )
 
 
@@ -167,7 +167,10 @@ def _channels(context: Context, stats: Mapping[str, Any], broker_timed: Collecti
 
 
 def _is_age_conclusive(channel: Entry) -> bool:
-    """A channel's `seconds` may be the age of a record that is deferred or in flight, and so is not waiting."""
+    """Returns whether a channel's `seconds` is enough to judge its lag.
+
+    It may be the age of a record that is deferred or in flight, and so is not waiting.
+    """
     if channel["seconds"] is None:
         return False
     return channel["seconds"] < BEHIND_S or not (channel["deferred"] or channel["in_flight"])

@@ -16,15 +16,15 @@ class Deployment(NamedTuple):
 
 def without_superseded(deployments: list[Deployment], now: int) -> list[Deployment]:
     """Leaves out each query whose work a later one has taken over. It is listed again if it commits."""
-    current = []
+    current_deployments = []
     later_by_targets: dict[frozenset[str], list[Deployment]] = {}
     for deployment in sorted(deployments, key=_finished_at, reverse=True):
         targets = frozenset(target.origin for target in deployment.query.record.info.targets)
-        later = later_by_targets.setdefault(targets, [])
-        if not any(_supersedes(successor, deployment, now) for successor in later):
-            current.append(deployment)
-        later.append(deployment)
-    return current
+        later_deployments = later_by_targets.setdefault(targets, [])
+        if not any(_supersedes(successor, deployment, now) for successor in later_deployments):
+            current_deployments.append(deployment)
+        later_deployments.append(deployment)
+    return current_deployments
 
 
 def _finished_at(deployment: Deployment) -> int:
@@ -32,7 +32,7 @@ def _finished_at(deployment: Deployment) -> int:
 
 
 def _supersedes(new: Deployment, old: Deployment, now: int) -> bool:
-    """Both have the same targets, and `new` has committed last."""
+    """Returns whether `new` has taken over from `old`. Both have the same targets, and `new` has committed last."""
     if new.query.query_id == old.query.query_id:
         return not (new.query.is_in_foreach_batch and old.query.is_in_foreach_batch)
     if new.query.name != old.query.name:

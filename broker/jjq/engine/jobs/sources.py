@@ -32,22 +32,22 @@ class JobSource:
 def query_sources(tables: Tables, progress: QueryProgress) -> list[JobSource]:
     """Returns a query's inputs. A topic that it reads twice is listed once, with the earlier positions."""
     sources = []
-    by_topic: dict[str, JobSource] = {}
+    sources_by_topic: dict[str, JobSource] = {}
     for offsets in progress.source_offsets:
         for source in _sources_in(tables, offsets, progress.finished_at):
             if source.row is None:
                 sources.append(source)
-            elif source.row.id in by_topic:
-                _merge_positions(by_topic[source.row.id], source)
+            elif source.row.id in sources_by_topic:
+                _merge_positions(sources_by_topic[source.row.id], source)
             else:
-                by_topic[source.row.id] = source
+                sources_by_topic[source.row.id] = source
                 sources.append(source)
     return sources
 
 
-def _merge_positions(first: JobSource, second: JobSource) -> None:
-    for partition, offset in second.positions.items():
-        first.positions[partition] = min(offset, first.positions.get(partition, offset))
+def _merge_positions(merged_source: JobSource, other_source: JobSource) -> None:
+    for partition, offset in other_source.positions.items():
+        merged_source.positions[partition] = min(offset, merged_source.positions.get(partition, offset))
 
 
 def _sources_in(tables: Tables, offsets: str, finished_at: int) -> list[JobSource]:
@@ -55,21 +55,21 @@ def _sources_in(tables: Tables, offsets: str, finished_at: int) -> list[JobSourc
     topics = topics_in(offsets)
     if topics is None:
         return [JobSource("kafka", name) for name in kafka_topics_in(offsets)] or [JobSource("other")]
-    logged = json.loads(offsets)
-    unselected = unselected_in(offsets)
-    selected = [topic for topic in topics if topic.name not in unselected]
-    sources = [_topic_source(tables, topic, finished_at) for topic in selected]
+    logged_offsets = json.loads(offsets)
+    unselected_names = unselected_in(offsets)
+    selected_topics = [topic for topic in topics if topic.name not in unselected_names]
+    sources = [_topic_source(tables, topic, finished_at) for topic in selected_topics]
 
-    assigned = logged.get("assigned")
-    if isinstance(assigned, dict):
-        for topic, source in zip(selected, sources, strict=True):
-            _keep_assigned(source, assigned.get(topic.name))
+    assignments = logged_offsets.get("assigned")
+    if isinstance(assignments, dict):
+        for topic, source in zip(selected_topics, sources, strict=True):
+            _keep_assigned(source, assignments.get(topic.name))
 
-    pattern = logged.get("pattern")
+    pattern = logged_offsets.get("pattern")
     read_names = {source.row.name for source in sources if source.row is not None}
     if isinstance(pattern, str) and read_names:  # without a known topic, the source may be in another store
-        others = [row for row in tables.visible() if row.name not in read_names]
-        sources += _new_matches(pattern, others, finished_at)
+        other_topics = [row for row in tables.visible() if row.name not in read_names]
+        sources += _new_matches(pattern, other_topics, finished_at)
     return sources or [JobSource("other")]
 
 
@@ -112,7 +112,10 @@ def _new_matches(pattern: str, rows: list[TopicRow], finished_at: int) -> list[J
 
 
 def _match_names(pattern: str, names: list[str]) -> list[bool] | None:
-    """Uses RE2, which takes linear time for any client's pattern. Returns None for what it lacks, such as lookahead."""
+    """Returns whether each name matches, or None if the pattern is too long or unsupported, as lookahead is.
+
+    It uses RE2, which takes linear time for any client's pattern.
+    """
     if len(pattern) > _MAX_PATTERN_LENGTH:
         return None
     try:

@@ -27,7 +27,7 @@ class MeasuredJob(NamedTuple):
 
     @property
     def undated_waiting_s(self) -> float:
-        """Lost records and outdated rows have no time of arrival, so they count from the last commit."""
+        """How long lost records and outdated rows have waited: since the last commit, as they have no arrival time."""
         return float(self.job["seconds"]) if self.job["lost"] or self.job["outdated"] else 0.0
 
     @property
@@ -39,16 +39,16 @@ class MeasuredJob(NamedTuple):
 
 def with_states(context: Context, jobs: list[MeasuredJob]) -> list[MeasuredJob]:
     """Adds each job's `state`. Only the backlogs of jobs without a recent commit need to be measured for that."""
-    backlogs = [backlog for measured in jobs if measured.is_silent for backlog in measured.backlogs]
+    backlogs = [backlog for measured_job in jobs if measured_job.is_silent for backlog in measured_job.backlogs]
     waiting_times = iter(waiting_seconds(context, backlogs) if backlogs else ())
     judged_jobs = []
-    for measured in jobs:
+    for measured_job in jobs:
         state = "active"
-        if measured.is_silent:
-            waiting_s = max([measured.undated_waiting_s, *islice(waiting_times, len(measured.backlogs))])
-            verdict = judge(waiting_s=waiting_s, unknown_s=measured.unknown_s)
+        if measured_job.is_silent:
+            waiting_s = max([measured_job.undated_waiting_s, *islice(waiting_times, len(measured_job.backlogs))])
+            verdict = judge(waiting_s=waiting_s, unknown_s=measured_job.unknown_s)
             state = "idle" if verdict == "ok" else verdict
-        judged_jobs.append(measured._replace(job={**measured.job, "state": state}))
+        judged_jobs.append(measured_job._replace(job={**measured_job.job, "state": state}))
     return judged_jobs
 
 

@@ -30,7 +30,10 @@ class Tables:
         self._offsets: dict[str, TopicOffsets] = {}
 
     def current(self, topic_id: str, name: str = "") -> TopicRow | None:
-        """Follows renames, corrections and replacements. Returns None if the topic was deleted, or is another store's."""
+        """Returns what a topic has become after any renames, corrections and replacements.
+
+        Returns None if the topic was deleted, or is another store's.
+        """
         if topic_id in self._rows:
             return self._by_origin.get(self._rows[topic_id].origin)
         if topic_id in self._by_origin:
@@ -79,20 +82,20 @@ class Tables:
         if offsets is None or offsets.id != row.id:
             return Lag(None)
         has_read_none = not topic_id or not row.stands_for(topic_id)  # the topic is new, or all rows were replaced
-        earlier = self._rows.get(topic_id, topic_id)
+        earlier_topic = self._rows.get(topic_id, topic_id)
         records = 0
         lost = 0
-        first_unread = {}
-        for partition in offsets.partitions:
-            if partition.partition not in positions:  # a query with `assign` does not read it
+        first_unread_offsets = {}
+        for bounds in offsets.partitions:
+            if bounds.partition not in positions:  # a query with `assign` does not read it
                 continue
-            next_offset = partition.start
+            next_offset = bounds.start
             if not has_read_none:
-                moved = translate(row, earlier, partition.partition, positions[partition.partition])
-                next_offset = max(moved.offset, partition.start)
-                if moved.is_exact:
-                    lost += next_offset - moved.offset
-            if next_offset < partition.end:
-                records += partition.end - next_offset
-                first_unread[partition.partition] = next_offset
-        return Lag(records, lost, first_unread)
+                translation = translate(row, earlier_topic, bounds.partition, positions[bounds.partition])
+                next_offset = max(translation.offset, bounds.start)
+                if translation.is_exact:
+                    lost += next_offset - translation.offset
+            if next_offset < bounds.end:
+                records += bounds.end - next_offset
+                first_unread_offsets[bounds.partition] = next_offset
+        return Lag(records, lost, first_unread_offsets)

@@ -75,14 +75,14 @@ def waiting_seconds(context: Context, backlogs: Sequence[Backlog]) -> list[float
         first_records = {position: records[position] for position in _positions(backlog) if position in records}
         latest_arrivals = [record.appended_at or record.segment.appended_at for record in first_records.values()]
         arrivals.append(min(latest_arrivals, default=now))
-        undated = [position for position, record in first_records.items() if record.appended_at is None]
-        if undated:
-            oldest_positions[index] = min(undated, key=lambda position: records[position].estimated_arrival())
+        undated_positions = [position for position, record in first_records.items() if record.appended_at is None]
+        if undated_positions:
+            oldest_positions[index] = min(undated_positions, key=lambda position: records[position].estimated_arrival())
 
-    to_read = {position: records[position] for position in oldest_positions.values()}
+    records_to_read = {position: records[position] for position in oldest_positions.values()}
     with contextlib.suppress(*_UNREADABLE):
-        fetch_streams((record.reader, [record.slice]) for record in to_read.values())
-    read_arrivals = {position: record.read_arrival() for position, record in to_read.items()}
+        fetch_streams((record.reader, [record.slice]) for record in records_to_read.values())
+    read_arrivals = {position: record.read_arrival() for position, record in records_to_read.items()}
     for index, position in oldest_positions.items():
         arrivals[index] = min(arrivals[index], read_arrivals[position])
     return [max(0, now - arrival) / 1_000_000 for arrival in arrivals]
@@ -100,8 +100,8 @@ def _locate(context: Context, backlogs: Sequence[Backlog]) -> dict[_Position, _R
         for position, topic in topics.items()
     ]
     records = {}
-    for position, (unpinned, _), pinned in zip(topics, ranges, pin_readers(ranges), strict=True):
-        reader = pinned or unpinned
+    for position, (unpinned_reader, _), pinned_reader in zip(topics, ranges, pin_readers(ranges), strict=True):
+        reader = pinned_reader or unpinned_reader
         with contextlib.suppress(*_UNREADABLE):
             record = _record_at(topics[position], reader, position)
             if record is not None:

@@ -95,7 +95,7 @@ def plan(
 ) -> list[SegmentRun]:
     """Returns the next runs to rewrite, in order. Plan again after them.
 
-    Segments whose IDs are in `skip` are left alone. `ended` means that no more will join, so even two are merged.
+    The segments in `skipped_ids` are left alone. `has_ended` means that no more will join, so even two are merged.
     """
     seals: list[Sequence[Segment]] = []
     merges: list[Sequence[Segment]] = []
@@ -178,7 +178,7 @@ def _group_by_size(tier: Sequence[Segment], segment_bytes: int) -> Iterator[tupl
 
 
 def _merged_level(inputs: Sequence[Segment]) -> int:
-    """A file that only absorbs lower levels keeps its own."""
+    """Returns the level of a merge's output. A file that only absorbs lower levels keeps its own."""
     *_, second_level, highest_level = sorted(segment.level for segment in inputs)
     return max(highest_level, second_level + 1)
 

@@ -108,9 +108,9 @@ class Compactor:
             if not merge:
                 skipped_ids.update(segment.uuid for segment in segments if segment.kind == "arrow")
             config = configs[row.topic_id]
-            skip = frozenset(self._skipped_ids | skipped_ids)
+            all_skipped_ids = frozenset(self._skipped_ids | skipped_ids)
             sizes = self._context.storage.counted_bytes(row.topic_id, row.partition, segments)
-            runs = compaction.plan_with_sizes(segments, sizes, config, skip, fewest_files=fewest_files)
+            runs = compaction.plan_with_sizes(segments, sizes, config, all_skipped_ids, fewest_files=fewest_files)
             is_requested = merge and self._stop is None  # rewriting a whole topic would hold up a background run
             if not runs and config.compression and is_requested:
                 plain_segments = [

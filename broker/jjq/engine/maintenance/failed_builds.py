@@ -19,7 +19,7 @@ class _Failure(NamedTuple):
 
 
 class FailedBuilds:
-    """Kept between one process's runs."""
+    """The last failure of each build. A process keeps it between its runs of maintenance."""
 
     def __init__(self) -> None:
         self._failures: dict[Hashable, _Failure] = {}

@@ -30,7 +30,7 @@ _SMALL_BASE_BYTES = 64 << 10  # copies of such a base cost less to store than to
 
 
 class History:
-    """The history's part of one maintenance run."""
+    """Applies `history` during one maintenance run."""
 
     def __init__(
         self,
@@ -60,12 +60,12 @@ class History:
             if config.history_us
         ]
         expired_by_topic: dict[str, list[Expired]] = {}
-        for expired in self._housekeeping.expired(history_limits):
-            expired_by_topic.setdefault(expired.topic_id, []).append(expired)
+        for expired_range in self._housekeeping.expired(history_limits):
+            expired_by_topic.setdefault(expired_range.topic_id, []).append(expired_range)
         floors = self._catalog.history.floors(
             {topic_id: configs[topic_id][1].retention_waits for topic_id in expired_by_topic}
         )
-        return ((configs[topic_id][0], expired, floors) for topic_id, expired in expired_by_topic.items())
+        return ((configs[topic_id][0], ranges, floors) for topic_id, ranges in expired_by_topic.items())
 
     def drop(self, topic: TopicRow, expired: Sequence[Expired], floors: Mapping[tuple[str, int], Floor]) -> None:
         """Moves the bases past the expired segments that the awaited consumers have read."""
@@ -85,16 +85,16 @@ class History:
                     expired_range.end if floor is None else min(expired_range.end, floor.offset),
                 )
             )
-        bases = {base.partition: base for base in self._catalog.snapshots.bases(topic.id)}
+        base_snapshots = {snapshot.partition: snapshot for snapshot in self._catalog.snapshots.bases(topic.id)}
         parts = []
         start_offsets = {}
         for drop_range, (offsets, segments) in zip(
             ranges, self._context.reader(topic.id, topic.name).source.cover(ranges), strict=True
         ):
-            base = bases.get(drop_range.partition)
+            base_snapshot = base_snapshots.get(drop_range.partition)
             end = max((segment.end for segment in segments if segment.end <= drop_range.end), default=offsets.start)
-            if end > offsets.start and (base is None or self._is_worth_moving(base, end, config)):
-                start = offsets.start if base is None else base.start
+            if end > offsets.start and (base_snapshot is None or self._is_worth_moving(base_snapshot, end, config)):
+                start = offsets.start if base_snapshot is None else base_snapshot.start
                 start_offsets[drop_range.partition] = offsets.start
                 parts.append(TablePart(drop_range.partition, start, end, offsets.lineage, ((start, end),)))
             elif end > offsets.start and self._run.stop is None:
@@ -135,10 +135,10 @@ class History:
                 if self._drop_caches(topic):
                     continue
                 _, segments = self._catalog.segments(topic.id, part.partition)
-                earlier_ends = [segment.end for segment in segments if segment.end < end_offset]
-                if not earlier_ends:
+                earlier_end_offsets = [segment.end for segment in segments if segment.end < end_offset]
+                if not earlier_end_offsets:
                     raise
-                end_offset = earlier_ends[len(earlier_ends) // 2]
+                end_offset = earlier_end_offsets[len(earlier_end_offsets) // 2]
             else:
                 start_offset = self._catalog.partition(topic.id, part.partition).start_offset
                 if start_offset != end_offset:
@@ -156,21 +156,21 @@ class History:
         """The bases to pass to `drop_deletes`. A recent one is left out, because its next move drops them too."""
         bases_by_topic: dict[str, list[TableSnapshot]] = {}
         topics_by_id = {topic.id: topic for topic in topics}
-        for base in self._tombstones.update(topics, self._run.now):
-            if not self._is_recent(base, TopicConfig.from_dict(topics_by_id[base.topic_id].config)):
-                bases_by_topic.setdefault(base.topic_id, []).append(base)
-        return [(topics_by_id[topic_id], bases) for topic_id, bases in bases_by_topic.items()]
+        for base_snapshot in self._tombstones.update(topics, self._run.now):
+            if not self._is_recent(base_snapshot, TopicConfig.from_dict(topics_by_id[base_snapshot.topic_id].config)):
+                bases_by_topic.setdefault(base_snapshot.topic_id, []).append(base_snapshot)
+        return [(topics_by_id[topic_id], snapshots) for topic_id, snapshots in bases_by_topic.items()]
 
     def drop_deletes(self, topic: TopicRow, bases: Sequence[TableSnapshot]) -> None:
         """Rewrites those of the bases that have expired deletes, without moving them."""
 
         def commit(new_bases: list[TableSnapshot]) -> None:
-            self._commit_bases(topic, {base.partition: base.end for base in new_bases}, new_bases)
+            self._commit_bases(topic, {snapshot.partition: snapshot.end for snapshot in new_bases}, new_bases)
             self._tombstones.record_tombstone_removal(new_bases)
 
         with contextlib.suppress(BaseReplaced):  # the topic has just been emptied
             due_bases = list(filter(partial(self._tombstones.has_expired, open_topic(self._context, topic)), bases))
-            self._tombstones.record_tombstone_removal([base for base in bases if base not in due_bases])
+            self._tombstones.record_tombstone_removal([snapshot for snapshot in bases if snapshot not in due_bases])
             if parts := [TablePart(b.partition, b.start, b.end, b.lineage, ((b.start, b.end),)) for b in due_bases]:
                 self._build_bases(topic, parts, commit, has_deletes=True)
 
@@ -197,42 +197,46 @@ class History:
             self._snapshots.build(topic, parts, commit, is_base=True, deletes_from=deletes_from)
         self._housekeeping.save_topic(topic)
 
-    def _is_worth_moving(self, base: TableSnapshot, end: int, config: TopicConfig) -> bool:
-        return not self._is_recent(base, config) or end - base.end >= base.rows * TAIL_SHARE
+    def _is_worth_moving(self, snapshot: TableSnapshot, end: int, config: TopicConfig) -> bool:
+        return not self._is_recent(snapshot, config) or end - snapshot.end >= snapshot.rows * TAIL_SHARE
 
-    def _is_recent(self, base: TableSnapshot, config: TopicConfig) -> bool:
+    def _is_recent(self, snapshot: TableSnapshot, config: TopicConfig) -> bool:
         """Whether the base is too new to be rewritten for a small change.
 
         Background maintenance waits for `history_step_us`. A bucket keeps each replaced base for the grace period, so
         a large base there must also be older than half of the default one. A longer one must not prolong the history.
         """
         min_age_us = 0 if self._run.stop is None else config.history_step_us
-        if base.key is not None and base.length > _SMALL_BASE_BYTES:
+        if snapshot.key is not None and snapshot.length > _SMALL_BASE_BYTES:
             min_age_us = max(min_age_us, (cold.GRACE_US if self._run.grace_us is None else self._run.grace_us) // 2)
-        return 0 <= self._run.now() - base.created_at < min_age_us
+        return 0 <= self._run.now() - snapshot.created_at < min_age_us
 
-    def _commit_bases(self, topic: TopicRow, start_offsets: dict[int, int], bases: list[TableSnapshot]) -> None:
+    def _commit_bases(
+        self, topic: TopicRow, start_offsets: dict[int, int], base_snapshots: list[TableSnapshot]
+    ) -> None:
         waits = TopicConfig.from_dict(topic.config).retention_waits
-        references = dict(self._find_object_references(topic, bases))
+        references = dict(self._find_object_references(topic, base_snapshots))
         is_due = partial(retention.has_same_limits, topic)
         due_at = self._snapshots.dropped_due_at()
         snapshots = self._catalog.snapshots
-        dropped_segments = snapshots.add_bases(bases, start_offsets, references, waits, due_at, is_due) or []
+        dropped_segments = snapshots.add_bases(base_snapshots, start_offsets, references, waits, due_at, is_due) or []
         self._report.expired += len(dropped_segments)
         self._report.expired_records += sum(segment.rows for _, segment in dropped_segments if segment.kind != LOST)
         self._report.expired_bytes += sum(segment.length for _, segment in dropped_segments)
 
-    def _find_object_references(self, topic: TopicRow, bases: Sequence[TableSnapshot]) -> Iterator[tuple[str, bool]]:
+    def _find_object_references(
+        self, topic: TopicRow, base_snapshots: Sequence[TableSnapshot]
+    ) -> Iterator[tuple[str, bool]]:
         """Each reference to a large object below the bases' ends, and whether its record is in the base."""
         references = self._catalog.snapshots.references(topic.id)
-        for base in bases:
+        for base_snapshot in base_snapshots:
             if offsets_by_name := {
                 name: offset
                 for name, (partition, offset) in references.items()
-                if partition == base.partition and offset < base.end
+                if partition == base_snapshot.partition and offset < base_snapshot.end
             }:
-                batches = SnapshotFile(self._context, topic.name, base).rows(
-                    [(0, base.end)], pa.schema([]), ("_headers", "_offset")
+                batches = SnapshotFile(self._context, topic.name, base_snapshot).rows(
+                    [(0, base_snapshot.end)], pa.schema([]), ("_headers", "_offset")
                 )
                 offsets = pa.chunked_array([batch.drop_null()["_offset"] for batch in batches], pa.int64())
                 retained_offsets = set(

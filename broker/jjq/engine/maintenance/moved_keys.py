@@ -1,7 +1,8 @@
 """Keeps the deletes that show that an undeclared key is in two partitions.
 
 A snapshot normally has no deletes. If one were dropped while its key has a row in another partition, reads would return
-that row instead of raising KeyMoved. A cache of such a topic therefore keeps all deletes, and a base keeps those.
+that row instead of raising KeyMoved. A cache of such a topic therefore keeps all deletes, and a base keeps those whose
+key has such a row.
 """
 
 from __future__ import annotations
@@ -44,8 +45,12 @@ def _find_keys_with_rows(locator: Locator, keys: pa.ChunkedArray) -> pa.ChunkedA
         return keys
     offsets = locator.topic.offsets()
     start_offsets = table_starts(offsets, locator.context.catalog.snapshots.bases(locator.topic.id))
-    spans = ((bounds, (start_offsets[bounds.partition], bounds.end)) for bounds in offsets)
-    parts = [TablePart(bounds.partition, *span, bounds.lineage, (span,)) for bounds, span in spans if span[0] < span[1]]
+    offset_ranges = ((bounds, (start_offsets[bounds.partition], bounds.end)) for bounds in offsets)
+    parts = [
+        TablePart(bounds.partition, *offset_range, bounds.lineage, (offset_range,))
+        for bounds, offset_range in offset_ranges
+        if offset_range[0] < offset_range[1]
+    ]
     # Arrow hashes all of `keys` again for each batch, so each batch is much larger than `keys`.
     request = TableRead(parts, RAW, ("_key",), skip=True, unfiltered=True, target_bytes=max(8 << 20, 8 * keys.nbytes))
     live_keys = [

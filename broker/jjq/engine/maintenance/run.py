@@ -128,8 +128,8 @@ class Maintenance:
     def run(self, *, thorough: bool = True, seen: dict[tuple[str, int], object] | None = None) -> None:
         """Runs all steps, ordered so that each handles the work that earlier ones create.
 
-        Only a `thorough` run scans storage for leftovers. `seen` keeps partition rows between runs, so that unchanged
-        partitions are not planned again.
+        Only a `thorough` run scans storage for leftovers. `compacted_rows` keeps partition rows between runs, so that
+        unchanged partitions are not planned again.
         """
         topics = self._catalog.topics()
         with self._claim("cleanup", "store") as is_claimed:
@@ -312,8 +312,8 @@ class Maintenance:
         )
 
         def drop(topic: TopicRow) -> None:
-            expired = early_closes.still_expired(self._context, topic, expired_by_topic[topic.id], self._now())
-            if retention.drop(self._catalog, topic, expired, floors, self._garbage.dropped_due_at(), self.report):
+            expiries = early_closes.still_expired(self._context, topic, expired_by_topic[topic.id], self._now())
+            if retention.drop(self._catalog, topic, expiries, floors, self._garbage.dropped_due_at(), self.report):
                 self._housekeeping.save_topic(topic)
 
         count_before = self.report.expired
@@ -337,14 +337,14 @@ class Maintenance:
     # Tables
 
     def _drop_history(self, topics: list[TopicRow]) -> None:
-        for topic, expired, floors in self._history.due(topics):
-            self._run_build_step(self._history.drop, topic, expired, floors)
-        for topic, bases in self._history.expired_deletes(topics):
-            self._run_build_step(self._drop_deletes, topic, bases)
+        for topic, expired_ranges, floors in self._history.due(topics):
+            self._run_build_step(self._history.drop, topic, expired_ranges, floors)
+        for topic, base_snapshots in self._history.expired_deletes(topics):
+            self._run_build_step(self._drop_deletes, topic, base_snapshots)
 
-    def _drop_deletes(self, topic: TopicRow, bases: list[TableSnapshot]) -> None:
-        current_ids = {base.uuid for base in self._catalog.snapshots.bases(topic.id)}
-        self._history.drop_deletes(topic, [base for base in bases if base.uuid in current_ids])
+    def _drop_deletes(self, topic: TopicRow, base_snapshots: list[TableSnapshot]) -> None:
+        current_ids = {snapshot.uuid for snapshot in self._catalog.snapshots.bases(topic.id)}
+        self._history.drop_deletes(topic, [snapshot for snapshot in base_snapshots if snapshot.uuid in current_ids])
 
     def _build_snapshots(self, topics: list[TopicRow], thorough: bool) -> None:
         self._snapshots.drop_unusable(topics, thorough=thorough)

@@ -64,7 +64,10 @@ class MaintenanceScheduler:
 
     @classmethod
     def begun(cls, context: Context) -> MaintenanceScheduler | None:
-        """Returns None if no thread can start, as at interpreter shutdown. Other processes then do the work."""
+        """Starts a scheduler.
+
+        Returns None if no thread can start, as at interpreter shutdown. Other processes then do the work.
+        """
         try:
             return cls(context)
         except RuntimeError as error:
@@ -93,14 +96,14 @@ class MaintenanceScheduler:
 
     def _maintain(self, context: Context) -> None:
         self._run_began_at = time.monotonic()
-        failed = True
+        has_failed = True
         try:
             context.release_deleted()
             context.release_removed_files()
             self.turn(context)
-            failed = self._has_errors
+            has_failed = self._has_errors
         finally:
-            MAINTENANCE.add(count=1, errors=failed)
+            MAINTENANCE.add(count=1, errors=has_failed)
             self._run_began_at = None
 
     def _seal(self, context: Context) -> None:

@@ -39,7 +39,7 @@ _SPACING = 4  # the gap between kept caches may be this many times their distanc
 
 
 class Snapshots:
-    """The snapshots' part of one maintenance run."""
+    """Builds and drops snapshots during one maintenance run."""
 
     def __init__(self, context: Context, housekeeping: Housekeeping, run: MaintenanceRun, garbage: Garbage) -> None:
         self._context = context
@@ -181,10 +181,10 @@ class Snapshots:
         topic = open_topic(self._context, row)
         locator = Locator(self._context, topic, skip=False, with_gaps=True)
         while parts and not self._is_stopped():
-            planned = reading.plan(locator, parts)
+            planned_parts = reading.plan(locator, parts)
             topic.refresh()  # after planning, so that its columns hold every planned record
             try:
-                for snapshots in self._write_in_groups(locator, planned, is_base, deletes_from):
+                for snapshots in self._write_in_groups(locator, planned_parts, is_base, deletes_from):
                     with self._discarding_uncommitted(snapshots):
                         commit(self._context.sink.persist_snapshots(snapshots))
                     parts = parts[len(snapshots) :]
@@ -192,7 +192,7 @@ class Snapshots:
                 locator.recover(error, parts)
 
     def _write_in_groups(
-        self, locator: Locator, planned: reading.Planned, is_base: bool, deletes_from: Mapping[int, int] | None
+        self, locator: Locator, planned_parts: reading.Planned, is_base: bool, deletes_from: Mapping[int, int] | None
     ) -> Iterator[list[TableSnapshot]]:
         """Yields groups of finished files. Each group is uploaded or synced together."""
         topic = locator.topic
@@ -200,19 +200,25 @@ class Snapshots:
         max_bytes = _UPLOAD_BYTES if self._housekeeping.writes_to_bucket else SYNC_BYTES
         keeps_deletes = moved_keys.can_hide(topic)
         winners = reading.winning_records(
-            locator, planned, topic.schema or RAW, STORED_METADATA, for_snapshot=not (keeps_deletes or deletes_from)
+            locator,
+            planned_parts,
+            topic.schema or RAW,
+            STORED_METADATA,
+            for_snapshot=not (keeps_deletes or deletes_from),
         )
         if is_base and not topic.config.sequence_by:
             drop_deletes = (
-                moved_keys.base_filter(locator, planned) if keeps_deletes else partial(latest.without_deletes, topic)
+                moved_keys.base_filter(locator, planned_parts)
+                if keeps_deletes
+                else partial(latest.without_deletes, topic)
             )
-            cutoffs = deletes_from or {plan.part.partition: plan.part.end for plan, _ in planned}
+            cutoffs = deletes_from or {plan.part.partition: plan.part.end for plan, _ in planned_parts}
             winners = (
                 (part, tombstones.drop_before(cutoffs.get(part.partition, 0), rows, drop_deletes))
                 for part, rows in winners
             )
         try:
-            for (plan, tail), (_, batches) in zip(planned, winners, strict=True):
+            for (plan, tail), (_, batches) in zip(planned_parts, winners, strict=True):
                 group.append(
                     write(
                         self._context.storage,

@@ -28,7 +28,7 @@ _KEY = Meta.TOMBSTONES.key()
 class _DeleteAges(NamedTuple):
     """The offsets that divide a base's deletes by age.
 
-    Deletes below `removed` are gone, and those below `expired` may be removed. For the others below `end`, the
+    Deletes below `removed_end` are gone, and those below `expired_end` may be removed. For the others below `end`, the
     retention counts from the time `since`.
     """
 
@@ -65,20 +65,20 @@ class Tombstones:
         }
 
     def update(self, topics: Sequence[TopicRow], now: Callable[[], int]) -> list[TableSnapshot]:
-        """Notes the new bases of all topics, and returns the bases that may have expired deletes."""
+        """Records the new bases of all topics, and returns the bases that may have expired deletes."""
         configs = {topic.id: TopicConfig.from_dict(topic.config) for topic in topics if has_bases(topic.config)}
         if not configs:
             return []
         stored_ages = self._ages
         retentions = {topic_id: config.delete_retention_us for topic_id, config in configs.items()}
-        bases = self._catalog.snapshots.bases() if stored_ages or any(retentions.values()) else []
+        base_snapshots = self._catalog.snapshots.bases() if stored_ages or any(retentions.values()) else []
         self._ages, due_bases, now_us = {}, [], now()
-        for base in bases:
-            key = (base.topic_id, base.partition)
-            retention_us = retentions.get(base.topic_id)
-            if retention_us or (retention_us == 0 and key in stored_ages and stored_ages[key].removed < base.end):
-                ages = self._ages[key] = stored_ages.get(key, _DeleteAges()).at(now_us, retention_us, base)
-                due_bases += [base] if ages.removed < ages.expired else []
+        for snapshot in base_snapshots:
+            key = (snapshot.topic_id, snapshot.partition)
+            retention_us = retentions.get(snapshot.topic_id)
+            if retention_us or (retention_us == 0 and key in stored_ages and stored_ages[key].removed < snapshot.end):
+                ages = self._ages[key] = stored_ages.get(key, _DeleteAges()).at(now_us, retention_us, snapshot)
+                due_bases += [snapshot] if ages.removed < ages.expired else []
         if self._ages != stored_ages:
             self._save(self._ages)
         return due_bases
@@ -90,7 +90,7 @@ class Tombstones:
         return {p: self._ages.get((topic.id, p), _DeleteAges()).expired for p in range(topic.partitions)}
 
     def has_expired(self, topic: Topic, base: TableSnapshot) -> bool:
-        """Reads the part of a base that has expired since `record_tombstone_removal`."""
+        """Whether a base has expired deletes. It reads only the offsets that have expired since the last removal."""
         ages = self._ages[base.topic_id, base.partition]
         for rows in rows_of(topic, base, ages.removed, latest.with_marker(topic, pa.schema([])), ()):
             expired_rows, later_rows = _split_at_offset(rows, ages.expired)
@@ -101,10 +101,12 @@ class Tombstones:
         return False
 
     def record_tombstone_removal(self, bases: Sequence[TableSnapshot]) -> None:
-        removed_ends = {key: self._ages[key].expired for key in ((base.topic_id, base.partition) for base in bases)}
+        removed_end_offsets = {
+            key: self._ages[key].expired for key in ((snapshot.topic_id, snapshot.partition) for snapshot in bases)
+        }
         stored_ages = self._load()  # other processes may have saved during the build
-        for key in removed_ends.keys() & stored_ages.keys():
-            stored_ages[key] = stored_ages[key]._replace(removed=removed_ends[key])
+        for key in removed_end_offsets.keys() & stored_ages.keys():
+            stored_ages[key] = stored_ages[key]._replace(removed=removed_end_offsets[key])
         self._save(stored_ages)
 
     def _save(self, entries: Mapping[tuple[str, int], _DeleteAges]) -> None:

@@ -76,8 +76,8 @@ class EnginePipes:
                 return self._describe_existing(pipe, settings, exist_ok)
         source = find_source(context, settings)
         for pipe in pipes:
-            retries_its_letters = pipe.settings.dead_letter == source.name and pipe.settings.target == settings.target
-            if retries_its_letters and not pipe.rebuild:
+            is_retry = pipe.settings.dead_letter == source.name and pipe.settings.target == settings.target
+            if is_retry and not pipe.rebuild:
                 settings = inherited(context, settings, pipe)
         dead_letter = settings.dead_letter or check_name(f"{name}.dead", "topic")
         is_free = not context.catalog.topic(dead_letter) and dead_letter not in used_by_channels(context)
@@ -103,10 +103,12 @@ class EnginePipes:
         ids = {"id": uuid.uuid4().hex, "source_id": source.id, "target_id": target_id}
         # Retention does not wait for the pipe yet. If it passes the start, `add` raises PipeConflict and we start later.
         while True:
-            starts = {partition: Progress(*position) for partition, position in (positions | resumed_positions).items()}
+            initial_progress = {
+                partition: Progress(*position) for partition, position in (positions | resumed_positions).items()
+            }
             with suppress(PipeConflict):
                 row = ids | {"name": name, "created_at": context.now_us()}
-                if self._catalog.add(row, settings, starts, earliest_offsets):
+                if self._catalog.add(row, settings, initial_progress, earliest_offsets):
                     return self._describe([self._find(name)])[0]
                 return self._describe_existing(self._find(name), settings, exist_ok)
             earliest_offsets = self._catalog.earliest(source.id)
@@ -127,8 +129,8 @@ class EnginePipes:
         ]
         has_records = any(offsets.end > offsets.start for offsets in target.offsets())
         is_empty = not has_records and not target.table_snapshots()
-        starts = parse_for(start, source.partitions)
-        is_earliest = all(starts.get(partition, Edge.EARLIEST) is Edge.EARLIEST for partition in positions)
+        requested_starts = parse_for(start, source.partitions)
+        is_earliest = all(requested_starts.get(partition, Edge.EARLIEST) is Edge.EARLIEST for partition in positions)
         # A deleted pipe between these topics leaves its last progress.
         last_progress = self._catalog.left_at(source.id, row.id)
         may_revive_rows = (
@@ -337,11 +339,11 @@ def _check_starts_after(positions: dict[int, LogPosition], end_offsets: dict[int
     """Raises InvalidArgument, with a start that would work, if any position is before `end_offsets`."""
     start_offsets = {partition: offset for partition, (offset, _) in positions.items()}
     if any(start_offsets[partition] < end for partition, end in end_offsets.items() if partition in start_offsets):
-        safe_starts = {
+        safe_offsets = {
             partition: max(offset, end_offsets.get(partition, 0)) for partition, offset in start_offsets.items()
         }
-        flag_value = ",".join(f"{partition}={offset}" for partition, offset in safe_starts.items())
-        ways = f"pass start={safe_starts}", f"add --start {flag_value}", f'set "start": {json.dumps(safe_starts)}'
+        flag_value = ",".join(f"{partition}={offset}" for partition, offset in safe_offsets.items())
+        ways = f"pass start={safe_offsets}", f"add --start {flag_value}", f'set "start": {json.dumps(safe_offsets)}'
         raise InvalidArgument(problem, hint=Hint(*(f"to continue after them, {way}" for way in ways)))
 
 

@@ -89,8 +89,8 @@ class Comparison:
 
     `progress` is that of the pipe that wrote `old`. The `new` output has reached it, and may be ahead.
 
-    `was_replaced` is true if a correction replaced the table after an earlier pipe had written to it. `retried` is
-    the offset up to which the dead letters had been retried before such a correction. `described` has the columns
+    `was_replaced` is true if a correction replaced the table after an earlier pipe had written to it. `retried_end` is
+    the offset up to which the dead letters had been retried before such a correction. `described_columns` are those
     with a Protobuf field that the old pipe's schema lacked.
     """
 
@@ -106,38 +106,40 @@ class Comparison:
         """Describes everything that replacing the old output would lose or undo."""
         new_names = {name.lower() for name in self.new.columns}
         losses = [f"remove the column {name!r}" for name in self.old.columns if name.lower() not in new_names]
-        letters = self._read_letter_identities(self.old.letters)
+        dead_letters = self._read_letter_identities(self.old.letters)
         if self.old.table is not None and self.new.table is not None and has_source_columns(self.old.table.schema):
-            pending_letters = self._read_letter_identities(self.old.letters, self.retried) if self.retried else letters
-            losses += self._row_losses(self.old.table, self.new.table, pending_letters["origin"].combine_chunks())
-        lost_count = self._count_lost_letters(letters)
+            pending_dead_letters = (
+                self._read_letter_identities(self.old.letters, self.retried) if self.retried else dead_letters
+            )
+            losses += self._row_losses(self.old.table, self.new.table, pending_dead_letters["origin"].combine_chunks())
+        lost_count = self._count_lost_letters(dead_letters)
         if lost_count:
             losses.append(f"remove {counted(lost_count, 'dead letter')} that the source lacks")
         return losses
 
-    def _row_losses(self, old_table: Topic, new_table: Topic, letter_origins: pa.Array) -> Iterator[str]:
+    def _row_losses(self, old_table: Topic, new_table: Topic, rejected_positions: pa.Array) -> Iterator[str]:
         """Describes the rows that the new table removes, brings back or changes.
 
-        `letter_origins` has the origins of the old dead letters, which may become rows.
+        `rejected_positions` has the source positions of the old dead letters, which may become rows.
         """
         change_counts = Counter[str]()
         missing_rows = []
         revived_count = 0
-        duplicate_count = 0  # old rows that share an origin, and so become one
+        duplicate_count = 0  # old rows that share a source position, and so become one
         for old_rows, new_rows in _in_parts(old_table, new_table):
-            origins = _pack_origins(old_rows)
-            new_origins = _pack_origins(new_rows)
-            matches = pc.index_in(origins, new_origins)
+            old_positions = _pack_origins(old_rows)
+            new_positions = _pack_origins(new_rows)
+            matches = pc.index_in(old_positions, new_positions)
             missing_rows.append(old_rows.select([*SOURCE_POSITION, "_key"]).filter(matches.is_null()))
             matched_indices = matches.drop_null()
             duplicate_count += len(matched_indices) - len(pc.unique(matched_indices))
             change_counts += self._count_changed_values(
                 old_rows.filter(matches.is_valid()), new_rows.take(matched_indices)
             )
-            is_expected = pc.or_(pc.is_in(new_origins, origins), self._is_new(new_rows, letter_origins))
+            is_expected = pc.or_(pc.is_in(new_positions, old_positions), self._is_new(new_rows, rejected_positions))
             revived_count += len(new_rows) - _count_true(is_expected)
         lost_count = duplicate_count + self._count_lost_rows(
-            old_table, new_table, pa.concat_tables(missing_rows), letter_origins
+            old_table, new_table, pa.concat_tables(missing_rows), rejected_positions
         )
         if lost_count:
             yield f"remove {counted(lost_count, 'row')}"
@@ -146,12 +148,12 @@ class Comparison:
         for name, count in change_counts.items():
             yield f"change {counted(count, 'value')} of {name!r}"
 
-    def _is_new(self, rows: pa.Table | pa.RecordBatch, letter_origins: pa.Array) -> pa.Array:
+    def _is_new(self, rows: pa.Table | pa.RecordBatch, rejected_positions: pa.Array) -> pa.Array:
         """Whether each row is from a record that the old pipe has rejected or not yet read."""
         partitions = pc.index_in(rows[SOURCE_PARTITION], pa.array(self.progress, pa.int32()))
-        read_ends = pa.array([progress.offset for progress in self.progress.values()], pa.int64())
-        is_unread = pc.greater_equal(rows[SOURCE_OFFSET], read_ends.take(partitions).fill_null(0))
-        was_rejected = pc.is_in(_pack_origins(rows), letter_origins)
+        read_end_offsets = pa.array([progress.offset for progress in self.progress.values()], pa.int64())
+        is_unread = pc.greater_equal(rows[SOURCE_OFFSET], read_end_offsets.take(partitions).fill_null(0))
+        was_rejected = pc.is_in(_pack_origins(rows), rejected_positions)
         return pc.or_(is_unread, was_rejected)
 
     def _may_have_removed_rows(self, old_table: Topic) -> bool:
@@ -169,13 +171,13 @@ class Comparison:
         return self.was_replaced or was_emptied or was_trimmed or written_in_all != written_by_pipe
 
     def _count_lost_rows(
-        self, old_table: Topic, new_table: Topic, missing_rows: pa.Table, letter_origins: pa.Array
+        self, old_table: Topic, new_table: Topic, missing_rows: pa.Table, rejected_positions: pa.Array
     ) -> int:
         """Counts the missing rows, except those that a new record or a new `sequence_by` replaced under their key."""
         if not len(missing_rows) or not new_table.key or old_table.key != new_table.key:
             return len(missing_rows)
         records = stored_rows(self.context, new_table, SOURCE_POSITION, ["_key"])
-        keys = [batch["_key"].filter(self._is_new(batch, letter_origins)) for batch in records]
+        keys = [batch["_key"].filter(self._is_new(batch, rejected_positions)) for batch in records]
         if old_table.config.sequence_by != new_table.config.sequence_by:
             keys += [batch["_key"] for batch in _read_current_rows(new_table, columns=[], metadata=["_key"])]
         return len(missing_rows) - _count_true(pc.is_in(missing_rows["_key"], pa.chunked_array(keys, pa.binary())))
@@ -237,7 +239,7 @@ class Comparison:
     def _count_lost_letters(self, letters: pa.Table) -> int:
         """Counts the old dead letters with a value that are neither dead letters nor rows after the rebuild.
 
-        The timestamp tells a letter from a later record that reuses its offset.
+        The timestamp tells a dead letter from a later record that reuses its offset.
         """
         if self.old.letters is None:
             return 0
@@ -251,8 +253,8 @@ class Comparison:
         survivors = survivors.filter(pc.is_in(survivors["origin"], letters["origin"]))
         times = survivors["time"].take(pc.index_in(letters["origin"], survivors["origin"]))
         has_times = self.old.letters.config.timestamps == "producer"
-        is_kept = pc.equal(times, letters["time"]) if has_times else times.is_valid()
-        return len(letters) - _count_true(is_kept)
+        has_survived = pc.equal(times, letters["time"]) if has_times else times.is_valid()
+        return len(letters) - _count_true(has_survived)
 
 
 def _read_current_rows(topic: Topic, **options: Any) -> pa.RecordBatchReader:
@@ -283,7 +285,7 @@ def _pack_origins(rows: pa.Table | pa.RecordBatch) -> pa.Array:
 
 
 def _identities(batches: Iterable[pa.RecordBatch]) -> pa.Table:
-    """Returns each record's origin and timestamp, and whether its first column has a value."""
+    """Returns each record's source position and timestamp, and whether its first column has a value."""
     schema = pa.schema({"origin": pa.int64(), "time": pa.int64(), "has_value": pa.bool_()})
     identities = []
     for batch in batches:
@@ -293,7 +295,7 @@ def _identities(batches: Iterable[pa.RecordBatch]) -> pa.Table:
 
 
 def _in_parts(*topics: Topic) -> Iterator[list[pa.Table]]:
-    """Reads each table once, and yields parts of them that fit in memory. Rows of one origin are in the same part."""
+    """Reads each table once, and yields chunks that fit in memory. Rows with one source position share a chunk."""
     spills = []
     schemas = []
     for topic in topics:
@@ -302,8 +304,8 @@ def _in_parts(*topics: Topic) -> Iterator[list[pa.Table]]:
             schemas.append(batches.schema)
             for batch in batches:
                 spills[-1].add(batch)
-    for part in Spill.parts(*spills):
-        yield list(map(pa.Table.from_batches, part, schemas))
+    for chunk in Spill.parts(*spills):
+        yield list(map(pa.Table.from_batches, chunk, schemas))
 
 
 def _keeps_rescued(old_row: dict[str, Any], new_row: dict[str, Any], has_new_fields: bool) -> bool:

@@ -16,8 +16,8 @@ from jjq.debezium.events import CREATE, TOMBSTONE, TRUNCATE, Event, Key, key_of
 from jjq.decoding.names import SOURCE
 from jjq.errors import SchemaMismatch
 
-LOST = "lost"  # a pipe's note with the `Losses` of its source
-# By source partition: the offset at which the pipe continued after its last loss, and the target's ends at that time.
+LOST = "lost"  # the key of the `SourceLosses` in a pipe's stored state
+# By source partition: the offset at which the pipe continued after its last loss, and the target's end offsets then.
 Losses = Mapping[str, tuple[int, Sequence[int]]]
 
 
@@ -31,8 +31,8 @@ def after_gaps(
 ) -> Iterator[Event]:
     """Yields the deletes, and the updates with a placeholder, whose row has missed its last change.
 
-    `rejected` has the key digests of the batch's other records by index, and `earlier` the source partition and offset
-    of each key's last gap before the batch.
+    `rejected_digests` has the key digests of the batch's other records by index. `earlier_gaps` has the source
+    partition and offset of each key's last gap before the batch.
     """
     events_by_index = {event.index: event for event in events if event.op != TRUNCATE}
     is_behind = dict[str, bool]()  # by key digest, whether the row has missed its last change within this batch
@@ -87,7 +87,7 @@ def mark_after_losses(events: Sequence[Event], losses: Mapping[str, Losses], tar
         keys = [{name: row[name] for name in names} for row in needed_keys]
         stored_rows = target.get_many(keys, metadata=["_partition", "_offset"]).to_pylist()
     rows = {key_of(row, names): row for row in stored_rows}
-    for event, (offset, target_ends) in affected_events:
+    for event, (offset, target_end_offsets) in affected_events:
         old_key = key_of(event.old_key or event.moved_from or event.row, names)
         if old_key in is_current:
             is_stale = not is_current[old_key]
@@ -98,7 +98,7 @@ def mark_after_losses(events: Sequence[Event], losses: Mapping[str, Losses], tar
             # an old row late.
             row = rows[old_key]
             _, source_partition, source_offset = map(row.get, SOURCE.names)
-            was_stored_before_loss = bool(target_ends) and row["_offset"] < target_ends[row["_partition"]]
+            was_stored_before_loss = bool(target_end_offsets) and row["_offset"] < target_end_offsets[row["_partition"]]
             was_sent_before_loss = source_partition == event.partition and (source_offset or 0) < offset
             is_stale = was_stored_before_loss or was_sent_before_loss
         if is_stale and (event.unchanged or event.is_delete):

@@ -44,7 +44,7 @@ _AFTER_LETTER = (
     "an unchanged value may be that of an earlier dead letter of this key; first retry the dead letters with a pipe "
     "from their topic, or set on_error to dead_letter and take a new snapshot"
 )
-_LetterPositions = Mapping[bytes | None, tuple[int, int]]  # see `DeadLetterKeys.latest`
+_LetterPositions = Mapping[bytes | None, tuple[int, int]]  # see `DeadLetterKeys.latest_positions`
 
 
 class Blocked(Exception):
@@ -95,11 +95,11 @@ class Mirror:
         letters: Callable[[], _LetterPositions],
         losses: Mapping[str, gaps.Losses],
     ) -> Mirrored:
-        """Turns change events into rows and deletes. Raises Blocked at an event that would make the table wrong.
+        """Turns change events into rows and deletes. Raises BlockingEvent if one would make the table wrong.
 
-        `records` have the `SOURCE` columns, and are ordered if their topic has one partition. `refused` has the reasons
-        for those that are rejected already, by index. `state` is from the previous batch. `letters` and `losses` show
-        which rows may have missed a change; see `gaps`.
+        `records` have the `SOURCE` columns, and are ordered if their topic has one partition. `earlier_rejections` has
+        the reasons for those that are rejected already, by index. `state` is from the previous batch.
+        `read_dead_letter_positions` and `losses` show which rows may have missed a change; see `gaps`.
         """
         if self._decoder is None or self._declared_columns != declared:
             self._decoder = RecordDecoder(self._settings, declared, changes.key_schema(target), self._avro)
@@ -185,7 +185,7 @@ class Mirror:
         rejections: dict[int, str],
         target: Topic | None,
         skipped_positions: dict[str, list[int]],
-        letters: Callable[[], _LetterPositions],
+        read_dead_letter_positions: Callable[[], _LetterPositions],
     ) -> dict[str, list[int]]:
         """Finds the events whose stored row has missed a change. Adds such updates to `rejections`, and marks deletes.
 
@@ -205,7 +205,7 @@ class Mirror:
 
         if any(event.unchanged or event.is_delete for event in events):
             gap_positions = list(skipped_positions.items())
-            gap_positions += [(digest(key), list(position)) for key, position in letters().items()]
+            gap_positions += [(digest(key), list(position)) for key, position in read_dead_letter_positions().items()]
             if gap_positions or rejections:
                 last_gaps = dict(sorted(gap_positions))  # keeps the highest position of each key
                 for event in gaps.after_gaps(events, rejected_keys(), last_gaps, target):
@@ -222,7 +222,7 @@ class Mirror:
     def _decode_events(
         self, decoder: RecordDecoder, records: pa.RecordBatch, rejections: dict[int, str]
     ) -> Iterator[Event]:
-        """Yields the event of each record that is not `rejections`, and adds to that the records that do not decode."""
+        """Yields the event of each record that is not in `rejections`, and adds to that those that do not decode."""
         ids = records["_headers"] if self._avro else None
         columns = [framed(records["_key"], ids, KEY_HEADER), framed(records["value"], ids, VALUE_HEADER)]
         columns += records.select(SOURCE.names).columns
@@ -344,7 +344,7 @@ def _columns_as_state(table_columns: Mapping[str, Columns]) -> dict[str, Any]:
 
 
 def _last_columns(
-    state: Mapping[str, Any], events: Sequence[Event], stored_table: Topic | None, declared: pa.Schema
+    state: Mapping[str, Any], events: Sequence[Event], stored_table: Topic | None, declared_schema: pa.Schema
 ) -> dict[str, Columns]:
     """Returns the columns that each source table had before this batch.
 
@@ -362,7 +362,9 @@ def _last_columns(
         sent_names = event.sent_columns
         stored_names = sent_names if stored_table is None else pa.schema(stored_table.schema).names
         other_names = [
-            name for name in stored_names if name not in (*sent_names, *declared.names, *_OWN_COLUMNS, SOFT_DELETE)
+            name
+            for name in stored_names
+            if name not in (*sent_names, *declared_schema.names, *_OWN_COLUMNS, SOFT_DELETE)
         ]
         still_sent = [name for name in sent_names if name in stored_names]
         table_columns[event.table] = Columns([*still_sent, *other_names])
@@ -408,7 +410,7 @@ def _build_rows(
     schema: pa.Schema,
     events: Sequence[Event],
     records: pa.RecordBatch,
-    rescued: Mapping[int, str] | None,
+    rescued_values: Mapping[int, str] | None,
     alterations: Alterations,
 ) -> Decoded:
     """Builds the rows to commit: stored rows that an altered source table corrects, and then one for each event."""
@@ -427,8 +429,10 @@ def _build_rows(
         table = changes.table_of(layout, run)
         for name in SOURCE.names:
             table = table.append_column(name, sources[name])
-        if rescued is not None:
-            table = table.append_column(RESCUED, pa.array([rescued.get(event.index) for event in run], RESCUED.type))
+        if rescued_values is not None:
+            table = table.append_column(
+                RESCUED, pa.array([rescued_values.get(event.index) for event in run], RESCUED.type)
+            )
         tables.append(table)
         event_headers = pa.array(map(headers_of, run), HEADERS)
         headers.append(_concat_row_lists(event_headers, sources["_headers"]))

@@ -28,7 +28,7 @@ class SourceBatch(NamedTuple):
     ends: Mapping[int, LogPosition]
 
     def first(self, count: int) -> SourceBatch:
-        """Returns a batch of the first `count` records, whose ends leave the others to a later batch."""
+        """Returns a batch of the first `count` records, whose end positions leave the others to a later batch."""
         if count >= len(self.records):
             return self
         later_records = self.records.slice(count)
@@ -44,8 +44,8 @@ class SourceBatch(NamedTuple):
 def merged(batch: SourceBatch, unfinished: Collection[int], earlier_ends: Mapping[int, int] | None) -> SourceBatch:
     """Merges the partitions by timestamp, keeping the order of each, as far as no unread record can belong in between.
 
-    Each partition's records are adjacent. The `unfinished` partitions have more. If the partitions' ends were not all
-    read at one moment, `earlier_ends` has those of a previous pass: a record that arrived since may be newer than one
+    Each partition's records are adjacent. The `unfinished_partitions` have more. If the end offsets were not all read
+    at one moment, `earlier_end_offsets` has those of a previous pass: a record that arrived since may be newer than one
     that the second pass has missed.
     """
     records = batch.records
@@ -67,12 +67,12 @@ def merged(batch: SourceBatch, unfinished: Collection[int], earlier_ends: Mappin
         records = records.take(order)
     if unfinished:
         # End the batch where the first unfinished partition runs out, since its next record could follow at once.
-        last_usable = []
+        last_usable_indices = []
         for partition in unfinished:
             start, end = index_ranges[partition]
-            held_back = (end - start) // _LOOKAHEAD
-            last_usable.append(end - 1 - held_back)
-        is_last_usable = pc.is_in(order, pa.array(last_usable, order.type))
+            lookahead_count = (end - start) // _LOOKAHEAD
+            last_usable_indices.append(end - 1 - lookahead_count)
+        is_last_usable = pc.is_in(order, pa.array(last_usable_indices, order.type))
         count = pc.index(is_last_usable, True).as_py() + 1
     if earlier_ends is not None:
         # Go no further than the last record that already existed at the previous pass.
@@ -107,16 +107,16 @@ def _make_monotonic(times: pa.Array) -> pa.Array:
 
 def _longest_rising(values: list[int]) -> list[int]:
     """The indices of a longest subsequence that never falls."""
-    lowest_ends: list[int] = []  # item n is the lowest value that ends a subsequence of n + 1 values
+    lowest_last_values: list[int] = []  # item n is the lowest value that ends a subsequence of n + 1 values
     lengths = []  # for each value, the length of the longest subsequence that it can extend
     for value in values:
-        length = bisect.bisect_right(lowest_ends, value)
+        length = bisect.bisect_right(lowest_last_values, value)
         lengths.append(length)
-        lowest_ends[length : length + 1] = [value]  # replaces the item, or appends it
+        lowest_last_values[length : length + 1] = [value]  # replaces the item, or appends it
     # Walk backwards, taking one value for each length.
     indices: list[int] = []
     for index in reversed(range(len(values))):
-        if lengths[index] == len(lowest_ends) - 1 - len(indices):
+        if lengths[index] == len(lowest_last_values) - 1 - len(indices):
             indices.append(index)
     return indices[::-1]
 

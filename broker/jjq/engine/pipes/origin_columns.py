@@ -1,4 +1,4 @@
-"""The names of the `SOURCE` columns, which hold a row's origin: the record that a pipe decoded it from."""
+"""The names of the `SOURCE` columns, which identify the record from which a pipe decoded a row."""
 
 from __future__ import annotations
 

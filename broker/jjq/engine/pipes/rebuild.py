@@ -74,7 +74,7 @@ def begin(context: Context, pipe: PipeRow, changes: dict[str, Any], accept_loss:
         _check_not_corrected(context, pipe)
         _check_only_writer(context, pipe.name, pipe.settings)
     draft_settings = {} if context.catalog.topic(dead_letter) else targets.dead_letter_settings(source.row)
-    letter_draft = swap.draft(
+    dead_letter_draft = swap.draft(
         context,
         dead_letter,
         mode="overwrite",
@@ -88,23 +88,23 @@ def begin(context: Context, pipe: PipeRow, changes: dict[str, Any], accept_loss:
         # Retention does not wait for the rebuild yet. If it passes the start, `add` raises PipeConflict.
         while True:
             earliest_offsets = catalog.earliest(source.id)
-            starts = {
+            initial_progress = {
                 partition: Progress(*position) for partition, position in start_positions(source, "earliest").items()
             }
             if not accept_loss:
                 first_offsets = earliest_offsets
                 if settings.key:  # the source's bases, with the last record of each key, are enough for such a table
-                    first_offsets = {partition: progress.offset for partition, progress in starts.items()}
+                    first_offsets = {partition: progress.offset for partition, progress in initial_progress.items()}
                 _check_source(context, pipe, source, first_offsets)
             with contextlib.suppress(PipeConflict):
-                rebuild = Rebuild(pipe.id, letter_draft.id, accept_loss)
+                rebuild = Rebuild(pipe.id, dead_letter_draft.id, accept_loss)
                 if catalog.add(
-                    row | {"created_at": context.now_us()}, settings, starts, earliest_offsets, rebuild, notes
+                    row | {"created_at": context.now_us()}, settings, initial_progress, earliest_offsets, rebuild, notes
                 ):
                     return
                 raise in_progress(pipe.name)
     except (DataLoss, InvalidArgument, TopicDeleted):
-        _discard_draft(context, letter_draft.id)
+        _discard_draft(context, dead_letter_draft.id)
         raise
 
 
@@ -139,30 +139,32 @@ def _new_settings(context: Context, pipe: PipeRow, changes: dict[str, Any]) -> P
     return targets.changed(settings, changes)
 
 
-def _check_source(context: Context, pipe: PipeRow, source: Topic, starts: dict[int, int]) -> None:
-    """Raises DataLoss if the source lacks records that it once had. `starts` has its first readable offsets."""
+def _check_source(context: Context, pipe: PipeRow, source: Topic, start_offsets: dict[int, int]) -> None:
+    """Raises DataLoss if the source lacks records that it once had. `start_offsets` are its first readable offsets."""
     initial_offsets = dict(enumerate(numbered_from(source.row)))
     # A partition that still starts at the first offset that it ever had has lost nothing.
-    starts = {partition: 0 if start == initial_offsets.get(partition) else start for partition, start in starts.items()}
+    start_offsets = {
+        partition: 0 if start == initial_offsets.get(partition) else start for partition, start in start_offsets.items()
+    }
     if source.id != pipe.source_id:
         problem = "was deleted and created again, so it lacks the earlier records"
-    elif any(starts.values()) and source.row.earlier_ids:
-        problem = f"has had {sum(starts.values()):,} records removed"
-    elif any(starts.values()):
-        problem = f"no longer has its first {sum(starts.values()):,} records"
+    elif any(start_offsets.values()) and source.row.earlier_ids:
+        problem = f"has had {sum(start_offsets.values()):,} records removed"
+    elif any(start_offsets.values()):
+        problem = f"no longer has its first {sum(start_offsets.values()):,} records"
     elif LOST in pipe.notes or _has_moved_back(context, pipe, source):
         problem = "has lost records in a power cut, failover or repair"
     else:
         return
-    partition = max(starts, key=starts.__getitem__)
+    partition = max(start_offsets, key=start_offsets.__getitem__)
     raise DataLoss(
         f"the source {source.name!r} {problem}, whose rows a rebuild would remove",
         hint=_ACCEPT_LOSS_HINT,
         topic=source.name,
         partition=partition,
         asked=0,
-        earliest=starts[partition],
-        lost=sum(starts.values()),
+        earliest=start_offsets[partition],
+        lost=sum(start_offsets.values()),
     )
 
 
@@ -223,12 +225,14 @@ def _check_only_writer(context: Context, name: str, settings: PipeSettings) -> N
         topic = open_topic(context, row)
         if row.schema is None:
             batches = stored_rows(context, topic, [], ["_partition", "_headers"])
-            origins = (targets.with_source_columns(batch, "")[SOURCE_TOPIC] for batch in batches)
+            source_topic_columns = (targets.with_source_columns(batch, "")[SOURCE_TOPIC] for batch in batches)
         elif has_source_columns(row.schema):
-            origins = (batch[SOURCE_TOPIC] for batch in stored_rows(context, topic, [SOURCE_TOPIC]))
+            source_topic_columns = (batch[SOURCE_TOPIC] for batch in stored_rows(context, topic, [SOURCE_TOPIC]))
         else:
-            origins = (pa.nulls(len(batch), pa.string()) for batch in stored_rows(context, topic, []))
-        foreign_count = sum(len(column) - pc.equal(column, settings.source).true_count for column in origins)
+            source_topic_columns = (pa.nulls(len(batch), pa.string()) for batch in stored_rows(context, topic, []))
+        foreign_count = sum(
+            len(column) - pc.equal(column, settings.source).true_count for column in source_topic_columns
+        )
         if not (foreign_count or settings.mirrors):  # one of Debezium's events can give several records
             foreign_count = updated_rows(context, topic)
         if foreign_count:
@@ -259,16 +263,16 @@ def were_skipped(context: Context, hidden_pipe: PipeRow, records: pa.RecordBatch
         return [tuple(row.values()) for row in matching_rows.to_pylist()]
 
     dead_letters = set[tuple[Any, ...]]()
-    retried_origins = set[tuple[Any, ...]]()
+    retried_positions = set[tuple[Any, ...]]()
     for batch in stored_rows(context, open_topic(context, dead_letter_row), ["value"], ["_partition", "_headers"]):
         dead_letters.update(rows_at_same_offsets(targets.with_source_columns(batch, ""), identity))
     if dead_letters and target is not None and has_source_columns(target.schema):
         for batch in stored_rows(context, open_topic(context, target), SOURCE.names):
-            retried_origins.update(rows_at_same_offsets(batch, SOURCE.names))
+            retried_positions.update(rows_at_same_offsets(batch, SOURCE.names))
     was_skipped = []
     for record in rows_at_same_offsets(records, identity):
-        origin = record[:-1]  # without the value
-        was_skipped.append(record in dead_letters and origin not in retried_origins)
+        source_position = record[:-1]  # without the value
+        was_skipped.append(record in dead_letters and source_position not in retried_positions)
     return was_skipped
 
 
@@ -312,39 +316,39 @@ def finish(context: Context, hidden_pipe: PipeRow) -> None:
     assert rebuild is not None
     if hidden_pipe.target_id is None and context.catalog.topic(settings.target):
         raise InvalidArgument("no record of the source became a row, so the present table is kept")
-    letter_draft = open_topic(context, context.topic_row(rebuild.dead_id))
+    dead_letter_draft = open_topic(context, context.topic_row(rebuild.dead_id))
     drafts = []
     if hidden_pipe.target_id:
         drafts.append(context.topic_row(hidden_pipe.target_id))
     # Beside a table, an empty draft of dead letters is swapped in only to replace an existing topic.
-    swaps_letters = (
+    swaps_dead_letters = (
         not drafts
         or context.catalog.topic(str(settings.dead_letter))
-        or any(offsets.end for offsets in letter_draft.offsets())
+        or any(offsets.end for offsets in dead_letter_draft.offsets())
     )
-    if swaps_letters:
-        drafts.append(letter_draft.row)
+    if swaps_dead_letters:
+        drafts.append(dead_letter_draft.row)
     if not all(is_hidden(draft.name) for draft in drafts):
         raise PipeConflict  # another process has finished the rebuild
-    hand_over = _compare_outputs(context, hidden_pipe, letter_draft)
+    hand_over = _compare_outputs(context, hidden_pipe, dead_letter_draft)
     for gap in _GAPS:
         try:
             with contextlib.ExitStack() as copies:
                 final_drafts = {row.id: _move_past_used_offsets(context, row, gap, copies) for row in drafts}
                 table_id = final_drafts[hidden_pipe.target_id].id if hidden_pipe.target_id else None
-                also = functools.partial(hand_over, table_id)
+                in_same_transaction = functools.partial(hand_over, table_id)
                 swap.swap(
                     context,
                     [*final_drafts.values()],
                     pipes=[rebuild.pipe_id, hidden_pipe.id],
                     check_unchanged=False,
-                    also=also,
+                    also=in_same_transaction,
                 )
             break
         except CommitConflict as error:
             if not may_copy_again(error) or gap == _GAPS[-1]:
                 raise
-    for topic_id in {letter_draft.id, *(row.id for row in drafts)}:
+    for topic_id in {dead_letter_draft.id, *(row.id for row in drafts)}:
         _discard_draft(context, topic_id)
 
 
@@ -386,7 +390,7 @@ def _move_past_used_offsets(context: Context, draft: TopicRow, gap: int, cleanup
 
 
 def _compare_outputs(
-    context: Context, hidden_pipe: PipeRow, letter_draft: Topic
+    context: Context, hidden_pipe: PipeRow, dead_letter_draft: Topic
 ) -> Callable[[str | None, Statements], None]:
     """Compares the drafts with the present topics, and raises InvalidArgument if the swap would lose something.
 
@@ -415,25 +419,29 @@ def _compare_outputs(
     end_offsets = {offsets.partition: offsets.end for offsets in source.offsets()}
     # The rebuild cannot reach a position in a deleted source, or one beyond the end after a loss.
     has_new_source = pipe.source_id != hidden_pipe.source_id
-    unreachable = {
+    unreachable_partitions = {
         partition
         for partition, position in old_progress.items()
         if has_new_source or position.offset > end_offsets[partition]
     }
-    check_reached(context.catalog.driver, hidden_pipe, unreachable)
+    check_reached(context.catalog.driver, hidden_pipe, unreachable_partitions)
     table = None if hidden_pipe.target_id is None else open_topic(context, context.topic_row(hidden_pipe.target_id))
-    old = PipeOutput(pipe.settings, *present_topics)
-    new = PipeOutput(settings, table, letter_draft)
-    report = {"before": old.summary(), "after": new.summary()}
+    old_output = PipeOutput(pipe.settings, *present_topics)
+    new_output = PipeOutput(settings, table, dead_letter_draft)
+    report = {"before": old_output.summary(), "after": new_output.summary()}
     # A rebuild also leaves inherited positions, but the pipe has then written all of its table.
-    was_replaced = "rebuilt" not in pipe.notes and bool(old.table and catalog.inherited(pipe.source_id, old.table.id))
-    retries = catalog.inherited(old.letters.id, old.table.id) if old.letters and old.table else {}
+    was_replaced = "rebuilt" not in pipe.notes and bool(
+        old_output.table and catalog.inherited(pipe.source_id, old_output.table.id)
+    )
+    retries = (
+        catalog.inherited(old_output.letters.id, old_output.table.id) if old_output.letters and old_output.table else {}
+    )
     retried_end = retries.get(0, Progress()).offset
     described_columns = _newly_described_columns(pipe, hidden_pipe)
     comparison = Comparison(
         context,
-        old,
-        new,
+        old_output,
+        new_output,
         progress=old_progress,
         was_replaced=was_replaced,
         retried=retried_end,
@@ -451,7 +459,7 @@ def _compare_outputs(
     def hand_over(target_id: str | None, tx: Statements) -> None:
         if not rebuild.accepts_loss and [_locked_fingerprint(tx, name) for name in names] != fingerprints:
             raise PipeConflict
-        check_reached(tx, hidden_pipe, unreachable)
+        check_reached(tx, hidden_pipe, unreachable_partitions)
         take_over(tx, hidden_pipe, progress.get(hidden_pipe.id, {}), target_id, report)
 
     if not rebuild.accepts_loss:

@@ -38,16 +38,16 @@ def without_superseded(
     is_retry = is_retry.take(decoded.indices)  # now by row instead of by record
     if not is_retry.true_count:
         return decoded
-    letters = records.select([*SOURCE.names, "_timestamp"]).take(decoded.indices)
+    dead_letters = records.select([*SOURCE.names, "_timestamp"]).take(decoded.indices)
     if not target.key:
-        keep = pc.or_(pc.invert(is_retry), _mask_new_letters(context, target, letters))
+        keep = pc.or_(pc.invert(is_retry), _mask_new_letters(context, target, dead_letters))
         return decoded.only(keep, reason=None)
     if not has_source_columns(target.schema):
         return decoded
     sequence = target.config.sequence_by
     compared_columns = [name for name in (DELETED, sequence) if name and name not in SOURCE.names]
     for name in compared_columns:
-        letters = letters.append_column(name, decoded.columns[decoded.schema.names.index(name)])
+        dead_letters = dead_letters.append_column(name, decoded.columns[decoded.schema.names.index(name)])
     keys, _ = KeyFormat(decoded.schema, target.key).apply(decoded.columns)
     changes: dict[bytes, list[dict[str, Any]]] = {}  # the target's records with the keys of this batch
     for batch in stored_rows(context, target, [*SOURCE.names, *compared_columns], ["_key", "_timestamp"]):
@@ -56,17 +56,19 @@ def without_superseded(
     horizon = _history_start(target)
     is_current = []  # no stored change supersedes the row
     is_known = []  # no delete that the target has forgotten can supersede it
-    for key, letter, is_retried in zip(keys.to_pylist(), with_microseconds(letters), is_retry.to_pylist(), strict=True):
-        is_delete = letter[DELETED]
+    for key, dead_letter, is_retried in zip(
+        keys.to_pylist(), with_microseconds(dead_letters), is_retry.to_pylist(), strict=True
+    ):
+        is_delete = dead_letter[DELETED]
         rivals = (
             change
             for change in changes.get(key, ())
-            if is_delete or change[DELETED] or not sequence or change[sequence] == letter[sequence]
+            if is_delete or change[DELETED] or not sequence or change[sequence] == dead_letter[sequence]
         )
-        is_superseded = is_retried and any(_supersedes(rival, letter) for rival in rivals)
+        is_superseded = is_retried and any(_supersedes(rival, dead_letter) for rival in rivals)
         is_current.append(not is_superseded)
         adds_row = is_retried and not is_delete and key not in changes
-        may_revive = adds_row and horizon is not None and letter["_timestamp"] <= horizon
+        may_revive = adds_row and horizon is not None and dead_letter["_timestamp"] <= horizon
         is_known.append(not may_revive)
     decoded = decoded.only(pa.array(is_current), reason=None)
     remaining_are_known = pa.array(itertools.compress(is_known, is_current), pa.bool_())
@@ -74,7 +76,7 @@ def without_superseded(
 
 
 def _mask_new_letters(context: Context, target: Topic, letters: pa.RecordBatch) -> pa.Array:
-    """Marks the dead letters that are neither in the target nor earlier in this batch, by origin and timestamp."""
+    """Marks the dead letters that are neither in the target nor earlier in this batch, by source position and time."""
     seen_identities = set[tuple[Any, ...]]()
     is_new = []
     if has_source_columns(target.schema):
@@ -83,19 +85,19 @@ def _mask_new_letters(context: Context, target: Topic, letters: pa.RecordBatch) 
                 pc.is_in(batch[SOURCE_OFFSET], letters[SOURCE_OFFSET])
             )
             seen_identities.update(tuple(row.values()) for row in with_microseconds(candidates))
-    for letter in with_microseconds(letters):
-        identity = tuple(letter.values())
+    for dead_letter in with_microseconds(letters):
+        identity = tuple(dead_letter.values())
         is_new.append(identity not in seen_identities)
         seen_identities.add(identity)
     return pa.array(is_new, pa.bool_())
 
 
-def _supersedes(change: dict[str, Any], letter: dict[str, Any]) -> bool:
-    """Returns whether a stored change supersedes a letter: by offset in one source partition, and otherwise by time."""
+def _supersedes(change: dict[str, Any], dead_letter: dict[str, Any]) -> bool:
+    """Whether a stored change supersedes a dead letter: by offset in one source partition, and otherwise by time."""
     topic, partition, offset = SOURCE.names
-    if (change[topic], change[partition]) == (letter[topic], letter[partition]):
-        return bool((change[offset] or 0) >= letter[offset])
-    return bool(change["_timestamp"] > letter["_timestamp"])
+    if (change[topic], change[partition]) == (dead_letter[topic], dead_letter[partition]):
+        return bool((change[offset] or 0) >= dead_letter[offset])
+    return bool(change["_timestamp"] > dead_letter["_timestamp"])
 
 
 def _history_start(target: Topic) -> int | None:
@@ -116,16 +118,18 @@ class DeadLetterKeys:
         return framed(records["_key"], records["_headers"] if self._with_ids else None, KEY_HEADER)
 
     def latest(self, topic: Topic) -> Mapping[bytes | None, tuple[int, int]]:
-        """Reads the letters since the last call, and returns the source partition and offset of each key's last one."""
+        """Reads the new dead letters, and returns the source partition and offset of each key's last one."""
         offsets = topic.offsets()
-        start = {}
+        start_offsets = {}
         for bounds in offsets:
             read_until = self._end_offsets.get((topic.id, bounds.partition), 0)
-            start[bounds.partition] = min(max(bounds.start, read_until), bounds.end)
-        for batch in topic._fixed().read(start, columns=[], metadata=["_key", "_partition", "_offset", "_headers"]):
+            start_offsets[bounds.partition] = min(max(bounds.start, read_until), bounds.end)
+        for batch in topic._fixed().read(
+            start_offsets, columns=[], metadata=["_key", "_partition", "_offset", "_headers"]
+        ):
             keys = self._keys_of(batch).to_pylist()
-            origins = with_source_columns(batch, "")
-            positions = zip(origins[SOURCE_PARTITION].to_pylist(), origins[SOURCE_OFFSET].to_pylist(), strict=True)
+            sources = with_source_columns(batch, "")
+            positions = zip(sources[SOURCE_PARTITION].to_pylist(), sources[SOURCE_OFFSET].to_pylist(), strict=True)
             self._keys.update(zip(keys, positions, strict=True))
         self._end_offsets = {(topic.id, bounds.partition): bounds.end for bounds in offsets}
         return self._keys
@@ -135,7 +139,7 @@ class DeadLetterKeys:
     ) -> dict[int, str]:
         """Returns the deletes that must become dead letters too, by index, each with its reason.
 
-        An `unused` delete leaves no trace in the table, so retrying an earlier letter of its key would revive the row.
+        An unused delete leaves no trace in the table, so retrying its key's earlier dead letter would revive the row.
         """
         reasons = {}
         rejected_keys = set()
@@ -146,8 +150,8 @@ class DeadLetterKeys:
             if index in rejected:
                 rejected_keys.add(key)
                 continue
-            has_letter = key in rejected_keys or key in stored_keys
-            has_keyless_letter = None in rejected_keys or None in stored_keys  # which could be for any row
-            if has_letter or has_keyless_letter:
+            has_dead_letter = key in rejected_keys or key in stored_keys
+            has_keyless_dead_letter = None in rejected_keys or None in stored_keys  # which could be for any row
+            if has_dead_letter or has_keyless_dead_letter:
                 reasons[index] = _FOLLOWS
         return reasons

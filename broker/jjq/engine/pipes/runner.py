@@ -76,7 +76,7 @@ class _Active:
 class Runner:
     """Runs the pipes that `owns` selects. Others may run them too, since only one commit can succeed.
 
-    A `patient` runner waits for a schema registry instead of turning to other pipes.
+    With `waits_for_registry`, it waits for a schema registry instead of turning to other pipes.
     """
 
     def __init__(self, context: Context, owns: Callable[[PipeRow], bool], *, patient: bool = False) -> None:
@@ -91,7 +91,7 @@ class Runner:
         self._is_stale = False  # whether the next refresh must reload the workers' progress
         self._stopping = threading.Event()
         self._read: WaitingRead | None = None
-        # Keeps the sources followed between reads, and while a pipe rests.
+        # Keeps the sources in the tail cache between reads, and while a pipe rests.
         self._sources = context.listen(lambda: [active_pipe.source for active_pipe in self._active.values()])
 
     def catch_up(self) -> None:
@@ -211,7 +211,7 @@ class Runner:
             reads = iter(self._read.parts(requests, _READ_BYTES))
         for active_pipe in due_pipes:
             pipe_reads = list(itertools.islice(reads, len(active_pipe.partitions)))
-            has_work = active_pipe.worker.pipe.rebuild or any(part.has_news() for part in pipe_reads)
+            has_work = active_pipe.worker.pipe.rebuild or any(pipe_read.has_news() for pipe_read in pipe_reads)
             if has_work and not self._stopping.is_set():
                 try:
                     with self.measured(active_pipe.worker.pipe), draining():
@@ -234,7 +234,7 @@ class Runner:
             active_pipe.due_at = time.monotonic() + _REGISTRY_WAIT_S
         except Exception as error:  # noqa: BLE001 - one pipe's failure must not end the others
             self._context.check_open(write=True)
-            failed_reads = [part for part in reads if part.has_news()] or reads
+            failed_reads = [pipe_read for pipe_read in reads if pipe_read.has_news()] or reads
             self._handle_failure(active_pipe, failed_reads, error)
         else:
             elapsed_s = time.monotonic() - began_at
@@ -250,7 +250,7 @@ class Runner:
         reason = reason_of(error)
         active_pipe.failed = True
         active_pipe.due_at = time.monotonic() + active_pipe.backoff.next()
-        old_progress = {part.wanted.partition: worker.at(part.wanted.partition) for part in reads}
+        old_progress = {pipe_read.wanted.partition: worker.at(pipe_read.wanted.partition) for pipe_read in reads}
         if isinstance(error, TopicDeleted) and self._context.catalog.topic_by_id(worker.pipe.source_id) is None:
             self._refresh_at = 0.0  # the next refresh finds the source deleted, and stops the pipe
         elif isinstance(error, (InvalidArgument, TopicDeleted, TopicInUse)) and not isinstance(error, MissingExtra):
@@ -272,18 +272,18 @@ def _label(pipe: PipeRow) -> str:
 
 
 def _decode(context: Context, active_pipe: _Active, reads: list[PartitionRead]) -> bool:
-    """Commits the parts' records, or handles their losses. Returns whether it has reached their ends."""
+    """Commits the records of the reads, or handles their losses. Returns whether it has reached their end offsets."""
     worker = active_pipe.worker
-    earlier_ends = None
-    is_one_moment = reads[0].reader.is_remote and not any(part.is_live for part in reads)
+    earlier_end_offsets = None
+    is_one_moment = reads[0].reader.is_remote and not any(pipe_read.is_live for pipe_read in reads)
     has_backlog = bool(active_pipe.shares)
     if len(reads) > 1 and (has_backlog or (worker.pipe.is_keyed and not is_one_moment)):
         # A second read is needed for two reasons. Unless the partitions were read at one moment, the first read can
         # include a newer record and miss an older one that arrived in a partition it had already read. The first read
         # also gives every partition the same byte limit, which is too small for a busy partition with a backlog.
-        earlier_ends = {part.wanted.partition: part.offsets.end for part in reads}
+        earlier_end_offsets = {pipe_read.wanted.partition: pipe_read.offsets.end for pipe_read in reads}
         reads = read(active_pipe.wanted(), wait=Wait(time.monotonic(), is_last=True))
-    reads = [part for part in reads if part.has_news()]
+    reads = [pipe_read for pipe_read in reads if pipe_read.has_news()]
     if worker.pipe.is_keyed:
         source = context.catalog.topic_by_id(worker.pipe.source_id)
         if source is None or source.partitions != len(active_pipe.partitions):
@@ -293,46 +293,50 @@ def _decode(context: Context, active_pipe: _Active, reads: list[PartitionRead]) 
     if losses:
         _handle_losses(worker, losses)
         return False
-    read_ends = {partition: offset for partition, (offset, _) in end_positions.items()}
-    unfinished = [part.wanted.partition for part in reads if read_ends[part.wanted.partition] < part.offsets.end]
+    reached_offsets = {partition: offset for partition, (offset, _) in end_positions.items()}
+    unfinished_partitions = [
+        pipe_read.wanted.partition
+        for pipe_read in reads
+        if reached_offsets[pipe_read.wanted.partition] < pipe_read.offsets.end
+    ]
     if not batches:
         new_progress = {
             partition: worker.at(partition)._replace(offset=offset, lineage=lineage, delay=None)
             for partition, (offset, lineage) in end_positions.items()
         }
         worker.move(new_progress)
-        return not unfinished
+        return not unfinished_partitions
     batch = SourceBatch(pa.concat_batches(batches), end_positions)
     if len(active_pipe.partitions) > 1:
-        batch = merged(batch, unfinished, earlier_ends)
-        active_pipe.shares = counts(batch.records) if unfinished else Counter()
+        batch = merged(batch, unfinished_partitions, earlier_end_offsets)
+        active_pipe.shares = counts(batch.records) if unfinished_partitions else Counter()
     worker.write(batch)
-    return not unfinished
+    return not unfinished_partitions
 
 
 def _read_records(
     reads: list[PartitionRead],
 ) -> tuple[list[pa.RecordBatch], dict[int, LogPosition], dict[PartitionRead, Loss]]:
-    """Returns the records of the readable parts, the positions after them, and the loss of each unreadable part.
+    """Returns the records of the readable partitions, the positions after them, and the loss of each other read.
 
-    A part is a read of one source partition. Taking a batch from it advances `part.position` past that batch.
+    Taking a batch from a read advances its `next_offset` past that batch.
     """
     batches: list[pa.RecordBatch] = []
     end_positions: dict[int, LogPosition] = {}
     losses: dict[PartitionRead, Loss] = {}
-    for part, outcome in zip(reads, batches_of(reads, METADATA), strict=True):
+    for pipe_read, outcome in zip(reads, batches_of(reads, METADATA), strict=True):
         if isinstance(outcome, JjqError):
             raise outcome
         if isinstance(outcome, Loss):
-            losses[part] = outcome
+            losses[pipe_read] = outcome
             continue
         size = 0
         for batch in outcome:
             batches.append(batch)
             size += batch.nbytes
-            if size >= part.max_bytes:
+            if size >= pipe_read.max_bytes:
                 break
-        end_positions[part.wanted.partition] = LogPosition(part.position, part.offsets.lineage)
+        end_positions[pipe_read.wanted.partition] = LogPosition(pipe_read.position, pipe_read.offsets.lineage)
     return batches, end_positions, losses
 
 
@@ -340,12 +344,12 @@ def _handle_losses(worker: Worker, losses: dict[PartitionRead, Loss]) -> None:
     """Skips lost records where the user has allowed that, and otherwise stops the pipe."""
     new_progress = {}
     problems = []
-    for part, loss in losses.items():
-        partition = part.wanted.partition
+    for pipe_read, loss in losses.items():
+        partition = pipe_read.wanted.partition
         old_progress = worker.at(partition)._replace(delay=None)
         if old_progress.blocked == MAY_SKIP or (worker.pipe.rebuild and worker.pipe.rebuild.accepts_loss):
             new_progress[partition] = old_progress._replace(
-                offset=loss.error.earliest, lineage=part.offsets.lineage, blocked=0
+                offset=loss.error.earliest, lineage=pipe_read.offsets.lineage, blocked=0
             )
         else:
             new_progress[partition] = old_progress._replace(blocked=BLOCKED)

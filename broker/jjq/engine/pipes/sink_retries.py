@@ -1,8 +1,8 @@
 """Keeps the retried dead letters of Spark's sink from replacing newer rows.
 
-Such a letter has no source offset. It has its target's end offsets instead, from before the commit that left it out. If its
-key has changed after those, the letter is not applied. It is left out if that change came after the letter's commit.
-Otherwise either row may be the newer, so the letter is rejected.
+Such a dead letter has no source offset. It has its target's end offsets instead, from before the commit that left it
+out. It is not applied if its key has changed after those. If that change came after the dead letter's commit, it is
+left out. Otherwise either row may be the newer, so it is rejected.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _KEY_CHANGED_REASON = (
 )
 _HISTORY_EXPIRED_REASON = "the table's history no longer shows whether this key has changed since the letter"
 
-Change = dict[str, Any]  # the origin, deletion flag and sequence value of a row
+Change = dict[str, Any]  # the source position, deletion flag and sequence value of a row
 
 
 class _DeadLetter(NamedTuple):
@@ -42,7 +42,7 @@ class _DeadLetter(NamedTuple):
 def without_unsafe_dead_letters(
     context: Context, target: Topic, decoded: Decoded, records: pa.RecordBatch, source: str
 ) -> Decoded:
-    """Leaves out or rejects the sink's letters that are truncated, or whose key may have changed since."""
+    """Leaves out or rejects the sink's dead letters that are truncated, or whose key may have changed since."""
     if not _has_dead_letters(records["_headers"]):
         return decoded
     reasons: dict[int, str | None] = {}
@@ -72,14 +72,14 @@ def _has_dead_letters(headers: pa.Array) -> bool:
 
 
 def _position_in(target: Topic, headers: Mapping[str, bytes | None]) -> TargetPosition | None:
-    """Returns the target's position at the time of a letter. None if it is not the sink's, or was for another topic."""
+    """Returns the target's position at the time of a dead letter, or None unless the sink wrote it for this topic."""
     position = TargetPosition.from_header(headers.get(POSITION_HEADER))
     if position is not None and position.origin == target.row.origin:
         return position
     named_topic = headers.get(PREFIX + "topic")
-    was_retried = named_topic is None and PREFIX + "writer" in headers  # a pipe's letter loses that header
+    was_retried = named_topic is None and PREFIX + "writer" in headers  # a pipe's dead letter loses that header
     if PREFIX + "offset" not in headers and (named_topic == target.name.encode() or was_retried):
-        # The target was recreated, or an older version wrote the letter, so any row may be newer.
+        # The target was recreated, or an older version wrote the dead letter, so any row may be newer.
         return TargetPosition(target.row.origin, target.id, [])
     return None
 
@@ -92,7 +92,7 @@ def _find_conflicts(
     source: str,
     dead_letters: Sequence[_DeadLetter],
 ) -> dict[int, str | None]:
-    """Returns why each unsafe letter cannot be applied, by row number. None means that it is outdated."""
+    """Returns why each unsafe dead letter cannot be applied, by row number. None means that it is outdated."""
     assert target.key
     sequence = target.config.sequence_by
     compared_columns = [name for name in (DELETED, sequence) if name and name not in SOURCE.names]
@@ -131,7 +131,7 @@ def _stored_changes(context: Context, target: Topic, keys: pa.Array, columns: li
 
 
 def _find_rival_changes(changes: Sequence[Change], dead_letter: Change, sequence: str | None) -> Iterator[Change]:
-    """Yields each change that is neither the retry of an earlier letter nor ordered by `sequence_by`."""
+    """Yields each change that is neither the retry of an earlier dead letter nor ordered by `sequence_by`."""
     retried_offsets = set()
     for change in changes:
         has_delete = change[DELETED] or dead_letter[DELETED]
@@ -140,21 +140,21 @@ def _find_rival_changes(changes: Sequence[Change], dead_letter: Change, sequence
         is_retry = all(change.get(name) == dead_letter[name] for name in (SOURCE_TOPIC, SOURCE_PARTITION))
         offset = change.get(SOURCE_OFFSET)
         is_earlier_retry = is_retry and offset is not None and offset < dead_letter[SOURCE_OFFSET]
-        if is_earlier_retry and offset not in retried_offsets:  # an UPDATE repeats the origin of a retried row
+        if is_earlier_retry and offset not in retried_offsets:  # an UPDATE repeats a retried row's position
             retried_offsets.add(offset)
         else:
             yield change
 
 
 class _CommitTimes:
-    """Bounds the time of each letter's commit by the last append to its segment."""
+    """Bounds the time of each dead letter's commit by the last append to its segment."""
 
     def __init__(self, context: Context, source: str) -> None:
         self._topic = find_topic(context, source)
         self._last_segments: dict[int, Segment] = {}  # by partition
 
     def precedes_any(self, dead_letter: Change, changes: Sequence[Change]) -> bool:
-        """Returns whether a change is dated after the letter's commit. A pipe's row may itself be a late retry."""
+        """Whether a change is dated after the dead letter's commit. A pipe's row may itself be a late retry."""
         segment = self._find_segment(dead_letter["_partition"], dead_letter["_offset"])
         if segment is None or not segment.appended_at:
             return False

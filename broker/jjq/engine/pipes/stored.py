@@ -29,8 +29,8 @@ def stored_rows(
     """
     metadata = [*metadata, "_offset"]
     # Explicit offsets, because a read from `earliest` would warn that it omits the bases.
-    starts = {offsets.partition: offsets.start for offsets in topic.offsets()}
-    yield from topic._fixed().read(starts, columns=columns, metadata=metadata)
+    start_offsets = {offsets.partition: offsets.start for offsets in topic.offsets()}
+    yield from topic._fixed().read(start_offsets, columns=columns, metadata=metadata)
     for snapshot in topic.table_snapshots():
         if snapshot.is_base:
             file = SnapshotFile(context, topic.name, snapshot)
@@ -47,7 +47,7 @@ def replace_types(context: Context, topic: Topic, new_fields: Mapping[Path, pa.F
     """Replaces provisional types, and makes final those that a stored value needs. No file is rewritten.
 
     It does nothing if the schema has changed since `topic` was opened. Otherwise the batches in flight of all pipes into
-    the topic are overtaken, because their values have not been checked.
+    the topic are fenced, because their values have not been checked.
     """
     version = topic.schema_version
     columns = list({path[0] for path in new_fields})
@@ -65,8 +65,8 @@ def replace_types(context: Context, topic: Topic, new_fields: Mapping[Path, pa.F
             if row.schema_version != version:
                 return
             row = close_early(context, lock, row)
-            locked_ends = {state.partition: state.end_offset for state in context.catalog.partitions(topic.id)}
-            if locked_ends != end_offsets:  # rows have arrived since the first check
+            locked_end_offsets = {state.partition: state.end_offset for state in context.catalog.partitions(topic.id)}
+            if locked_end_offsets != end_offsets:  # rows have arrived since the first check
                 check_values(topic._fixed().read(end_offsets, columns=columns))
             schema = check_schema(replaced(row.schema or (), changes))
             lock.save(replace(row, schema=schema, schema_version=version + 1))
@@ -85,8 +85,8 @@ def source_end_offsets(context: Context, target: Topic, source: str) -> dict[int
     topic, partition, offset = SOURCE.names
     for batch in stored_rows(context, target, SOURCE.names):
         is_from_source = pc.equal(batch[topic], source)
-        origins = pa.table(batch.select(SOURCE.names).filter(is_from_source).drop_null())
-        for row in origins.group_by(partition, use_threads=False).aggregate([(offset, "max")]).to_pylist():
+        source_positions = pa.table(batch.select(SOURCE.names).filter(is_from_source).drop_null())
+        for row in source_positions.group_by(partition, use_threads=False).aggregate([(offset, "max")]).to_pylist():
             end_offsets[row[partition]] = max(end_offsets.get(row[partition], 0), row[f"{offset}_max"] + 1)
     return end_offsets
 

@@ -1,4 +1,4 @@
-"""A pipe's target and dead-letter topic: their checks and creation, and the rows and letters that a batch gives."""
+"""A pipe's target and dead-letter topic: their checks and creation, and a batch's rows and dead letters."""
 
 from __future__ import annotations
 
@@ -117,15 +117,17 @@ def inherited(context: Context, retry: PipeSettings, original: PipeRow) -> PipeS
 def check_may_leave_dead_letters(context: Context, settings: PipeSettings) -> None:
     """Raises InvalidArgument if a pipe needs its present dead-letter topic; see `DeadLetterKeys.deletes_to_keep`."""
     target = context.catalog.topic(settings.target)
-    letter_topic = context.catalog.topic(str(settings.dead_letter))
+    dead_letter_row = context.catalog.topic(str(settings.dead_letter))
     skips_deletes = settings.key if target is None else target.config.get("sequence_by")
-    if not skips_deletes or letter_topic is None:
+    if not skips_deletes or dead_letter_row is None:
         return
-    has_letters = any(offsets.end > offsets.start for offsets in find_topic(context, letter_topic.name).offsets())
-    if has_letters:
+    has_dead_letters = any(
+        offsets.end > offsets.start for offsets in find_topic(context, dead_letter_row.name).offsets()
+    )
+    if has_dead_letters:
         raise InvalidArgument(
-            f"later deletes must be able to follow the dead letters in {letter_topic.name!r}; retry those first, and "
-            "then empty that topic, which discards them"
+            f"later deletes must be able to follow the dead letters in {dead_letter_row.name!r}; retry those first, "
+            "and then empty that topic, which discards them"
         )
 
 
@@ -166,12 +168,12 @@ def own_columns(settings: PipeSettings, target: Topic | None) -> pa.Schema:
 
 
 def with_inferred_times(columns: pa.Schema, declared: pa.Schema) -> pa.Schema:
-    """Marks the timestamps that nobody declared, since versions up to 0.5.0 inferred them without a mark."""
+    """Flags the timestamps that nobody declared as inferred, since versions up to 0.5.0 did not."""
     declared_paths = {tuple(map(str.lower, path)) for path in leaves(declared)}
     changes = {}
     for path, field in leaves(columns).items():
-        is_unmarked_time = innermost(field.type) == TIMESTAMP and not is_inferred(field)
-        if is_unmarked_time and tuple(map(str.lower, path)) not in declared_paths:
+        is_unflagged_time = innermost(field.type) == TIMESTAMP and not is_inferred(field)
+        if is_unflagged_time and tuple(map(str.lower, path)) not in declared_paths:
             changes[path] = with_inferred_flag(field, True)
     return replaced(columns, changes) if changes else columns
 
@@ -187,9 +189,9 @@ def check_settings(context: Context, settings: PipeSettings, *, replacing: bool 
     Placeholder(settings.placeholder)  # raises if it is invalid
     if settings.partitions is not None:
         check_partitions(settings.partitions)
-    letter_topic = context.catalog.topic(str(settings.dead_letter))
-    if letter_topic is not None:
-        _check_dead_letter_topic(letter_topic)
+    dead_letter_row = context.catalog.topic(str(settings.dead_letter))
+    if dead_letter_row is not None:
+        _check_dead_letter_topic(dead_letter_row)
     _check_rescued(settings, declared_columns(settings))
     target = None if replacing else context.catalog.topic(settings.target)
     if target is not None:
@@ -283,7 +285,7 @@ def compress_if_sparse(context: Context, target: Topic, schema: pa.Schema, value
     # If even a row of nulls is far larger than the average source record, most of a row must be null.
     limit = max(_SPARSE_ROW_BYTES, _SPARSE_FACTOR * values.nbytes / len(values))
     is_wasteful = target.config.compression is None and sum(fixed_bytes(schema)) > limit
-    # A pipe created the table if every version of its schema has the origin columns that pipes add.
+    # A pipe created the table if every version of its schema has the `SOURCE` columns that pipes add.
     if is_wasteful and all(map(has_source_columns, context.catalog.schemas(target.id).values())):
         state = topics.state_of(context, target.row)
         topics.alter(context, state, partitions=None, added=None, settings={"compression": "zstd"})
@@ -345,13 +347,17 @@ def large_objects(records: pa.RecordBatch) -> dict[int, str]:
 
 
 def with_source_columns(records: pa.RecordBatch, source: str) -> pa.RecordBatch:
-    """Adds the `SOURCE` columns. A pipe's dead letter gets back the origin and headers of the record that it was."""
-    origins = [pa.repeat(pa.scalar(source, pa.string()), len(records)), records["_partition"], records["_offset"]]
+    """Adds the `SOURCE` columns. A pipe's dead letter gets back its record's source position and headers."""
+    source_columns = [
+        pa.repeat(pa.scalar(source, pa.string()), len(records)),
+        records["_partition"],
+        records["_offset"],
+    ]
     headers = records["_headers"]
     if _has_header(headers, PREFIX + "pipe"):
-        *origins, headers = _restore_origins(origins, headers)
+        *source_columns, headers = _restore_origins(source_columns, headers)
     columns = dict(zip(records.schema.names, records.columns, strict=True)) | {"_headers": headers}
-    return pa.record_batch(columns | dict(zip(SOURCE.names, origins, strict=True)))
+    return pa.record_batch(columns | dict(zip(SOURCE.names, source_columns, strict=True)))
 
 
 def _restore_origins(origins: list[pa.Array], headers: pa.Array) -> list[pa.Array]:
@@ -380,8 +386,8 @@ def dead_letters(records: pa.RecordBatch, reasons: Mapping[int, str], pipe: str)
     rejects = records.take(order)
     headers = []
     for index, row in zip(order, rejects.select([*SOURCE.names, "_headers"]).to_pylist(), strict=True):
-        *origin, own_headers = row.values()
-        added_values = (str(value).encode() for value in (*origin, pipe, reasons[index]))
+        *source_position, own_headers = row.values()
+        added_values = (str(value).encode() for value in (*source_position, pipe, reasons[index]))
         pairs = [(header["key"], header["value"]) for header in own_headers or ()]
         pairs += zip(_OWN_HEADERS, added_values, strict=True)
         headers.append(pairs)
@@ -390,7 +396,7 @@ def dead_letters(records: pa.RecordBatch, reasons: Mapping[int, str], pipe: str)
 
 
 def with_numeric_sequence(decoded: Decoded, name: str, declared: pa.Schema) -> pa.Schema | None:
-    """Adds the `sequence_by` column to `declared` as an integer, if it was inferred as text but holds whole numbers.
+    """Declares the `sequence_by` column as an integer, if it was inferred as text but holds whole numbers.
 
     As text, "9" would follow "10". Returns None if the column needs no declaration.
     """

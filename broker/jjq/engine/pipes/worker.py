@@ -74,7 +74,7 @@ class _Columns(NamedTuple):
 
     version: tuple[str, int] | None  # the target's ID and schema version, or None before it exists
     declared: pa.Schema
-    own: pa.Schema  # the columns to decode: all except those that record a row's origin
+    own: pa.Schema  # all except the `SOURCE` columns
 
 
 class Worker:
@@ -113,14 +113,14 @@ class Worker:
     def move(self, after: Mapping[int, Progress], problem: str | None = None, skipped: Collection[int] = ()) -> None:
         """Changes the progress without writing records. With a `problem`, it stops the pipe.
 
-        The `skipped` partitions move past lost records.
+        The `skipped_partitions` move past lost records.
         """
         old_progress = {partition: self.at(partition) for partition in after}
         move = Move(self.pipe, old_progress, after, problem)
         if skipped and self._mirror:
             target = self._open_target()
-            target_ends = [offsets.end for offsets in target.offsets()] if target else []
-            new_losses = {str(partition): (after[partition].offset, target_ends) for partition in skipped}
+            target_end_offsets = [offsets.end for offsets in target.offsets()] if target else []
+            new_losses = {str(partition): (after[partition].offset, target_end_offsets) for partition in skipped}
             losses = self.pipe.notes.get(gaps.LOST, {}) | new_losses
             move = replace(move, notes=self.pipe.notes | {gaps.LOST: losses})
         PipeCatalog(self._context.catalog.driver).move(move)
@@ -333,7 +333,7 @@ class Worker:
                 declared_schema = targets.declared_columns(settings)
             else:
                 declared_schema = targets.declared_in(self._context, settings, target.id)
-            # Decode all columns except those that record a row's origin. Undeclared timestamps count as inferred.
+            # Decode all columns except the `SOURCE` columns. Undeclared timestamps count as inferred.
             columns_to_decode = targets.with_inferred_times(targets.own_columns(settings, target), declared_schema)
             self._columns = _Columns(version, declared_schema, columns_to_decode)
         return self._columns
@@ -348,16 +348,16 @@ class Worker:
         return self._context.topic_row(self.pipe.source_id)
 
     def _decode_events(
-        self, records: pa.RecordBatch, target: Topic | None, rejected: Mapping[int, str]
+        self, records: pa.RecordBatch, target: Topic | None, rejections: Mapping[int, str]
     ) -> _DecodeOutcome:
         """Decodes Debezium's change events. Raises PipeConflict after giving the pipe the key of its first event."""
         assert self._mirror is not None
         pipes = [self.pipe]
-        if target and pc.not_equal(records[SOURCE_TOPIC], self._settings.source).true_count:  # retried letters
+        if target and pc.not_equal(records[SOURCE_TOPIC], self._settings.source).true_count:  # retried dead letters
             pipes += [pipe for pipe in PipeCatalog(self._context.catalog.driver).all() if pipe.target_id == target.id]
         rows, key, state, warnings, log_messages = self._mirror.decode(
             records,
-            rejected,
+            rejections,
             target,
             self._columns_of(target).declared,
             self.pipe.notes,
@@ -378,8 +378,8 @@ class Worker:
             return {}
         return self._letter_keys.latest(self._dead_letter_topic())
 
-    def _decode(self, records: pa.RecordBatch, target: Topic | None, rejected: Mapping[int, str]) -> _DecodeOutcome:
-        """Decodes JSON, Avro or Protobuf into rows with the `SOURCE` columns. The `rejected` records give no row."""
+    def _decode(self, records: pa.RecordBatch, target: Topic | None, rejections: Mapping[int, str]) -> _DecodeOutcome:
+        """Decodes JSON, Avro or Protobuf into rows with the `SOURCE` columns. Records in `rejections` give no row."""
         settings = self._settings
         if target is None:
             key = settings.key
@@ -401,16 +401,18 @@ class Worker:
         warnings = [*self._creation_warnings, *decoded.warnings]
         if key:
             decoded = without_placeholders(decoded, self._placeholder)
-        origins = _take_ascending(records.select(SOURCE.names), decoded.indices).columns
-        decoded = decoded._replace(schema=pa.schema([*decoded.schema, *SOURCE]), columns=decoded.columns + origins)
+        source_columns = _take_ascending(records.select(SOURCE.names), decoded.indices).columns
+        decoded = decoded._replace(
+            schema=pa.schema([*decoded.schema, *SOURCE]), columns=decoded.columns + source_columns
+        )
         if target is not None:
             decoded = without_superseded(self._context, target, decoded, records, settings.source)
         if sequence_by is not None and len(decoded.indices):
             decoded = targets.sequenced(decoded, key, sequence_by, target)
-        if rejected:
-            is_rejected = pc.is_in(decoded.indices, pa.array(rejected, pa.int64()))
+        if rejections:
+            is_rejected = pc.is_in(decoded.indices, pa.array(rejections, pa.int64()))
             decoded = decoded.only(pc.invert(is_rejected), reason=None)
-            decoded = decoded._replace(rejected={**decoded.rejected, **rejected})
+            decoded = decoded._replace(rejected={**decoded.rejected, **rejections})
         if key and SOFT_DELETE in decoded.schema.names:
             warnings.append(_KEEPS_DELETED)
         if warnings:
@@ -426,9 +428,9 @@ class Worker:
             notes["aliases"] = sorted(map(list, self._decoder.avro_aliases))
         return notes
 
-    def _first_misfit(self, records: pa.RecordBatch, rejected: Mapping[int, str]) -> int | None:
+    def _first_misfit(self, records: pa.RecordBatch, rejections: Mapping[int, str]) -> int | None:
         """The index of the first rejected record that may not be skipped."""
-        misfits = [index for index in sorted(rejected) if not self._may_skip(*_position_at(records, index))]
+        misfits = [index for index in sorted(rejections) if not self._may_skip(*_position_at(records, index))]
         if misfits and self.pipe.rebuild:
             skip_flags = rebuild.were_skipped(self._context, self.pipe, records.take(misfits))
             misfits = [index for index, was_skipped in zip(misfits, skip_flags, strict=True) if not was_skipped]
@@ -488,7 +490,7 @@ class Worker:
         now = self._context.now_us()
 
         def keep_objects(tx: Statements, positions: Positions) -> None:
-            first_offset, _ = positions[topic.name][0]  # all letters are in partition 0
+            first_offset, _ = positions[topic.name][0]  # all dead letters are in partition 0
             copy_references(tx, self.pipe.source_id, topic.id, 0, first_offset, digests, now)
 
         return keep_objects if any(digests) else None

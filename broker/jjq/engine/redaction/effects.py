@@ -19,7 +19,7 @@ _LISTED = 100  # positions; they are stored with the topic until the redaction e
 
 
 def uncovered_offsets(topic: Topic, plan: Sequence[Slice], read: latest.Read, erased: pa.Array) -> list[int]:
-    """The records of a partition that become their keys' latest once those at the offsets `erased` lose their keys."""
+    """Returns the offsets that become their keys' latest once the records at `matched_offsets` lose their keys."""
     matches = latest.records_at(erased, plan, read, NO_COLUMNS, ["_key", "_offset"])
     keys = pa.chunked_array([rows["_key"].cast(pa.large_binary()) for rows in matches], pa.large_binary())
     if not len(keys := keys.drop_null().unique()):

@@ -36,8 +36,8 @@ def _plain_spelling(escape: bytes) -> bytes:
     if backslashes % 2:  # all but the last are escaped backslashes of the text itself
         prefix = b"\\" * (backslashes - 1)
     character = json.loads(b'"%s"' % _BACKSLASHES.sub(rb"\\", escape))
-    quoted = json.dumps(character, ensure_ascii=False)
-    return prefix + quoted[1:-1].encode(errors="backslashreplace")
+    quoted_text = json.dumps(character, ensure_ascii=False)
+    return prefix + quoted_text[1:-1].encode(errors="backslashreplace")
 
 
 @dataclass
@@ -108,5 +108,5 @@ def _has_other_spellings(text: bytes) -> bool:
 
 
 def _is_json_with_other_spellings(constant: object) -> bool:
-    """Only a quoted string can have escapes, so a comparison with a plain name or key still uses statistics."""
+    """Whether a constant has a quoted string with other spellings. A plain name or key can still use statistics."""
     return isinstance(constant, bytes) and b'"' in constant and _has_other_spellings(constant)

@@ -17,7 +17,7 @@ _NAME = re.compile(rb"[\w.#-]+")
 _FORMS = {NOT_BEFORE: _NUMBER}
 _FORMS |= {PREFIX + name: _NUMBER for name in ("partition", "offset", "timestamp", "attempts")}
 _FORMS |= {PREFIX + name: _NAME for name in ("topic", "topic-id", "channel", "pipe")}
-_REASON = PREFIX + "reason"  # it may quote a value, but a letter is incomplete without it
+_REASON = PREFIX + "reason"  # it may quote a value, but a dead letter is incomplete without it
 
 
 def only_own(headers: pa.Array) -> tuple[pa.Array, pa.Array]:

@@ -45,7 +45,7 @@ _ONE_OUTPUT = {"segment_bytes": 1 << 40}  # repair prefers a copy to its origina
 
 
 def await_pending_transactions(context: Context, topic: Topic, where: str, columns: Sequence[str] | None) -> None:
-    """Waits for the Kafka transactions that hold matching records, which would otherwise appear afterwards."""
+    """Waits for the Kafka transactions with matching records, which would otherwise appear afterwards."""
     selection = Selection(topic, where, columns)
     topic_offsets = functools.cache(topic.offsets)
     user_schema, metadata = selection.projection()
@@ -109,7 +109,7 @@ class Redaction:
         yield RedactionStep(0, 1, 1, [*find_copies(self._context, self._topic.row), *self._effects])
 
     def _find_effects(self, matches: dict[int, pa.Array]) -> Iterator[RedactionStep]:
-        """Notes what follows from erasing the record keys at these offsets, which are given by partition."""
+        """Records the effects of erasing the record keys at these offsets, which are given by partition."""
         topic = self._topic
         positions = list[list[int]]()
         for done_count, (partition, offsets) in enumerate(matches.items(), 1):
@@ -159,9 +159,9 @@ class Redaction:
             if columns := self._selection.time_columns():
                 self._erased_times = [ErasedTimes(None, columns, match_ranges)]
             self._mark(finished=False)
-        rewritten_ends: dict[int, int] = {}
+        rewritten_end_offsets: dict[int, int] = {}
         for done_count, (partition, start, end) in enumerate(match_ranges, 1):
-            while (start := max(start, rewritten_ends.get(partition, 0))) < end:
+            while (start := max(start, rewritten_end_offsets.get(partition, 0))) < end:
                 if self._erased_times and redaction_state.is_finished(self._context.topic_row(self._topic.id)):
                     self._mark(finished=False)  # another redaction has finished meanwhile
                 with claims.hold_topic(self._context, self._topic.row, WAIT_S) as is_locked:
@@ -175,13 +175,16 @@ class Redaction:
                     assert plan[0].segment is not None
                     records = self._rewrite(plan[0], plan[0].segment)
                 if records is not None:
-                    rewritten_ends[partition] = plan[0].segment.end
+                    rewritten_end_offsets[partition] = plan[0].segment.end
                     yield RedactionStep(records, done_count, len(match_ranges))
                 else:  # after a failover, the segment may even be active again
                     self._mark(finished=False)
 
     def _rewrite(self, log_slice: Slice, segment: Segment) -> int | None:
-        """Returns the number of changed records, or None if the segment was replaced or removed meanwhile."""
+        """Replaces a segment with a redacted copy.
+
+        Returns the number of changed records, or None if the segment was replaced or removed meanwhile.
+        """
         context = self._context
         selection = self._selection
         topic = self._topic.row

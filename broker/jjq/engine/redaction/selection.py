@@ -29,7 +29,7 @@ Path = tuple[str, ...]  # a column, and the struct fields within it
 
 
 class Selection:
-    """Raises InvalidArgument for a topic, condition or column that cannot be redacted."""
+    """What a redaction erases. Raises InvalidArgument for a topic, condition or column that cannot be redacted."""
 
     def __init__(self, topic: Topic, where: str, columns: Sequence[str] | None) -> None:
         check_topic(topic)
@@ -95,7 +95,7 @@ class Selection:
         return pa.RecordBatch.from_arrays(columns, schema=batch.schema)
 
     def _erase_in_column(self, column: pa.Array, path: Path, indices: pa.Array) -> pa.Array:
-        """`indices` has each row's index, or null for a row to erase."""
+        """Returns the column with nulls for the erased values. `indices` has each row's index, or null to erase it."""
         if path in self._paths:
             if path != ("_headers",) or self.is_everything or not indices.null_count:
                 return column.take(indices)
@@ -118,7 +118,10 @@ def _all_paths(fields: Iterable[pa.Field], parent: Path = ()) -> Iterator[tuple[
 
 
 def _path_of(name: str, schema: pa.Schema) -> Path:
-    """A column whose name has dots takes precedence over a struct's field. The caller reports unknown columns."""
+    """Returns the path of a column or struct field. The caller reports unknown columns.
+
+    A column whose name has dots takes precedence over a struct's field.
+    """
     if name in schema.names:
         return (name,)
     field_paths = [path for path, _ in _all_paths(schema) if name.startswith(f"{path[0]}.")]

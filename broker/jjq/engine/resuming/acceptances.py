@@ -22,8 +22,8 @@ def accept(context: Context, writer: str) -> None:
 
 def is_accepted(context: Context, writer: str, caused_at: int) -> bool:
     """Return whether the consent is unused, and was given after the event that needs it."""
-    stored = context.catalog.meta(Meta.ACCEPTED.key(writer))
-    if stored is None:
+    acceptance_json = context.catalog.meta(Meta.ACCEPTED.key(writer))
+    if acceptance_json is None:
         return False
-    acceptance = _Acceptance(*json.loads(stored))
+    acceptance = _Acceptance(*json.loads(acceptance_json))
     return acceptance.given_at >= caused_at and acceptance.last_batch == last_batch(context.catalog.driver, writer)

@@ -26,7 +26,7 @@ class MicroBatch(NamedTuple):
     number: int  # Spark's
     query: QueryRecord
     previous: BatchRecord | None  # the writer's last batch, or the query's last under another writer
-    is_same_target: bool  # as that of `previous`
+    is_same_target: bool  # as that of `previous_commit`
     is_copy: bool
 
 
@@ -39,17 +39,19 @@ class _Refusal(NamedTuple):
 
 def check_start(context: Context, batch: MicroBatch) -> None:
     """Raise WriterConflict if the target would miss rows or get them twice, unless an operator has accepted that."""
-    previous = batch.previous
-    if batch.query.resumed_at and (previous is None or previous.query_id != batch.query_id):
-        refusal = _resumed_start(context, batch)
-    elif previous is None and batch.number == 0:
-        refusal = _first_start(context, batch)
-    elif previous is None:
-        refusal = _unknown_checkpoint(context, batch)
-    elif previous.query_id != batch.query_id:
-        refusal = _other_query(batch, previous)
+    last_commit = batch.previous
+    if batch.query.resumed_at and (last_commit is None or last_commit.query_id != batch.query_id):
+        refusal = _judge_resumed_start(context, batch)
+    elif last_commit is None and batch.number == 0:
+        refusal = _judge_first_start(context, batch)
+    elif last_commit is None:
+        refusal = _judge_unknown_checkpoint(context, batch)
+    elif last_commit.query_id != batch.query_id:
+        refusal = _judge_other_query(batch, last_commit)
     else:
-        refusal = _undone_commits(context, batch, previous) or _skipped_batches(context, batch, previous)
+        refusal = _judge_undone_commits(context, batch, last_commit) or _judge_skipped_batches(
+            context, batch, last_commit
+        )
     if refusal is None:
         return
     advice = refusal.advice
@@ -58,90 +60,91 @@ def check_start(context: Context, batch: MicroBatch) -> None:
             return
         advice += f". To {refusal.alternative}, run `jjq writer accept {batch.writer}` and restart the query"
     message = f"writer {batch.writer!r} {refusal.reason}; nothing was written"
-    details = {} if previous is None else {"last": previous.last_batch}
+    details = {} if last_commit is None else {"last": last_commit.last_batch}
     raise WriterConflict(message, hint=Hint(advice), writer=batch.writer, batch=batch.number, **details)
 
 
-def _resumed_start(context: Context, batch: MicroBatch) -> _Refusal | None:
+def _judge_resumed_start(context: Context, batch: MicroBatch) -> _Refusal | None:
     """Judge a new checkpoint that has taken its start from the writer."""
-    last = batch.previous
-    if last is None:
+    last_commit = batch.previous
+    if last_commit is None:
         return _Refusal(
             "has been reset since this query took its start from it",
             "use a new checkpoint, which begins at the reader's starting options",
         )
-    starts = batch.query.resumed_at
-    end_offsets = last.query.info.source_offsets
-    if len(end_offsets) != len(starts):
+    start_offsets = batch.query.resumed_at
+    end_offsets = last_commit.query.info.source_offsets
+    if len(end_offsets) != len(start_offsets):
         return _Refusal(
-            f"has read {len(end_offsets)} sources, and this query reads {len(starts)}",
+            f"has read {len(end_offsets)} sources, and this query reads {len(start_offsets)}",
             "resume with the same sources and a new checkpoint",
         )
-    if set(end_offsets) != set(starts):
+    if set(end_offsets) != set(start_offsets):
         return _Refusal(
-            f"has committed batch {last.last_batch} of query {last.query_id}, which does not end where this query starts",
+            f"has committed batch {last_commit.last_batch} of query {last_commit.query_id}, which does not end where "
+            "this query starts",
             "stop that query if it still runs, and start this one again with a new checkpoint",
         )
-    if not batch.is_same_target and not _recreated_target(batch, last):
+    if not batch.is_same_target and not _is_target_recreated(batch, last_commit):
         return _Refusal(
             "has written its earlier rows to another topic, which may have been deleted or renamed",
             "write to that topic, under its current name. To fill this one from the start, use a new checkpoint, and "
             "another name for writerId and resumeWriter",
         )
-    for other in all_last_batches(context.catalog.driver):
-        if other.query.former_writer == batch.writer and other.updated_at > last.updated_at:
+    for other_commit in all_last_batches(context.catalog.driver):
+        if other_commit.query.former_writer == batch.writer and other_commit.updated_at > last_commit.updated_at:
             return _Refusal(
-                f"is outdated, because its query has continued as {other.writer!r}",
-                _resume_as(other.writer),
+                f"is outdated, because its query has continued as {other_commit.writer!r}",
+                _resume_advice(other_commit.writer),
                 "continue from this writer's last commit",
             )
-    return _undone_commits(context, batch, last)
+    return _judge_undone_commits(context, batch, last_commit)
 
 
-def _first_start(context: Context, batch: MicroBatch) -> _Refusal | None:
+def _judge_first_start(context: Context, batch: MicroBatch) -> _Refusal | None:
     """Judge a new checkpoint whose writer has no commit, so that it begins at the starting options."""
     if not batch.query.has_resume_writer:
         return None
     alternative = "write from the starting options, as for a new job"
-    writers = all_last_batches(context.catalog.driver)
+    last_commits = all_last_batches(context.catalog.driver)
     for target in batch.query.info.targets:
         history = TargetHistory(context, target)
         if not history.has_records():
             continue
-        for other in writers:
-            if _may_be_same_job(batch, target, other):
+        for other_commit in last_commits:
+            if _may_be_same_job(batch, target, other_commit):
                 return _Refusal(
-                    f"has no commit, but writer {other.writer!r} may be the same job, and has written to topic "
+                    f"has no commit, but writer {other_commit.writer!r} may be the same job, and has written to topic "
                     f"{target.name!r}",
-                    _resume_as(other.writer),
+                    _resume_advice(other_commit.writer),
                     alternative,
                 )
         if history.writers_lost_at():
             return _Refusal(
                 f"has no commit, but topic {target.name!r} may have its rows, because it was restored from a cold "
                 "store, which keeps no writers",
-                _start_over(batch),
+                _start_over_advice(batch),
                 alternative,
             )
     return None
 
 
-def _may_be_same_job(batch: MicroBatch, target: WrittenTopic, other: BatchRecord) -> bool:
+def _may_be_same_job(batch: MicroBatch, target: WrittenTopic, other_commit: BatchRecord) -> bool:
     """Return whether another writer of the target is listed under this one's name, or has no name and a common source."""
-    info = other.query.info
-    if other.writer == batch.writer:  # a rival has just committed, and will fence this query
+    info = other_commit.query.info
+    if other_commit.writer == batch.writer:  # a rival has just committed, and will fence this query
         return False
-    if target.origin not in {other.run.topic_id, *(topic.origin for topic in info.targets)}:
+    if target.origin not in {other_commit.run.topic_id, *(topic.origin for topic in info.targets)}:
         return False
     if info.name == batch.writer:
         return True
-    if not other.writer.startswith("spark:"):
+    if not other_commit.writer.startswith("spark:"):
         return False
     source_names = {source.name for source in batch.query.info.sources}
     return not info.source_offsets or any(source.name in source_names for source in info.sources)
 
 
-def _unknown_checkpoint(context: Context, batch: MicroBatch) -> _Refusal | None:
+def _judge_unknown_checkpoint(context: Context, batch: MicroBatch) -> _Refusal | None:
     """Judge a checkpoint of which the store has no commit. That is normal after a reset or a change of the sink."""
     if not _commits_every_batch(batch) or batch.is_copy:
         return None
@@ -153,49 +156,54 @@ def _unknown_checkpoint(context: Context, batch: MicroBatch) -> _Refusal | None:
     return _Refusal(
         f"has no commit, but its checkpoint is at micro-batch {batch.number} and the store has been restored, so "
         "earlier rows may be missing",
-        _start_over(batch),
+        _start_over_advice(batch),
         "continue from this checkpoint",
     )
 
 
-def _other_query(batch: MicroBatch, last: BatchRecord) -> _Refusal | None:
+def _judge_other_query(batch: MicroBatch, last_commit: BatchRecord) -> _Refusal | None:
     """Judge a query that uses another query's writer without resuming it. `known_batch` refuses the used numbers."""
-    if last.first_batch and batch.number:
+    if last_commit.first_batch and batch.number:
         return _Refusal(
-            f"has been resumed by another query ({last.query_id}), so query {batch.query_id} may no longer write",
+            f"has been resumed by another query ({last_commit.query_id}), so query {batch.query_id} may no "
+            "longer write",
             "leave this query stopped. To run the job here again, stop the other query, and start with resumeWriter "
             "and a new checkpoint",
         )
-    reason = f"has committed up to batch {last.last_batch} for another query ({last.query_id})"
-    if batch.number > last.last_batch:
+    reason = f"has committed up to batch {last_commit.last_batch} for another query ({last_commit.query_id})"
+    if batch.number > last_commit.last_batch:
         if not batch.query.has_resume_writer:
             return None
-        return _Refusal(reason, _write_rest(batch, last), "continue from this checkpoint")
-    if batch.query.is_sink and last.query.info.source_offsets and not _can_resume(last.query):
-        return _Refusal(f"{reason}, so batch {batch.number} may be a duplicate", _write_rest(batch, last))
+        return _Refusal(reason, _write_rest_advice(batch, last_commit), "continue from this checkpoint")
+    if batch.query.is_sink and last_commit.query.info.source_offsets and not _can_resume(last_commit.query):
+        return _Refusal(f"{reason}, so batch {batch.number} may be a duplicate", _write_rest_advice(batch, last_commit))
     return None
 
 
-def _skipped_batches(context: Context, batch: MicroBatch, last: BatchRecord) -> _Refusal | None:
+def _judge_skipped_batches(context: Context, batch: MicroBatch, last_commit: BatchRecord) -> _Refusal | None:
     """Refuse a checkpoint that is ahead of the store."""
-    if batch.number <= last.last_micro_batch + 1 or not _commits_every_batch(batch):
+    if batch.number <= last_commit.last_micro_batch + 1 or not _commits_every_batch(batch):
         return None
-    if last.run.query is not None and not last.query.is_sink:  # foreachBatch may have left out empty frames
+    if (
+        last_commit.run.query is not None and not last_commit.query.is_sink
+    ):  # foreachBatch may have left out empty frames
         return None
     if _has_preceding_batch(context, batch):
         return None
-    histories = [TargetHistory(context, target) for target in batch.query.info.targets or last.query.info.targets]
-    if not any(history.was_store_restored(last.updated_at) for history in histories):
+    histories = [
+        TargetHistory(context, target) for target in batch.query.info.targets or last_commit.query.info.targets
+    ]
+    if not any(history.was_store_restored(last_commit.updated_at) for history in histories):
         # A file system's snapshot leaves no trace, so a gap is also refused if nothing else explains it. A trial may have
         # copied its checkpoint again, and real-time mode pushes its rows without commits.
-        if batch.is_copy or not last.query.info.source_offsets:
+        if batch.is_copy or not last_commit.query.info.source_offsets:
             return None
-        if any(history.has_pushes_since(last) for history in histories):
+        if any(history.has_pushes_since(last_commit) for history in histories):
             return None
     return _Refusal(
-        f"has committed up to micro-batch {last.last_micro_batch}, but its checkpoint is at {batch.number}, so the rows "
-        "in between are missing, as after a restore of the store",
-        _write_rest(batch, last),
+        f"has committed up to micro-batch {last_commit.last_micro_batch}, but its checkpoint is at {batch.number}, "
+        "so the rows in between are missing, as after a restore of the store",
+        _write_rest_advice(batch, last_commit),
         "continue without those rows",
     )
 
@@ -211,35 +219,37 @@ def _has_preceding_batch(context: Context, batch: MicroBatch) -> bool:
     return any(not record.query.is_sink and record.last_micro_batch >= batch.number - 1 for record in records)
 
 
-def _undone_commits(context: Context, batch: MicroBatch, last: BatchRecord) -> _Refusal | None:
+def _judge_undone_commits(context: Context, batch: MicroBatch, last_commit: BatchRecord) -> _Refusal | None:
     """Refuse a query with resumeWriter whose target has been rolled back, or replaced by an empty table."""
     if not batch.query.has_resume_writer or not _commits_every_batch(batch):
         return None
     alternative = "continue without those rows"
     if not batch.is_same_target:
-        if not _recreated_target(batch, last):
+        if not _is_target_recreated(batch, last_commit):
             return None
         return _Refusal(
             "has written its earlier rows to another topic of this name, which has been deleted or renamed",
-            f"if it was renamed, use its new name. Otherwise, {_start_over(batch)}",
+            f"if it was renamed, use its new name. Otherwise, {_start_over_advice(batch)}",
             alternative,
             max(TargetHistory(context, target).named_at() for target in batch.query.info.targets),
         )
-    if last.query.changed_target:
+    if last_commit.query.changed_target:
         return _Refusal(
-            f"has committed rows to topic {last.query.changed_target!r}, which has changed since, and the rebuilt "
-            "catalog cannot rule out a restore",
-            _start_over(batch),
+            f"has committed rows to topic {last_commit.query.changed_target!r}, which has changed since, and the "
+            "rebuilt catalog cannot rule out a restore",
+            _start_over_advice(batch),
             "continue with the rows that it has now",
         )
     # Rows that name their topics may leave out any target, and a later commit would no longer see what happened to it.
-    targets = batch.query.info.targets if last.run.topic_id else last.query.info.targets
+    targets = batch.query.info.targets if last_commit.run.topic_id else last_commit.query.info.targets
     if len(targets) > 1:
-        changed_origins = {row[0] for row in context.catalog.driver.rows("tables_rolled_back", since=last.updated_at)}
-        targets = tuple(target for target in targets if target.origin in changed_origins)
+        changed_table_ids = {
+            row[0] for row in context.catalog.driver.rows("tables_rolled_back", since=last_commit.updated_at)
+        }
+        targets = tuple(target for target in targets if target.origin in changed_table_ids)
     for target in targets:
         history = TargetHistory(context, target)
-        undo = history.undo_since(last, batch.query.target_version)
+        undo = history.undo_since(last_commit, batch.query.target_version)
         if undo is not None:
             effect = "removed"
             if undo.may_repeat_rows:
@@ -248,25 +258,25 @@ def _undone_commits(context: Context, batch: MicroBatch, last: BatchRecord) -> _
             return _Refusal(
                 f"has committed rows to topic {target.name!r} that version {undo.state.version} "
                 f"({undo.state.operation}) may have {effect}",
-                _write_again(batch, last, target, undo),
+                _write_again_advice(batch, last_commit, target, undo),
                 alternative,
                 undo.state.recorded_at,
             )
-        if history.has_unlisted_replacement(last):
+        if history.has_unlisted_replacement(last_commit):
             return _Refusal(
                 f"has committed rows to topic {target.name!r}, which has since been restored, replaced or corrected, "
                 "and its versions no longer show which",
-                _start_over(batch),
+                _start_over_advice(batch),
                 "continue with the rows that it has now",
                 history.named_at(),
             )
     return None
 
 
-def _recreated_target(batch: MicroBatch, last: BatchRecord) -> bool:
+def _is_target_recreated(batch: MicroBatch, last_commit: BatchRecord) -> bool:
     """Return whether the target has the name of the last commit's, but is another table."""
-    origins = {target.name: target.origin for target in last.query.info.targets}
-    return any(origins.get(target.name, target.origin) != target.origin for target in batch.query.info.targets)
+    table_ids = {target.name: target.origin for target in last_commit.query.info.targets}
+    return any(table_ids.get(target.name, target.origin) != target.origin for target in batch.query.info.targets)
 
 
 def _can_resume(query: QueryRecord) -> bool:
@@ -275,37 +285,39 @@ def _can_resume(query: QueryRecord) -> bool:
     return reads_only_jjq and query.is_sink and not query.has_state
 
 
-def _resume_as(writer: str) -> str:
+def _resume_advice(writer: str) -> str:
     return f"to continue after that writer's last commit, set resumeWriter and writerId to {writer!r}, and use a new checkpoint"
 
 
-def _write_rest(batch: MicroBatch, last: BatchRecord) -> str:
+def _write_rest_advice(batch: MicroBatch, last_commit: BatchRecord) -> str:
     """Return the advice for writing the rows after a writer's last commit."""
-    if last.query.has_state or not last.query.info.source_offsets:
-        return _start_over(batch)
-    by_hand = (
-        f"give each jjq or Kafka source the startingOffsets that `jjq writer show {last.writer}` prints, and use a new "
-        "checkpoint and a new writerId"
+    if last_commit.query.has_state or not last_commit.query.info.source_offsets:
+        return _start_over_advice(batch)
+    manual_steps = (
+        f"give each jjq or Kafka source the startingOffsets that `jjq writer show {last_commit.writer}` prints, and "
+        "use a new checkpoint and a new writerId"
     )
-    if _can_resume(last.query):
-        return f"{_resume_as(last.writer)}. If the query reads another store, {by_hand}"
+    if _can_resume(last_commit.query):
+        return f"{_resume_advice(last_commit.writer)}. If the query reads another store, {manual_steps}"
     return (
-        f"to continue after that commit, {by_hand}. Other sources, such as files, have no such offsets: "
-        f"{_start_over(batch)}"
+        f"to continue after that commit, {manual_steps}. Other sources, such as files, have no such offsets: "
+        f"{_start_over_advice(batch)}"
     )
 
 
-def _write_again(batch: MicroBatch, last: BatchRecord, target: WrittenTopic, undo: Undo) -> str:
+def _write_again_advice(batch: MicroBatch, last_commit: BatchRecord, target: WrittenTopic, undo: Undo) -> str:
     """Return the advice for writing the rows that a rollback has removed."""
-    if not undo.state.records or last.target_version is None or last.writer != batch.writer:
-        return _start_over(batch)
-    command = f"`jjq writer rewind {last.writer} --version N`, where N is the version that {target.name!r} returned to"
+    if not undo.state.records or last_commit.target_version is None or last_commit.writer != batch.writer:
+        return _start_over_advice(batch)
+    command = (
+        f"`jjq writer rewind {last_commit.writer} --version N`, where N is the version that {target.name!r} returned to"
+    )
     if len(undo.matching_versions) == 1:
-        command = f"`jjq writer rewind {last.writer} --version {undo.matching_versions[0]}`"
+        command = f"`jjq writer rewind {last_commit.writer} --version {undo.matching_versions[0]}`"
     return f"to get each row once, run {command}, and use a new checkpoint"
 
 
-def _start_over(batch: MicroBatch) -> str:
+def _start_over_advice(batch: MicroBatch) -> str:
     targets = batch.query.info.targets
     steps = "empty the query's targets"
     if len(targets) == 1 and (batch.previous is None or len(batch.previous.query.info.targets) <= 1):

@@ -17,14 +17,14 @@ from jjq.storage.context import Context
 def find_owners(context: Context, subscribers: Sequence[str]) -> dict[str, BatchRecord]:
     """Return the last batch of each subscriber's writer, leaving out the subscribers that are free."""
     owners: dict[str, BatchRecord] = {}
-    undecided = set(subscribers)
-    if not undecided:
+    undecided_names = set(subscribers)
+    if not undecided_names:
         return owners
     for record in last_batches_with_subscribers(context.catalog.driver, subscribers):
-        claimed = undecided.intersection(record.query.subscribers)
-        undecided -= claimed
-        if claimed and not _is_retired(context, record):
-            owners |= dict.fromkeys(claimed, record)
+        claimed_names = undecided_names.intersection(record.query.subscribers)
+        undecided_names -= claimed_names
+        if claimed_names and not _is_retired(context, record):
+            owners |= dict.fromkeys(claimed_names, record)
     return owners
 
 
@@ -36,12 +36,14 @@ def _is_retired(context: Context, record: BatchRecord) -> bool:
 def granted_subscribers(context: Context, writer: str, query: QueryRecord) -> tuple[str, ...]:
     """Return those of a query's subscribers that its writer may own."""
     owners = find_owners(context, query.subscribers)
-    return tuple(name for name in query.subscribers if name not in owners or _succeeds(writer, query, owners[name]))
+    return tuple(
+        name for name in query.subscribers if name not in owners or _may_take_over(writer, query, owners[name])
+    )
 
 
-def _succeeds(writer: str, query: QueryRecord, owner: BatchRecord) -> bool:
+def _may_take_over(writer: str, query: QueryRecord, owner: BatchRecord) -> bool:
     if owner.writer in (writer, query.former_writer):
         return True
     names = {target.name for target in query.info.targets}
-    origins = {target.origin for target in query.info.targets}
-    return any(target.name in names or target.origin in origins for target in owner.query.info.targets)
+    table_ids = {target.origin for target in query.info.targets}
+    return any(target.name in names or target.origin in table_ids for target in owner.query.info.targets)

@@ -46,9 +46,9 @@ class TargetHistory:
             own_versions = 1 if self._target.name in last.topic_ids else 0
             if newest_version == checked_version + own_versions:
                 return None
-            recent = self.states(last, newest_version - checked_version + _SPARE_VERSIONS)
-            has_all_new = bool(recent) and recent[0].version <= checked_version
-            if has_all_new and not any(state.may_undo for state in recent):
+            recent_states = self.states(last, newest_version - checked_version + _SPARE_VERSIONS)
+            has_all_new = bool(recent_states) and recent_states[0].version <= checked_version
+            if has_all_new and not any(state.may_undo for state in recent_states):
                 return None
         states = self.states(last)
         return find_undo(states, _checked_version(states, last))
@@ -59,8 +59,8 @@ class TargetHistory:
         written_id = topic_ids.get(self._target.name, self._target.id)
         if written_id == self._target.id:
             return False
-        for before, after in pairwise(self.states(last)):
-            if before.topic_id == written_id and after.topic_id != written_id and after.operation != UNKNOWN:
+        for state, next_state in pairwise(self.states(last)):
+            if state.topic_id == written_id and next_state.topic_id != written_id and next_state.operation != UNKNOWN:
                 return False
         return True
 
@@ -86,15 +86,15 @@ class TargetHistory:
     def has_pushes_since(self, last: BatchRecord) -> bool:
         if any(state.operation == "push" for state in self._states_since(last)):
             return True
-        newest = versions.latest(self._context.catalog.driver, self._target.origin)
+        newest_version = versions.latest(self._context.catalog.driver, self._target.origin)
         end_sum = sum(offsets.end for offsets in self._offsets())
-        return newest is not None and end_sum > sum(newest.state.ends)
+        return newest_version is not None and end_sum > sum(newest_version.state.ends)
 
     def has_records(self) -> bool:
         if any(offsets.end > offsets.start for offsets in self._offsets()):
             return True
-        bases = self._context.catalog.snapshots.bases()
-        return any(base.topic_id == self._target.id and base.rows for base in bases)
+        base_snapshots = self._context.catalog.snapshots.bases()
+        return any(snapshot.topic_id == self._target.id and snapshot.rows for snapshot in base_snapshots)
 
     def writers_lost_at(self) -> int:
         """Return when the table was restored from a cold store, which has no writers, or 0."""
@@ -110,9 +110,9 @@ class TargetHistory:
             times += [failover.until for failover in failovers if failover.until > topic.created_at]
         return max(times) > since
 
-    def _states_since(self, last: BatchRecord) -> list[TableState]:
-        states = self.states(last)
-        checked_version = _checked_version(states, last)
+    def _states_since(self, last_commit: BatchRecord) -> list[TableState]:
+        states = self.states(last_commit)
+        checked_version = _checked_version(states, last_commit)
         return [state for state in states if state.version > checked_version]
 
     def _offsets(self) -> list[PartitionOffsets]:
@@ -122,8 +122,8 @@ class TargetHistory:
         return self._context.reader(topic.id, topic.name).source.offsets(range(topic.partitions))
 
 
-def _checked_version(states: list[TableState], last: BatchRecord) -> int:
+def _checked_version(states: list[TableState], last_commit: BatchRecord) -> int:
     """Return the last version that a commit has seen. An older release or a query with several targets has only a time."""
-    if last.target_version is not None:
-        return last.target_version
-    return max((state.version for state in states if state.recorded_at <= last.updated_at), default=-1)
+    if last_commit.target_version is not None:
+        return last_commit.target_version
+    return max((state.version for state in states if state.recorded_at <= last_commit.updated_at), default=-1)

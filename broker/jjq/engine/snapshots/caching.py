@@ -32,7 +32,7 @@ class _CachedObject(NamedTuple):
     used_at: float
 
     def check(self, context: Context) -> bool:
-        """After a recent use, no query is needed: the reader just found the file in the catalog."""
+        """Whether the file may stay. After a recent use, no query is needed: a reader just saw it in the catalog."""
         idle_s = time.monotonic() - self.used_at
         return idle_s <= CHECK_S or (idle_s <= IDLE_S and bool(context.catalog.uploads.live(self.uuid)))
 

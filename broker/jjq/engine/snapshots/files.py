@@ -36,7 +36,7 @@ class Unusable(Exception):
 
 
 class SnapshotFile:
-    """An open snapshot. Opening and reading raise Unusable. `cached` keeps the bytes from a bucket on local disk."""
+    """An open snapshot. Opening and reading raise UnusableSnapshot. `cached` keeps a bucket's bytes on local disk."""
 
     def __init__(self, context: Context, topic: str, snapshot: TableSnapshot, *, cached: bool = True) -> None:
         self.snapshot = snapshot
@@ -66,7 +66,7 @@ class SnapshotFile:
             raise Unusable(self.snapshot, error.path, "is damaged") from error
 
     def prefetch(self, spans: Sequence[tuple[int, int]], budget: int, user: pa.Schema, metadata: Sequence[str]) -> None:
-        """Starts to fetch the first rows of the spans from object storage."""
+        """Starts to fetch the first rows of the offset ranges from object storage."""
         if isinstance(self._file, ColdReader) and spans and (batches := self._index.batches_in(*spans[0])):
             columns = columns_of(self._file.schema, user, metadata)
             self._file.prefetch(*self._index.row_range(self._file, batches), budget, columns)
@@ -74,11 +74,11 @@ class SnapshotFile:
     def rows(
         self, spans: Sequence[tuple[int, int]], user: pa.Schema, metadata: Sequence[str], *, is_consumer: bool = False
     ) -> Iterator[pa.RecordBatch]:
-        """The rows with an offset in one of the ordered spans. `metadata` must have `_offset`.
+        """The rows with an offset in one of the ordered ranges. `metadata` must have `_offset`.
 
         A consumer may stop within a batch, so its batches stay in the cache.
         """
-        reading = CacheUse(self.snapshot.uuid, SEALED_BATCH_BYTES if is_consumer else None)
+        cache_use = CacheUse(self.snapshot.uuid, SEALED_BATCH_BYTES if is_consumer else None)
         columns = columns_of(self._file.schema, user, metadata)
         output = output_schema(user, metadata)
         with self._translate_errors():
@@ -86,7 +86,7 @@ class SnapshotFile:
                 if start >= self.snapshot.end or not (batches := self._index.batches_in(start, end)):
                     continue
                 for _, batch in self._decoded.scan(
-                    self._file, *self._index.row_range(self._file, batches), columns, reading
+                    self._file, *self._index.row_range(self._file, batches), columns, cache_use
                 ):
                     offsets = numbers_of(batch.column("_offset"))
                     start_row, end_row = bisect.bisect_left(offsets, start), bisect.bisect_left(offsets, end)

@@ -31,13 +31,15 @@ def without_future_rows(
 ) -> Iterator[pa.RecordBatch]:
     """Returns a part's merged `rows`. Raises DataLoss for winners from after the part's time, or skips them.
 
-    It searches beyond the part's spans, because a filter might have matched the earlier value.
+    It searches beyond the part's offset ranges, because a filter might have matched the earlier value.
     """
-    if file is None or part.before is None or not (spans := file.ranges_since(part.before)):
+    if file is None or part.before is None or not (offset_ranges := file.ranges_since(part.before)):
         return rows
     topic = locator.topic
     future_batches = []
-    for batch in merged(topic, file, tail, read, spans, *working_columns(topic, pa.schema([]), ("_timestamp",))):
+    for batch in merged(
+        topic, file, tail, read, offset_ranges, *working_columns(topic, pa.schema([]), ("_timestamp",))
+    ):
         is_future = pc.greater_equal(batch["_timestamp"].cast(pa.int64()), part.before)
         is_wanted = pc.and_(is_future, pc.greater_equal(batch["_offset"], part.start))
         if part.keys is not None:

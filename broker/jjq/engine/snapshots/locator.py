@@ -48,7 +48,7 @@ class Locator(LogAccess):
         self._unusable_ids: set[str] = set()
 
     def choose(self, parts: Sequence[TablePart]) -> list[Plan]:
-        """Raises DataLoss if a part needs records that only its base had."""
+        """Chooses a snapshot for each part. Raises DataLoss if a part needs records that only its base had."""
         self._partitions = [part.partition for part in parts]
         self._seen_snapshots = self.context.catalog.snapshots.usable(self.topic.id, self._partitions)
         candidates: dict[int, list[TableSnapshot]] = {}
@@ -119,7 +119,7 @@ class Locator(LogAccess):
 
 
 def with_end_offsets(context: Context, topic: Topic, parts: Sequence[TablePart]) -> Sequence[TablePart]:
-    """Gives the parts that ask for the current table their partitions' ends."""
+    """Gives the parts that ask for the current table their partitions' end offsets."""
     partitions = [part.partition for part in parts if part.end == NOW]
     if not partitions:
         return parts

@@ -52,10 +52,10 @@ def release(context: Context, topic_id: str, partitions: Sequence[int]) -> None:
 
 
 def _find(
-    locator: Locator, plans: Sequence[Plan], user: pa.Schema, metadata: Sequence[str]
+    locator: Locator, plans: Sequence[Plan], user_schema: pa.Schema, metadata: Sequence[str]
 ) -> list[tuple[int, pa.RecordBatch]]:
     def search_snapshot(plan_and_changes: tuple[Plan, dict[bytes, Change]]) -> list[pa.RecordBatch]:
-        return list(_find_in_snapshot(locator, *plan_and_changes, user, metadata))
+        return list(_find_in_snapshot(locator, *plan_and_changes, user_schema, metadata))
 
     tails = list(zip(plans, _tail_changes(locator, plans), strict=True))
     is_remote = sum(bool(plan.snapshot and plan.snapshot.key) for plan in plans) > 1
@@ -69,7 +69,7 @@ def _find(
     if tail_reads := [
         (plan.part, sorted(offset for _, offset in changes.values())) for plan, changes in tails if changes
     ]:
-        for partition, rows in _records_at(locator, tail_reads, user, metadata):
+        for partition, rows in _records_at(locator, tail_reads, user_schema, metadata):
             rows_by_partition[partition].append(rows)
     return [(partition, rows) for partition, batches in rows_by_partition.items() for rows in batches]
 
@@ -112,7 +112,7 @@ def _tail_changes(locator: Locator, plans: Sequence[Plan]) -> list[dict[bytes, C
 
 
 def _find_in_snapshot(
-    locator: Locator, plan: Plan, changes: dict[bytes, Change], user: pa.Schema, metadata: Sequence[str]
+    locator: Locator, plan: Plan, changes: dict[bytes, Change], user_schema: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[pa.RecordBatch]:
     """The snapshot's rows that win. Removes the changes that lose to them."""
     keys = plan.part.keys or ()
@@ -120,10 +120,12 @@ def _find_in_snapshot(
     if sequence_by is None:
         key_of = {key: key for key in keys if key not in changes}
     else:
-        key_of = {stored: key for key in keys for stored in (key, erased(key))}
+        key_of = {stored_key: key for key in keys for stored_key in (key, erased(key))}
     if plan.snapshot is None or not key_of:
         return
-    for rows in SnapshotFile(locator.context, locator.topic.name, plan.snapshot).rows_with(key_of, user, metadata):
+    for rows in SnapshotFile(locator.context, locator.topic.name, plan.snapshot).rows_with(
+        key_of, user_schema, metadata
+    ):
         if sequence_by is None or not changes:
             yield rows
             continue
@@ -140,7 +142,7 @@ def _find_in_snapshot(
 
 
 def _records_at(
-    locator: Locator, reads: Sequence[tuple[TablePart, list[int]]], user: pa.Schema, metadata: Sequence[str]
+    locator: Locator, reads: Sequence[tuple[TablePart, list[int]]], user_schema: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Reads the sorted offsets of all partitions together."""
     plans = locator.slices([(part, offsets[0], offsets[-1] + 1) for part, offsets in reads])
@@ -150,8 +152,8 @@ def _records_at(
         for log_slice in _slices_around(offsets, plan)
     ]
     offset_arrays = {part.partition: pa.array(offsets, pa.int64()) for part, offsets in reads}
-    for log_slices, read in latest.by_partition(slices, locator.read, user, metadata):
-        for rows in latest.records_at(offset_arrays[log_slices[0].partition], log_slices, read, user, metadata):
+    for log_slices, read in latest.by_partition(slices, locator.read, user_schema, metadata):
+        for rows in latest.records_at(offset_arrays[log_slices[0].partition], log_slices, read, user_schema, metadata):
             yield log_slices[0].partition, rows
 
 

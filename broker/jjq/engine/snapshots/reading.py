@@ -35,13 +35,13 @@ def read(context: Context, topic: Topic, request: TableRead) -> Iterator[pa.Reco
     """See `TopicLog.read_table`."""
     topic = copy.copy(topic)  # another thread may refresh the caller's handle
     locator = Locator(context, topic, request.skip, with_deletes=request.deletes)
-    user, metadata = working_columns(topic, request.user, request.metadata)
-    if request.deletes and topic.key and topic.key[0] not in user.names:
-        user = user.append(topic.select(topic.key).field(0))
+    user_schema, metadata = working_columns(topic, request.user, request.metadata)
+    if request.deletes and topic.key and topic.key[0] not in user_schema.names:
+        user_schema = user_schema.append(topic.select(topic.key).field(0))
     if is_lookup(request):
-        return _filter_visible_rows(topic, request, lookups.find(locator, request.parts, user, metadata))
+        return _filter_visible_rows(topic, request, lookups.find(locator, request.parts, user_schema, metadata))
     parts = with_end_offsets(context, topic, request.parts)
-    rows = resuming(locator, parts, plan(locator, parts), user, metadata)
+    rows = resuming(locator, parts, plan(locator, parts), user_schema, metadata)
     return rebatch(_filter_visible_rows(topic, request, rows), request.target_bytes)
 
 

@@ -43,7 +43,7 @@ class TailIndex(NamedTuple):
         return TailIndex(self.basis, end, tuple(runs), sum(map(_bytes_of, runs)))
 
     def find(self, keys: Sequence[bytes], later: latest.Changes | None = None) -> dict[bytes, Change]:
-        """The winning change of each key that has one, in the index or among `later` changes in any order."""
+        """The winning change of each key that has one, in the index or among `later_changes` in any order."""
         matches = [match for run in self.runs for match in _search(run, keys)]
         return dict(sorted([*matches, *(_scan(later, keys) if later else ())]))
 
@@ -117,7 +117,7 @@ class TailIndexes:
             self._indexes.pop(name, None)
 
     def extend(self, name: tuple[str, int], index: TailIndex, changes: latest.Changes, end: int) -> None:
-        """Keeps `index.extended(changes, end)`, unless there is no room or another thread has got further.
+        """Keeps `index.with_changes(changes, end)`, unless there is no room or another thread has got further.
 
         Only the indexes of other topics make room. If those of one topic displaced each other, random lookups would sort
         a tail each time, which is slower than scanning it.

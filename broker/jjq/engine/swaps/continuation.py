@@ -148,7 +148,10 @@ class Handover:
             raise Precondition.SAME_READERS.failed(self._name)
 
     def _plan_tail(self) -> list[Slice]:
-        """The records that the draft lacks. Its own ends tell, because a shared store may roll `complete` back."""
+        """Plans the records after the draft's end offsets.
+
+        It reads those each time, because a shared store may roll `complete` back.
+        """
         old_topic, offsets = self._read_unchanged_topic()
         start_offsets = [
             bounds.end + shift for bounds, shift in zip(self._read_offsets(self.draft), self._shifts, strict=True)
@@ -172,7 +175,10 @@ class Handover:
         return tail
 
     def _check_keys(self, old_topic: TopicRow, tail: Sequence[Slice]) -> None:
-        """New rows follow the carried records, so in a compacted topic they would hide a later value of their key."""
+        """Raises CommitConflict if a new row has the key of a carried record.
+
+        New rows follow the carried records, so in a compacted topic they would hide a later value of their key.
+        """
         context = self._context
         staged_tables = (read_staged(context.sink, context.metadata(f.topic_id), ["_key"], f) for f in self._new_rows)
         keys = pa.concat_tables(staged_tables)["_key"]
@@ -259,7 +265,7 @@ class Handover:
         return sum(file.rows for file in self._new_rows), sum(file.length for file in self._new_rows)
 
     def commit(self, tx: Statements, old: TopicRow, new: TopicRow) -> tuple[TopicRow, list[PartitionOffsets]]:
-        """Moves the users of `old` to the renamed draft. Returns the topic to save, and its offsets."""
+        """Moves the users of `old_topic` to the renamed draft. Returns the topic to save, and its offsets."""
         if self._keeps_offsets:  # Kafka's topic ID and epochs derive from the creation time and the lineages
             new = replace(new, created_at=old.created_at)
             tx.run("rename_topic", id=new.id, name=new.name, created_at=new.created_at)
@@ -277,9 +283,10 @@ class Handover:
         last_correction = old_topic.swap.continuation
         floors = [copy.floor for copy in self._copies]
         # The previous correction, if it kept the offsets.
-        last_kept = last_correction if last_correction and last_correction.kept else None
-        highest_floors = dict(enumerate(last_kept.highest_floors)) if last_kept else {}
-        keeping = last_kept if self._keeps_offsets else None  # the same, if this correction keeps them too
+        stable_correction = last_correction if last_correction and last_correction.kept else None
+        highest_floors = dict(enumerate(stable_correction.highest_floors)) if stable_correction else {}
+        # The same, if this correction keeps them too.
+        continued_correction = stable_correction if self._keeps_offsets else None
         first_id = first_of_series(last_correction, old_topic.id, self.draft.id)
         early_shifts: Sequence[int] = self._old_starts
         lowest_offsets: Sequence[int] = ()
@@ -288,12 +295,12 @@ class Handover:
         without_rows = 0
         if self._keeps_offsets:
             early_shifts = [-copy.removed for copy in self._copies]
-            lowest_from = last_correction if last_correction and last_correction.lowest else keeping
+            lowest_from = last_correction if last_correction and last_correction.lowest else continued_correction
             lowest_offsets = self._lowest_intact_offsets(old_topic, lowest_from)
             numbered_by = old_topic.numbered_by
-            stable_count = keeping.kept + 1 if keeping else 1
+            stable_count = continued_correction.kept + 1 if continued_correction else 1
             if not self._new_rows:
-                without_rows = keeping.without_rows + 1 if keeping else 1
+                without_rows = continued_correction.without_rows + 1 if continued_correction else 1
         return Continuation(
             since=last_correction.since if last_correction else old_topic.named_at,
             earlier=[*old_topic.earlier_ids, old_topic.id][-_EARLIER_IDS:],
@@ -303,7 +310,7 @@ class Handover:
             floors=floors,
             shifts=self._shifts,
             highest_floors=[max(floor, highest_floors.get(partition, 0)) for partition, floor in enumerate(floors)],
-            first_removed=[part.first_removed for part in self._copies],
+            first_removed=[copy.first_removed for copy in self._copies],
             early_shifts=early_shifts,
             inserted=[
                 max(0, copy.rows + copy.removed - (copy.end - start))
@@ -311,7 +318,7 @@ class Handover:
             ],
             lowest=lowest_offsets,
             piped_floors=self._piped_floors(last_correction, offsets),
-            earlier_removals=keeping.recent_removals() if keeping else (),
+            earlier_removals=continued_correction.recent_removals() if continued_correction else (),
             without_rows=without_rows,
             first_id=first_id,
             last_id=first_id and self.draft.id,

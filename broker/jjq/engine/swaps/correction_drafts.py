@@ -29,23 +29,23 @@ def require_stable_offsets(context: Context, topics: Iterable[TopicRow]) -> None
         return
     driver = context.catalog.driver
     stored_keys = {key for (key,) in driver.rows("marks")}
-    unmarked_topics = [row for row in unchecked_topics if mark_key(row) not in stored_keys]
+    unrecorded_topics = [row for row in unchecked_topics if mark_key(row) not in stored_keys]
 
     def save() -> None:
         with driver.scoped("marks").write(durable=True) as tx:  # a swap's transaction sees it, or precedes it
-            tx.run_many("add_meta", [{"key": mark_key(row), "value": "1"} for row in unmarked_topics])
+            tx.run_many("add_meta", [{"key": mark_key(row), "value": "1"} for row in unrecorded_topics])
 
     try:
-        if unmarked_topics:
+        if unrecorded_topics:
             context.catalog.retry(save)
     except StoreError as error:
         if context.cluster is not None:  # a directory's disk may be full, and readers must be able to drain it
             raise
         _log.warning(
-            "a correction of topic %r may change the offsets of its readers: %s", unmarked_topics[0].name, error
+            "a correction of topic %r may change the offsets of its readers: %s", unrecorded_topics[0].name, error
         )
         return
-    for row in unmarked_topics:
+    for row in unrecorded_topics:
         context.storage.topics.save_copy(row.id)
     for row in unchecked_topics:
         context.metadata(row.id).is_marked = True
@@ -70,7 +70,7 @@ def has_consumers(context: Context, topic: TopicRow) -> bool:
 
 
 def begin_copy(context: Context, draft_id: str, copied: Sequence[Copied], removed: int | None, is_strict: bool) -> None:
-    """See `TopicLog.begin_copy`. Manifests and sidecars have offsets, so the starts cannot be set later."""
+    """See `TopicLog.begin_copy`. Manifests and sidecars have offsets, so the start offsets cannot be set later."""
     context.check_open(write=True)
 
     def attempt() -> None:
@@ -109,7 +109,10 @@ def start_at(context: Context, draft: TopicRow, end_offsets: Sequence[int]) -> T
 
 
 def used_end_offsets(reads: Statements | Driver, old: TopicRow, offsets: Sequence[PartitionOffsets]) -> list[int]:
-    """The offsets up to which readers may hold positions in a marked topic, including its removed partitions."""
+    """Returns the offsets up to which readers may have positions, including those of removed partitions.
+
+    The list is empty unless the topic has stable offsets.
+    """
     end_offsets = [*(bounds.end for bounds in offsets), *old.swap.former_ends[len(offsets) :]]
     return end_offsets if any(end_offsets) and is_marked(reads, old) else []
 
@@ -120,7 +123,7 @@ def reuses_offsets(draft: TopicRow, end_offsets: Sequence[int]) -> bool:
 
 
 def with_former_end_offsets(tx: Statements, old: TopicRow, new: TopicRow) -> TopicRow:
-    """Remembers the ends of the partitions that a replacement lacks, for a later one that has them again."""
+    """Remembers the end offsets of the partitions that a replacement lacks, for a later one that has them again."""
     if max(old.partitions, len(old.swap.former_ends)) <= new.partitions:
         return new
     state = new.swap._replace(former_ends=used_end_offsets(tx, old, closed_offsets(tx, old.id)))

@@ -31,7 +31,7 @@ _LAYOUT_SETTINGS = ("key", "sequence_by", "cleanup_policy")
 
 
 def staged_for(context: Context, draft: TopicRow, files: Sequence[StagedFile]) -> list[StagedFile]:
-    """Returns files for the draft, and leaves the given ones.
+    """Returns the files as files of the draft, without discarding the given ones.
 
     It copies those that were staged for the topic that it replaces. A correction also takes those of an earlier attempt.
     """
@@ -71,7 +71,7 @@ def fill(
     draft, source = (open_topic(context, context.topic_row(topic_id)) for topic_id in (draft_id, source_id))
     if not draft.name.startswith(DRAFT) or visible_name(draft.name) != visible_name(source.name):
         raise InvalidArgument(f"topic {draft.name!r} is not a draft of topic {source.name!r}")
-    if any(isinstance(part, StagedFile) and part.topic_id != draft.id for part in parts):
+    if any(isinstance(content, StagedFile) and content.topic_id != draft.id for content in parts):
         raise InvalidArgument(f"a file was not staged for the draft {draft.name!r}")
     log = LogAccess(source.pinned(), False)
     reused_files = list[ReusedFile]()
@@ -84,25 +84,25 @@ def fill(
             source.id, [file for file in copyable_files if file.length >= min_bytes]
         )
         copies = {file.source.uuid: file for file in reused_files}
-        partitions = [[copies.pop(_covered_segment_id(part), part) for part in plan] for plan in plans]
+        partitions = [[copies.pop(_covered_segment_id(content), content) for content in plan] for plan in plans]
         files, new_stage = (
             list[StagedFile](),
             functools.partial(staging.EngineStage, context, inline_bytes=inline_bytes),
         )
-        source_ends, age_group_of = (
+        source_end_offsets, age_group_of = (
             dict(origins or {}),
             functools.partial(age_group, None if origins is None or is_tail else draft.config),
         )
-        for ready_parts, runs in passes(
-            partitions, lambda part: age_group_of(part) if isinstance(part, Slice) else None
+        for ready_contents, runs in passes(
+            partitions, lambda content: age_group_of(content) if isinstance(content, Slice) else None
         ):
-            files += [part for part in ready_parts if isinstance(part, StagedFile)]
-            if slices := [part for run in runs for part in run if isinstance(part, Slice)]:
+            files += [content for content in ready_contents if isinstance(content, StagedFile)]
+            if slices := [content for run in runs for content in run if isinstance(content, Slice)]:
                 first_index = len(rewritten_files)
                 stage_records(new_stage, draft, log.read(slices, source.select(None), CARRIED), rewritten_files)
                 files += rewritten_files[first_index:]
-                end_offsets = {part.partition: part.end for part in slices}
-                source_ends |= {
+                end_offsets = {log_slice.partition: log_slice.end for log_slice in slices}
+                source_end_offsets |= {
                     file.uuid: end_offsets[file.partition]
                     for file in rewritten_files[first_index:]
                     if file.partition in end_offsets
@@ -110,7 +110,7 @@ def fill(
         if origins is None:
             files = [replace(file, appended_at=None) if isinstance(file, ReusedFile) else file for file in files]
         else:
-            files = list(_with_ages(context, source, files, source_ends))
+            files = list(_with_ages(context, source, files, source_end_offsets))
         staging.commit(context, CommitRequest(files))
     except BaseException as error:
         with contextlib.suppress(JjqError):  # maintenance removes leftovers
@@ -124,49 +124,49 @@ def fill(
 
 
 def _with_ages(
-    context: Context, source: Topic, files: Sequence[StagedFile], source_ends: Mapping[str, int]
+    context: Context, source: Topic, files: Sequence[StagedFile], source_end_offsets: Mapping[str, int]
 ) -> Iterator[StagedFile]:
     """Gives each rewritten file the append time of the source's segment in which its records end."""
     partitions = sorted(
-        {file.partition for file in files if file.uuid in source_ends and file.partition < source.partitions}
+        {file.partition for file in files if file.uuid in source_end_offsets and file.partition < source.partitions}
     )
     listings = context.reader(source.id, source.name).source.listing(partitions) if partitions else []
     segments_by_partition = {partition: segments for partition, (segments, _) in zip(partitions, listings, strict=True)}
     for file in files:
-        segments = segments_by_partition.get(file.partition, []) if file.uuid in source_ends else []
-        index = bisect.bisect_left(segments, source_ends.get(file.uuid, 0), key=lambda segment: segment.end)
+        segments = segments_by_partition.get(file.partition, []) if file.uuid in source_end_offsets else []
+        index = bisect.bisect_left(segments, source_end_offsets.get(file.uuid, 0), key=lambda segment: segment.end)
         yield aged(file, segments[index].appended_at) if index < len(segments) else file
 
 
-def _plan_by_partition(log: LogAccess, parts: Sequence[_FileOrSlice]) -> list[list[_FileOrSlice]]:
-    """The parts of each partition, with one slice for each current segment."""
-    parts_by_partition: dict[int, list[_FileOrSlice]] = {}
-    for part in parts:
-        parts_by_partition.setdefault(part.partition, []).append(part)
+def _plan_by_partition(log: LogAccess, contents: Sequence[_FileOrSlice]) -> list[list[_FileOrSlice]]:
+    """Returns the files and slices of each partition, with one slice for each current segment."""
+    contents_by_partition: dict[int, list[_FileOrSlice]] = {}
+    for content in contents:
+        contents_by_partition.setdefault(content.partition, []).append(content)
     ranges = []
-    for partition, partition_parts in parts_by_partition.items():
-        slices = [part for part in partition_parts if isinstance(part, Slice)]
-        if (edges := [edge for part in slices for edge in (part.start, part.end)]) != sorted(edges):
+    for partition, partition_contents in contents_by_partition.items():
+        slices = [content for content in partition_contents if isinstance(content, Slice)]
+        if (edges := [edge for log_slice in slices for edge in (log_slice.start, log_slice.end)]) != sorted(edges):
             raise InvalidArgument(f"the offsets to keep in partition {partition} overlap or are out of order")
         start, end = (edges[0], edges[-1]) if edges else (0, 0)
         ranges.append((TablePart(partition, start, end, slices[0].lineage if slices else None, ()), start, end))
 
-    def replan_slices(partition_parts: Sequence[_FileOrSlice], plan: Sequence[Slice]) -> Iterator[_FileOrSlice]:
-        for is_slice, group in itertools.groupby(partition_parts, lambda part: isinstance(part, Slice)):
+    def replan_slices(partition_contents: Sequence[_FileOrSlice], plan: Sequence[Slice]) -> Iterator[_FileOrSlice]:
+        for is_slice, group in itertools.groupby(partition_contents, lambda content: isinstance(content, Slice)):
             run = list(group)
             yield from intersect(plan, offset_ranges_of(cast(list[Slice], run))) if is_slice else run
 
     return [
-        list(replan_slices(partition_parts, plan))
-        for partition_parts, plan in zip(parts_by_partition.values(), log.slices(ranges), strict=True)
+        list(replan_slices(partition_contents, plan))
+        for partition_contents, plan in zip(contents_by_partition.values(), log.slices(ranges), strict=True)
     ]
 
 
-def _covered_segment_id(part: _FileOrSlice) -> str:
+def _covered_segment_id(content: _FileOrSlice) -> str:
     """Returns a sealed segment's ID if the slice covers all of it, and otherwise an empty string."""
-    if not isinstance(part, Slice) or (segment := part.segment) is None or segment.kind != "arrow":
+    if not isinstance(content, Slice) or (segment := content.segment) is None or segment.kind != "arrow":
         return ""
-    return segment.uuid if (part.start, part.end) == (segment.base, segment.end) else ""
+    return segment.uuid if (content.start, content.end) == (segment.base, segment.end) else ""
 
 
 def _find_copyable_files(
@@ -178,14 +178,14 @@ def _find_copyable_files(
     schema = context.metadata(draft.id).physical(draft.schema_version)
     source_schema_of = context.metadata(source.id).physical
     has_draft_schema = functools.cache(lambda version: source_schema_of(version).equals(schema, check_metadata=True))
-    for part in itertools.chain(*plans) if source.partitions == draft.partitions else ():
+    for content in itertools.chain(*plans) if source.partitions == draft.partitions else ():
         if (
-            isinstance(part, Slice)
-            and part.segment
-            and _covered_segment_id(part)
-            and has_draft_schema(part.segment.schema_version)
+            isinstance(content, Slice)
+            and content.segment
+            and _covered_segment_id(content)
+            and has_draft_schema(content.segment.schema_version)
         ):
-            yield ReusedFile.of(part.segment, draft.row, part.partition)
+            yield ReusedFile.of(content.segment, draft.row, content.partition)
 
 
 def _check_unchanged(context: Context, draft: TopicRow) -> None:

@@ -125,7 +125,10 @@ def _retire(context: Context, row: TopicRow) -> None:
 
 
 def after_swap(context: Context, name: str) -> None:
-    """Retires the surplus of a name. It deletes more retired topics than it adds, in case nothing runs maintenance."""
+    """Retires a name's replaced topics beyond the limit.
+
+    It deletes more retired topics than it adds, in case nothing runs maintenance.
+    """
     if rows := _find_surplus_topics(context, name, context.now_us()):
         for row in rows:
             _retire(context, row)
@@ -139,7 +142,7 @@ def after_swap(context: Context, name: str) -> None:
 
 
 def delete_retired(context: Context, topic_id: str) -> bool:
-    """Returns False if the topic is still needed."""
+    """Deletes a retired topic. Returns False if it is still needed."""
     with contextlib.suppress(TopicDeleted):
         if is_replaced((row := context.topic_row(topic_id)).name):
             if _is_needed_by_a_load(context, row):
@@ -151,7 +154,7 @@ def delete_retired(context: Context, topic_id: str) -> bool:
 
 
 def _is_needed_by_a_load(context: Context, row: TopicRow) -> bool:
-    """A load compares the rows that it replaces with those of the topic that it started from."""
+    """Whether a running load started from this topic. It compares the rows that it replaces with the topic's."""
     if context.now_us() - _hidden_at(row) >= KEPT_US:  # the load has probably been killed
         return False
     drafts = [
@@ -226,7 +229,7 @@ def delete_with_topic(context: Context, name: str) -> None:
     if context.catalog.driver.row("transactions_in_topic", topic=row.name):  # a refusal must not cost the drafts
         with context.catalog.driver.write(durable=True) as tx:
             check_committable(tx, row, None, context.now_us())
-    erase(context, row.name, lambda hidden: not is_replaced(hidden.name))
+    erase(context, row.name, lambda hidden_row: not is_replaced(hidden_row.name))
     topics.delete(context, row)
     erase(context, row.name)
     if not is_hidden(row.name):

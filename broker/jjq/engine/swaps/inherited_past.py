@@ -1,4 +1,4 @@
-"""Gives the copy of a reverted topic its original's past, so that times, versions and read points keep their meaning."""
+"""Gives a reverted topic's past to its copy, so that times, versions and read points keep their meaning."""
 
 from __future__ import annotations
 
@@ -27,9 +27,11 @@ def inherit(
     copy_offsets: Sequence[PartitionOffsets],
 ) -> SwapRecord:
     """Copies the catalog's history of `source`, and returns the copy's record. The offsets are those of the two topics."""
-    bases = [snapshot for snapshot, is_usable in snapshot_rows(tx, source.id) if is_usable and snapshot.is_base]
-    start_offsets = table_starts(source_offsets, bases)
-    original = Original(
+    base_snapshots = [
+        snapshot for snapshot, is_usable in snapshot_rows(tx, source.id) if is_usable and snapshot.is_base
+    ]
+    start_offsets = table_starts(source_offsets, base_snapshots)
+    reverted_topic = Original(
         id=source.id,
         starts=[bounds.start for bounds in source_offsets],
         lineages=[bounds.lineage for bounds in source_offsets],
@@ -38,9 +40,9 @@ def inherit(
         shifts=[new.end - old.end for old, new in zip(source_offsets, copy_offsets, strict=True)],
         copy_lineages=[bounds.lineage for bounds in copy_offsets],
     )
-    _copy_commit_times(tx, original, copy)
-    _copy_feed_versions(tx, source, original, copy)
-    base_until = max([source.swap.base_until, *(base.max_ts for base in bases)])
+    _copy_commit_times(tx, reverted_topic, copy)
+    _copy_feed_versions(tx, source, reverted_topic, copy)
+    base_until = max([source.swap.base_until, *(snapshot.max_ts for snapshot in base_snapshots)])
     record = copy.swap._replace(base_until=base_until)
 
     is_read_by_key = bool(source.config.get("key")) or source.config.get("cleanup_policy") == "compact"
@@ -50,16 +52,16 @@ def inherit(
     complete_from = visible_from(source)
     if is_read_by_key:
         if has_commit_times(source.config):
-            complete_from = max(complete_from, base_until, original.emptied_at)
+            complete_from = max(complete_from, base_until, reverted_topic.emptied_at)
     elif any(bounds.start for bounds in copy_offsets):
         tx.run("drop_removal_time", topic_id=copy.id)
-        record_removal(tx, copy.id, _last_removal_time(tx, original, copy.named_at))
+        record_removal(tx, copy.id, _last_removal_time(tx, reverted_topic, copy.named_at))
     else:  # the catalog has no time of removal for a topic that starts at 0
-        complete_from = max(complete_from, _last_removal_time(tx, original, copy.named_at))
+        complete_from = max(complete_from, _last_removal_time(tx, reverted_topic, copy.named_at))
     periods = [[max(start, complete_from), end] for start, end in source.swap.current_during if complete_from < end]
     if periods:
         record = record._replace(current_during=periods, history_from=periods[0][0])
-    return record._replace(copy_of=[ancestor._asdict() for ancestor in _list_originals(source, original)])
+    return record._replace(copy_of=[ancestor._asdict() for ancestor in _list_originals(source, reverted_topic)])
 
 
 def _list_originals(source: TopicRow, original: Original) -> list[Original]:
@@ -70,18 +72,18 @@ def _list_originals(source: TopicRow, original: Original) -> list[Original]:
     return [*filter(None, ancestors), original][-_MAX_ORIGINALS:]
 
 
-def _last_removal_time(tx: Statements, original: Original, now: int) -> int:
-    """Returns when the original last lost its oldest records, or 0. An unrecorded removal counts as happening now."""
-    removed, removed_at = tx.row("removal_time", topic_id=original.id) or (0, 0)
-    return int(removed_at) if removed == sum(original.starts) else now
+def _last_removal_time(tx: Statements, reverted_topic: Original, now: int) -> int:
+    """Returns when the topic last lost its oldest records, or 0. An unrecorded removal counts as happening now."""
+    start_sum, removed_at = tx.row("removal_time", topic_id=reverted_topic.id) or (0, 0)
+    return int(removed_at) if start_sum == sum(reverted_topic.starts) else now
 
 
-def _copy_commit_times(tx: Statements, original: Original, copy: TopicRow) -> None:
+def _copy_commit_times(tx: Statements, reverted_topic: Original, copy: TopicRow) -> None:
     """Replaces the times of the commits that filled the copy."""
     commits = []
-    for committed_at, delay, offsets_json in tx.rows("topic_commit_times", topic_id=original.id):
+    for committed_at, delay, offsets_json in tx.rows("topic_commit_times", topic_id=reverted_topic.id):
         offsets = {
-            name: original.offset_in_copy(int(name), offset) for name, offset in json.loads(offsets_json).items()
+            name: reverted_topic.offset_in_copy(int(name), offset) for name, offset in json.loads(offsets_json).items()
         }
         commits.append(
             {"topic_id": copy.id, "committed_at": committed_at, "delay": delay, "offsets": json.dumps(offsets)}
@@ -90,18 +92,18 @@ def _copy_commit_times(tx: Statements, original: Original, copy: TopicRow) -> No
     tx.run_many("add_commit_time", commits)
 
 
-def _copy_feed_versions(tx: Statements, source: TopicRow, original: Original, copy: TopicRow) -> None:
+def _copy_feed_versions(tx: Statements, source: TopicRow, reverted_topic: Original, copy: TopicRow) -> None:
     """Keeps each record's version in the change feed. After a failover or repair, all get that of the revert."""
     versions = []
     for version in feed_versions.after(tx, source, -1, MAX_OFFSET):
-        if version.lineages != original.lineages[: len(version.lineages)]:
+        if version.lineages != reverted_topic.lineages[: len(version.lineages)]:
             return
         end_offsets = version.ends + [0] * (source.partitions - len(version.ends))
         values = version._asdict()
         values["topic_id"] = copy.id
         values["ends"] = json.dumps(
-            [original.offset_in_copy(partition, end) for partition, end in enumerate(end_offsets)]
+            [reverted_topic.offset_in_copy(partition, end) for partition, end in enumerate(end_offsets)]
         )
-        values["lineages"] = json.dumps(original.copy_lineages)
+        values["lineages"] = json.dumps(reverted_topic.copy_lineages)
         versions.append(values)
     tx.run_many("add_copied_feed_version", versions)

@@ -14,7 +14,7 @@ from jjq.storage.retention import inherit
 
 
 def after_swap(tx: Statements, old: TopicRow, new: TopicRow, change: Change | None, was_draft: bool) -> TopicRow:
-    """Returns the row to save for `new`, which replaces or copies `old`. Both topics are locked and closed."""
+    """Returns the row to save for `new_topic`, which replaces or copies `old_topic`. Both are locked and closed."""
     if not was_draft:
         return replace(new, config=new.config | raised_limits(old, new))
     config = TopicConfig.from_dict(new.config)
@@ -26,15 +26,15 @@ def after_swap(tx: Statements, old: TopicRow, new: TopicRow, change: Change | No
     old_rows, new_rows = (
         sum(segment.rows for segments in side.values() for segment in segments) for side in (old_segments, new_segments)
     )
-    early_ends = list[list[int]]()
+    early_end_offsets = list[list[int]]()
     weights = list[list[int | None]]()
     for partition, segments in new_segments.items():
         new_weighting = inherit(
             old_segments.get(partition, []), weighting(old, partition), segments, config, new_rows - old_rows
         )
-        early_ends += [[partition, end] for end in sorted(new_weighting.closed_early)]
+        early_end_offsets += [[partition, end] for end in sorted(new_weighting.closed_early)]
         weights += [[partition, *weight] for weight in new_weighting.weights]
-    return replace(new, config=new.config | {CLOSED_EARLY: early_ends, WEIGHTS: weights})
+    return replace(new, config=new.config | {CLOSED_EARLY: early_end_offsets, WEIGHTS: weights})
 
 
 def _read_closed_segments(tx: Statements, topic: TopicRow) -> dict[int, list[Segment]]:

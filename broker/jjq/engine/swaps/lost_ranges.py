@@ -29,7 +29,7 @@ def split_at_gaps(context: Context, draft_id: str, records: Records) -> Iterator
         ]
     start_offsets: dict[int, int] = {}
     while any(gaps.values()):
-        next_gaps = {partition: remaining.pop(0) for partition, remaining in gaps.items() if remaining}
+        next_gaps = {partition: segments.pop(0) for partition, segments in gaps.items() if segments}
         end_positions = dict(records.ends)
         for partition, gap in next_gaps.items():
             _, lineage = end_positions[partition]

@@ -27,7 +27,7 @@ def key_of(point: OverwritePoint) -> str:
 
 
 def was_trimmed(reads: Statements | Driver, topic_id: str, removed: int) -> bool:
-    """Whether a trim, as opposed to retention, has raised the sum of the start offsets above `removed`."""
+    """Whether a trim, as opposed to retention, has raised the sum of the start offsets above `start_sum`."""
     (trimmed_to,) = reads.row("meta", key=Meta.TRIMMED.key(topic_id)) or (0,)
     return int(trimmed_to) > removed
 
@@ -41,14 +41,14 @@ def check_compared(reads: Statements | Driver, point: OverwritePoint) -> list[Sp
     for overwrite in overwrites:
         if any(int(partition) >= len(point.places) for partition in overwrite):
             raise Precondition.SAME_DEFINITION.failed(point.topic)
-        spans = [
+        offset_ranges = [
             [p, max(start, point.compared[p]), end]
             for p, (start, end, lineage) in zip(map(int, overwrite), overwrite.values(), strict=True)
             if end > point.compared[p] and lineage >= point._end_position(p).lineage
         ]
-        if spans:
+        if offset_ranges:
             error = Precondition.NO_OVERLAPPING_OVERWRITE.failed(point.topic)
-            error.details["spans"] = spans[:_MAX_REPORTED]
+            error.details["spans"] = offset_ranges[:_MAX_REPORTED]
             raise error
     return overwrites
 
@@ -57,10 +57,10 @@ def record(tx: Statements, point: OverwritePoint, written: Mapping[int, tuple[in
     """Checks again and adds an overwrite, in the transaction that commits it."""
     overwrites = [
         *check_compared(tx, point),
-        {str(p): [*span, point._end_position(p).lineage] for p, span in written.items()},
+        {str(p): [*offset_range, point._end_position(p).lineage] for p, offset_range in written.items()},
     ]
     if len(overwrites) > _MAX_OVERWRITES:
-        overwrites[:2] = [{p: [0, *span[1:]] for p, span in (overwrites[0] | overwrites[1]).items()}]
+        overwrites[:2] = [{p: [0, *offset_range[1:]] for p, offset_range in (overwrites[0] | overwrites[1]).items()}]
     tx.run("set_meta", key=key_of(point), value=json.dumps(overwrites))
 
 
@@ -72,7 +72,7 @@ class LastLoad(NamedTuple):
 
 
 def last_load(context: Context, topic: TopicRow, since: int) -> LastLoad | None:
-    """Returns None if the topic has had no load since that time, or since it was last swapped in."""
+    """Returns the topic's last load, or None if it has had none since that time, or since it was last swapped in."""
     driver = context.catalog.driver
     legacy_load = None
     since = max(since, topic.swap.swapped_at)

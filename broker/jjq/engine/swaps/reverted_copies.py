@@ -1,4 +1,4 @@
-"""The revert of a marked topic copies the replaced one, its *original*. The copy takes over what refers to that."""
+"""With stable offsets, a revert copies the replaced topic. The copy takes over what refers to that *reverted topic*."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ _MAX_ORIGINALS = 64
 
 
 def take_over(tx: Statements, original: TopicRow, copy: TopicRow, offsets: Sequence[PartitionOffsets]) -> TopicRow:
-    """Runs in the swap's transaction, and returns the copy to save."""
-    original_offsets = closed_offsets(tx, original.id)
+    """Gives the copy the reverted topic's positions and history, in the swap's transaction. Returns the row to save."""
+    reverted_offsets = closed_offsets(tx, original.id)
 
     def move_progress(partition: int, progress: Progress) -> Progress:
-        old_bounds = original_offsets[partition]
+        old_bounds = reverted_offsets[partition]
         new_bounds = offsets[partition]
         offset = min(progress.offset, old_bounds.end) - old_bounds.end + new_bounds.end
         # A position in a base has no known offset in the copy, so the pipe must stop.
@@ -38,7 +38,7 @@ def take_over(tx: Statements, original: TopicRow, copy: TopicRow, offsets: Seque
         originals=[*original.swap.originals, *original.earlier_ids, original.id][-_MAX_ORIGINALS:]
     )
     if tx.row("has_route_from", topic_id=original.id):
-        continuation = continuation._replace(piped_floors=[bounds.end for bounds in original_offsets])
-    record = inherited_past.inherit(tx, original, original_offsets, copy, offsets)
+        continuation = continuation._replace(piped_floors=[bounds.end for bounds in reverted_offsets])
+    record = inherited_past.inherit(tx, original, reverted_offsets, copy, offsets)
     copy = inherit_rollbacks(original, copy)
     return replace(copy, config=copy.config | {SWAP: record._replace(continues=continuation._asdict()).stored()})

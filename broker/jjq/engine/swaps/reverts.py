@@ -1,7 +1,7 @@
 """Undoes a topic's last replacement or load.
 
-Usually the replaced topic gets its name back. A load has left no such topic, and the readers of a marked topic would skip
-records in it, so those two cases copy the earlier records.
+Usually the replaced topic gets its name back. A load has left no such topic, and readers that rely on stable offsets
+would skip records in it, so those two cases copy the earlier records.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ def revert(
     except CommitConflict as error:
         if not Precondition.SAME_READERS.has_failed(error):
             raise
-    return revert(context, open_topic, store, name, force, authorize)  # the topic has just been marked
+    return revert(context, open_topic, store, name, force, authorize)  # the topic has just got stable offsets
 
 
 def _begin_correction(context: Context, open_topic: OpenTopic, store: WriteStore, row: TopicRow) -> Correction:
@@ -86,7 +86,10 @@ def _begin_correction(context: Context, open_topic: OpenTopic, store: WriteStore
 
 
 class _RevertByCopy:
-    """Replaces a topic with a copy of the state at `point`. Without `force`, its ends must still add up to `written`."""
+    """Replaces a topic with a copy of the state at `point`.
+
+    Without `force`, the sum of the topic's end offsets must not exceed `max_end_sum`.
+    """
 
     def __init__(
         self, context: Context, correction: Correction, point: ReadPoint, max_end_sum: int, force: bool

@@ -25,7 +25,7 @@ def set_following(catalog: Catalog, topic_id: str, name: str, follows: bool) -> 
 def move(tx: Statements, name: str, old_topic: TopicRow, topic: TopicRow, offsets: Sequence[PartitionOffsets]) -> str:
     """Moves a subscriber to a new topic, and returns its old ID. Its open handles cannot move it back.
 
-    It keeps its lag if the topic keeps the offsets, and otherwise goes to the ends.
+    It keeps its lag if the topic keeps the offsets, and otherwise goes to the end offsets.
     """
     old_row = SubscriberRow(*tx.rows("subscriber", name=name)[0])
     new_row = dataclasses.replace(old_row, id=uuid.uuid4().hex, topic_id=topic.id)

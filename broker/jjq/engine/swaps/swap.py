@@ -108,7 +108,7 @@ def draft(
 ) -> TopicRow:
     """See `Store.draft_topic`. The `pipes`, given by ID, may use the topic, and keep the draft from expiring.
 
-    The replacement of a marked topic starts `gap` offsets after that topic's ends.
+    If the topic has stable offsets, its replacement starts `gap` offsets after its end offsets.
     """
     old_topic = context.catalog.topic(name)
     defaults = None
@@ -220,7 +220,7 @@ def _check_unchanged(
     check_state(name, SwapState.seen_by(state._replace(mode=None)), current_state)
     if expected is not None:
         read_state = SwapState.of(old_topic or draft_row, expected.partitions)
-        # A writer that knows only the ends gives 0 for the starts.
+        # A writer that knows only the end offsets gives 0 for the start offsets.
         check_state(name, read_state._replace(topic_id=expected.id, removed=read_state.removed or None), current_state)
 
 
@@ -307,7 +307,10 @@ def _swap_once(
 
 @contextlib.contextmanager
 def _discarding_on_error(context: Context, draft_row: TopicRow) -> Iterator[None]:
-    """A writer that may repeat its copy still needs the new rows that it staged for the draft, and deletes it later."""
+    """Deletes the draft if the block fails, unless its writer may repeat the copy.
+
+    Such a writer still needs the new rows that it staged for the draft, and deletes it later.
+    """
     try:
         yield
     except BaseException as error:
@@ -574,7 +577,7 @@ def _continue_push_counts(
 
 
 def _record_changed_settings(old_topic: TopicRow, new_topic: TopicRow) -> TopicRow:
-    """A restore undoes these changes, but not those of `alter_topic`."""
+    """Records the settings that a replacement changes. A restore undoes these, but not those of `alter_topic`."""
     old_settings, new_settings = (TopicConfig.from_dict(row.config).to_dict() for row in (old_topic, new_topic))
     state = new_topic.swap.after_replacing(
         old_topic.swap, (name for name in new_settings if old_settings[name] != new_settings[name])

@@ -16,22 +16,22 @@ from jjq.plans.preconditions import Precondition
 
 
 class SwapState(NamedTuple):
-    """Totals over the partitions are enough, because an end moves back only when its lineage grows."""
+    """What a swap compares of a topic. Sums are enough, because an end offset falls only when its lineage grows."""
 
     topic_id: str
     definition: int  # a checksum
     records: int | None  # None if appends are no conflict
     lineages: int
-    removed: int | None  # the start offsets, which older versions leave out
+    removed: int | None  # older versions leave it out
 
     @classmethod
     def of(cls, row: TopicRow, offsets: Sequence[PartitionOffsets]) -> SwapState:
         # The swap itself adds CLOSED_EARLY, so that setting must not count as a change.
         config = {name: value for name, value in row.config.items() if name != CLOSED_EARLY}
         definition = zlib.crc32(json.dumps([row.partitions, row.schema_version, config], sort_keys=True).encode())
-        records = sum(bounds.end for bounds in offsets)
-        lineages = sum(bounds.lineage for bounds in offsets)
-        return cls(row.id, definition, records, lineages, sum(bounds.start for bounds in offsets))
+        end_sum = sum(bounds.end for bounds in offsets)
+        lineage_sum = sum(bounds.lineage for bounds in offsets)
+        return cls(row.id, definition, end_sum, lineage_sum, sum(bounds.start for bounds in offsets))
 
     def added_to(self, draft: SwapRecord) -> SwapRecord:
         replaces = [self.definition, [self.topic_id, self.records, self.lineages]]
@@ -41,8 +41,8 @@ class SwapState(NamedTuple):
     def seen_by(cls, draft: SwapRecord) -> SwapState | None:
         if draft.replaces is None:
             return None
-        definition, (topic_id, records, lineages) = draft.replaces
-        return cls(topic_id, definition, None if draft.mode == CORRECT else records, lineages, draft.removed)
+        definition, (topic_id, end_sum, lineage_sum) = draft.replaces
+        return cls(topic_id, definition, None if draft.mode == CORRECT else end_sum, lineage_sum, draft.removed)
 
 
 def check_state(name: str, expected_state: SwapState | None, current_state: SwapState | None) -> None:

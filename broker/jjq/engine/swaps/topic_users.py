@@ -25,7 +25,7 @@ def check_users(
     is_rename: bool = False,
     continues: bool = False,
 ) -> list[str]:
-    """Returns the names of the subscribers that switch to a replacement instead of blocking it."""
+    """Raises TopicInUse if a user blocks the swap. Returns the subscribers that switch to a replacement instead."""
     if is_hidden(row.name):
         return []
     user_rows = reads.rows("topic_users", topic_id=row.id, name=row.name)

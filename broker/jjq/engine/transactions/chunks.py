@@ -1,4 +1,4 @@
-"""Held records. A chunk is a series of frames, each with a JSON line and then an Arrow stream of one batch.
+"""Pending records. A chunk is a series of frames, each with a JSON line and then an Arrow stream of one batch.
 
 The catalog has at most `INLINE_BYTES` of a transaction's chunks. The others are large objects, which outlive the
 replacement of a topic, and which backups and migrations already copy.
@@ -65,7 +65,7 @@ def spilled(context: Context, name: str, frames: Sequence[Frame]) -> Iterator[Sp
 
 
 def read(context: Context, name: str) -> Iterator[tuple[str, int, pa.RecordBatch]]:
-    """Yields the topic, partition and records of each held batch, in each partition's order."""
+    """Yields the topic, partition and records of each pending batch, in each partition's order."""
     for _, digest, data in context.catalog.driver.rows("held_chunks", id=name):
         with io.BytesIO(data) if digest is None else objects.open_object(context, digest) as chunk:
             if digest is not None:
@@ -82,7 +82,7 @@ def read(context: Context, name: str) -> Iterator[tuple[str, int, pa.RecordBatch
 
 
 def adapted(batch: pa.RecordBatch, topic: TopicRow, partition: int) -> pa.RecordBatch:
-    """Gives held records the columns that their topic has now."""
+    """Gives pending records the columns that their topic has now."""
     schema = physical(topic.schema)
     if partition < topic.partitions and batch.schema.equals(schema):
         return batch

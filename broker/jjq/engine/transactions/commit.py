@@ -17,14 +17,19 @@ from jjq.storage.context import Context
 
 
 def append_pending_records(context: Context, row: TransactionRow) -> bool:
-    """Returns False, without changes, if no records are held. Raises TransactionConflict if another process was first.
+    """Commits a transaction's pending records. Returns False, without changes, if there are none.
+
+    Raises TransactionConflict if another process was first.
 
     Like a push, it records no version. Ten commits a second would displace a table's whole history in minutes.
     """
     may_have_committed = False
 
     def check() -> None:
-        """A directory writes a manifest before its transaction, and repair would restore the records from it."""
+        """Raises TransactionConflict before anything is written, if the row is out of date.
+
+        A directory writes a manifest before its transaction, and repair would restore the records from it.
+        """
         if (context.catalog.driver.row("transactional_id", id=row.id) or ())[:2] != (row.id, row.revision):
             raise TransactionConflict
 

@@ -36,7 +36,10 @@ class StaleSpill(TransactionConflict):
 
 
 class HeldTransactions:
-    """Writes are durable. Those that take a row raise TransactionConflict unless its revision is current."""
+    """A store's Kafka transactions.
+
+    Writes are durable. Those that take a row raise TransactionConflict unless its revision is current.
+    """
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -76,7 +79,10 @@ class HeldTransactions:
         return row.inline_bytes + sum(len(frame.data) for frame in frames) > chunks.INLINE_BYTES
 
     def hold_records(self, row: TransactionRow, frames: Sequence[Frame], spill: Spill | None) -> None:
-        """Raises TopicDeleted if a topic has lost its name, because its successor was not checked against the frames."""
+        """Saves frames as a transaction's pending records.
+
+        Raises TopicDeleted if a topic has lost its name, because its successor was not checked against the frames.
+        """
         totals: dict[str, dict[str, Any]] = {}
         for topic, records, data in frames:
             total = totals.setdefault(topic.id, {"topic_id": topic.id, "topic": topic.name, "records": 0, "bytes": 0})
@@ -116,7 +122,7 @@ class HeldTransactions:
         self.save(row, save_offsets, f"group {group}")
 
     def unstable_offsets(self, group: str) -> dict[tuple[str, int], str]:
-        """The topics and partitions in which transactions hold an offset of this group, and the ID of one of them."""
+        """Returns the topics and partitions in which this group has a pending offset, each with a transaction's ID."""
         pending_offsets = self._driver.rows("held_offsets", name=group)
         now = self._context.now_us()
         for name in {name for _, _, name, due_at in pending_offsets if due_at < now}:

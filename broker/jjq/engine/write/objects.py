@@ -179,7 +179,7 @@ def share(context: Context, source_ids: list[str], target_id: str, starts: Seque
 
 
 def _find_records(
-    context: Context, topic_id: str, digests: set[str], starts: Sequence[int] = ()
+    context: Context, topic_id: str, digests: set[str], start_offsets: Sequence[int] = ()
 ) -> Iterator[dict[str, Any]]:
     """Hash, partition and offset of each record of a topic that refers to one of these objects. Reads only headers."""
     topic = context.topic_row(topic_id)
@@ -187,12 +187,14 @@ def _find_records(
     references = pa.array([f"sha256:{digest}".encode() for digest in digests], pa.binary())
     # This closes torn active files. Otherwise recovery after a reboot could still find a record in their tails.
     context.storage.appender.roll(topic, context.now_us())
-    bases = {base.partition: base.file for base in context.catalog.snapshots.bases(topic_id)}
+    base_files = {snapshot.partition: snapshot.file for snapshot in context.catalog.snapshots.bases(topic_id)}
     for partition in range(topic.partitions):
         offsets = reader.offsets(partition)
-        start = starts[partition] if starts else offsets.start
+        start = start_offsets[partition] if start_offsets else offsets.start
         slices = reader.plan(partition, start, offsets.end, skip_lost=True)
-        base_batches = context.storage.segments(topic, partition).scan(bases[partition]) if partition in bases else ()
+        base_batches = (
+            context.storage.segments(topic, partition).scan(base_files[partition]) if partition in base_files else ()
+        )
         for batch in itertools.chain(
             (rows.select(["_offset", "_headers"]) for _, rows in base_batches),
             reader.read(slices, pa.schema([]), ("_offset", "_headers"), BATCH_BYTES),

@@ -111,7 +111,7 @@ def check_swap_in_effect(context: Context, request: CommitRequest, repeated: Com
 def _has_written_current(context: Context, request: CommitRequest, name: str) -> bool:
     """Whether this batch or a later one of its writer went to the topic that now has the name.
 
-    A write to one of that topic's originals also counts, since a revert has copied their records into it.
+    A write to a reverted topic also counts, if the revert has copied its records into that topic.
     """
     assert request.writer is not None
     writer, batch, _ = request.writer
@@ -177,7 +177,7 @@ def _under_current_names(
         if name not in positions:
             continue
         if _is_dead_letter_topic(record, name):
-            continue  # the committed letters were deleted or renamed since, and the repeat has created their topic again
+            continue  # the dead-letter topic was deleted or renamed since, and the repeat has created it again
         if run.is_micro_batch and not run.topic_id and _table_id_of(context, record.topic_ids.get(name, "")):
             continue  # the rows are in a renamed topic, and a `topic` column has created its former name again
         is_corrected = request.is_per_table and context.topic_row(topic_id).origin != topic_id
@@ -216,9 +216,9 @@ def _is_continued(context: Context, topic_id: str, name: str, record: BatchRecor
 
 
 def _corrected_from(context: Context, topic_id: str, name: str, record: BatchRecord) -> str | None:
-    """The ID of the batch's topic that this one has replaced. A batch with a `topic` column records no origins.
+    """The ID of the batch's topic that this one has replaced. A batch with a `topic` column records no table IDs.
 
-    An erased topic has no origin to compare, so any correction that is later than the batch counts as its replacement.
+    An erased topic has no table ID to compare, so any correction after the batch counts as its replacement.
     """
     topic = context.topic_row(topic_id)
     is_later = topic.origin != topic.id and topic.named_at > record.updated_at

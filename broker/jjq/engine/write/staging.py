@@ -174,7 +174,7 @@ def commit(
 
     See `Store.commit`, and `CommitBatch` for the other arguments. `engine.conditions` applies `read_at`.
     """
-    staged = request.staged
+    staged_files = request.staged
     writer = request.writer
     run_id = request.run_id
     if request.is_new_batch:
@@ -183,12 +183,12 @@ def commit(
         earlier_commit = find_repeat(context, request)
     if earlier_commit is not None:
         return earlier_commit
-    changes = {file.topic_id: request.change or Change("append") for file in staged} | dict(changes or {})
+    changes = {file.topic_id: request.change or Change("append") for file in staged_files} | dict(changes or {})
     if not changes and writer is None:
         return Commit()
     context.check_open(write=True)
     recorded_changes = changes if versioned else {}
-    batch = CommitBatch(staged, writer, run_id, also, scope, check, recorded_changes)
+    batch = CommitBatch(staged_files, writer, run_id, also, scope, check, recorded_changes)
     try:
         positions, transaction = context.sink.commit(batch)
     except TopicDeleted as error:
@@ -257,7 +257,7 @@ def restage(
 ) -> list[StagedFile]:
     """Stages the rows of uncommitted files again, for a draft or successor of their topic.
 
-    `current` is a topic that continues theirs. It has the same schemas, even if theirs has been erased.
+    `current_topic` continues theirs. It has the same schemas, even if theirs has been erased.
     """
     if current is target and all(isinstance(file, StagedRows) for file in files):
         return [replace(file, topic_id=target.id, topic=target.name) for file in files]

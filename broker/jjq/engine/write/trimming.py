@@ -41,12 +41,12 @@ def trim(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> dict[
         with _maintenance_lock(context, topic):
             if any(offsets[row.partition] > row.end_offset for row in due_rows):
                 context.catalog.retry(lambda: _close_active(context, topic))
-            starts = {row.partition: offsets[row.partition] for row in due_rows}
+            start_offsets = {row.partition: offsets[row.partition] for row in due_rows}
             space = context.storage.space
             if space is None:
-                _trim_at_once(context, topic, starts)
-            elif space.is_exhausted() or not _trim_if_room(context, topic, starts):
-                _trim_in_steps(context, space, topic, starts)
+                _trim_at_once(context, topic, start_offsets)
+            elif space.is_exhausted() or not _trim_if_room(context, topic, start_offsets):
+                _trim_in_steps(context, space, topic, start_offsets)
         rows = context.catalog.partitions(topic.id)
     return {row.partition: row.start_offset for row in rows}
 
@@ -139,9 +139,9 @@ def _try_move_starts(context: Context, topic: TopicRow, offsets: Mapping[int, in
     coverages = source.cover(
         [OffsetRange(partition, offset, end_offsets[partition]) for partition, offset in offsets.items()]
     )
-    starts = dict(offsets)
+    start_offsets = dict(offsets)
     copies = list[SegmentWriter]()
-    originals = list[Segment]()
+    cut_segments = list[Segment]()
     try:
         for bounds, segments in coverages:
             partition = bounds.partition
@@ -149,21 +149,21 @@ def _try_move_starts(context: Context, topic: TopicRow, offsets: Mapping[int, in
                 if segment.end <= offsets[partition]:
                     continue
                 if segment.kind == LOST:  # as after a repair, a partition does not start with a lost range
-                    starts[partition] = segment.end
+                    start_offsets[partition] = segment.end
                     continue
-                if segment.base < starts[partition]:
-                    originals.append(segment)
-                    _copy(context, topic, partition, segment, starts[partition], copies)
+                if segment.base < start_offsets[partition]:
+                    cut_segments.append(segment)
+                    _copy(context, topic, partition, segment, start_offsets[partition], copies)
                 break
         if copies:
             SegmentWriter.persist(copies)
         rewrites = {copy.rewrite.partition: (copy.rewrite.inputs[0], copy.segments) for copy in copies}
-        if context.catalog.history.trim(topic.id, starts, rewrites, context.now_us() + GRACE_US):
+        if context.catalog.history.trim(topic.id, start_offsets, rewrites, context.now_us() + GRACE_US):
             return True
     except BaseException as error:
         _discard_unused(context, copies)
         is_missing = isinstance(error.__cause__ or error, FileNotFoundError)
-        if is_missing and originals and context.catalog.segment(originals[-1].uuid) is None:
+        if is_missing and cut_segments and context.catalog.segment(cut_segments[-1].uuid) is None:
             return False  # a shared store's compaction does not wait for the lock
         raise
     _discard_unused(context, copies)

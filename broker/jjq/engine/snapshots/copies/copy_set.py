@@ -13,7 +13,7 @@ MEMORY_BYTES = 8 << 20  # of a copy's recent changes; beyond that, they move to 
 
 
 class CopySet:
-    """Thread-safe. Lookups never wait for its lock, unless they drop a copy."""
+    """The copies of one table. Thread-safe. Lookups never wait for its lock, unless they drop a copy."""
 
     def __init__(self) -> None:
         self._copies: dict[int, TableCopy] = {}  # by first partition
@@ -29,29 +29,29 @@ class CopySet:
     def add(self, copy: TableCopy) -> None:
         """Replaces any earlier copy of the same partitions."""
         with self._mutex:
-            earlier = self._copies.get(copy.first_partition)
+            earlier_copy = self._copies.get(copy.first_partition)
             self._copies[copy.first_partition] = copy
-        if earlier is not None:
-            drop_files(earlier.files)
+        if earlier_copy is not None:
+            drop_files(earlier_copy.files)
 
     def drop(self, copy: TableCopy) -> None:
         """Drops a copy, also if it has been extended since."""
         with self._mutex:
-            current = self._current_version(copy)
-            if current is not None:
+            current_copy = self._current_version(copy)
+            if current_copy is not None:
                 self._copies.pop(copy.first_partition, None)
-        drop_files((current or copy).files)
+        drop_files((current_copy or copy).files)
 
     def extend(self, copy: TableCopy, changes: Sequence[PartitionChanges]) -> TableCopy:
-        """Returns `copy.extended(changes)`, and keeps the changes unless another thread is busy. Raises NoRoom."""
+        """Returns `copy.with_changes(changes)`, and keeps the changes unless another thread is busy. Raises NoRoom."""
         if not self._mutex.locked():
             with self._mutex:
-                current = self._current_version(copy)
-                if current is not None:
-                    extended = self.spilled(current.extended(changes))
-                    self._copies[copy.first_partition] = extended
-                    if current is copy:
-                        return extended
+                current_copy = self._current_version(copy)
+                if current_copy is not None:
+                    extended_copy = self.spilled(current_copy.extended(changes))
+                    self._copies[copy.first_partition] = extended_copy
+                    if current_copy is copy:
+                        return extended_copy
         return copy.extended(changes)
 
     def spilled(self, copy: TableCopy) -> TableCopy:
@@ -70,8 +70,8 @@ class CopySet:
         """Releases the copy that has a file. This runs under the cache's lock, so its other files are dropped later."""
         for copy in self.all():
             if file in copy.files:
-                released = self._copies.pop(copy.first_partition, copy)
-                self._orphaned_files += released.files
+                released_copy = self._copies.pop(copy.first_partition, copy)
+                self._orphaned_files += released_copy.files
 
     def drop_orphaned_files(self) -> None:
         with self._mutex:

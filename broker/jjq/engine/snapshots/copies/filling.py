@@ -51,21 +51,21 @@ def build_copy(
     definition = topic.row
     sequence_by = topic.config.sequence_by
     needed_names = {*names, DELETED, "_key", sequence_by}
-    user = pa.schema(field for field in topic.select(None) if field.name in needed_names)
+    user_schema = pa.schema(field for field in topic.select(None) if field.name in needed_names)
     metadata = tuple(name for name in METADATA_TYPES if name in needed_names)
     locator = _InterruptibleLocator(context, topic, check_running)
     parts = [_whole_part(topic, bounds) for bounds in offsets.values()]
-    columns = merging.working_columns(topic, user, metadata)
+    columns = merging.working_columns(topic, user_schema, metadata)
 
     def winning_records() -> Iterator[pa.RecordBatch]:
         for _, batch in reading.resuming(locator, parts, reading.plan(locator, parts), *columns):
             check_running()
-            records = batch.select([*user.names, *metadata])
+            records = batch.select([*user_schema.names, *metadata])
             yield records if sequence_by else latest.without_deletes(topic, records)
 
     run = run_on_disk(winning_records(), on_evicted)
     has_deletes = any(chunk[DELETED].true_count for chunk in run.chunks)
-    return TableCopy(definition, user, metadata, offsets, offsets, (run,), has_erased_keys=has_deletes)
+    return TableCopy(definition, user_schema, metadata, offsets, offsets, (run,), has_erased_keys=has_deletes)
 
 
 def _whole_part(topic: Topic, bounds: PartitionOffsets) -> TablePart:
@@ -76,21 +76,19 @@ def _whole_part(topic: Topic, bounds: PartitionOffsets) -> TablePart:
 def read_changes(
     context: Context, topic: Topic, copy: TableCopy, targets: Sequence[PartitionOffsets]
 ) -> list[PartitionChanges]:
-    """Reads the records between a copy and later offsets, but only about `STEP_BYTES` of them. Raises Outdated."""
+    """Reads the records between a copy and later offsets, up to about `STEP_BYTES`. Raises OutdatedCopy."""
     _check_continuity(context, topic, copy, targets)
     log = LogAccess(topic, False)
     end_offsets = {bounds.partition: copy.offsets[bounds.partition].end for bounds in targets}
-    planned = log.slices(
-        [(_whole_part(topic, bounds), end_offsets[bounds.partition], bounds.end) for bounds in targets]
-    )
-    slices = [log_slice for partition_slices in planned for log_slice in partition_slices]
+    plans = log.slices([(_whole_part(topic, bounds), end_offsets[bounds.partition], bounds.end) for bounds in targets])
+    slices = [log_slice for partition_slices in plans for log_slice in partition_slices]
     metadata = tuple(dict.fromkeys((*copy.metadata, "_partition", "_offset")))
     batches = []
-    room = STEP_BYTES
+    free_bytes = STEP_BYTES
     for batch in log.read(slices, copy.user, metadata) if slices else ():
         batches.append(pa.concat_batches([batch]))  # a slice would hold its whole batch
-        room -= batches[-1].get_total_buffer_size()
-        if room <= 0:
+        free_bytes -= batches[-1].get_total_buffer_size()
+        if free_bytes <= 0:
             break
     winners: dict[int, list[pa.RecordBatch]] = {}
     if batches:
@@ -103,34 +101,36 @@ def read_changes(
             winners[partition] = [own_records.select([*copy.user.names, *copy.metadata])]
     changes = []
     for bounds in targets:
-        reached = bounds if room > 0 else replace(bounds, end=end_offsets[bounds.partition])
-        changes.append(PartitionChanges(copy.offsets[bounds.partition].end, reached, winners.get(bounds.partition, ())))
+        reached_bounds = bounds if free_bytes > 0 else replace(bounds, end=end_offsets[bounds.partition])
+        changes.append(
+            PartitionChanges(copy.offsets[bounds.partition].end, reached_bounds, winners.get(bounds.partition, ()))
+        )
     return changes
 
 
 def _check_continuity(context: Context, topic: Topic, copy: TableCopy, targets: Sequence[PartitionOffsets]) -> None:
-    """Raises Outdated unless the copy and the records after it give the table. Only a base may have moved a start."""
-    moved_starts = {}
+    """Raises OutdatedCopy unless the copy and the later records give the table. Only a base may have moved a start."""
+    moved_start_offsets = {}
     for bounds in targets:
-        copied = copy.offsets[bounds.partition]
-        if copied.lineage != bounds.lineage or not bounds.start <= copied.end <= bounds.end:
+        copied_bounds = copy.offsets[bounds.partition]
+        if copied_bounds.lineage != bounds.lineage or not bounds.start <= copied_bounds.end <= bounds.end:
             raise Outdated
-        if copied.start != bounds.start:
-            moved_starts[bounds.partition] = bounds.start
-    if moved_starts:
+        if copied_bounds.start != bounds.start:
+            moved_start_offsets[bounds.partition] = bounds.start
+    if moved_start_offsets:
         intact_bases = {
-            base.partition: base.end
-            for base in context.catalog.snapshots.bases(topic.id)
-            if max(base.start, base.intact_from) <= history.emptied_at(topic.row, base.partition)
+            snapshot.partition: snapshot.end
+            for snapshot in context.catalog.snapshots.bases(topic.id)
+            if max(snapshot.start, snapshot.intact_from) <= history.emptied_at(topic.row, snapshot.partition)
         }
-        if not moved_starts.items() <= intact_bases.items():
+        if not moved_start_offsets.items() <= intact_bases.items():
             raise Outdated
 
 
 def _without_late_records(copy: TableCopy, records: pa.RecordBatch, sequence_by: str) -> pa.RecordBatch:
     """Keeps the new records that beat both the other new records and the copy's, in their order."""
-    earlier = copy.find_with_erased(HashedKeys(records["_key"].unique()), ["_key", sequence_by])
-    rivals = [(batch["_key"], pa.nulls(len(batch), pa.int64()), batch[sequence_by]) for batch in earlier]
+    earlier_batches = copy.find_with_erased(HashedKeys(records["_key"].unique()), ["_key", sequence_by])
+    rivals = [(batch["_key"], pa.nulls(len(batch), pa.int64()), batch[sequence_by]) for batch in earlier_batches]
     rivals.append((records["_key"], pc.arange(0, len(records)), records[sequence_by]))
     _, row_numbers, _ = latest.deduplicated(rivals)
     return records.take(row_numbers.drop_null().sort())

@@ -5,7 +5,7 @@
   old copy answers lookups meanwhile.
 - While lookups continue on a table with many writes, new records are added ahead of them.
 
-This work runs in a thread, which ends when there is none. No answer depends on it: each lookup checks the log's ends.
+This work runs in a thread, which ends when there is none. No answer depends on it: each lookup checks the end offsets.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ from jjq.storage.disk_cache import DISK
 
 MIN_KEYS = 64  # fewer keys never earn a copy, and a lookup of fewer never waits for one
 GROUP_BYTES = 512 << 20  # partitions are copied in groups of about this size, so that a part of a table can fit
-FOLLOW_RECORDS = 2000  # if a lookup has to add this many records, the thread starts to follow the log
+FOLLOW_RECORDS = 2000  # if a lookup has to add this many records, the thread starts to tail the log
 _TAIL_ROW_BYTES = 100  # an estimate, for grouping
 _COLUMN_SHARE = 0.1  # a column is copied if lookups asked for it with this share of their keys
 _MAX_DISK_RUNS = 16
 _MAX_TABLES = 1024  # beyond this, the counts of tables without copies are forgotten
 _WAIT_S = 30.0
 _POLL_S = 0.1
-_FOLLOW_S = 5.0  # following ends this long after the last lookup or the last new record
+_FOLLOW_S = 5.0  # tailing ends this long after the last lookup or the last new record
 _FOLLOW_SHARE = 0.25  # of a core
 _log = logging.getLogger("jjq.topic")
 
@@ -107,19 +107,19 @@ class Keeper:
         return self._missed_keys >= MIN_KEYS * self._backoff and decoded_rows >= self._table_rows * self._backoff
 
     def _frequent_columns(self) -> frozenset[str]:
-        """Leaves out the columns of rare lookups, which might make the copy too large for the cache."""
+        """Returns the columns to copy. Those of rare lookups are left out, or the copy might outgrow the cache."""
         key_counts = dict(self._missed_keys_by_column)
         return frozenset(name for name, count in key_counts.items() if count >= _COLUMN_SHARE * self._missed_keys)
 
     def _measure_table(self, context: Context, topic: Topic) -> None:
         offsets = context.reader(topic.id, topic.name).source.offsets(range(topic.partitions))
-        newest = {snapshot.partition: (snapshot, size) for snapshot, size in topic.sized_snapshots()}
+        newest_snapshots = {snapshot.partition: (snapshot, size) for snapshot, size in topic.sized_snapshots()}
         row_count = 0
         table_bytes = 1
         for bounds in offsets:
             tail_start = bounds.start
-            if bounds.partition in newest:
-                snapshot, size = newest[bounds.partition]
+            if bounds.partition in newest_snapshots:
+                snapshot, size = newest_snapshots[bounds.partition]
                 row_count += snapshot.rows
                 table_bytes += size
                 tail_start = min(snapshot.end, bounds.end)
@@ -140,27 +140,27 @@ class Keeper:
         """Returns the copy as of `targets`, or None if it is unusable or too far behind."""
         new_records = sum(bounds.end - copy.offsets[bounds.partition].end for bounds in targets)
         try:
-            extended = self._extend(context, topic, copy, targets)
+            extended_copy = self._extend(context, topic, copy, targets)
         except (filling.Outdated, NoRoom, JjqError):  # the lookup reports any error when it reads the store
             self.copies.drop(copy)
             return None
-        is_complete = all(extended.offsets[bounds.partition] == bounds for bounds in targets)
-        if extended.may_have_erased_rows(extended.offsets) and not copy.may_have_erased_rows(copy.offsets):
+        is_complete = all(extended_copy.offsets[bounds.partition] == bounds for bounds in targets)
+        if extended_copy.may_have_erased_rows(extended_copy.offsets) and not copy.may_have_erased_rows(copy.offsets):
             self._base_moved_at = time.monotonic()
-        should_follow = may_follow and (new_records >= FOLLOW_RECORDS or not is_complete)
-        if should_follow:
+        should_tail = may_follow and (new_records >= FOLLOW_RECORDS or not is_complete)
+        if should_tail:
             self._changed_at = time.monotonic()
-        needs_thread = should_follow and (self._thread is None or not is_complete)
-        if needs_thread or _needs_rebuild(extended):
+        needs_thread = should_tail and (self._thread is None or not is_complete)
+        if needs_thread or _needs_rebuild(extended_copy):
             self.request_work(context, topic)
-        return extended if is_complete else None
+        return extended_copy if is_complete else None
 
     def _extend(
         self, context: Context, topic: Topic, copy: TableCopy, targets: Sequence[PartitionOffsets]
     ) -> TableCopy:
-        extended = self.copies.extend(copy, filling.read_changes(context, topic, copy, targets))
-        _charge_memory(context, self.copies.get(copy.first_partition) or extended)
-        return extended
+        extended_copy = self.copies.extend(copy, filling.read_changes(context, topic, copy, targets))
+        _charge_memory(context, self.copies.get(copy.first_partition) or extended_copy)
+        return extended_copy
 
     def request_work(self, context: Context, topic: Topic) -> None:
         caching.watch(context, f"table-copy/{self._topic_id}/{id(self)}", self)
@@ -237,8 +237,8 @@ class Keeper:
         return time.monotonic() - min(self.used_at, self._changed_at) < _FOLLOW_S
 
     def _pause(self, seconds: float) -> None:
-        until = time.monotonic() + seconds
-        while time.monotonic() < until and self._is_following() and not (self._has_request or self.is_closed):
+        deadline = time.monotonic() + seconds
+        while time.monotonic() < deadline and self._is_following() and not (self._has_request or self.is_closed):
             time.sleep(_POLL_S)
 
     def _check_running(self) -> None:
@@ -251,14 +251,14 @@ class Keeper:
         has_built = False
         has_failed = False
         self.copies.drop_orphaned_files()
-        for first in range(0, topic.partitions, self._group_width):
-            copy = self.copies.get(first)
+        for first_partition in range(0, topic.partitions, self._group_width):
+            copy = self.copies.get(first_partition)
             copied_names = frozenset() if copy is None else copy.names
             is_earned = not has_failed and not earned_names <= copied_names
             try:
                 if is_earned:
                     has_built = True
-                    partitions = range(first, min(first + self._group_width, topic.partitions))
+                    partitions = range(first_partition, min(first_partition + self._group_width, topic.partitions))
                     self._build(context, topic, partitions, earned_names | copied_names)
                 elif copy is not None and _needs_rebuild(copy):
                     has_built = True
@@ -283,7 +283,7 @@ class Keeper:
         self._earned_names = frozenset()
 
     def _rebuild(self, context: Context, topic: Topic, copy: TableCopy) -> None:
-        """Keeps the old copy meanwhile, if there is room for both."""
+        """Builds a copy again. The old one stays meanwhile, if there is room for both."""
         with contextlib.suppress(NoRoom):
             self._build(context, topic, list(copy.offsets), copy.names)
             return
@@ -322,15 +322,15 @@ class Keeper:
 
     def _follow(self, context: Context, topic: Topic, copy: TableCopy) -> None:
         targets = _current_offsets(context, copy)
-        while behind := [bounds for bounds in targets.values() if bounds.end > copy.offsets[bounds.partition].end]:
+        while due_targets := [bounds for bounds in targets.values() if bounds.end > copy.offsets[bounds.partition].end]:
             self._check_running()
             self._changed_at = time.monotonic()
-            self._extend(context, topic, copy, behind)
-            current = self.copies.get(copy.first_partition)
-            if current is None or _needs_rebuild(current):
+            self._extend(context, topic, copy, due_targets)
+            current_copy = self.copies.get(copy.first_partition)
+            if current_copy is None or _needs_rebuild(current_copy):
                 self._has_request = True
                 return
-            copy = current
+            copy = current_copy
 
 
 def _charge_memory(context: Context, copy: TableCopy) -> None:
@@ -359,8 +359,8 @@ def keeper_of(context: Context, topic_id: str) -> Keeper:
     keeper = keepers.get(topic_id)
     if keeper is None or keeper.is_closed:
         if len(keepers) >= _MAX_TABLES:
-            for other_id, other in keepers.copy().items():
-                if not other.copies.all():
+            for other_id, other_keeper in keepers.copy().items():
+                if not other_keeper.copies.all():
                     keepers.pop(other_id, None)
         keeper = Keeper(topic_id)
         keepers[topic_id] = keeper

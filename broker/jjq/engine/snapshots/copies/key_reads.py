@@ -1,7 +1,7 @@
 """Answers reads by key from a table's copies, and from its snapshots and tails where there is no copy.
 
-A lookup takes the copies first, and then reads the topic's definition and ends in one round trip. A copy is therefore
-never ahead of those ends. The lookup adds the records in between, so its answer is the table at exactly those ends.
+A lookup takes the copies first, and then reads the topic's definition and end offsets in one round trip. A copy is
+therefore never ahead of those. The lookup adds the records in between, so it sees the table at exactly those offsets.
 """
 
 from __future__ import annotations
@@ -43,24 +43,26 @@ def read_keys(
         return None
     output_names = [*request.user.names, *request.metadata]
     names = list(dict.fromkeys((*output_names, "_key", DELETED)))
-    unanswered = set(partitions)
+    unanswered_partitions = set(partitions)
     batches = []
     for copy in _usable(keeper, copies, state.definition, partitions, names):
         own_partitions = partitions & copy.offsets.keys()
-        behind = [state.offsets[number] for number in own_partitions if state.offsets[number] != copy.offsets[number]]
-        current = keeper.catch_up(context, topic, copy, behind, may_follow=True) if behind else copy
-        if current is not None:
+        due_targets = [
+            state.offsets[number] for number in own_partitions if state.offsets[number] != copy.offsets[number]
+        ]
+        current_copy = keeper.catch_up(context, topic, copy, due_targets, may_follow=True) if due_targets else copy
+        if current_copy is not None:
             own_keys = keys if own_partitions == partitions else keys.within(own_partitions, definition.partitions)
-            winners = current.find(own_keys, names)
+            winners = current_copy.find(own_keys, names)
             batches += [latest.without_deletes(topic, records).select(output_names) for records in winners]
-            unanswered -= own_partitions
-    if not unanswered:
+            unanswered_partitions -= own_partitions
+    if not unanswered_partitions:
         return batches
-    if unanswered != partitions:
-        keys = keys.within(unanswered, definition.partitions)
+    if unanswered_partitions != partitions:
+        keys = keys.within(unanswered_partitions, definition.partitions)
     if may_wait:
         keeper.count_miss(
-            context, topic, len(keys), names, {number: state.offsets[number].end for number in unanswered}
+            context, topic, len(keys), names, {number: state.offsets[number].end for number in unanswered_partitions}
         )
         if keeper.wait_if_cheaper(len(keys)):
             return read_keys(context, topic, request, may_wait=False)
@@ -93,11 +95,11 @@ def read_parts(context: Context, topic: Topic, request: TableRead) -> Iterator[p
         return reading.read(context, topic, request)
     topic = topic._fixed()
     keys = binaries([key for part in request.parts for key in part.keys or ()])
-    user = latest.with_marker(topic, request.user)
+    user_schema = latest.with_marker(topic, request.user)
     metadata = tuple(dict.fromkeys((*request.metadata, "_key", "_offset", "_partition")))
-    batches = find_in_copies(context, topic, request.parts, keys, user, metadata)
+    batches = find_in_copies(context, topic, request.parts, keys, user_schema, metadata)
     if batches is None:
-        count_miss(context, topic, len(keys), user, metadata)
+        count_miss(context, topic, len(keys), user_schema, metadata)
         return reading.read(context, topic, request)
     if not batches:
         return iter(())
@@ -114,10 +116,10 @@ def count_miss(context: Context, topic: Topic, key_count: int, user: pa.Schema, 
         keeper_of(context, topic.id).count_miss(context, topic, key_count, [*user.names, *metadata], {})
 
 
-def _has_own_types(topic: Topic, user: pa.Schema) -> bool:
+def _has_own_types(topic: Topic, user_schema: pa.Schema) -> bool:
     """Whether the columns are the topic's, and neither narrowed structs nor those of another schema version."""
     types = {field.name: field.type for field in topic.select(None)}
-    return all(types.get(field.name) == field.type for field in user)
+    return all(types.get(field.name) == field.type for field in user_schema)
 
 
 def find_in_copies(
@@ -150,18 +152,18 @@ def find_in_copies(
     batches = []
     for copy in copies:
         own_targets = {number: bounds for number, bounds in targets.items() if bounds and number in copy.offsets}
-        behind = []
+        due_targets = []
         for partition, bounds in own_targets.items():
-            copied = copy.offsets[partition]
-            if bounds.end < copy.built_at[partition].end or state.offsets[partition].end < copied.end:
+            copied_bounds = copy.offsets[partition]
+            if bounds.end < copy.built_at[partition].end or state.offsets[partition].end < copied_bounds.end:
                 return None
-            needed = replace(bounds, end=max(bounds.end, copied.end))
-            if needed != copied:
-                behind.append(needed)
-        current = keeper.catch_up(context, topic, copy, behind, may_follow=False) if behind else copy
-        if current is None or len(keys) * current.row_bytes > max_bytes:
+            needed_bounds = replace(bounds, end=max(bounds.end, copied_bounds.end))
+            if needed_bounds != copied_bounds:
+                due_targets.append(needed_bounds)
+        current_copy = keeper.catch_up(context, topic, copy, due_targets, may_follow=False) if due_targets else copy
+        if current_copy is None or len(keys) * current_copy.row_bytes > max_bytes:
             return None
-        for records in current.find_with_erased(hashed_keys.within(own_targets, topic.partitions), names):
+        for records in current_copy.find_with_erased(hashed_keys.within(own_targets, topic.partitions), names):
             if _has_later_record(records, own_targets):
                 return None
             batches.append(pa.RecordBatch.from_arrays(records.columns, schema=output_schema(user, metadata)))

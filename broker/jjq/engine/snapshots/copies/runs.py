@@ -34,8 +34,8 @@ class NoRoom(Exception):
 
 
 def _unsigned(numbers: Iterable[int]) -> pa.Array:
-    packed = array("Q", numbers)
-    return pa.Array.from_buffers(pa.uint64(), len(packed), [None, pa.py_buffer(packed)])
+    packed_numbers = array("Q", numbers)
+    return pa.Array.from_buffers(pa.uint64(), len(packed_numbers), [None, pa.py_buffer(packed_numbers)])
 
 
 def _scalar(number: int) -> pa.Scalar:
@@ -43,7 +43,7 @@ def _scalar(number: int) -> pa.Scalar:
 
 
 class HashedKeys:
-    """Distinct record keys with their CRC32C, which gives both their partitions and their places in an index."""
+    """Distinct record keys with their CRC32C, which gives both their partitions and their positions in an index."""
 
     def __init__(self, keys: pa.Array, hashes: list[int] | None = None) -> None:
         self.keys = keys
@@ -67,7 +67,7 @@ class HashedKeys:
 
 
 class KeyRun:
-    """`files` has the run's keys in the disk cache, and is empty for a run in memory."""
+    """Indexed records. `files` has the run's keys in the disk cache, and is empty for a run in memory."""
 
     def __init__(self, chunks: Sequence[pa.RecordBatch], index: pa.Buffer, files: Sequence[str] = ()) -> None:
         self.chunks = chunks
@@ -95,10 +95,10 @@ class KeyRun:
             row_numbers = self._search(keys.lowest_entries.unique()).sort()
         if not len(row_numbers):
             return
-        searchable = latest.numbers_of(row_numbers)
+        searchable_numbers = latest.numbers_of(row_numbers)
         for chunk, first_row in zip(self.chunks, self._first_rows, strict=False):
-            start = bisect.bisect_left(searchable, first_row)
-            end = bisect.bisect_left(searchable, first_row + len(chunk))
+            start = bisect.bisect_left(searchable_numbers, first_row)
+            end = bisect.bisect_left(searchable_numbers, first_row + len(chunk))
             if start < end:
                 yield chunk.select(names).take(pc.subtract(row_numbers[start:end], _scalar(first_row)))
 

@@ -39,7 +39,7 @@ class PartitionChanges(NamedTuple):
 
 @dataclass(frozen=True)
 class TableCopy:
-    """The runs have the columns `user` and `metadata`, which include `_key`, `_deleted` and any `sequence_by`."""
+    """The runs have the columns `user_schema` and `metadata`, including `_key`, `_deleted` and any `sequence_by`."""
 
     definition: TopicRow
     user: pa.Schema
@@ -78,8 +78,8 @@ class TableCopy:
     def may_have_erased_rows(self, offsets: Mapping[int, PartitionOffsets]) -> bool:
         """Whether a log has lost records since the copy was built."""
         return any(
-            offsets[partition].start != built.start or offsets[partition].lineage != built.lineage
-            for partition, built in self.built_at.items()
+            offsets[partition].start != bounds.start or offsets[partition].lineage != bounds.lineage
+            for partition, bounds in self.built_at.items()
         )
 
     def find(self, keys: HashedKeys, names: Sequence[str]) -> list[pa.RecordBatch]:

@@ -232,7 +232,7 @@ def stored_settings(settings: Mapping[str, Any], *, types_changed: bool = False)
     prefix = _KEYED if settings.get("key") else _TYPES_CHANGED if types_changed else ""
     if settings.get("sequence_by"):
         prefix = _TABLE
-    if has_bases(settings):  # for good; the repair of 0.3.0 checks the settings only of a topic with a key
+    if has_bases(settings):  # permanent; the repair of 0.3.0 checks the settings only of a topic with a key
         stand_in = {"key": settings.get("key") or _TABLE, HAD_HISTORY: True}
         return {**settings, **stand_in, "sync": _TABLE + TopicConfig.from_dict(settings).sync}
     return {**settings, "sync": prefix + TopicConfig.from_dict(settings).sync} if prefix else dict(settings)
@@ -262,7 +262,7 @@ def has_snapshots(settings: Mapping[str, Any]) -> bool:
 
 
 def loaded_settings(stored: Any) -> Any:
-    """The inverse of `stored_settings`."""
+    """The inverse of `to_stored_settings`."""
     if isinstance(stored, dict) and isinstance(stored.get("sync"), str):
         stored = stored | {"key": None} if stored.get("key") == _TABLE else stored
         return stored | {"sync": stored["sync"].removeprefix(_TABLE).removeprefix(_KEYED).removeprefix(_TYPES_CHANGED)}
@@ -294,7 +294,7 @@ def _key_columns(value: object) -> tuple[str, ...]:
 
 
 def _text_pairs(name: str, value: Any) -> tuple[tuple[str, str], ...]:
-    """JSON supplies a list of lists."""
+    """Convert a mapping, or the list of pairs that JSON supplies, to sorted pairs. Drop those whose value is None."""
     with contextlib.suppress(TypeError, ValueError):
         pairs = [(key, text) for key, text in dict(value).items() if text is not None]
         if all(isinstance(text, str) for pair in pairs for text in pair):

@@ -142,9 +142,9 @@ def _seal(source: Context) -> None:
 
 def _list_files(source: Context) -> Iterator[_FileToCopy]:
     for topic in source.catalog.topics():
-        bases = source.catalog.snapshots.bases(topic.id)
+        base_snapshots = source.catalog.snapshots.bases(topic.id)
         for partition in range(topic.partitions):
-            base_files = [base.file for base in bases if base.partition == partition]
+            base_files = [snapshot.file for snapshot in base_snapshots if snapshot.partition == partition]
             for segment in base_files + source.catalog.segments(topic.id, partition)[1]:
                 if segment.kind == "arrow":
                     path = source.storage.partition_dir(topic.id, partition) / layout.data_name(segment)
@@ -229,7 +229,7 @@ def _read_tokens(root: Path) -> str | None:
 
 
 def _retire(root: Path, location: str, receipt: str) -> None:
-    """Keeps forgotten producers from writing records that the shared store would never see."""
+    """Records the migration in the directory, so that forgotten producers cannot write to it unnoticed."""
     identity = {key: value for key, value in directory.read_identity(root).items() if key != "crc32c"}
     layout.write_json(root / ORIGINAL_IDENTITY, identity)
     retirement_fields = {"format": directory.MIGRATED_FORMAT, "migrated_to": location, "migration": receipt}

@@ -320,9 +320,10 @@ class PastState(NamedTuple):
 
 
 class TablePart(NamedTuple):
-    """Some rows of the table that the records `[start, end)` of one partition give, without those from the time `before`.
+    """Selects rows from the table that the records `[start, end)` of one partition form.
 
-    They are those with an offset in the ordered `spans` and, if given, one of the record `keys`. A lookup has only keys.
+    Records from the time `before` on are ignored. A row is selected if its offset is in `spans`, which are ordered
+    ranges, and its record key is among any given `keys`. A lookup has only keys.
     """
 
     partition: int

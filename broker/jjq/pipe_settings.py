@@ -114,17 +114,20 @@ class PipeSettings(Decoding):
 
     @classmethod
     def from_dict(cls, stored: dict[str, Any]) -> PipeSettings:
-        """Ignores the settings of later versions."""
+        """Loads stored settings, and ignores those of later versions."""
         stored = stored | {"on_error": "rescue"} if stored.get("rescue") else stored
         stored = stored | {"format": DEBEZIUM} if stored.get(DEBEZIUM) else stored
         stored = stored | stored.get(PROTOBUF, {})
         return cls(**{field.name: stored[field.name] for field in fields(cls) if field.name in stored})
 
     def to_dict(self) -> dict[str, Any]:
-        """Older versions run no pipes at all if one has an unknown `on_error` or `format`, so those are stored apart."""
+        """Returns the settings as they are stored.
+
+        Older versions run no pipes at all if one has an unknown `on_error` or `format`, so those are stored apart.
+        """
         stored = asdict(self) | ({"on_error": None, "rescue": True} if self.on_error == "rescue" else {})
         if self.format == PROTOBUF:
-            # They cannot read this `schema`, which keeps them from altering the pipe or running it as JSON.
+            # Older versions cannot read this `schema`, which keeps them from altering the pipe or running it as JSON.
             protobuf_settings = {name: stored.pop(name) for name in ("format", "schema", "proto", "message")}
             return stored | {"format": "json", "schema": PROTOBUF, PROTOBUF: protobuf_settings}
         return stored | ({"format": "json", DEBEZIUM: True} if self.mirrors else {})
@@ -135,7 +138,7 @@ class PipeSettings(Decoding):
 
     @property
     def on_rejection(self) -> str:
-        """What a record that cannot become a row does."""
+        """The policy for a record that cannot become a row: "stop" or "dead_letter"."""
         if self.on_error is None or self.on_error == "rescue":
             return "stop" if self.key or self.mirrors else "dead_letter"
         return self.on_error
@@ -218,7 +221,7 @@ def _check_timezone(name: Any) -> None:
 
 
 def _check_registry(url: object) -> None:
-    """The messages leave out the URL, which may have a password."""
+    """Checks a schema registry's URL. The errors do not quote it, because it may have a password."""
     if isinstance(url, str) and not {"@", "?", "#"}.isdisjoint(url):
         raise InvalidArgument(
             "the registry's URL is stored and shown, so it cannot have credentials or a query; set "

@@ -78,9 +78,9 @@ def check_order(start: object, end: object, partitions: int, chosen: Iterable[in
 
     A reversal in only some partitions is valid: a reader may have passed an earlier snapshot of the ends there.
     """
-    starts = parse_for(start, partitions)
-    ends = parse_for(end, partitions, "end")
-    ranges = [(starts.get(partition), ends.get(partition)) for partition in chosen]
+    start_positions = parse_for(start, partitions)
+    end_positions = parse_for(end, partitions, "end")
+    ranges = [(start_positions.get(partition), end_positions.get(partition)) for partition in chosen]
     if ranges and all(_is_reversed(*bounds) for bounds in ranges):
         first, last = ranges[0]
         raise InvalidArgument(f"the end, {_format_position(last)}, is before the start, {_format_position(first)}")

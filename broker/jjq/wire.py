@@ -161,21 +161,26 @@ class OneValue(NamedTuple):
     key: bytes | None = None
 
     def pack(self) -> bytes:
-        partition, among, number, done, value, key = self
+        partition, partition_count, number, done, value, key = self
         if key is None:
-            return _ONE_VALUE.pack(_ONE, partition, among, number, done) + value
-        return _ONE_VALUE.pack(_ONE_KEYED, partition, among, number, done) + _KEY_LENGTH.pack(len(key)) + key + value
+            return _ONE_VALUE.pack(_ONE, partition, partition_count, number, done) + value
+        return (
+            _ONE_VALUE.pack(_ONE_KEYED, partition, partition_count, number, done)
+            + _KEY_LENGTH.pack(len(key))
+            + key
+            + value
+        )
 
     @classmethod
     def unpack(cls, data: bytes) -> OneValue | None:
-        """Returns None for other kinds of message. Raises InvalidArgument for a malformed one."""
+        """Decodes a push, or returns None for another kind of message. Raises InvalidArgument if it is malformed."""
         if not data or data[0] not in {_ONE, _ONE_KEYED}:
             return None
         key_start = _ONE_VALUE.size
         key_end = _ONE_VALUE.size
         has_key = data[0] == _ONE_KEYED
         try:
-            _, partition, among, number, done = _ONE_VALUE.unpack_from(data)
+            _, partition, partition_count, number, done = _ONE_VALUE.unpack_from(data)
             if has_key:
                 key_start += _KEY_LENGTH.size
                 key_end = key_start + _KEY_LENGTH.unpack_from(data, _ONE_VALUE.size)[0]
@@ -185,7 +190,9 @@ class OneValue(NamedTuple):
             raise InvalidArgument("invalid jjq message: negative request number")
         if key_end > len(data):
             raise InvalidArgument("invalid jjq message: truncated key")
-        return cls(partition, among, number, done, data[key_end:], data[key_start:key_end] if has_key else None)
+        return cls(
+            partition, partition_count, number, done, data[key_end:], data[key_start:key_end] if has_key else None
+        )
 
 
 def pack_answer(start: int, timestamp: int) -> bytes:
@@ -398,7 +405,7 @@ class Ticket:
 
     @classmethod
     def unpack(cls, data: bytes) -> Ticket:
-        """Raises InvalidArgument for a malformed ticket."""
+        """Decodes a ticket. Raises InvalidArgument if it is malformed."""
         fields = decode(data)
         try:
             ranges = tuple(Range(*(_check_number(n) for n in numbers)) for numbers in fields["ranges"])

@@ -234,7 +234,10 @@ def push_prepared(
     merge_schema: bool,
     keyless: int | None = None,
 ) -> Positions:
-    """Pushes the result of `prepare`. Rows without a key go to `keyless` modulo the partition count, if it is given."""
+    """Pushes the result of `to_physical_table`.
+
+    If `keyless_partition` is given, rows without a key go to that partition, modulo the partition count.
+    """
 
     def route() -> tuple[int, int]:
         """Returns the partition for rows without a key, and the partition count as in `TopicState.choose`."""
@@ -284,7 +287,7 @@ def push_prepared(
 def _stage_prepared(
     stage: Stage, topic: TopicState, table: pa.Table, partition: int | None, merge_schema: bool
 ) -> None:
-    """Writes the result of `prepare` to a stage, without the keys and timestamps that the topic assigns itself."""
+    """Stages the result of `to_physical_table`, without the keys and timestamps that the topic assigns itself."""
     rows = table.select(list(range(len(SYSTEM_FIELDS), table.num_columns)))
     timestamps = table.column(0) if topic.config.timestamps == "producer" else None
     keys = None if topic.key else table.column(1)
@@ -297,7 +300,7 @@ def _stage_prepared(
 def _table_requests(
     topic: TopicState, table: pa.Table, partition: int | None, default_partition: int
 ) -> dict[int, Append]:
-    """Builds a request for each partition from the result of `prepare`."""
+    """Builds a request for each partition from the result of `to_physical_table`."""
     batches_by_partition: dict[int, list[pa.RecordBatch]] = {}
     for target_partition, batch in split(topic, table, partition, default_partition):
         batches_by_partition.setdefault(target_partition, []).append(batch)

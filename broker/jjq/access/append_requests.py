@@ -76,7 +76,7 @@ def _plain_columns(
 def single_request(
     topic: TopicState, value: Any, key: bytes | None, headers: list[Any] | None, timestamp: Timestamp
 ) -> Append:
-    """Builds the request for one record, like `request` but with less fixed cost.
+    """Builds the request for one record, like `build_request` but with less fixed cost.
 
     As there, `headers` has a list of pairs for each record, so here it has at most one list.
     """
@@ -163,7 +163,7 @@ def _rows_request(
     headers: list[Any] | None,
     stamps: list[int] | None,
 ) -> Append:
-    """`request` for a topic with a schema."""
+    """Implements `build_request` for a topic with a schema."""
     row_format = topic._row_format
     if row_format is not None and 0 < len(values) <= FEW_ROWS:
         with contextlib.suppress(SchemaMismatch):  # the conversion below names the record, or finds a newer schema
@@ -245,9 +245,10 @@ def _columns_request(
 
 
 def array_request(topic: TopicState, values: pa.Array, keys: pa.Array, headers: pa.Array) -> Append | None:
-    """`request` for binary arrays and a column of headers. With a schema, the values are JSON objects.
+    """Like `build_request`, for binary arrays and a column of headers. With a schema, the values are JSON objects.
 
-    The caller sets any producer timestamps. Returns None if a record may be invalid or too large; `request` then decides.
+    The caller sets any producer timestamps. Returns None if a record may be invalid or too large; `build_request` then
+    decides.
     """
     row_format = topic._row_format
     if row_format is not None:

@@ -31,7 +31,7 @@ def by_name(
 
     `call` gets a function that opens a topic by name. Three kinds of topics are checked for a correction: those
     opened with that function, those in `also_uses`, and the one that the TopicDeleted error names.
-    With `follows_replacements`, a topic that loses its name in any way causes a repeat, as in `across_replacements`.
+    With `retries_replacements`, a topic that loses its name in any way causes a repeat, as in `across_replacements`.
     A write that may have taken effect (`error.outcome` is "partial" or "unknown") is never repeated.
     """
     used_ids: dict[str, str] = {}  # by name

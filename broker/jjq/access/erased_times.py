@@ -14,7 +14,7 @@ _MAX_ENTRIES = 8  # older entries are merged
 
 
 class ErasedTimes(NamedTuple):
-    """The time columns that a redaction erased. `spans` has a partition, start and end for each affected partition."""
+    """The time columns that a redaction erased. `offset_ranges` has (partition, start, end) per affected partition."""
 
     finished_at: int | None
     columns: Sequence[str]
@@ -26,7 +26,7 @@ def _load_entries(row: TopicRow) -> list[ErasedTimes]:
 
 
 def _merge_entries(entries: Sequence[ErasedTimes], finished_at: int | None) -> ErasedTimes:
-    """Combines entries into one that has all their columns, and one enclosing span for each partition."""
+    """Combines entries into one that has all their columns, and one enclosing offset range for each partition."""
     offset_ranges: dict[int, list[int]] = {}
     columns: set[str] = set()
     for entry in entries:

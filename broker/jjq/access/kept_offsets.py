@@ -16,8 +16,8 @@ _log = logging.getLogger("jjq.topic")
 def translate(row: TopicRow, old: TopicRow | str | None, partition: int, offset: int) -> Moved:
     """Maps an offset from before one or more corrections to its position in the corrected topic `row`.
 
-    `old` is the row or ID of the topic that the offset came from. If the caller does not know that, it passes None,
-    and the offset is taken to be from `row` itself or from a topic whose offsets `row` has kept.
+    `old_topic` is the row or ID of the topic that the offset came from. If the caller does not know that, it passes
+    None, and the offset is taken to be from `row` itself or from a topic whose offsets `row` has kept.
     """
     old_id = old.id if isinstance(old, TopicRow) else old
     continuation = row.swap.continuation

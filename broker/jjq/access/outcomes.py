@@ -45,7 +45,7 @@ def partial(error: JjqError, ranges: Sequence[PositionRange]) -> JjqError:
 
 
 def extend(written: list[PositionRange], ranges: Sequence[PositionRange]) -> None:
-    """Adds ranges to `written`. Adjacent ranges are merged, and those of dropped records are left out."""
+    """Adds ranges to `written_ranges`. Adjacent ranges are merged, and those of dropped records are left out."""
     for offsets in ranges:
         if offsets.start < 0:
             continue
@@ -67,7 +67,7 @@ def _last_index(ranges: Sequence[PositionRange], partition: int) -> int | None:
 
 
 def list_unwritten(error: JjqError, partitions: Sequence[int]) -> None:
-    """Adds `unwritten` to an error of `Topic.append_all`, given the partition of each record of the call."""
+    """Adds `unwritten` to an error of `append.append_all`, given the partition of each record of the call."""
     used_partitions = {offsets.partition for offsets in error.written} | set(
         error.details.get("unknown_partitions", ())
     )

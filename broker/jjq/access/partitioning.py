@@ -150,7 +150,7 @@ def split(topic: TopicState, table: pa.Table, partition: int | None, default: in
 
 
 def partition_of_each(keys: pa.Array, partitions: int, default: int) -> pa.Array:
-    """Returns `partition_of` for each key, hashing each distinct key once. A null key goes to `default`."""
+    """Returns `partition_of` for each key, hashing each distinct key once. A null key goes to `default_partition`."""
     encoded_keys = keys.dictionary_encode()
     checksums = array("I", map(crc32c, encoded_keys.dictionary.to_pylist()))
     hashes = pa.Array.from_buffers(pa.uint32(), len(checksums), [None, pa.py_buffer(checksums)])

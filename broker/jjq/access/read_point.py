@@ -77,10 +77,12 @@ class ReadPoint:
     def from_json(cls, text: str) -> ReadPoint:
         """The inverse of `to_json`. Raises InvalidArgument."""
         try:
-            topic_id, name, places, emptied_at, *rest = json.loads(text)
+            topic_id, name, positions, emptied_at, *rest = json.loads(text)
             if not (is_id(topic_id) and isinstance(name, str) and name.isprintable()):
                 raise ValueError("malformed topic ID or name")
-            end_positions = tuple((check_int(end, "offset"), check_int(lineage, "lineage")) for end, lineage in places)
+            end_positions = tuple(
+                (check_int(end, "offset"), check_int(lineage, "lineage")) for end, lineage in positions
+            )
             values = topic_id, name, end_positions, check_int(emptied_at, "emptied_at")
             # `rest` may have the `compared` offsets of an OverwritePoint, and then an object with further fields.
             has_extra = bool(rest) and isinstance(rest[-1], dict)

@@ -25,7 +25,7 @@ _BULK_KEYS = 16  # fewer keys are encoded faster one by one
 
 
 def listed(topic: TopicState, keys: Any, single: str) -> Iterable[Any]:
-    """Returns the keys given to a method such as `get_many`. `single` names its form for one key, for errors."""
+    """Returns the keys given to a method such as `get_many`. `method_name` is its form for one key, for errors."""
     if isinstance(keys, (pa.Array, pa.ChunkedArray)):
         return list(keys.to_pylist())
     if topic.key and (is_frame(keys) or isinstance(keys, pa.RecordBatchReader)):

@@ -146,7 +146,7 @@ class Stage(metaclass=_BackendDispatch):
         extra: dict[str, Any],
         merge_schema: bool,
     ) -> None:
-        """Adds rows. A failure that may have added some of them must set `_broken` and abandon the stage."""
+        """Adds rows. A failure that may have added some of them must set `_is_broken` and abandon the stage."""
 
     @abstractmethod
     def _finish(self) -> list[StagedFile]:

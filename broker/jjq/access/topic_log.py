@@ -35,7 +35,7 @@ from jjq.model import (
 class KeyRead(NamedTuple):
     """A lookup of at least one key in a keyed topic. `skip` is the policy for data loss."""
 
-    definition: TopicRow  # from which `user` was chosen
+    definition: TopicRow  # from which `user_schema` was chosen
     keys: pa.Array  # distinct record keys
     user: pa.Schema
     metadata: tuple[str, ...]
@@ -103,7 +103,7 @@ class TopicLog(TopicSource, Protocol):
 
     @property
     def reader(self) -> TopicReader:
-        """Raises StoreClosed."""
+        """The topic's reader. Raises StoreClosed."""
 
     def appender(self, partition: int) -> Appender:
         """The partition's writer. It bypasses the bound of an ephemeral topic."""
@@ -176,7 +176,7 @@ class TopicLog(TopicSource, Protocol):
         """
 
     def visible_ends(self, ts_us: int) -> tuple[list[int], bool]:
-        """The ends of the records that became visible before a time, and whether those are known to be exact."""
+        """Returns the end offsets of the records visible before a time, and whether they are known to be exact."""
 
     def failovers(self) -> list[Failover]:
         """See `Storage.failovers`. An older broker reports none."""
@@ -198,7 +198,7 @@ class TopicLog(TopicSource, Protocol):
     def note_backdated(self, spans: Sequence[Backdated], if_carried: bool) -> None:
         """Tells a draft which of its rows will be backdated. The offsets count back from its ends at the swap.
 
-        With `if_carried`, a partition's span applies only if the swap carries over records, which go before it.
+        With `if_carried`, a partition's range applies only if the swap carries over records, which go before it.
         """
 
     def keep_offsets(self, row: TopicRow) -> None:
@@ -259,7 +259,7 @@ class TopicLog(TopicSource, Protocol):
         """See `Topic.describe`."""
 
     def directory(self, partition: int) -> Path:
-        """Raises InvalidArgument if the partition has no local directory."""
+        """Returns a partition's local directory. Raises InvalidArgument if it has none."""
 
     def is_paused(self) -> bool:
         """See `Topic.paused`."""

@@ -153,7 +153,8 @@ class Backend(Protocol):
     ) -> None:
         """Commits staged files to a draft, in order with slices of a topic of its name. `Store` has no such method.
 
-        With `origins`, the records keep their age. It has, by file ID, the end offset of the records that were rewritten.
+        With `source_end_offsets`, the records keep their age. It has, by file ID, the end offset of the records that
+        were rewritten.
         """
 
     def features(self) -> Features:

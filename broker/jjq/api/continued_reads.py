@@ -17,8 +17,8 @@ def resumed(
 ) -> dict[int, LogPosition]:
     """Returns where a subscription continues after a correction, which can change the offsets of records.
 
-    `old` is the topic before the correction, or its ID, and `row` is the topic after it. `reached` has the
-    subscription's positions in `old`.
+    `old_topic` is the topic before the correction, or its ID, and `row` is the topic after it. `old_positions` has the
+    subscription's positions in `old_topic`.
     """
     positions = {bounds.partition: LogPosition(bounds.start, bounds.lineage) for bounds in offsets}
     for partition in reached.keys() & positions.keys():
@@ -65,7 +65,7 @@ def across_corrections(
     columns: Sequence[str] | None,
     new_partitions: bool,
 ) -> Iterator[list[Record]]:
-    """Follows the topic, and then each successor. No push may move the handle `topic`."""
+    """Tails the topic, and then each successor. No push may move the handle `topic`."""
     places = {
         partition: LogPosition(resume_at(topic.row, None, partition, offset), lineage)
         for partition, (offset, lineage) in places.items()

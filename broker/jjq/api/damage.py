@@ -51,7 +51,7 @@ def describe_existing(items: Iterable[Item], describe: Callable[[Item], Found], 
 
 def _describe_current(item: Item, describe: Callable[[Item], Found]) -> Found:
     """Describes an item. If it is a topic that has been replaced since the listing, describes the replacement."""
-    if not isinstance(item, Topic):  # the handle of a consumer follows corrections by itself
+    if not isinstance(item, Topic):  # the handle of a consumer switches to a successor by itself
         return describe(item)
     handles = cast(Iterator[Item], _handles_of_name(item))
     return across_replacements(lambda: describe(next(handles)))

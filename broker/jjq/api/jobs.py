@@ -26,7 +26,7 @@ class ExportRun(NamedTuple):
 
 
 class Jobs(Protocol):
-    """The list only describes jobs. Nothing in it holds back retention or a correction."""
+    """The store's list of jobs. It only describes them, and never delays retention or a correction."""
 
     def all(self, topic: str | None) -> list[Job]:
         """Lists the jobs that are not retired, or only those that read or write a topic."""

@@ -159,7 +159,7 @@ class Topic(HidesInternals, TableSource):
             and type(value) is bytes
             and len(value) + key_size <= self._plain_bytes
         ):
-            # Fast path: a plain value needs none of the checks in `append.request`.
+            # Fast path: a plain value needs none of the checks in `append.build_request`.
             row = self._row
             if partition is None and row.partitions == 1:
                 destination = 0
@@ -447,8 +447,8 @@ class Topic(HidesInternals, TableSource):
         if up_to is not None:
             count = None if limit is None else check_int(limit, "limit", 1)
             return self._log.versions(count, check_version(up_to, "up_to"))
-        versions, newer = list_versions(self, limit, record=True)
-        warn_of_newer(self.name, newer)
+        versions, newer_count = list_versions(self, limit, record=True)
+        warn_of_newer(self.name, newer_count)
         return versions
 
     def begin_copy(self, copied: Sequence[Copied], removed: int | None, is_strict: bool) -> None:

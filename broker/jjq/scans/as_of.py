@@ -21,11 +21,11 @@ def ends_as_of(topic: TableSource, time_us: int, *, with_base: bool = False, ski
     """
     state = topic.past_state(time_us + 1)
     history.check_replaced(topic, [At(time_us + 1)])
-    bases = topic._bases() if with_base else {}
-    for base in bases.values():
-        if time_us < base.max_ts:
-            raise history.before_base(topic, base, base.start)
-    if not bases and state.removed_at is not None and time_us < state.removed_at:
+    base_snapshots = topic._bases() if with_base else {}
+    for snapshot in base_snapshots.values():
+        if time_us < snapshot.max_ts:
+            raise history.before_base(topic, snapshot, snapshot.start)
+    if not base_snapshots and state.removed_at is not None and time_us < state.removed_at:
         loss = _records_removed_error(topic, time_us, state.removed_at)
         if not skip:
             raise loss

@@ -91,7 +91,7 @@ def end_of(spans: Sequence[OffsetInterval]) -> int:
 
 
 def plan_offset_ranges(log: LogAccess, wanted: Mapping[int, Sequence[OffsetInterval]]) -> dict[int, list[Slice]]:
-    """Plans the ordered spans of all partitions together."""
+    """Plans the ordered offset ranges of all partitions together."""
     ranges = []
     for partition, offset_ranges in wanted.items():
         start_offset = min((start for start, _ in offset_ranges), default=0)
@@ -113,11 +113,11 @@ def count_older_rows(topic: TableSource, position: Any, offsets: Mapping[int, in
         return 0
     later_ranges = {partition: OffsetInterval(offset, MAX_INT) for partition, offset in offsets.items()}
     older_ranges = _find_older_rows(LogAccess(topic, skip=True), position, later_ranges)
-    return sum(end - start for spans in older_ranges.values() for start, end in spans)
+    return sum(end - start for offset_ranges in older_ranges.values() for start, end in offset_ranges)
 
 
 def warn_of_untrimmed(topic: TableSource, before: Any, starts: Mapping[int, int]) -> None:
-    """Warns if a trim by time, which has led to these `starts`, has left older rows."""
+    """Warns if a trim by time, which has led to these `start_offsets`, has left older rows."""
     count = count_older_rows(topic, before, starts)
     if count:
         _log.warning(
@@ -147,7 +147,7 @@ def _find_older_rows(
     older_ranges: dict[int, list[OffsetInterval]] = {}
     for time_us, slices in slices_by_time.items():
         older_ranges |= _records_before(log, slices, time_us)
-    return {partition: spans for partition, spans in older_ranges.items() if spans}
+    return {partition: offset_ranges for partition, offset_ranges in older_ranges.items() if offset_ranges}
 
 
 def _records_before(log: LogAccess, slices: Sequence[Slice], time_us: int) -> dict[int, list[OffsetInterval]]:
@@ -169,8 +169,8 @@ def _records_before(log: LogAccess, slices: Sequence[Slice], time_us: int) -> di
                 is_later = pc.greater_equal(rows["_timestamp"].cast(pa.int64()), time_us)
                 later_ranges[partition] += _consecutive_ranges(rows["_offset"].filter(is_later))
     return {
-        partition: _subtract_ranges(_join_ranges(spans), later_ranges[partition])
-        for partition, spans in candidates.items()
+        partition: _subtract_ranges(_join_ranges(offset_ranges), later_ranges[partition])
+        for partition, offset_ranges in candidates.items()
     }
 
 
@@ -188,7 +188,7 @@ def _consecutive_ranges(offsets: pa.Array) -> Iterator[OffsetInterval]:
 
 
 def _join_ranges(ranges: Iterable[OffsetInterval]) -> list[OffsetInterval]:
-    """Drops the empty ones among ordered spans, and joins adjacent ones."""
+    """Drops the empty ones among ordered ranges, and joins adjacent ones."""
     joined_ranges: list[OffsetInterval] = []
     previous_end = None
     for start, end in ranges:

@@ -93,7 +93,7 @@ def _resolve_positions(scan: Scan, log: LogAccess, first_version: int | None, la
 
 
 def open_feed(scan: Scan, first: int | None = None, last: int | None = None) -> pa.RecordBatchReader:
-    """Plans a scan that has `changes`, or the versions from `first` to `last` of it, and returns its rows."""
+    """Plans a scan that has `changes`, optionally limited to a range of versions, and returns its rows."""
     topic = scan.topic
     log = LogAccess(scan.topic, scan.skip)
     requested_metadata = scan.metadata or ()
@@ -115,8 +115,8 @@ def open_feed(scan: Scan, first: int | None = None, last: int | None = None) -> 
     filter_names = [] if predicate is None else [path[0] for path in paths(predicate)]
     has_commits = not commit_fields.keys().isdisjoint([*requested_metadata, *filter_names])
     if scan.end == "latest" and (has_commits or first is not None):  # the next read may start at the next version
-        current_ends = {bounds.partition: bounds.end for bounds in topic.offsets()}
-        scan = replace(scan, end=whole_version_ends(topic, current_ends))
+        end_offsets = {bounds.partition: bounds.end for bounds in topic.offsets()}
+        scan = replace(scan, end=whole_version_ends(topic, end_offsets))
     elif has_commits and last is None:
         scan = with_closed_end(
             scan, is_point=is_point, shows_versions=COMMIT_VERSION in requested_metadata, by_version=first is not None
@@ -151,7 +151,7 @@ def open_feed(scan: Scan, first: int | None = None, last: int | None = None) -> 
 def read_feed(
     log: LogAccess, parts: Sequence[Part], user: pa.Schema, metadata: Sequence[str], target_bytes: int
 ) -> Iterator[pa.RecordBatch]:
-    """The rows of parts of distinct partitions, in `feed_schema`. Changes between a part's spans may be included."""
+    """Reads parts of distinct partitions in `feed_schema`. Changes between a part's offset ranges may be included."""
     topic = log.topic
     schema = feed_schema(user, metadata)
     request = TableRead((), user, tuple(metadata) or ("_offset",), log.skip, target_bytes=target_bytes)

@@ -1,4 +1,4 @@
-"""Divides parts into pieces, so that a filter can skip some and tasks can share the others.
+"""Divides parts into slices, so that a filter can skip some and tasks can share the others.
 
 A part gives the same rows whichever snapshot exists when it is read, so snapshots only guide the division.
 """
@@ -30,30 +30,30 @@ _MAX_KEYS = 10_000  # a filter with more is applied to a scan
 
 @dataclass(frozen=True)
 class Divided:
-    """A part and its pieces: the offset ranges in which a row may pass the filter."""
+    """A part and its slices: the offset ranges in which a row may pass the filter."""
 
     part: Part
     pieces: Sequence[Slice]
     is_sequenced: bool = False
     counts: Mapping[int, int] = field(default_factory=dict)  # the rows in a snapshot's batches, by first offset
-    log_start: int = 0  # the pieces below this offset are in a snapshot
+    log_start: int = 0  # the slices below this offset are in a snapshot
 
     def rows_in(self, piece: Slice) -> int:
-        """An upper bound. A snapshot's batch has fewer rows than offsets."""
+        """Returns an upper bound of a slice's rows. A snapshot's batch has fewer rows than offsets."""
         return min(piece.end - piece.start, self.counts.get(piece.start, piece.end))
 
     def only(self, pieces: Sequence[Slice]) -> Part:
-        """The part for consecutive pieces, of which the first and last may have been cut."""
+        """Returns the part that reads only these consecutive slices. The first and last may have been cut."""
         part = self.part
-        spans = offset_ranges_of(pieces)
+        offset_ranges = offset_ranges_of(pieces)
         if part.rows.keys is not None:
             return part
-        first_offset = spans[0][0] if spans else part.rows.end
+        first_offset = offset_ranges[0][0] if offset_ranges else part.rows.end
         is_first = not self.pieces or first_offset == self.pieces[0].start
         log = part.log
         if log is not None and not (part.current and self.is_sequenced):  # any later record can replace a current row
-            log = intersect(log, [(first_offset, part.rows.end)] if part.current else spans)
-        return replace(part, rows=part.rows._replace(spans=spans), log=log, is_first=is_first)
+            log = intersect(log, [(first_offset, part.rows.end)] if part.current else offset_ranges)
+        return replace(part, rows=part.rows._replace(spans=offset_ranges), log=log, is_first=is_first)
 
 
 def plan_pieces(scan: Scan, log: LogAccess, where: Filter | None, split_bytes: float) -> list[Divided]:
@@ -65,7 +65,7 @@ def plan_pieces(scan: Scan, log: LogAccess, where: Filter | None, split_bytes: f
 
 
 def divide(topic: TableSource, parts: Sequence[Part], where: Filter | None, split_bytes: float) -> list[Divided]:
-    """Divides each part into pieces, and leaves out those that cannot match the filter.
+    """Divides each part into slices, and leaves out those that cannot match the filter.
 
     Snapshots are divided into their batches if they are larger than `split_bytes`, or to apply the filter.
     """
@@ -102,13 +102,13 @@ def divide(topic: TableSource, parts: Sequence[Part], where: Filter | None, spli
             snapshot = snapshots.get(head.partition)
             outline = outlines.get(snapshot.uuid) if snapshot else None
             batches.add(head, snapshot, outline, columns)
-        pieces = list(batches.bounds)
+        slices = list(batches.bounds)
         if where is not None:
-            pieces = where.prune(pieces, batches)
-        pieces += tail
-        if topic.row.swap.backdated:  # the spans may have gaps
-            pieces = intersect(pieces, part.rows.spans)
-        divided_parts.append(Divided(part, pieces, topic.config.sequence_by is not None, batches.counts, log_start))
+            slices = where.prune(slices, batches)
+        slices += tail
+        if topic.row.swap.backdated:  # the offset ranges may have gaps
+            slices = intersect(slices, part.rows.spans)
+        divided_parts.append(Divided(part, slices, topic.config.sequence_by is not None, batches.counts, log_start))
     return divided_parts
 
 
@@ -196,7 +196,7 @@ def _keys_to_look_up(topic: TableSource, where: Filter | None) -> list[bytes] | 
 def _plan_lookups(topic: TableSource, parts: Sequence[Part], keys: Sequence[bytes]) -> list[Divided]:
     lookups = {lookup.partition: lookup for lookup in planning.lookup_parts(topic, keys)}
     pairs = [(part, lookups[part.rows.partition]) for part in parts if part.rows.partition in lookups]
-    # The store uses its indexes only if no part of a request has spans.
+    # The store uses its indexes only if no part of a request has offset ranges.
     can_drop_spans = all(
         part.first == part.rows.start <= lookup.start and part.rows.before is None for part, lookup in pairs
     )

@@ -60,7 +60,7 @@ def versions_after(topic: TableSource, offsets: Mapping[int, int]) -> Iterator[F
 
 
 def whole_version_ends(topic: TableSource, ends: Mapping[int, int]) -> dict[int, int]:
-    """The ends of the first version that has all records before `ends`. It records one if necessary."""
+    """Returns where the first version with all records before `end_offsets` ends. Records one if necessary."""
     last_version = topic._log.feed_versions(ANY_VERSION, 0, record=True).before
     if last_version is not None and any(end < last_version.end(p) for p, end in ends.items()):
         last_version = topic._log.feed_versions(dict(ends), 0).before
@@ -77,7 +77,7 @@ def whole_version_ends(topic: TableSource, ends: Mapping[int, int]) -> dict[int,
 
 
 def end_version_at(topic: TableSource, ends: Mapping[int, int]) -> None:
-    """Gives the pushes before the ends of a past state a version of their own, unless they already have one."""
+    """Gives the pushes before a past state's end offsets a version of their own, unless they already have one."""
     topic._log.feed_versions(dict(ends), 0, record=True)
 
 
@@ -162,7 +162,7 @@ def resolve_times(topic: TableSource, position: Any, *, end: bool) -> Any:
             topic, f"has only its records' timestamps for the changes around {iso(inexact_times[0])}"
         )
     # As in a read by timestamps, a time before the remaining records of a log means its start.
-    starts = {
+    start_offsets = {
         bounds.partition: history.emptied_at(topic.row, bounds.partition) if topic.key else bounds.start
         for bounds in topic.offsets()
     }
@@ -170,7 +170,7 @@ def resolve_times(topic: TableSource, position: Any, *, end: bool) -> Any:
     for partition, requested_position in positions.items():
         if isinstance(requested_position, At):
             visible_ends, _ = ends_by_time[requested_position.us]
-            offsets[partition] = max(visible_ends[partition], starts[partition])
+            offsets[partition] = max(visible_ends[partition], start_offsets[partition])
     return {**position, **offsets} if isinstance(position, Mapping) else offsets
 
 
@@ -200,7 +200,7 @@ def starting_offsets(log: LogAccess, number: int) -> dict[int, int] | str:
         )
     previous_version, later_versions, _ = topic._log.feed_versions(number - 1, 1)
     current_offsets = topic.offsets()
-    starts = {bounds.partition: bounds.start for bounds in current_offsets}
+    start_offsets = {bounds.partition: bounds.start for bounds in current_offsets}
     if _may_be_another_tables(topic, previous_version):
         log.lost(_changes_gone_error(topic, f"version {number}", "was renamed into the place of another since then"))
         return "earliest"
@@ -211,9 +211,9 @@ def starting_offsets(log: LogAccess, number: int) -> dict[int, int] | str:
             )
         )
         return "earliest"
-    offsets = {p: previous_version.end(p) if previous_version else 0 for p in starts}
+    offsets = {p: previous_version.end(p) if previous_version else 0 for p in start_offsets}
     is_known = _is_end_known(topic, number - 1, previous_version, later_versions)
-    if not is_known or any(offsets[p] < start for p, start in starts.items()):
+    if not is_known or any(offsets[p] < start for p, start in start_offsets.items()):
         log.lost(_changes_gone_error(topic, f"version {number}", "no longer has the changes of that version"))
     elif previous_version is not None:
         warn_of_removals(topic, current_offsets, offsets, Seen(time=previous_version.time))
@@ -221,7 +221,7 @@ def starting_offsets(log: LogAccess, number: int) -> dict[int, int] | str:
             history.warn_of_later_name(topic)
         else:
             history.warn_of_reused_version(topic, number)
-    return {p: max(offsets[p], start) for p, start in starts.items()}
+    return {p: max(offsets[p], start) for p, start in start_offsets.items()}
 
 
 def _may_be_another_tables(topic: TableSource, version: FeedVersion | None) -> bool:
@@ -232,7 +232,10 @@ def _may_be_another_tables(topic: TableSource, version: FeedVersion | None) -> b
 def _is_end_known(
     topic: TableSource, number: int, last_version: FeedVersion | None, later_versions: Sequence[FeedVersion]
 ) -> bool:
-    """Whether a version ended where `last_version` does. Numbers that a repair or restored backup skipped may have had changes."""
+    """Whether version `number` is known to have ended where `last_version` does.
+
+    Numbers that a repair or a restored backup skipped may have had changes.
+    """
     if not later_versions or (last_version is not None and last_version.number == number):
         return True
     is_empty = last_version is None and (number <= 0 or history.is_first_load(topic))
@@ -264,13 +267,15 @@ def ending_offsets(log: LogAccess, number: int) -> dict[int, int]:
 
 
 def _changes_gone_error(topic: TableSource, subject: str, reason: str, hint: Hint | None = _SKIP_HINT) -> DataLoss:
-    starts = {bounds.partition: bounds.start for bounds in topic.offsets()}
+    start_offsets = {bounds.partition: bounds.start for bounds in topic.offsets()}
     earliest_version = None
     previous_version = None
-    for version_before_page, page_versions, _ in _version_pages(topic, starts, with_times=True):
+    for version_before_page, page_versions, _ in _version_pages(topic, start_offsets, with_times=True):
         previous_version = version_before_page
         for version in page_versions:
-            is_intact = previous_version.includes(starts) if previous_version else not any(starts.values())
+            is_intact = (
+                previous_version.includes(start_offsets) if previous_version else not any(start_offsets.values())
+            )
             is_own = _has_all_changes_since(topic, previous_version) and not _may_be_another_tables(
                 topic, previous_version
             )
@@ -289,7 +294,7 @@ def _changes_gone_error(topic: TableSource, subject: str, reason: str, hint: Hin
         topic=topic.name,
         partition=0,
         asked=0,
-        earliest=starts[0],
+        earliest=start_offsets[0],
         lost=0,
         earliest_version=earliest_version,
     )
@@ -339,7 +344,7 @@ class CommitColumns:
                 raise _no_version_error(topic)
 
     def _load_versions(self) -> bool:
-        """Returns whether the versions cover the ranges."""
+        """Loads the version and commit time of each offset. Returns whether the versions cover the ranges."""
         topic = self._log.topic
         next_offsets = {p: start for p, (start, _) in self._ranges.items()}
         self._versions, self._times = ({p: _StepFunction() for p in next_offsets} for _ in range(2))
@@ -368,7 +373,10 @@ class CommitColumns:
         return True
 
     def add_to(self, rows: pa.RecordBatch) -> pa.RecordBatch:
-        """`rows` must have the `COMMIT_SOURCES`, and each partition's rows together and in order."""
+        """Appends the commit columns to a batch.
+
+        `rows` must have the `COMMIT_SOURCES`, and each partition's rows together and in order.
+        """
         runs = list(latest.partition_runs(rows))
         empty_array = pa.array([], pa.int64())
         versions, times = (

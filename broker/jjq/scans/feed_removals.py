@@ -25,7 +25,7 @@ class Seen(NamedTuple):
     """What is known about a reader's previous read, besides its offsets."""
 
     time: int | None = None
-    removed: int | None = None  # the sum of the first offsets
+    removed: int | None = None
     redacted_at: int | None = None
 
     @classmethod
@@ -40,7 +40,7 @@ class RemovalWatch:
         self._seen: dict[str, Seen] = {}  # by topic ID
 
     def check(self, topic: TableSource, offsets: Mapping[int, PartitionOffsets], starts: Mapping[int, int]) -> None:
-        """Checks a batch. `starts` lacks the partitions in which it has no records."""
+        """Checks a batch. `start_offsets` lacks the partitions in which it has no records."""
         last_read = self._seen.get(topic.id)
         read_ends = {partition: starts.get(partition, bounds.end) for partition, bounds in offsets.items()}
         if last_read is None and all(read_ends[partition] <= bounds.start for partition, bounds in offsets.items()):
@@ -51,9 +51,9 @@ class RemovalWatch:
 def warn_of_removals(
     topic: TableSource, offsets: Sequence[PartitionOffsets], starts: Mapping[int, int], seen: Seen | None = None
 ) -> Seen:
-    """Warns if records before `starts` may have been changed since they were read. Returns `seen` for the next read.
+    """Warns if records before `start_offsets` may have been changed since they were read.
 
-    `offsets` are the topic's current ones.
+    `offsets` are the topic's current ones. Returns the `last_read` for the next call.
     """
     seen = seen or Seen()
     redacted_at = last_redacted(topic.row)

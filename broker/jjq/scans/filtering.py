@@ -32,20 +32,27 @@ def read_filtered(topic: TableSource, request: TableRead, sql: str) -> Iterator[
     # A predicate is exact only for the request's types, so a column that was widened since cannot be pruned.
     where = Filter(predicate, {name: name for name in filter_names if fields[name].type == stored_fields[name].type})
     needed_names = dict.fromkeys((*names, *filter_names))
-    user = narrowed([fields[name] for name in needed_names if name not in METADATA_TYPES], zip(names), paths(predicate))
+    user_schema = narrowed(
+        [fields[name] for name in needed_names if name not in METADATA_TYPES], zip(names), paths(predicate)
+    )
     metadata = tuple(name for name in needed_names if name in METADATA_TYPES)
     if request.records:
         log = LogAccess(topic, request.skip)
         ranges = [part for part in request.parts if part.spans]
         logs = log.slices([(part, part.spans[0][0], part.end) for part in ranges])
         parts = [Part(topic.id, part, False, log=slices) for part, slices in zip(ranges, logs, strict=True)]
-        pruned_slices = [piece for division in divide(topic, parts, where, math.inf) for piece in division.pieces]
-        filter_columns = narrowed(user, (), paths(predicate)), [name for name in filter_names if name in METADATA_TYPES]
-        rows = Probe(filter_columns, (user, metadata), predicate.mask).read(
+        pruned_slices = [
+            log_slice for division in divide(topic, parts, where, math.inf) for log_slice in division.pieces
+        ]
+        filter_columns = (
+            narrowed(user_schema, (), paths(predicate)),
+            [name for name in filter_names if name in METADATA_TYPES],
+        )
+        rows = Probe(filter_columns, (user_schema, metadata), predicate.mask).read(
             pruned_slices, topic.reader.matching, log.read
         )
     else:
         parts = [Part(topic.id, part, True, request.deletes) for part in request.parts]
         ranges = [division.only(division.pieces).rows for division in divide(topic, parts, where, math.inf)]
-        rows = topic.read_table(request._replace(parts=ranges, user=user, metadata=metadata, where=None))
+        rows = topic.read_table(request._replace(parts=ranges, user=user_schema, metadata=metadata, where=None))
     return (batch.select(names).filter(predicate.mask(batch)) for batch in rows)

@@ -33,17 +33,17 @@ def emptied_at(row: TopicRow, partition: int) -> int:
 
 
 def first_starts(row: TopicRow) -> Sequence[int]:
-    """A corrected or replaced topic can begin above offset 0 without having lost any rows."""
+    """Returns the offsets at which a corrected or replaced topic began. They can be above 0 without any loss."""
     return continuation.starts if (continuation := row.swap.continuation) else ()
 
 
 def numbered_from(row: TopicRow) -> Sequence[int]:
-    """The first offsets of a topic that replaced all rows of a marked one. Any other topic gives none."""
+    """Returns the first offsets of a topic that replaced all rows of one with stable offsets. Others give none."""
     return continuation.starts if (continuation := row.swap.continuation) and not continuation.first_removed else ()
 
 
 def visible_from(row: TopicRow) -> int:
-    """No record of a topic was visible before this time, even if it was written to a draft earlier."""
+    """Returns the time before which no record of a topic was visible, even if it was written to a draft earlier."""
     swap = row.swap
     return swap.history_from or (swap.current_during[0][0] if swap.current_during else swap.swapped_at)
 
@@ -55,7 +55,7 @@ def table_starts(offsets: Iterable[PartitionOffsets], snapshots: Iterable[TableS
 
 
 def is_earliest(topic: TopicState, start: Any) -> Callable[[int], bool]:
-    """Whether `start` asks for all of a partition."""
+    """Returns a function that tells whether `start` asks for all of a given partition."""
     positions = parse_for(start, topic.partitions)
     return lambda partition: positions.get(partition, Edge.EARLIEST) is Edge.EARLIEST
 
@@ -63,15 +63,15 @@ def is_earliest(topic: TopicState, start: Any) -> Callable[[int], bool]:
 def check_bases(topic: TopicState, snapshots: Sequence[TableSnapshot], start: Any, end: Any) -> None:
     """Raises DataLoss if a time lies within a base. Fetch the snapshots after resolving the times."""
     _check_copied_base(topic, start, end)
-    if bases := [snapshot for snapshot in snapshots if snapshot.is_base]:
+    if base_snapshots := [snapshot for snapshot in snapshots if snapshot.is_base]:
         now = topic._source.now_us()
         for positions in (
             parse_for(start, topic.partitions, "start", now),
             parse_for(end, topic.partitions, "end", now),
         ):
-            for base in bases:
-                if isinstance(time := positions.get(base.partition), At) and time.us <= base.max_ts:
-                    raise before_base(topic, base, base.start)
+            for base_snapshot in base_snapshots:
+                if isinstance(time := positions.get(base_snapshot.partition), At) and time.us <= base_snapshot.max_ts:
+                    raise before_base(topic, base_snapshot, base_snapshot.start)
 
 
 def _check_copied_base(topic: TopicState, start: Any, end: Any) -> None:
@@ -80,9 +80,12 @@ def _check_copied_base(topic: TopicState, start: Any, end: Any) -> None:
     if not base_until:
         return
     now = topic._source.now_us()
-    starts = parse_for(start, topic.partitions, "start", now)
-    ends = parse_for(end, topic.partitions, "end", now)
-    if any(isinstance(position, At) and position.us <= base_until for position in (*starts.values(), *ends.values())):
+    start_positions = parse_for(start, topic.partitions, "start", now)
+    end_positions = parse_for(end, topic.partitions, "end", now)
+    if any(
+        isinstance(position, At) and position.us <= base_until
+        for position in (*start_positions.values(), *end_positions.values())
+    ):
         raise DataLoss(
             f"the history of topic {topic.name!r} does not reach back that far; use a time after {iso(base_until)}",
             topic=topic.name,
@@ -146,10 +149,10 @@ def warn_of_late_changes(topic: TopicState, reason: str) -> None:
 
 def warn_of_inexact_feed(topic: TopicState, start: Any) -> None:
     """Warns of positions at which consecutive reads of a feed can miss changes."""
-    starts = parse_for(start, topic.partitions, "start", topic._source.now_us()).values()
+    start_positions = parse_for(start, topic.partitions, "start", topic._source.now_us()).values()
     replaced_at = topic.row.swap.last_replaced_at
     named_at = topic.row.named_at
-    if replaced_at and any(isinstance(position, int) and position > 0 for position in starts):
+    if replaced_at and any(isinstance(position, int) and position > 0 for position in start_positions):
         _log.warning(
             "topic %r was corrected or replaced at %s, so offsets from before then give the wrong changes; %s",
             topic.name,
@@ -159,7 +162,7 @@ def warn_of_inexact_feed(topic: TopicState, start: Any) -> None:
     # A deleted topic leaves no lasting trace. A time before a replacement is a loss, which `check_feed_start` reports.
     if any(
         isinstance(position, At) and position.us < named_at and not (replaced_at and position.us <= replaced_at)
-        for position in starts
+        for position in start_positions
     ):
         warn_of_later_name(topic)
 
@@ -209,11 +212,11 @@ def is_first_load(topic: TableSource, since: int | None = None) -> bool:
 
 def check_feed_start(topic: TableSource, start: Any, partitions: Iterable[int]) -> None:
     """Raises DataLoss if `start` is a time, and rows were removed after it without delete records."""
-    starts = parse_for(start, topic.partitions, "start", topic._source.now_us())
+    start_positions = parse_for(start, topic.partitions, "start", topic._source.now_us())
     replaced_at = topic.row.swap.last_replaced_at
-    check_rollbacks(topic, starts.values())
+    check_rollbacks(topic, start_positions.values())
     early_times = [
-        position.us for position in starts.values() if isinstance(position, At) and position.us <= replaced_at
+        position.us for position in start_positions.values() if isinstance(position, At) and position.us <= replaced_at
     ]
     if replaced_at and early_times and not is_first_load(topic, min(early_times)):
         raise feed_gap(topic, f"was corrected or replaced at {iso(replaced_at)}")
@@ -221,7 +224,7 @@ def check_feed_start(topic: TableSource, start: Any, partitions: Iterable[int]) 
         return
     for partition in partitions:
         offset = emptied_at(topic.row, partition)
-        start_position = starts.get(partition)
+        start_position = start_positions.get(partition)
         if not offset or not isinstance(start_position, At):
             continue
         time = topic.row.config[EMPTIED]["at"]
@@ -251,21 +254,21 @@ def check_history(
     """
     start_offsets = functools.cache(resolve_start)
     now = topic._source.now_us()
-    starts = parse_for(start, topic.partitions, "start", now)
-    ends = parse_for(end, topic.partitions, "end", now)
+    start_positions = parse_for(start, topic.partitions, "start", now)
+    end_positions = parse_for(end, topic.partitions, "end", now)
     emptying = topic.row.config.get(EMPTIED) or {
         "at": _original_emptied_at(topic.row),
         "offsets": first_starts(topic.row),
     }
     for bounds in offsets:
-        start_position = starts.get(bounds.partition, Edge.EARLIEST)
+        start_position = start_positions.get(bounds.partition, Edge.EARLIEST)
         if not bounds.start or not (
             start_position is Edge.EARLIEST
             or (isinstance(start_position, At) and start_offsets()[bounds.partition] <= bounds.start)
         ):
             continue
         table_start = dict(enumerate(emptying["offsets"])).get(bounds.partition, 0)
-        end_position = ends.get(bounds.partition)
+        end_position = end_positions.get(bounds.partition)
         if (isinstance(end_position, At) and end_position.us < emptying["at"]) or (
             isinstance(end_position, int) and end_position < table_start
         ):
@@ -275,13 +278,13 @@ def check_history(
 
 
 def _original_emptied_at(row: TopicRow) -> int:
-    """Returns the time at which the original of a revert's copy last lost its records by being emptied, or 0."""
-    originals = map(Original.load, row.swap.copy_of)
-    return max((original.emptied_at for original in originals if original.removed), default=0)
+    """Returns when the topic that a revert has copied last lost its records by being emptied, or 0."""
+    reverted_topics = map(Original.load, row.swap.copy_of)
+    return max((topic.emptied_at for topic in reverted_topics if topic.removed), default=0)
 
 
 def missing_keys(topic: TopicState, partition: int, first: int, intact_from: int, *, exact: bool = True) -> DataLoss:
-    """The error for a table that lacks the records from `first` on or, unless `exact`, some of them."""
+    """The error for a table that lacks the records from `first_offset` on or, unless `exact`, some of them."""
     return DataLoss(
         f"partition {partition} of topic {topic.name!r} has lost "
         f"{counted(intact_from - first, 'record') if exact else 'records'} before offset {intact_from}, so keys may be missing",

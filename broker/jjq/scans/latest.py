@@ -30,10 +30,12 @@ from jjq.model import Slice, TablePart
 from jjq.reports import COPY_LOSES
 from jjq.start import At, parse_for
 
-Read = Callable[[Sequence[Slice], pa.Schema, Sequence[str]], Iterator[pa.RecordBatch]]  # slices, columns, metadata
+# The arguments are the slices, the columns and the metadata.
+Read = Callable[[Sequence[Slice], pa.Schema, Sequence[str]], Iterator[pa.RecordBatch]]
 Changes = tuple[pa.Array, ...]  # keys, offsets and, with `sequence_by`, that column
 
-HELD_BYTES = 30 << 20  # of distinct keys and their offsets; removing duplicates takes about five times as much
+# The limit on distinct keys and their offsets. Removing duplicates takes about five times as much memory.
+HELD_BYTES = 30 << 20
 _MIN_PENDING_BYTES = 32 << 20  # keys and offsets are collected up to this size before duplicates are removed
 _GROWTH_FACTOR = 4  # or up to this multiple of the distinct ones, which bounds the repeated work
 _TOGETHER_BYTES = 4 << 20  # the most that is fetched at once for several partitions
@@ -64,18 +66,20 @@ def times_of(parts: Iterable[TablePart]) -> dict[int, int]:
 
 
 def read_before(times: Mapping[int, int], read: Read) -> Read:
-    """A `Read` that leaves out the records at or after their partition's time."""
+    """Wraps `read` so that it leaves out the records at or after their partition's time."""
     if not times:
         return read
     partitions = pa.array(times.keys(), pa.int32())
     limits = pa.array(times.values(), pa.int64())
 
-    def read_earlier(slices: Sequence[Slice], user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
-        for batch in read(slices, user, tuple(dict.fromkeys((*metadata, "_partition", "_timestamp")))):
+    def read_earlier(
+        slices: Sequence[Slice], user_schema: pa.Schema, metadata: Sequence[str]
+    ) -> Iterator[pa.RecordBatch]:
+        for batch in read(slices, user_schema, tuple(dict.fromkeys((*metadata, "_partition", "_timestamp")))):
             row_limits = limits.take(pc.index_in(batch.column("_partition"), partitions))
             is_earlier = pc.less(batch.column("_timestamp").cast(pa.int64()), row_limits).fill_null(True)
             if is_earlier.true_count:
-                yield batch.select([*user.names, *metadata]).filter(is_earlier)
+                yield batch.select([*user_schema.names, *metadata]).filter(is_earlier)
 
     return read_earlier
 
@@ -150,7 +154,7 @@ def report_keyless(topic: TopicState, partition: int, offsets: pa.Array, *, skip
 def by_partition(
     slices: Sequence[Slice], read: Read, columns: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[tuple[list[Slice], Read]]:
-    """Yields each partition's slices, with a `Read` for them that offers `columns`, `metadata` and `_offset`."""
+    """Yields each partition's slices, with a function that reads their `columns`, `metadata` and `_offset`."""
     groups: list[list[list[Slice]]] = []
     free_bytes = 0
     for _, slice_run in itertools.groupby(slices, lambda log_slice: log_slice.partition):
@@ -188,7 +192,7 @@ def partition_runs(batch: pa.RecordBatch) -> Iterator[tuple[int, pa.RecordBatch]
 def _read_buffered(
     batches: Sequence[pa.RecordBatch], slices: Sequence[Slice], user: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[pa.RecordBatch]:
-    """A `Read` of one partition's batches in memory."""
+    """Reads slices from one partition's batches in memory."""
     for batch in batches:
         numbers = numbers_of(batch.column("_offset"))
         projected_batch = batch.select([*user.names, *metadata])
@@ -227,10 +231,10 @@ def changes_in(
 ) -> Iterator[Changes]:
     """The changes of the slices in order. The keys are record keys, or an `integer_key` column.
 
-    The offsets of records without a key are added to `keyless`.
+    The offsets of records without a key are added to `keyless_offsets`.
     """
-    user = pa.schema(filter(None, (sequence_field(topic), column)))
-    for batch in read(slices, user, ("_key", "_offset") if column is None else ("_offset",)) if slices else ():
+    user_schema = pa.schema(filter(None, (sequence_field(topic), column)))
+    for batch in read(slices, user_schema, ("_key", "_offset") if column is None else ("_offset",)) if slices else ():
         *sequence, keys, offsets = batch.columns
         if keys.null_count:
             keyless.append(offsets.filter(keys.is_null()))
@@ -246,7 +250,7 @@ def size_of(changes: Changes) -> int:
 def winners(changes: Iterator[Changes], most_bytes: float = math.inf) -> Changes:
     """The winning change of each key, in no particular order.
 
-    A result that is larger than `most_bytes` may cover only the first changes. The others remain in the iterator.
+    A result that is larger than `max_bytes` may cover only the first changes. The others remain in the iterator.
     """
     pending_changes: list[Changes] = []
     free_bytes: float = _MIN_PENDING_BYTES
@@ -318,7 +322,7 @@ def rows_at(offsets: pa.Array, batches: Iterable[pa.RecordBatch]) -> Iterator[pa
 
 
 def without_deletes(topic: TopicState, rows: pa.RecordBatch) -> pa.RecordBatch:
-    """`rows` must have the columns of `with_marker`."""
+    """Drops the deletes from `rows`, which must have the columns of `with_delete_marker`."""
     if topic.key:
         if (is_deleted := rows.column(DELETED)).true_count:
             return rows.filter(pc.invert(is_deleted))

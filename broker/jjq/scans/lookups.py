@@ -20,7 +20,7 @@ from jjq.scans.source import TableSource
 
 
 class CurrentRows(NamedTuple):
-    """At most one row for each key, in any order. The batches have the columns `user` and then `metadata`."""
+    """At most one row for each key, in any order. The batches have the columns of `user_schema`, then `metadata`."""
 
     user: pa.Schema
     metadata: tuple[str, ...]
@@ -77,17 +77,17 @@ def current_rows(
 def _read_without_refresh(
     topic: TableSource, keys: pa.Array, columns: Sequence[str] | None, metadata: tuple[str, ...], skip: bool
 ) -> CurrentRows | None:
-    """Takes one round trip. Returns None if the handle's definition of the topic may be out of date."""
+    """Looks up keys in one round trip. Returns None if the handle's definition of the topic may be out of date."""
     definition = topic.row
     try:
-        user = latest.table_columns(topic, columns)
+        user_schema = latest.table_columns(topic, columns)
     except InvalidArgument:  # the column may be new
         return None
     try:
-        batches = topic._log.read_keys(topic, KeyRead(definition, keys, user, metadata, skip))
+        batches = topic._log.read_keys(topic, KeyRead(definition, keys, user_schema, metadata, skip))
     except (DataLoss, SchemaMismatch):  # the topic may just have been emptied or widened
         return None
-    return None if batches is None else CurrentRows(user, metadata, batches)
+    return None if batches is None else CurrentRows(user_schema, metadata, batches)
 
 
 def _read_parts(
@@ -95,10 +95,10 @@ def _read_parts(
 ) -> CurrentRows:
     while True:
         definition = topic.row
-        user = latest.table_columns(topic, columns)
-        request = TableRead(planning.lookup_parts(topic, keys.to_pylist()), user, metadata, skip)
+        user_schema = latest.table_columns(topic, columns)
+        request = TableRead(planning.lookup_parts(topic, keys.to_pylist()), user_schema, metadata, skip)
         try:
-            return CurrentRows(user, metadata, list(topic.read_table(request)))
+            return CurrentRows(user_schema, metadata, list(topic.read_table(request)))
         except (DataLoss, SchemaMismatch):
             topic.refresh()
             if topic.row == definition:  # otherwise the topic has just been emptied or widened

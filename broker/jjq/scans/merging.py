@@ -73,7 +73,7 @@ class _TailWinners:
             yield from rows.filter(survives).to_batches()
 
     def winners(self) -> pa.Array:
-        """The offsets of the changes that no row given to `unreplaced` has beaten."""
+        """The offsets of the changes that no row given to `drop_replaced` has beaten."""
         offsets = self._changes[1].cast(pa.int64())
         if self._beaten_offsets:
             return offsets.filter(pc.invert(pc.is_in(offsets, pa.concat_arrays(self._beaten_offsets))))
@@ -81,7 +81,7 @@ class _TailWinners:
 
 
 def integer_key(topic: TopicState) -> pa.Field | None:
-    """With `sequence_by`, a snapshot's deletes have no key columns."""
+    """Like `latest.integer_key`, but None with `sequence_by`, where a snapshot's deletes have no key columns."""
     return None if topic.config.sequence_by else latest.integer_key(topic)
 
 
@@ -110,20 +110,20 @@ def merged(
     for_snapshot: bool = False,
     on_keyless: Callable[[pa.Array], None] | None = None,
 ) -> Iterator[pa.RecordBatch]:
-    """The winning records with an offset in `spans`, including deletes and records without a key.
+    """Yields the winning records within `offset_ranges`, including deletes and records without a key.
 
-    `user` and `metadata` must be those of `working_columns`; without a file, `_offset` is enough. `on_keyless` gets the
-    offsets of the records without a key, which are then left out.
+    `user_schema` and `metadata` must be those of `working_columns`; without a file, `_offset` is enough. `on_keyless`
+    gets the offsets of the records without a key, which are then left out.
     """
     if not spans:
         return
-    keyless: list[pa.Array] = []
+    keyless_chunks: list[pa.Array] = []
 
     def keyless_to_include() -> list[pa.Array]:
-        if keyless and on_keyless is not None:
-            on_keyless(pa.concat_arrays(keyless))
+        if keyless_chunks and on_keyless is not None:
+            on_keyless(pa.concat_arrays(keyless_chunks))
             return []
-        return keyless
+        return keyless_chunks
 
     def read_from_tail(offsets: pa.Array) -> Iterator[pa.RecordBatch]:
         rows = latest.records_at(offsets, wanted_slices, read, user, metadata)
@@ -132,12 +132,12 @@ def merged(
     wanted_slices = intersect(tail, spans)
     rival_ranges = spans
     key_field = integer_key(topic)
-    # A row outside the spans can beat a change inside.
+    # A row outside the offset ranges can beat a change inside them.
     if file is not None and topic.config.sequence_by and wanted_slices:
         is_covered = spans[0][0] <= file.snapshot.start and file.snapshot.end <= spans[0][1]
         rival_ranges = spans if is_covered else [(file.snapshot.start, file.snapshot.end)]
     max_bytes = latest.HELD_BYTES * (1 if key_field is None else 2)  # Arrow compares integers in less memory
-    unread_changes = latest.changes_in(topic, tail, read, keyless, key_field)
+    unread_changes = latest.changes_in(topic, tail, read, keyless_chunks, key_field)
     if latest.size_of(tail_winners := latest.winners(unread_changes, max_bytes)) > max_bytes and tail:
         survivors = SortedNumbers(tail[0].start if file is None else file.snapshot.start, tail[-1].end, pa.int64())
         unread_changes = itertools.chain(iter([tail_winners]), unread_changes)
@@ -189,8 +189,8 @@ def _snapshot_then_tail(
     """A snapshot's rows as changes, and then the tail's. Rows without a key are added to `survivors` instead."""
     if (sequence_by := topic.config.sequence_by) is None:
         column = integer_key(topic)
-        user, metadata = ([], ("_key", "_offset")) if column is None else ([column], ("_offset",))
-        for rows in file.rows(spans, pa.schema(user), metadata):
+        user_schema, metadata = ([], ("_key", "_offset")) if column is None else ([column], ("_offset",))
+        for rows in file.rows(spans, pa.schema(user_schema), metadata):
             survivors.add(rows["_offset"].filter(rows[0].is_null()))
             keys, offsets = rows.drop_null().columns
             if len(keys):
@@ -219,7 +219,10 @@ def working_columns(topic: TopicState, user: pa.Schema, metadata: Sequence[str])
 
 
 def _erase_deletes(topic: TopicState, rows: pa.RecordBatch) -> pa.RecordBatch:
-    """Drops deletes or, where a late change must still lose to them, all but their order and a hash of their key."""
+    """Drops the deletes from a batch for a snapshot.
+
+    With `sequence_by`, a late change must still lose to a delete, so each keeps its order and a hash of its key.
+    """
     if topic.config.sequence_by is None:
         return latest.without_deletes(topic, rows)
     if not (is_deleted := rows.column(DELETED)).true_count:

@@ -12,11 +12,11 @@ from jjq.scans.history import first_starts
 
 def point_in_copy(copy: TopicRow, point: ReadPoint, *, needs_all_records: bool) -> ReadPoint:
     """Returns the same state as a point of `copy`, or the given point if the copy does not have that state."""
-    original = copy.swap.original(point.topic_id)
-    if original is None or point.emptied_at != original.emptied_at:
+    reverted_topic = copy.swap.original(point.topic_id)
+    if reverted_topic is None or point.emptied_at != reverted_topic.emptied_at:
         return point
     removed = point.removed if needs_all_records else None
-    end_positions = original.places_in_copy(point.places, removed)
+    end_positions = reverted_topic.places_in_copy(point.places, removed)
     if end_positions is None:
         return point
     if removed is not None:
@@ -26,5 +26,5 @@ def point_in_copy(copy: TopicRow, point: ReadPoint, *, needs_all_records: bool) 
 
 def version_in_copy(copy: TopicRow, version: Version) -> list[tuple[int, int]] | None:
     """Returns the ends of a readable version in `copy`, or None unless that is a copy of the version's topic."""
-    original = copy.swap.original(version.topic_id)
-    return None if original is None else original.places_in_copy(version.places, None)
+    reverted_topic = copy.swap.original(version.topic_id)
+    return None if reverted_topic is None else reverted_topic.places_in_copy(version.places, None)

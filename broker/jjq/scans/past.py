@@ -207,8 +207,10 @@ def find_gap(
     offsets = []
     gap_partitions = dict[Gap, int]()
     # Records that moved to a base are not lost.
-    starts = (history.emptied_at(row, bounds.partition) if has_bases(row.config) else bounds.start for bounds in now)
-    if removed is not None and removed < sum(starts):
+    start_offsets = (
+        history.emptied_at(row, bounds.partition) if has_bases(row.config) else bounds.start for bounds in now
+    )
+    if removed is not None and removed < sum(start_offsets):
         gap_partitions[Gap.TRIMMED] = 0
     for bounds in now:
         end, lineage = places[bounds.partition] if bounds.partition < len(places) else (0, bounds.lineage)
@@ -305,7 +307,7 @@ def _locate_time(topic: Source, time_us: int, gaps: Collection[Gap]) -> Past[Sou
 
 
 def _topic_at(topic: Source, time_us: int) -> Source | None:
-    """The topic that had the table's name at a time, or None if that is no longer kept."""
+    """Returns the topic that had the table's name at a time, or None if that is no longer retained."""
     if time_us >= topic.row.swap.swapped_at or topic.row.swap.was_current(time_us):
         return topic
     candidates = [topic]
@@ -328,7 +330,10 @@ def replaced_ids(topic: TableSource) -> list[str]:
 
 
 def _locate_user_offsets(topic: Source, position: Mapping[Any, int]) -> Past[Source]:
-    """Offsets whose earlier records are all gone count as a gap, since they may predate that removal."""
+    """Finds the state at end offsets that a user gave.
+
+    Offsets whose earlier records are all gone count as a gap, since they may predate that removal.
+    """
     explicit_ends = {
         int(partition): offset for partition, offset in position.items() if offset >= 0 and str(partition).isdigit()
     }
@@ -336,17 +341,22 @@ def _locate_user_offsets(topic: Source, position: Mapping[Any, int]) -> Past[Sou
         _check_offsets_are_own(topic, explicit_ends)
     end_offsets = topic.resolve(position, end=True)
     offsets = topic.offsets()
-    starts = [
+    start_offsets = [
         history.emptied_at(topic.row, bounds.partition) if has_bases(topic.row.config) else bounds.start
         for bounds in offsets
     ]
-    if any(explicit_ends.values()) and all(offset <= starts[partition] for partition, offset in explicit_ends.items()):
+    if any(explicit_ends.values()) and all(
+        offset <= start_offsets[partition] for partition, offset in explicit_ends.items()
+    ):
         return Past(topic, gap=Gap.TRIMMED)
     return _locate_end_offsets(topic, offsets, end_offsets | explicit_ends, INCOMPLETE)
 
 
 def _check_offsets_are_own(topic: TableSource, end_offsets: Mapping[int, int]) -> None:
-    """Offsets do not name their topic. Refuses those at which only a replaced one is known to have ended."""
+    """Refuses offsets at which only a replaced topic is known to have ended.
+
+    Any others get a warning, because offsets do not name their topic.
+    """
     matches = [
         version
         for version in (topic._log.versions(None, ANY_VERSION) if topic._log.has_versions() else ())

@@ -120,7 +120,9 @@ def _resolve_ranges(
     log_ends = {bounds.partition: bounds.end for bounds in offsets}
     if scan.current:
         history.check_replaced(topic, end_positions.values())
-        history.check_bases(topic, [base for p, base in bases.items() if p in partition_set], scan.start, scan.end)
+        history.check_bases(
+            topic, [snapshot for p, snapshot in bases.items() if p in partition_set], scan.start, scan.end
+        )
         try:
             tables = (
                 replace(bounds, start=table_starts[bounds.partition])
@@ -134,7 +136,9 @@ def _resolve_ranges(
         if not scan.from_point:
             _warn_of_feed_start(scan, offsets, resolved_starts)
         try:
-            history.check_bases(topic, [base for p, base in bases.items() if p in partition_set], scan.start, scan.end)
+            history.check_bases(
+                topic, [snapshot for p, snapshot in bases.items() if p in partition_set], scan.start, scan.end
+            )
             _check_feed(
                 scan,
                 [
@@ -170,10 +174,13 @@ def _with_backdated_rows(scan: Scan, ranges: Mapping[int, TablePart]) -> dict[in
     limits = {partition: limit for partition, (limit, _) in scan.ends.items()}
     time_ranges = backdated.spans_by_time(scan.topic, scan.start, end, offsets, limits, skip=scan.skip)
     changed_ranges = {}
-    for partition, spans in time_ranges.items():
+    for partition, offset_ranges in time_ranges.items():
         rows = ranges[partition]
-        plain_ranges = tuple((span.start, span.end) for span in spans)  # as in released reprs and pickles
-        changed_ranges[partition] = rows._replace(end=max(rows.end, backdated.end_of(spans)), spans=plain_ranges)
+        # Released reprs and pickles have plain tuples.
+        plain_ranges = tuple((interval.start, interval.end) for interval in offset_ranges)
+        changed_ranges[partition] = rows._replace(
+            end=max(rows.end, backdated.end_of(offset_ranges)), spans=plain_ranges
+        )
     return changed_ranges
 
 
@@ -202,13 +209,13 @@ def _check_feed(scan: Scan, tables: Sequence[PartitionOffsets]) -> None:
         if ends_before_emptying and topic.config.cleanup_policy == "compact":
             history.check_history(topic, tables, "earliest", scan.end, dict)
         return
-    starts = parse_for(scan.start, topic.partitions, "start", now)
+    start_positions = parse_for(scan.start, topic.partitions, "start", now)
     history.check_history(topic, tables, "earliest", scan.end, dict)
     emptied_offsets = {
         bounds.partition: offset for bounds in tables if (offset := history.emptied_at(topic.row, bounds.partition))
     }
-    # The caller may have noted these offsets before or after the emptying.
-    if emptied_offsets and emptied_offsets.items() <= starts.items() and not scan.from_point:
+    # The caller may have saved these offsets before or after the emptying.
+    if emptied_offsets and emptied_offsets.items() <= start_positions.items() and not scan.from_point:
         _log.warning("topic %r was emptied where this change feed starts; the removed rows have no deletes", topic.name)
 
 
@@ -230,16 +237,16 @@ def _base_end(topic: TableSource, rows: TablePart, bases: Mapping[int, TableSnap
 
     Returns None if the range does not cover the whole base, or the topic cannot have one.
     """
-    if (base := bases.get(rows.partition)) is None:
+    if (snapshot := bases.get(rows.partition)) is None:
         return 0 if rows.start == 0 and has_bases(topic.row.config) else None
-    return base.end if rows.start == base.start and base.end <= rows.end else None
+    return snapshot.end if rows.start == snapshot.start and snapshot.end <= rows.end else None
 
 
 def omitted_base_rows(topic: TableSource, start: Any, partitions: Iterable[int] | None = None) -> int:
     """Counts the rows of the base that a plain read omits, if it starts at the beginning or at a time in the base."""
-    starts = [start.get(p) for p in range(topic.partitions)] if isinstance(start, Mapping) else [start]
+    start_positions = [start.get(p) for p in range(topic.partitions)] if isinstance(start, Mapping) else [start]
     if all(
-        isinstance(position, int) or str(position) == "latest" for position in starts
+        isinstance(position, int) or str(position) == "latest" for position in start_positions
     ) or not topic._log.reads_tables(skip=False):
         return 0
     # The handle's settings are not consulted, because they may be from before the topic got a history.
@@ -266,7 +273,7 @@ def warn_of_omitted_base(topic: TableSource, start: Any, partitions: Iterable[in
 
 
 def refuse_omitted_base(topic: TableSource, start: Any, partitions: Iterable[int] | None) -> None:
-    """`warn_of_omitted_base` for a version, which is never read in part."""
+    """Like `warn_of_omitted_base`, but raises DataLoss, because a version must be read completely."""
     if rows := omitted_base_rows(topic, start, partitions):
         raise DataLoss(
             f"this version of topic {topic.name!r} includes {counted(rows, 'row')} from before its history, so read it "
@@ -288,7 +295,7 @@ def stream_starts(log: LogAccess, start: Any, partitions: Iterable[int]) -> dict
         history.check_bases(log.topic, bases, start, "latest")
     except DataLoss as error:
         log.lost(error)
-    return {base.partition: base.start for base in bases if is_earliest(base.partition)}
+    return {snapshot.partition: snapshot.start for snapshot in bases if is_earliest(snapshot.partition)}
 
 
 def plan_first_batch(log: LogAccess, ranges: Sequence[TablePart], *, current: bool) -> list[Part]:
@@ -377,9 +384,9 @@ def check_parts(
         return
     parts_by_partition: Mapping[int, TablePart] = {part.partition: part for part in parts}
 
-    def read_keys(slices: Sequence[Slice], user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
+    def read_keys(slices: Sequence[Slice], user_schema: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
         parts_to_read = [parts_by_partition[log_slice.partition] for log_slice in slices]
-        return read(TableRead(parts_to_read, user, tuple(metadata), skip, unfiltered=True))
+        return read(TableRead(parts_to_read, user_schema, tuple(metadata), skip, unfiltered=True))
 
     ranges = [(part.partition, part.start, part.end) for part in parts if part.start < part.end]
     slices = [Slice(topic.id, topic.name, p, start, end, 0, (end - start) * _KEY_BYTES) for p, start, end in ranges]

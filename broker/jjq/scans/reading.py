@@ -39,9 +39,9 @@ def open_scan(requested_scan: Scan) -> tuple[list[Part], pa.RecordBatchReader]:
             if not scan.current:
                 planning.refuse_omitted_base(scan.topic, scan.start, scan.partitions)
             past.version_of(requested_scan.topic, scan.version)  # records may have been removed during planning
-        user, metadata = scan.selection()
-        rows = read_parts(log, parts, user, metadata, BATCH_BYTES, scan.where)
-        return parts, pa.RecordBatchReader.from_batches(output_schema(user, metadata), rows)
+        user_schema, metadata = scan.selection()
+        rows = read_parts(log, parts, user_schema, metadata, BATCH_BYTES, scan.where)
+        return parts, pa.RecordBatchReader.from_batches(output_schema(user_schema, metadata), rows)
 
     try:
         return planning.retry_for_new_bases(scan.topic, attempt)
@@ -91,7 +91,10 @@ def _merge_from_log(log: LogAccess, parts: Sequence[Part], request: TableRead) -
 
 
 def _read_records(log: LogAccess, parts: Sequence[Part], request: TableRead) -> Iterator[pa.RecordBatch]:
-    """The rows of the bases, and then the records after them. A read that a base overtakes continues in that base."""
+    """Yields the rows of the base snapshots, and then the records after them.
+
+    If a newer base replaces records that are still unread, the read continues in that base.
+    """
     names = [*request.user.names, *request.metadata]
     access = log.strict()
     has_failed = False
@@ -178,8 +181,10 @@ def _read_bases_and_logs(
     slices = []
     for part in parts:
         base_end = part.base_end or 0
-        if spans := tuple((start, min(end, base_end)) for start, end in part.rows.spans if start < base_end):
-            base_parts.append(part.rows._replace(end=current_ends.get(part.rows.partition, base_end), spans=spans))
+        if offset_ranges := tuple((start, min(end, base_end)) for start, end in part.rows.spans if start < base_end):
+            base_parts.append(
+                part.rows._replace(end=current_ends.get(part.rows.partition, base_end), spans=offset_ranges)
+            )
         slices += intersect(part.log or (), [(max(base_end, part.first), part.rows.end)])
     reads = []
     if base_parts:  # without a declared key, the records that have no key are rows too
@@ -210,13 +215,13 @@ def read_latest(
     keep_deletes: bool = False,
     target_bytes: int = BATCH_BYTES,
 ) -> Iterator[pa.RecordBatch]:
-    """The surviving rows of each partition's slices in offset order, with the `user` columns followed by `metadata`.
+    """Yields the surviving rows of each partition's slices in offset order, as `user_schema` followed by `metadata`.
 
     `slices` must not be pruned by a filter, or older rows would take the place of the pruned ones. `candidates` may
     be: only the survivors in those slices are read. A record without a key raises InvalidArgument, or is left out with
     a warning if `skip_keyless` is set. With `keep_deletes`, the result is each key's last change.
     """
-    marked_schema = columns = latest.with_marker(topic, user)
+    merge_schema = columns = latest.with_marker(topic, user)
     for field in filter(None, (latest.integer_key(topic), latest.sequence_field(topic))):
         columns = columns if field.name in columns.names else columns.append(field)
     slice_runs = itertools.groupby(slices if candidates is None else candidates, lambda log_slice: log_slice.partition)
@@ -230,7 +235,7 @@ def read_latest(
             tail,
             read_tail,
             ranges.get(tail[0].partition, ()),
-            marked_schema,
+            merge_schema,
             merge_metadata,
             on_keyless=report,
         )

@@ -43,7 +43,8 @@ class Scan:
     deletes: bool = False  # with `current`, also those that are deletes
     with_base: bool = False  # without `current`, the records follow the rows of the base
     skip: bool = False  # the policy for data loss
-    ends: Mapping[int, LogPosition] = field(default_factory=dict)  # from an earlier moment; later records are ignored
+    # From an earlier moment; later records are ignored.
+    ends: Mapping[int, LogPosition] = field(default_factory=dict)
     changes: bool = False  # with `with_base`, the change feed of those rows
     from_point: bool = False  # `start` is from a read point, so its offsets are known to be of this topic
     version: int | None = None  # in place of `end`

@@ -29,7 +29,7 @@ _RAW_METADATA = ("_partition", "_offset", "_timestamp", "_key")
 
 
 class TableSource(TopicState):
-    """`Topic` implements the abstract members."""
+    """A topic handle as scans use it. `Topic` implements the abstract members."""
 
     _log: TopicLog
     _first_row: TopicRow | None = None  # the topic that it was opened on, once it has moved
@@ -74,7 +74,10 @@ class TableSource(TopicState):
         return row if row and row.continues(self._row) else None
 
     def _channels_log(self) -> TopicLog:
-        """A correction moves the channels and their pause to the successor. The handle keeps its offsets."""
+        """Returns the log that has the topic's channels and their pause, which a correction moves to the successor.
+
+        The handle itself does not switch, so its offsets stay valid.
+        """
         return self._log.for_topic(row) if (row := self.successor_row()) else self._log
 
     def _move_to_successor(self) -> None:
@@ -118,7 +121,7 @@ class TableSource(TopicState):
                     )
 
     def _check_start(self, start: Any, partitions: Sequence[int] | None = None) -> None:
-        """Like `_check_offsets`, but a topic that has kept its offsets only warns that records may repeat."""
+        """Like `_check_offsets`, but a topic with stable offsets only warns that records may repeat."""
         if self._first_row is not None and not self._row.keeps_offsets_of(self._first_row.id):
             self._check_offsets(start, partitions=partitions)
             return
@@ -163,7 +166,10 @@ class TableSource(TopicState):
     def _on_one_topic(
         self, call: Callable[[], Result], *, may_switch: bool = False, or_with_offsets: bool = False
     ) -> Result:
-        """Repeats a read if the handle moves to a successor meanwhile. `or_with_offsets` allows one that keeps those."""
+        """Runs a read, and repeats it if the handle switches to a successor meanwhile.
+
+        After TopicDeleted, `may_switch` allows any successor, and `switch_if_stable` one with stable offsets.
+        """
         while True:
             log = self._log
             try:
@@ -224,7 +230,7 @@ class TableSource(TopicState):
 
 
 def _given_offset(position: Any, partition: int) -> int | None:
-    """Returns a partition's part of a position, if that is a plain offset."""
+    """Returns a position's value for one partition, if that is a plain offset."""
     offset = position.get(partition) if isinstance(position, Mapping) else position
     return offset if isinstance(offset, int) and offset >= 0 else None
 

@@ -17,7 +17,10 @@ _LARGEST_BYTES = 16 << 20
 
 
 class BatchSize:
-    """Compressed batches are large for scans of columns, but small in a topic that is searched by key or event type."""
+    """Sizes the batches of a topic's sealed files.
+
+    Compressed batches are large for scans of columns, but small in a topic that is searched by key or event type.
+    """
 
     def __init__(self, topic: TopicRow, config: TopicConfig) -> None:
         is_scanned = topic.schema is not None and not (has_snapshots(topic.config) or type_index.covers(topic.schema))

@@ -65,7 +65,7 @@ class _Entry:
 class Access:
     """Reads through the cache for one caller at a time.
 
-    A consumer may stop after any batch of a read. `missed` records whether anything had to be loaded.
+    A consumer may stop after any batch of a read. `has_missed` records whether anything had to be loaded.
     """
 
     def __init__(self, hot: HotStore, *, is_consumer: bool) -> None:
@@ -235,7 +235,7 @@ class HotStore:
         return self.decoded.bytes + sum(entry.size() for entry in self._entries.values())
 
     def _trim(self) -> None:
-        """Restores the limits. Decoded batches yield to the objects that are being read, since those cost requests."""
+        """Evicts down to the limits. Decoded batches go before objects in use, which cost requests to fetch again."""
         if self._closed:
             self.decoded.forget()
             return
@@ -282,7 +282,7 @@ class HotStore:
             self.misses += pins.missed
             self.hits += not pins.missed
             pins.missed = False
-            # A queued prefetch that the reader has overtaken would fetch the bytes again.
+            # The reader has already fetched these bytes, so a prefetch that is still queued would repeat that.
             if self._queue.pop((reader.topic_id, partition, pins.requested.pop(partition, -1)), None):
                 self._changed.notify_all()
             if self._pin_locked(pins, reader, partition, segments):
@@ -293,7 +293,7 @@ class HotStore:
     def _pin_locked(
         self, pins: SegmentPins, reader: LogReader, partition: int, segments: Sequence[Segment], *, also: bool = False
     ) -> bool:
-        """Pins segments and, unless `also` is set, unpins the others. Returns whether any was unpinned."""
+        """Pins segments and, unless `keep_others` is set, unpins the others. Returns whether any was unpinned."""
         old_ids = pins.segments.get(partition, set())
         new_ids = {segment.uuid for segment in segments}
         for segment in segments:  # also refreshes a pinned segment whose state has changed

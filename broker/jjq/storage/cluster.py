@@ -26,12 +26,12 @@ _STALE_S = 10.0  # a broker that has not reached the database for this long send
 
 
 def owner_of(segment_id: str, brokers: Iterable[str]) -> str | None:
-    """Rendezvous hashing: the highest score wins, so a change of brokers moves only the segments that it must."""
+    """Chooses a segment's broker by rendezvous hashing, so that a change of brokers moves the fewest segments."""
     return max(brokers, key=lambda url: hashlib.blake2b(f"{url} {segment_id}".encode()).digest(), default=None)
 
 
 class PipeShare(NamedTuple):
-    """One broker's part of the pipes. `runners` has the IDs of all brokers that run any, or none outside a cluster."""
+    """One broker's share of the pipes. `runners` has the IDs of all brokers that run any, or none outside a cluster."""
 
     broker_id: str | None = None
     runners: Sequence[str] = ()

@@ -147,14 +147,14 @@ class Context:
     ) -> Listener:
         """A listener woken by changes to the topics, which it asks for before each wait, and by `close`.
 
-        It can also watch a channel and the list of topics. From its first `arm` on, the topics are followed.
+        It can also watch a channel and the list of topics. From its first `arm` on, the topics have tail caches.
         """
-        followers = self.followers
+        tail_caches = self.followers
 
         def keys_of(row: TopicRow) -> tuple[Key, ...]:
-            follower = followers.get(row.id, 0)  # it may know of new partitions before the handle does
+            cache = tail_caches.get(row.id, 0)  # it may know of new partitions before the handle does
             return _partition_keys(
-                row.id, max(row.partitions, tail.partitions if follower and (tail := follower.tail) else 0)
+                row.id, max(row.partitions, tail.partitions if cache and (tail := cache.tail) else 0)
             )
 
         return self.listen_to(lambda: [key for topic in topics() for key in keys_of(topic.row)], channel, topic_list)
@@ -164,15 +164,15 @@ class Context:
     ) -> Listener:
         """Like `listen`, for individual partitions."""
 
-        def follow() -> bool:
+        def start_tailing() -> bool:
             self.check_open()
             own_listener = reference()
             keys = partitions()
             assert own_listener is not None
             is_notified = self.followers.follow(own_listener, keys)
-            return is_notified if partitions() == keys else follow()
+            return is_notified if partitions() == keys else start_tailing()
 
-        listener = self.coordinator.listener(follow, channel, topic_list)
+        listener = self.coordinator.listener(start_tailing, channel, topic_list)
         reference = weakref.ref(listener)
         listener.on_close = self.followers.leave
         self._listeners.add(listener)

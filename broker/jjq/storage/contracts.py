@@ -99,7 +99,7 @@ class Topics(Protocol):
     """Changes to topics. Each is durable when its call or block ends."""
 
     def create(self, row: TopicRow) -> bool:
-        """Returns False, without changes, if the name is taken."""
+        """Creates a topic. Returns False, without changes, if the name is taken."""
 
     def lock(self, topic_id: str, *, deleting: bool = False) -> AbstractContextManager[TopicLock]:
         """Waits for running writes, and wakes the topic's readers afterwards. Run the block under `Catalog.retry`."""
@@ -175,7 +175,7 @@ class LiveSegments(Protocol):
         """Up to `rows` records at `offset`. After None there may still be records, which a planned read finds."""
 
     def singles(self, partition: int, offset: int) -> tuple[list[tuple[int, bytes | None, bytes | None]], bool]:
-        """See `StreamReader.singles`. If it returns no records, use `tail`."""
+        """See `StreamReader.read_single_rows`. If it returns no records, use `tail`."""
 
 
 class BulkReads(Protocol):
@@ -260,7 +260,7 @@ class SegmentSource(Protocol):
     def open_sealed(self, partition: int, segment: Segment) -> SealedReader: ...
 
     def scan_stream(self, part: Slice, segment: Segment, start: int, end: int, cache: StreamCache) -> Batches:
-        """Verified, untrimmed batches that cover `[start, end)`, which lies within `part`."""
+        """Verified, untrimmed batches that cover `[start, end)`, which lies within `log_slice`."""
 
     def preload_stream(self, partition: int, segment: Segment, cache: StreamCache) -> None:
         """Prepares a later `scan_stream`, if that makes it faster."""
@@ -269,10 +269,10 @@ class SegmentSource(Protocol):
         """The first offset of a stream with a timestamp of at least `ts`."""
 
     def stream_appended_at(self, part: Slice, segment: Segment) -> int | None:
-        """When the first record of `part` was appended to its stream, or None if that is not recorded."""
+        """When the first record of `log_slice` was appended to its stream, or None if that is not recorded."""
 
     def stream_ranges(self, part: Slice, segment: Segment, since: int, until: int) -> list[tuple[int, int]]:
-        """The offset ranges of `part` that may have a timestamp in `[since, until)`."""
+        """The offset ranges of `log_slice` that may have a timestamp in `[since, until)`."""
 
     def find_append(self, partition: int, producer: bytes, sequence: int, since: int) -> tuple[int, int] | None:
         """The first offset and timestamp of a tagged append at or after `since`. Raises InconclusiveSearch."""
@@ -355,7 +355,7 @@ class SegmentSink(Protocol):
         """A persisted file on this machine's disk. Raises FileNotFoundError."""
 
     def check(self, staged: Sequence[StagedFile]) -> None:
-        """The slow part of a commit, for a caller that will commit under a lock. Raises StagedFileMissing."""
+        """Checks staged files early, so that a commit under a lock skips this slow step. Raises StagedFileMissing."""
 
     def commit(self, batch: CommitBatch) -> Committed:
         """Durably appends all files in order, applies the schemas that they propose, and records the writer's batch.
@@ -398,7 +398,7 @@ class Objects(Protocol):
         """Verifies and opens an object. Raises InvalidArgument if it is missing, or DamagedSegment."""
 
     def remove(self, digest: str) -> None:
-        """Called in the transaction that drops the object's row, so it makes no request."""
+        """Removes an object. It runs in the transaction that drops the object's row, so it makes no request."""
 
     def has_unfinished(self) -> bool:
         """Whether `remove_unfinished` may find anything."""
@@ -472,7 +472,7 @@ class Storage(Protocol):
         """See `Store.set_cold_store`."""
 
     def partition_dir(self, topic_id: str, partition: int) -> Path:
-        """Raises InvalidArgument if the store has no directory."""
+        """Returns a partition's directory. Raises InvalidArgument if the store has none."""
 
     def counted_bytes(self, topic_id: str, partition: int, segments: Sequence[Segment]) -> list[int]:
         """The sizes by which reads and merges of some ordered segments are planned.

@@ -94,9 +94,9 @@ class Coordinator(Protocol):
     shares_maintenance: bool  # whether several processes maintain the store at once; see `claim`
 
     def listener(self, follow: Callable[[], bool], channel: int | None, topic_list: bool) -> Listener:
-        """A listener that is woken by its followers and, optionally, by changes to a channel or the list of topics.
+        """A listener that is woken by its tail caches and, optionally, by changes to a channel or the list of topics.
 
-        It calls `follow` whenever it is armed, and polls if that returns False.
+        It calls `on_arm` whenever it is armed, and polls if that returns False.
         """
 
     def notify_topic(self, topic_id: str) -> None:
@@ -138,7 +138,7 @@ class Coordinator(Protocol):
     def watch_lock(self, channel_id: int, acquired: Callable[[], None]) -> WatchLock | None:
         """The lock of a channel that has a consumer, or None if every process must watch it.
 
-        Another thread calls `acquired` when this process gets the lock after queueing for it. With
+        Another thread calls `on_acquired` when this process gets the lock after queueing for it. With
         `schedules_checks`, it also calls it whenever this process should check the channel without the lock.
         """
 

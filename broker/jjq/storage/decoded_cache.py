@@ -111,7 +111,10 @@ class _LruList:
 
 
 class DecodedCache:
-    """Thread-safe. An owner that has other uses for the budget gives `on_growth`, which must call `trim`."""
+    """Caches decompressed batches within a budget. Thread-safe.
+
+    An owner that has other uses for the budget gives `on_growth`, which must call `trim`.
+    """
 
     def __init__(self, budget_bytes: int, on_growth: Callable[[], object] | None = None) -> None:
         self.budget_bytes = budget_bytes

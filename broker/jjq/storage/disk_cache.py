@@ -100,7 +100,7 @@ def _spare_bytes(fd: int) -> int:
 
 
 class DiskCache:
-    """Thread-safe."""
+    """Caches fetched ranges and mapped files on disk, and evicts the least recently used. Thread-safe."""
 
     def __init__(self) -> None:
         self.reset()

@@ -65,7 +65,10 @@ def narrow(
     keeps: Callable[[Segment], bool | None],
     spans: Callable[[Slice, Segment], list[tuple[int, int]]],
 ) -> list[Slice]:
-    """Keep or drop each slice as a whole. Where `keeps` returns None, `spans` opens the file and chooses offsets."""
+    """Keep or drop each entire slice, as `decide_segment` says.
+
+    Where that returns None, `find_ranges` opens the file and chooses the offsets to keep.
+    """
 
     def narrow_slice(log_slice: Slice) -> list[Slice]:
         assert log_slice.segment is not None

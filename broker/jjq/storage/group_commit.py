@@ -46,7 +46,7 @@ class GroupCommit(Generic[Request]):
     def __init__(self, mutex: _Mutex, max_size: int | None = None) -> None:
         self._mutex = mutex
         self._max_size = max_size
-        self._lock = threading.Lock()  # guards `_open` and the members of groups
+        self._lock = threading.Lock()  # guards `_open_group` and the members of groups
         self._open: _Group[Request] | None = None
 
     def is_idle(self) -> bool:

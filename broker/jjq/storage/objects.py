@@ -44,7 +44,7 @@ class Upload:
 
 
 def open_verified(digest: str, location: str | Path, open_file: Callable[[], io.BufferedReader]) -> IO[bytes]:
-    """Implements `Objects.open`. `open_file` raises FileNotFoundError if the object is missing."""
+    """Implements `LargeObjects.open`. `open_file` raises FileNotFoundError if the object is missing."""
     with files.translated("read", location), contextlib.ExitStack() as stack:
         try:
             stream = stack.enter_context(open_file())

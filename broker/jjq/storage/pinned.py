@@ -12,7 +12,7 @@ from jjq.storage.upkeep import Batches
 
 
 class PinnedState:
-    """Answers for the ranges that it was taken of. A lookup of anything else gives None. For one thread at a time."""
+    """The offsets and segments of some ranges at one moment. Other ranges give None. For one thread at a time."""
 
     def __init__(
         self, catalog: Catalog, topic_id: str, ranges: Sequence[OffsetRange], covered: Sequence[Coverage]

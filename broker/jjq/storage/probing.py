@@ -51,7 +51,7 @@ class _Search:
         return tested_columns if tested_columns and 2 * tested_bytes <= wanted_bytes else ()
 
     def columns_ahead(self, file: SealedReader) -> layout.Columns:
-        """Runs in the background, perhaps after the search has ended."""
+        """Returns the columns to prefetch. It runs in the background, perhaps after the search has ended."""
         return self._columns_in(file) if self._tried_batches >= _SAMPLE_BATCHES and not self.is_futile else ()
 
     def spans(self, log_slice: Slice, file: SealedReader) -> list[tuple[int, int]]:

@@ -459,7 +459,7 @@ class LogReader:
                     )
             plan += (
                 subslices
-                if sum(part.end - part.start for part in subslices) == log_slice.end - log_slice.start
+                if sum(subslice.end - subslice.start for subslice in subslices) == log_slice.end - log_slice.start
                 else [log_slice]
             )
         return plan

@@ -67,9 +67,9 @@ def expired(
 def _weigh_segments(
     segments: Sequence[Segment], weighting: Weighting, config: TopicConfig
 ) -> Iterator[tuple[int | None, int]]:
-    """Yields the number of segments and bytes that each segment counts as. None marks a piece that was closed early.
+    """Yields the number of segments and bytes that each segment counts as. The number is None if it closed early.
 
-    Pieces count once they add up to a full segment, so frequent changes cannot stop expiry.
+    Such segments count once they add up to a full one, so frequent changes cannot stop expiry.
     """
     first_segment = None
     rows = 0

@@ -63,7 +63,7 @@ class SegmentCopier(Protocol):
         """
 
     def committed(self, copies: Sequence[ReusedFile]) -> None:
-        """Writes whatever repair needs to know about their offsets."""
+        """Records the offsets of committed copies, as far as repair needs them."""
 
     def discard(self, copies: Sequence[ReusedFile]) -> None:
         """Removes the copies that no commit has taken."""

@@ -23,7 +23,7 @@ Scan = Callable[[Segment], Batches]
 class SegmentWriter:
     """Writes sealed files that replace other segments. They are invisible until a catalog transaction adds them.
 
-    The rewrite starts at `first`. `prefix_max_ts` is the maximum timestamp before it.
+    The rewrite starts at `first_segment`. `prefix_max_ts` is the maximum timestamp before it.
     """
 
     def __init__(

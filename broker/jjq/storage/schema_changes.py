@@ -33,7 +33,7 @@ class SchemaChanges:
         return self._versions.keys()
 
     def plan(self, topic: TopicRow) -> None:
-        """Each distinct file schema gets a version, and the highest version holds all of them."""
+        """Assigns a version to each distinct file schema, and makes sure that the highest version includes them all."""
         versions = self._versions[topic.id]
         schemas = dict(self._catalog.schemas(topic.id))
         merged_schema = topic.schema

@@ -23,7 +23,10 @@ from jjq.system import files
 
 
 class PartitionWriter:
-    """Writes one partition's staged files. Full files go to `done` immediately, so a later failure removes them."""
+    """Writes one partition's staged files.
+
+    Full files are added to `finished_files` immediately, so that the stage can remove them after a later failure.
+    """
 
     def __init__(
         self,
@@ -115,7 +118,7 @@ class PartitionWriter:
 
 
 def decode_rows(rows: StagedRows, metadata: TopicMetadata) -> pa.RecordBatch:
-    """Raises StagedFileMissing unless the rows are intact and match their description."""
+    """Decodes staged rows. Raises StagedFileMissing unless they are intact and match their description."""
     schema = metadata.physical(rows.schema_version)
     try:
         if crc32c(rows.data) == rows.crc and not flatbuffers.is_compressed(rows.data):

@@ -43,7 +43,7 @@ class TopicMetadata:
         self._topic_id = topic_id
         self.written_as: str | None = None  # the name under which this process appends
         self.drafted_version = 0  # of the schema, when this process last began to replace the topic
-        self.is_marked = False  # its table is known to keep its offsets for readers that hold their own
+        self.is_marked = False  # whether corrections are known to preserve the table's offsets
         self._physical: dict[int, pa.Schema] = {}
         self._templates: dict[int, RowsTemplate | None] = {}
         self._row_templates: dict[int, SingleRowTemplate | None] = {}
@@ -55,7 +55,7 @@ class TopicMetadata:
         self._row_codecs.clear()
 
     def note(self, row: TopicRow) -> None:
-        """Saves a query for the schema of a row that has just been read."""
+        """Caches the schema of a row that has just been read, which saves a later query."""
         if row.schema_version not in self._physical:
             self._physical[row.schema_version] = physical(row.schema)
 

@@ -115,7 +115,7 @@ class MaintenanceRun(NamedTuple):
 class Housekeeping(Protocol):
     """The backend's part of one maintenance run. The caller holds the maintenance lock while it removes files.
 
-    The first methods say what is due. Except for `expired`, they may name more than that if checking it is cheap.
+    The first methods say what is due. Except for `find_expired`, they may name more than that if checking it is cheap.
     """
 
     writes_to_bucket: bool  # whether each compaction output costs requests
@@ -127,7 +127,7 @@ class Housekeeping(Protocol):
         """The topics with an active segment that is past its age."""
 
     def expired(self, topics: Sequence[tuple[TopicRow, TopicConfig]]) -> Iterable[Expired]:
-        """Applies the rules of `storage.retention.expired` to every partition, topic by topic."""
+        """Applies the rules of `storage.retention.find_expired` to every partition, topic by topic."""
 
     def compactable(
         self, partitions: Sequence[tuple[PartitionRow, TopicConfig]], *, bucket_is_down: bool
@@ -147,7 +147,7 @@ class Housekeeping(Protocol):
         """Whether a garbage row names a local file that a writer has committed, and that still exists."""
 
     def begin_collection(self) -> None:
-        """Precedes the calls of `remove_garbage` for each new list of rows, since which topics may have changed."""
+        """Prepares for `remove_garbage`. Call it for each new list of rows, because topics may have changed."""
 
     def remove_garbage(self, key: str) -> bool:
         """Removes the files of a due garbage row. Returns False if the row must stay. Raises StoreError."""

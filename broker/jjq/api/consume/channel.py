@@ -146,7 +146,7 @@ class Channel(HidesInternals, Handle):
         self._topic = topic
         self.row = row
         self._max_in_flight = max_in_flight
-        topic._switches = "to consume"  # the handle follows its topic through corrections
+        topic._switches = "to consume"  # the handle switches to the successor after each correction
         self._consumer_id: str | None = None  # set by the first receive
         self._suspect_beside: int | None = None  # set by a worker; see `LeaseRequest`
         self._process: tuple[str, int] | None = None
@@ -495,4 +495,4 @@ class Channel(HidesInternals, Handle):
 
     @abstractmethod
     def _settle(self, deliveries: list[Delivery], how: str, **options: Any) -> None:
-        """Applies `how` and records the result in each delivery's `_settled`."""
+        """Applies `outcome` and records the result in each delivery's `_settled`."""

@@ -298,7 +298,7 @@ class PubSub(Handle, metaclass=_BackendDispatch):
 
     @abstractmethod
     def _buffer_next(self) -> Message | None:
-        """Appends the next message to `_waiting` and returns it, without waiting. The caller holds the mutex."""
+        """Appends the next message to `_pending_messages` and returns it, without waiting. Call it under the mutex."""
 
     @abstractmethod
     def _get_message(self, seconds: float | None) -> Message | None:
@@ -306,7 +306,7 @@ class PubSub(Handle, metaclass=_BackendDispatch):
 
     @abstractmethod
     async def _prefetch(self) -> None:
-        """Waits for a message and leaves it in `_waiting`, even if cancelled. May return without one."""
+        """Waits for a message and leaves it in `_pending_messages`, even if cancelled. May return without one."""
 
 
 class PubSubWorkerThread(threading.Thread):

@@ -27,7 +27,7 @@ _log = logging.getLogger("jjq.subscriber")
 
 
 class Credit(NamedTuple):
-    """Lets a broker make one live delivery from `places`, which has every partition in order."""
+    """Lets a broker make one live delivery from `positions`, which has every partition in order."""
 
     epoch: int  # the listener's count of changes when live delivery began
     most: int
@@ -57,7 +57,7 @@ class Subscriber(HidesInternals, Handle):
         super().__init__(store)
         self._topic = topic
         self.row = row
-        topic._switches = "to consume"  # the handle follows its topic through corrections
+        topic._switches = "to consume"  # the handle switches to the successor after each correction
         self.skipped = 0  # lost records that this handle has skipped
         self._polls = False
         self._iterating: int | None = None  # the thread that has an open iterator

@@ -76,7 +76,7 @@ class PushFuture:
 class OverflowFuture(PushFuture):
     """The future of a record that was accepted beyond the window, so that an event loop would not block.
 
-    Its size counts towards the batch's `overflow` except while a task awaits it, because that task pushes no more.
+    Its size counts towards the batch's `overflow_bytes` except while a task awaits it, since that task pushes no more.
     """
 
     __slots__ = ("_size",)
@@ -247,7 +247,7 @@ class Batch:
         )
 
     def write(self) -> None:
-        """Appends the records and notes their position. Raises MorePartitions and the errors of a push."""
+        """Appends the records and stores their position. Raises MorePartitions and the errors of a push."""
         position_range = append.append_one(
             self.topic, self.topic._log, self.partition, self.partition_count, self.request()
         )

@@ -17,7 +17,7 @@ from jjq.base.forks import register_at_fork
 log = logging.getLogger("jjq.producer")
 
 producers: weakref.WeakSet[Any] = weakref.WeakSet()  # a producer's thread keeps it alive
-_closed_at_exit = False  # whether this process has registered its exit handlers
+_closed_at_exit = False
 
 
 def close_all(store: object = None) -> None:
@@ -62,7 +62,7 @@ def close_at_exit() -> None:
     registered earlier, which may stop a broker or remove the store's directory.
     """
     global _closed_at_exit
-    if _closed_at_exit:  # already registered
+    if _closed_at_exit:
         return
     atexit.register(_write_at_exit, flush_all)
     # multiprocessing children do not run atexit handlers.

@@ -462,7 +462,7 @@ class Producer:
                     self._deliver(batch, results.get(batch))
 
     def _start_clock(self, batches: list[Batch]) -> None:
-        """Notes when a write to a broker begins, so that `close` can abandon it if it stalls.
+        """Records when a write to a broker begins, so that `close` can abandon it if it stalls.
 
         An embedded write is never abandoned, because the store would close under it.
         """

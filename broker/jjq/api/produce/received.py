@@ -47,8 +47,8 @@ def append(
 ) -> tuple[int, int]:
     """Appends a batch of `_key`, `_headers` and the topic's columns. Returns the first offset and timestamp.
 
-    `partition_count` is as in `Topic.choose`, and `push_id` is the client's producer ID and sequence. Raises MorePartitions if the
-    client must route again, and the errors of `Topic.push_many`.
+    `partition_count` is as in `Topic.choose`, and `push_id` is the client's producer ID and sequence. Raises
+    MorePartitions if the client must route again, and the errors of `Topic.push_many`.
     """
     request = _check_and_build_request(topic, partition, batch, stamps, max_record_bytes)
     return _append(topic, partition, partition_count, request, push_id)
@@ -64,20 +64,20 @@ def append_parts(
     push_id: tuple[bytes, int] | None,
     written: Mapping[int, tuple[int, int]],
 ) -> tuple[list[tuple[int, Append]], JjqError | None]:
-    """Appends a batch that consists of (partition, row count) parts. Returns each part's request, and any error.
+    """Splits a batch by (partition, row count) and appends it. Returns each partition's request, and any error.
 
-    Writing a part sets the offset and timestamp of its request; the offset is -1 until then.
-    `written` has the (offset, timestamp) of the parts that an earlier attempt wrote, by partition.
-    Once any part is written, an error is returned instead of raised.
+    Writing a request sets its offset and timestamp; the offset is -1 until then.
+    `written_positions` has the (offset, timestamp) of each partition that an earlier attempt wrote.
+    Once any partition is written, an error is returned instead of raised.
     """
     if sum(rows for _, rows in parts) != batch.num_rows or len(dict(parts)) != len(parts):
         raise InvalidArgument("parts must name each partition once, and their rows must add up to the batch")
     requests = []
     first_row = 0
     for partition, rows in parts:
-        part_stamps = None if stamps is None else stamps[first_row : first_row + rows]
+        partition_stamps = None if stamps is None else stamps[first_row : first_row + rows]
         partition_batch = tight(batch.slice(first_row, rows))
-        request = _check_and_build_request(topic, partition, partition_batch, part_stamps, max_record_bytes)
+        request = _check_and_build_request(topic, partition, partition_batch, partition_stamps, max_record_bytes)
         request.producer, request.sequence = push_id or NO_PRODUCER
         request.offset, request.timestamp = written.get(partition, (-1, 0))
         requests.append((partition, request))
@@ -91,7 +91,7 @@ def append_parts(
         topic.refresh()
         raise
     except JjqError as error:
-        if all(request.offset < 0 for _, request in requests):  # no part is written
+        if all(request.offset < 0 for _, request in requests):  # nothing is written
             raise
         return requests, error
     return requests, None

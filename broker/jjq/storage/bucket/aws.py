@@ -46,7 +46,8 @@ def endpoint_below(settings: Mapping[str, Any], directory: str) -> str | None:
     else:
         region = settings["region"]
         (profile, _) = _profile()
-        is_special = "--" in bucket or any(_is_on(name, profile) for name in _OTHER_HOSTS)  # as are directory buckets
+        # Directory buckets, whose names have "--", and the FIPS and dual-stack endpoints have other hosts.
+        is_special = "--" in bucket or any(_is_on(name, profile) for name in _OTHER_HOSTS)
         if is_special or not _PUBLIC_REGION.fullmatch(region):
             return None
         scheme = ""

@@ -1,4 +1,4 @@
-"""A store's place in object storage: its settings, its ownership, and the collection of dead objects.
+"""A store's location in object storage: its settings, its ownership, and the collection of dead objects.
 
 Copies of a store have the same ID and therefore the same keys. Only the owner may change the bucket. A store is the
 owner if it is still at the home that its catalog records, and the catalog's token matches the `owner` object.
@@ -45,7 +45,10 @@ class Settings(NamedTuple):
 
 
 def segment_key(topic_id: str, partition: int, attempt: str) -> str:
-    """`attempt` is a random ID. Keys are flat, because on Azure every delete leaves a marker for its directory."""
+    """Returns the object key of a segment. `attempt` is a random ID.
+
+    Keys are flat, because on Azure every delete leaves a marker for its directory.
+    """
     return f"{DATA}/{topic_id}-{partition}-{attempt}.arrow"
 
 
@@ -66,7 +69,10 @@ class CopyDetector(Protocol):
 
 
 class ColdStore:
-    """Available as `Context.cold`. `home` returns a text that differs between a store and most of its copies."""
+    """Manages a store's bucket, as `Context.cold`.
+
+    `home` returns a text that differs between a store and most of its copies.
+    """
 
     def __init__(
         self, catalog: Catalog, store_id: str, home: Callable[[], str], copies: CopyDetector | None = None
@@ -175,7 +181,10 @@ class ColdStore:
             )
 
     def _record_abandoned(self, objects: ObjectStore) -> None:
-        """An adopted backup reuses the offsets of later uploads, so a restore must be able to tell the two apart."""
+        """Lists the uploaded segments that this store does not know in the `ABANDONED` object.
+
+        An adopted backup reuses the offsets of later uploads, so a restore must be able to tell the two apart.
+        """
         described_keys = {key.removesuffix(SIDECAR) for key in objects.list(DATA) if key.endswith(SIDECAR)}
         keys = sorted(described_keys - self._known_keys())
         if keys or objects.size(ABANDONED) is not None:
@@ -255,7 +264,7 @@ def _check_access(objects: ObjectStore) -> None:
 
 
 def _read_owner(objects: ObjectStore) -> dict[str, str] | None:
-    """Returns None if the object is missing, and an empty dict if it is damaged."""
+    """Reads the `owner` object. Returns None if it is missing, and an empty dict if it is damaged."""
     try:
         return dict(json.loads(objects.get(OWNER)))
     except FileNotFoundError:

@@ -33,12 +33,12 @@ _TRANSIENT_STATUSES = (408, 500, 502, 504)  # the caller waits out throttling
 
 def range_reader(url: str) -> Callable[[str, int, int], pa.Buffer] | None:
     """Return a function of `bucket/name`, position and length that raises OSError, or None without its libraries."""
-    parts = urlsplit(url)
-    options = dict(parse_qsl(parts.query))
+    url_parts = urlsplit(url)
+    options = dict(parse_qsl(url_parts.query))
     endpoint = f"{options.get('scheme', 'https')}://{options.get('endpoint_override', 'storage.googleapis.com')}"
     emulator = os.getenv("CLOUD_STORAGE_EMULATOR_ENDPOINT") or os.getenv("CLOUD_STORAGE_TESTBENCH_ENDPOINT")
     try:
-        authorize = dict if parts.username == "anonymous" or emulator else _default_credentials()
+        authorize = dict if url_parts.username == "anonymous" or emulator else _default_credentials()
         pool = _create_pool(emulator or endpoint)
     except ImportError:
         advice = "run pip install 'google-auth[requests]'"
@@ -57,7 +57,7 @@ def range_reader(url: str) -> Callable[[str, int, int], pa.Buffer] | None:
 
 
 def _create_pool(endpoint: str) -> urllib3.PoolManager:
-    """Keeps connections open, through the environment's proxy if there is one. urllib3 comes with google-auth[requests]."""
+    """Create a connection pool that uses the environment's proxy, if any. urllib3 comes with google-auth[requests]."""
     import urllib3
 
     target = urlsplit(endpoint)

@@ -26,7 +26,7 @@ _COPY_BYTES = 1 << 20
 
 
 class Client:
-    """Thread-safe. Connects on first use, so that overlapping requests share one connection pool and one login."""
+    """A thread-safe client. It connects on first use, and overlapping requests share its connections and login."""
 
     def __init__(self, url: str) -> None:
         self._url = url
@@ -83,7 +83,7 @@ class Client:
             self.write(path, [data])
 
     def copy(self, source: str, path: str) -> None:
-        """Copy an object to an unused path. A server does that by itself."""
+        """Copy an object to an unused path. In a remote bucket, the server makes the copy."""
         if self._kind == "local":
             with Path(source).open("rb") as file:
                 self.write(path, iter(partial(file.read, _COPY_BYTES), b""))
@@ -131,8 +131,9 @@ class Client:
             client.delete_file(path)
 
     def _s3_deleter(self, path: str) -> tuple[Any, str]:
-        """After a deletion, pyarrow writes a marker for the parent directory, unless that is the bucket.
+        """Return the file system and path through which to delete an S3 object.
 
+        After a deletion, pyarrow writes a marker for the parent directory, unless that is the bucket.
         R2 limits the writes to one key, and versioned buckets keep them all. So this returns a file system whose
         endpoint includes the path down to the parent, which it takes for a bucket. The object's URL stays the same.
         """

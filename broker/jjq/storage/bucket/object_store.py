@@ -3,7 +3,7 @@
 Providers report a missing bucket and a missing object alike. An object therefore counts as missing
 (FileNotFoundError) only while the `owner` object beside it is visible. Every other failure is ObjectStoreUnavailable.
 
-The methods that read also take the key of a part of a pack.
+The methods that read also take the key of a pack member.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ _clients: dict[tuple[int, str], Client] = {}
 
 @dataclass(frozen=True, slots=True)
 class ObjectStore:
-    """Holds only a URL from `check_url`, so it is free to create and safe to pickle. Thread-safe."""
+    """The objects under a URL from `check_url`. It has no other state, so it is cheap, picklable and thread-safe."""
 
     url: str
 
@@ -139,7 +139,10 @@ class ObjectStore:
             self._check_present(key)
 
     def _check_present(self, key: str) -> None:
-        """Records written to an empty mount point, or to another server's bucket, would be lost."""
+        """Raise ObjectStoreUnavailable unless the `owner` object exists.
+
+        Records written to an empty mount point, or to another server's bucket, would be lost.
+        """
         if self.size(OWNER) is None:
             raise self.unavailable("write", key, f"`{OWNER}` is missing, so the location is unmounted or was removed")
 
@@ -183,7 +186,7 @@ class ObjectStore:
     def map(
         call: Callable[[Item], Result], items: Iterable[Item], size: Callable[[Item], int] | None = None
     ) -> Generator[Result, None, None]:
-        """Yield `call(item)` in order, from the process's pool. See `request_pool.ordered`."""
+        """Yield `call(item)` in order, from the process's pool. See `request_pool.map_in_order`."""
         return request_pool.ordered(call, items, size)
 
     def put_many(self, sources: Mapping[str, bytes | pa.Buffer | Path]) -> None:
@@ -280,5 +283,8 @@ def _connect(pid: int, url: str) -> Client:
 
 
 def _may_be_missing(error: Exception) -> bool:
-    """An object deleted after it was opened raises a plain OSError. Checking after a timeout would double the wait."""
+    """Return whether a failed read calls for a check that the object still exists.
+
+    An object deleted after it was opened raises a plain OSError. Checking after a timeout would double the wait.
+    """
     return isinstance(error, OSError) and not any(text in str(error) for text in (_UNREACHABLE, "ACCESS_DENIED"))

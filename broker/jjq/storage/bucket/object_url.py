@@ -99,27 +99,27 @@ def connect(url: str) -> tuple[Any, str]:
     import pyarrow as pa
     from pyarrow import fs
 
-    parts = urlsplit(url)
+    url_parts = urlsplit(url)
     location = url.partition("?")[0]
-    options = dict(parse_qsl(parts.query))
-    if parts.scheme != "file" and pa.io_thread_count() < request_pool.WIDTH:
+    options = dict(parse_qsl(url_parts.query))
+    if url_parts.scheme != "file" and pa.io_thread_count() < request_pool.WIDTH:
         pa.set_io_thread_count(request_pool.WIDTH)  # uploads run in this pool, which also limits S3 connections
-    if parts.scheme == "s3":
+    if url_parts.scheme == "s3":
         settings = _s3_settings_with_endpoint(options)
         if "region" not in settings and "endpoint_override" in settings:
             settings["region"] = aws.configured_region()
         elif "region" not in settings:
             with S3_LOCK:
-                settings["region"] = fs.resolve_s3_region(parts.netloc)
+                settings["region"] = fs.resolve_s3_region(url_parts.netloc)
         if _pyarrow_version() >= 21:
             settings["allow_delayed_open"] = True  # uploads a small object in one request instead of three
         elif "tls_ca_file_path" in settings:
             raise _needs_newer_pyarrow("the option tls_ca_file_path")
         with S3_LOCK.exclusive():
-            return fs.S3FileSystem(**settings), parts.netloc + unquote(parts.path)
-    if parts.scheme in ("abfs", "abfss"):
-        return _connect_azure(parts, options)
-    if parts.scheme in ("gs", "gcs"):  # the default is to retry for 15 minutes
+            return fs.S3FileSystem(**settings), url_parts.netloc + unquote(url_parts.path)
+    if url_parts.scheme in ("abfs", "abfss"):
+        return _connect_azure(url_parts, options)
+    if url_parts.scheme in ("gs", "gcs"):  # the default is to retry for 15 minutes
         url = f"{location}?{urlencode({'retry_limit_seconds': 15, **options})}"
     client, path = fs.FileSystem.from_uri(url)
     return client, path

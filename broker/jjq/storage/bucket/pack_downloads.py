@@ -1,4 +1,4 @@
-"""Downloads each pack once for a reader that wants many of its parts, such as compaction."""
+"""Downloads each pack once for a reader that wants many of its members, such as compaction."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from jjq.storage.bucket.object_store import CHUNK_BYTES, ObjectFile, ObjectStore
 from jjq.storage.bucket.packs import PackMember, locate_member
 from jjq.system import files
 
-SPOOL_BYTES = 1 << 30  # of temporary disk space. Further parts are fetched one by one.
+SPOOL_BYTES = 1 << 30  # of temporary disk space. Further members are fetched one by one.
 
 
 @dataclass
@@ -31,18 +31,18 @@ class _PackRange:
 
 
 class PackDownloads:
-    """Thread-safe. A pack is downloaded when its first part is opened, to a file that has no name."""
+    """Downloads a pack to an unnamed temporary file when its first member is opened. Thread-safe."""
 
     def __init__(self, objects: Callable[[], ObjectStore], segments: Iterable[Segment]) -> None:
-        parts_by_pack: dict[str, list[PackMember]] = {}
-        for part in filter(None, (locate_member(segment.key) for segment in segments)):
-            parts_by_pack.setdefault(part.pack, []).append(part)
+        members_by_pack: dict[str, list[PackMember]] = {}
+        for member in filter(None, (locate_member(segment.key) for segment in segments)):
+            members_by_pack.setdefault(member.pack, []).append(member)
         self._pack_ranges: dict[str, _PackRange] = {}
         used_bytes = 0
-        for pack, parts in parts_by_pack.items():
-            start = min(part.start for part in parts)
-            end = max(part.start + part.length for part in parts)
-            is_dense = len(parts) > 1 and 2 * sum(part.length for part in parts) >= end - start
+        for pack, members in members_by_pack.items():
+            start = min(member.start for member in members)
+            end = max(member.start + member.length for member in members)
+            is_dense = len(members) > 1 and 2 * sum(member.length for member in members) >= end - start
             if is_dense and used_bytes + end - start <= SPOOL_BYTES:
                 self._pack_ranges[pack] = _PackRange(start, end, used_bytes)
                 used_bytes += end - start
@@ -51,28 +51,31 @@ class PackDownloads:
             self._spool = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 - see `close`
 
     def has(self, segment: Segment) -> bool:
-        return (part := locate_member(segment.key)) is not None and part.pack in self._pack_ranges
+        return (member := locate_member(segment.key)) is not None and member.pack in self._pack_ranges
 
     def open(self, key: str) -> ObjectFile:
-        """Like `ObjectStore.open`, for the key of a segment that `has` accepts."""
-        part = locate_member(key)
-        assert part is not None
-        pack_range = self._pack_ranges[part.pack]
+        """Like `ObjectStore.open`, for the key of a segment that `has_segment` accepts."""
+        member = locate_member(key)
+        assert member is not None
+        pack_range = self._pack_ranges[member.pack]
         with pack_range.mutex:
             if not pack_range.is_tried:
                 pack_range.is_tried = True
-                pack_range.is_stored = self._download(part.pack, pack_range)
+                pack_range.is_stored = self._download(member.pack, pack_range)
         if not pack_range.is_stored:
             return self.objects.open(key)
-        part_position = pack_range.position + part.start - pack_range.start
+        member_position = pack_range.position + member.start - pack_range.start
 
         def fetch(position: int, length: int) -> pa.Buffer:
-            return pa.py_buffer(os.pread(self._spool.fileno(), length, part_position + position))
+            return pa.py_buffer(os.pread(self._spool.fileno(), length, member_position + position))
 
-        return ObjectFile(self.objects, key, part.length, fetch)
+        return ObjectFile(self.objects, key, member.length, fetch)
 
     def _download(self, pack: str, pack_range: _PackRange) -> bool:
-        """Returns False if the pack is missing or truncated, or the disk is full. Each part then meets its own fate."""
+        """Copies a pack's range to the temporary file.
+
+        Returns False if the pack is missing or truncated, or the disk is full. Its members are then read separately.
+        """
         try:
             source = self.objects.open(pack)
             if source.size < pack_range.end:

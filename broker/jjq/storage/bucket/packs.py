@@ -1,6 +1,6 @@
 """Packs: objects that hold several small sealed files of one topic, end to end.
 
-Each file is a *part*, with its own row in `uploads` under the key `OBJECT#PARTITION:START+LENGTH`. The part's ID holds
+Each file is a *member*, with its own row in `uploads` under the key `OBJECT#PARTITION:START+LENGTH`. Its ID encodes
 its pack and its start, so a staged file's description needs no further field and older clients can pass it on.
 """
 
@@ -17,7 +17,7 @@ from jjq.model import StagedFile
 File = TypeVar("File", bound=StagedFile)
 PART_BYTES = 8 << 20  # a larger file is worth its own requests
 PACK_BYTES = 64 << 20
-# A part's ID is a UUID of version 8. All others have version 4.
+# A member's ID is a UUID of version 8. All others have version 4.
 _VERSION_AT = 12
 _VERSION = "8"
 _PART = re.compile(r"([^#]+)#\d+:(\d+)\+(\d+)")
@@ -29,7 +29,7 @@ class PackMember(NamedTuple):
     length: int
 
     def stored_length(self, pack_length: int) -> int:
-        """How much of the part is there, if the pack was truncated."""
+        """Returns how many of the member's bytes are in a pack of this length, which may be truncated."""
         return max(0, min(self.length, pack_length - self.start))
 
 
@@ -63,16 +63,19 @@ def as_members(files: Sequence[File]) -> list[File]:
     """The files with the IDs that they have in a new pack."""
     random = uuid.uuid4().hex
     pack = random[8:_VERSION_AT] + _VERSION + random[_VERSION_AT + 1 :]
-    parts = []
+    members = []
     start = 0
     for file in files:
-        parts.append(replace(file, uuid=f"{start ^ _mask(pack):08x}{pack}"))
+        members.append(replace(file, uuid=f"{start ^ _mask(pack):08x}{pack}"))
         start += file.length
-    return parts
+    return members
 
 
 def member_name(file: StagedFile) -> str | None:
-    """The last component of a part's key, or None for another file. It binds the part to its topic and partition."""
+    """Returns the last component of a member's key, or None for a file that is not in a pack.
+
+    The name binds the member to its topic and partition.
+    """
     if file.uuid[_VERSION_AT : _VERSION_AT + 1] != _VERSION:
         return None
     pack = file.uuid[8:]
@@ -80,5 +83,5 @@ def member_name(file: StagedFile) -> str | None:
 
 
 def _mask(pack: str) -> int:
-    """People abbreviate IDs, so the first digits must differ between packs too."""
+    """Returns the XOR mask for an ID's first digits. People abbreviate IDs, so these must differ between packs too."""
     return int(pack[-8:], 16)

@@ -38,7 +38,7 @@ from jjq.system import files
 READ_AHEAD_BYTES = 24 << 20
 _RUN_BYTES = 2 << 20
 _TAIL_BYTES = 32 << 10  # enough for most footers
-_SMALL_PART_BYTES = 1 << 20  # a part of a pack is fetched at once, because its readers usually follow the log's end
+_SMALL_PART_BYTES = 1 << 20  # a pack member is fetched at once, because its readers usually tail the log
 _CACHED_BYTES = 40 << 20  # per file
 _GAP_BYTES = 128 << 10  # a smaller gap between two ranges costs less to fetch than another request
 _RUN_REQUESTS = 8
@@ -109,7 +109,7 @@ class ColdReader(SealedReader):
         return start[:length] if length <= len(start) else bytes(self._range(0, length))
 
     def check_length(self) -> None:
-        """Nothing is mapped, so truncation cannot crash the process."""
+        """Does nothing: no file is mapped, so truncation cannot crash the process."""
 
     def _can_select(self, columns: Columns) -> bool:
         return not self._entries and super()._can_select(columns)
@@ -130,8 +130,8 @@ class ColdReader(SealedReader):
         return self._first_row(number) + self._summaries[number].rows if self._summaries else super()._end_row(number)
 
     def _range(self, position: int, length: int) -> pa.Buffer:
-        if position >= (tail_at := self._tail_at):
-            return self._tail.slice(position - tail_at, length)
+        if position >= (tail_position := self._tail_at):
+            return self._tail.slice(position - tail_position, length)
         return DISK.read(self._file, position, length)
 
     def _run_of(self, number: int, columns: Columns | None) -> _Run:
@@ -228,7 +228,7 @@ class ColdReader(SealedReader):
         return batch
 
     def damaged(self, why: str, number: int | None = None) -> DamagedSegment:
-        """The damage may have happened in transit, so a retry must fetch the bytes again."""
+        """Drops the cached bytes and returns the error. A retry fetches them again, in case of damage in transit."""
         CACHE.forget(self._file)
         DISK.drop(self._file.key)
         with self._mutex:
@@ -319,7 +319,7 @@ def check_object(objects: ObjectStore, segment: Segment, on_bytes: Callable[[int
 
 
 def estimate_timestamp(segment: Segment, offset: int) -> int:
-    """Assumes evenly spaced records, so that monitoring needs no request to object storage."""
+    """Estimates a record's time by assuming even spacing, so that monitoring needs no request to object storage."""
     return segment.min_ts + (segment.max_ts - segment.min_ts) * (offset - segment.base) // max(1, segment.rows - 1)
 
 

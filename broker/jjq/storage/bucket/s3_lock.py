@@ -19,7 +19,7 @@ _WAIT_S = 60.0
 
 
 class S3Lock:
-    """Any number of requests hold it together, as a context manager."""
+    """A shared/exclusive lock. Any number of requests hold it together, as a context manager."""
 
     def __init__(self) -> None:
         self.reset()

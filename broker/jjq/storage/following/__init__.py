@@ -1,1 +1,1 @@
-"""A process follows each partition once, for all the consumers that wait at its end."""
+"""Tail caches: a process tails each partition once, for all the consumers that wait at its end."""

@@ -21,10 +21,10 @@ _notices = itertools.count(1)
 
 
 class Wait(NamedTuple):
-    """One attempt of a read that waits for records. `began` is the `time.monotonic` at which the read started.
+    """One attempt of a read that waits for records. `started_at` is the `time.monotonic` at which the read started.
 
-    Every attempt returns only records that were still in the store at some time after `began`. Only the last attempt
-    is sure to see all writes from before `began`, because earlier attempts rely on notifications, which can be late.
+    Every attempt returns only records that were still in the store at some time after that. Only the last attempt
+    is sure to see all writes from before then, because earlier attempts rely on notifications, which can be late.
     """
 
     began: float
@@ -78,7 +78,7 @@ class Tail(NamedTuple):
 
 
 class Follower:
-    """One followed partition. `tail` is None if readers must ask the store, as when the topic is gone or damaged."""
+    """The cached end of one partition. `tail` is None if readers must ask the store, as after deletion or damage."""
 
     __slots__ = ("checked_at", "key", "listeners", "notice", "seen", "tail")
 
@@ -87,7 +87,8 @@ class Follower:
         self.tail: Tail | None = None
         self.listeners: set[weakref.ref[Listener]] = set()
         self.checked_at = float("-inf")  # when the last check of the store began
-        self.notice = self.seen = 0  # numbers of the latest notification, and of the latest before that check
+        # The numbers of the latest notification, and of the latest one before that check.
+        self.notice = self.seen = 0
 
     def notify(self, *, is_append: bool) -> None:
         """Mark the tail as stale, and wake the readers so that they check the store."""
@@ -117,7 +118,7 @@ class Follower:
 
 
 class LogWatch(Protocol):
-    """The interface through which followers check a store. It calls `Follower.notify` when another process writes.
+    """Checks a store for its tail caches, and calls `TailCache.notify` when another process writes.
 
     Only one thread at a time calls `check` and `load`.
     """
@@ -132,10 +133,10 @@ class LogWatch(Protocol):
         """Delivers the notifications that have reached this process."""
 
     def unwatched(self) -> Sequence[Follower]:
-        """The followers that get no notifications until their next check."""
+        """Return the caches that get no notifications until their next check."""
 
     def notifies(self, followers: set[Follower]) -> bool:
-        """Whether all these followers, which have been checked, get notifications. If not, their readers must poll."""
+        """Whether all these caches, which have been checked, get notifications. If not, their readers must poll."""
 
     def check(self, followers: Sequence[Follower], *, with_starts: bool) -> list[Tail | None]:
         """Return the current tails with one statement. Without `with_starts`, start offsets may be a second old."""
@@ -147,4 +148,4 @@ class LogWatch(Protocol):
         """
 
     def forget(self, follower: Follower) -> None:
-        """Release the resources of a follower that has no readers left."""
+        """Release the resources of a cache that has no readers left."""

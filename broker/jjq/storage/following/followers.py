@@ -1,4 +1,4 @@
-"""Tracks which readers follow which partitions, checks the store once for all of them, and limits the cache's size."""
+"""Tracks which readers tail which partitions, checks the store once for all of them, and limits the cache's size."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _Reader = tuple[Collection[Key], set[Follower], weakref.ref[Listener]]
 
 
 class Followers:
-    """The followed partitions of one store. A partition is followed while any listener waits for it. Thread-safe."""
+    """Caches the end of each partition of a store for as long as any listener waits for it. Thread-safe."""
 
     def __init__(self, watch: Callable[[Followers], LogWatch]) -> None:
         self._new_watch = watch
@@ -48,32 +48,32 @@ class Followers:
 
     def all(self, topic_id: str | None = None) -> list[Follower]:
         topics = self._topics.copy().values() if topic_id is None else [self._topics.get(topic_id, {})]
-        return [follower for topic in topics for follower in topic.copy().values()]
+        return [cache for topic in topics for cache in topic.copy().values()]
 
     # Readers
 
     def follow(self, listener: Listener, keys: Collection[Key]) -> bool:
         """Makes changes to exactly these partitions wake a listener. Returns False if it must also poll."""
-        known_keys, followers, _ = self._readers.get(weakref.ref(listener), (None, set[Follower](), None))
-        to_check = self.watch.unwatched()
+        known_keys, caches, _ = self._readers.get(weakref.ref(listener), (None, set[Follower](), None))
+        caches_to_check = self.watch.unwatched()
         if known_keys != keys:
             reference = weakref.ref(listener, self._collected_listeners.append)
-            followers = self._assign(reference, keys)
-            to_check = [
-                *to_check,
-                *(follower for follower in followers if follower.tail is None and not self.watch.is_remote),
+            caches = self._assign(reference, keys)
+            caches_to_check = [
+                *caches_to_check,
+                *(cache for cache in caches if cache.tail is None and not self.watch.is_remote),
             ]
-        if to_check:
+        if caches_to_check:
             try:
                 with self._check_lock:
-                    self._check(to_check, with_starts=True)
+                    self._check(caches_to_check, with_starts=True)
             except BaseException:
                 self.leave(listener)  # so that the next call starts again
                 raise
         if listener.is_closed:  # another thread closed it during this call
             self.leave(listener)
         self._drop_collected()
-        return self.watch.notifies(followers)
+        return self.watch.notifies(caches)
 
     def has_reader(self, listener: Listener) -> bool:
         return weakref.ref(listener) in self._readers
@@ -93,31 +93,31 @@ class Followers:
                 self._assign(reference, ())
 
     def _assign(self, reference: weakref.ref[Listener], keys: Collection[Key]) -> set[Follower]:
-        followers = set()
-        ended_followers = []
+        caches = set()
+        ended_caches = []
         with self._mutex:
             # Reuse the listener's first weak reference. Once the listener is collected, no other one compares equal.
-            _, old_followers, reference = self._readers.pop(reference, ((), set[Follower](), reference))
+            _, old_caches, reference = self._readers.pop(reference, ((), set[Follower](), reference))
             for key in keys:
-                follower = self.get(*key) or self._topics.setdefault(key[0], {}).setdefault(key[1], Follower(key))
-                follower.listeners.add(reference)
-                followers.add(follower)
-            # Remove only after adding, because other threads treat a follower without listeners as ended.
-            for follower in old_followers - followers:
-                follower.listeners.discard(reference)
+                cache = self.get(*key) or self._topics.setdefault(key[0], {}).setdefault(key[1], Follower(key))
+                cache.listeners.add(reference)
+                caches.add(cache)
+            # Remove only after adding, because other threads treat a cache without listeners as ended.
+            for cache in old_caches - caches:
+                cache.listeners.discard(reference)
             if keys:
-                self._readers[reference] = keys, followers, reference
-            for follower in old_followers:
-                if not follower.listeners:
-                    topic_id, partition = follower.key
+                self._readers[reference] = keys, caches, reference
+            for cache in old_caches:
+                if not cache.listeners:
+                    topic_id, partition = cache.key
                     del self._topics[topic_id][partition]
                     if not self._topics[topic_id]:
                         del self._topics[topic_id]
-                    self._set_locked(follower, None)
-                    ended_followers.append(follower)
-        for follower in ended_followers:
-            self.watch.forget(follower)
-        return followers
+                    self._set_locked(cache, None)
+                    ended_caches.append(cache)
+        for cache in ended_caches:
+            self.watch.forget(cache)
+        return caches
 
     # Reading
 
@@ -157,20 +157,20 @@ class Followers:
         topics = self._topics
         oldest_check = wait.oldest_check(now, self.watch.poll_s)
         for row, partition, offset, _ in positions:
-            follower = topics.get(row.id, _NO_PARTITIONS).get(partition)
-            if follower is None or follower.is_stale(oldest_check) or (tail := follower.tail) is None:
+            cache = topics.get(row.id, _NO_PARTITIONS).get(partition)
+            if cache is None or cache.is_stale(oldest_check) or (tail := cache.tail) is None:
                 return None
             if offset != tail.offsets.end:
                 if tail.after(offset) is None:
                     return None
-                if not has_received and follower.may_have_lost(offset, wait, now):
+                if not has_received and cache.may_have_lost(offset, wait, now):
                     if self.watch.is_remote:
                         return None
                     # A local store sends its notification before a change to these records returns, so pending
                     # notifications reveal every such change.
                     self.watch.receive()
                     return self._peek(positions, wait, has_received=True)
-                if follower.tail is not tail:  # the tail was replaced, so `may_have_lost` may have checked the new one
+                if cache.tail is not tail:  # the tail was replaced, so `may_have_lost` may have checked the new one
                     return None
             tails.append(tail)
         return tails
@@ -181,15 +181,13 @@ class Followers:
         if (tails := self._peek(positions, wait)) is not None:
             return tails
         candidates = [(self.get(row.id, partition), offset) for row, partition, offset, _ in positions]
-        cached_reads = [
-            (follower, offset) for follower, offset in candidates if follower and not _lags(follower.tail, offset)
-        ]
+        cached_reads = [(cache, offset) for cache, offset in candidates if cache and not _lags(cache.tail, offset)]
         # If any position lags in a remote store, the reader must query the store anyway, and that query covers all.
         must_ask_store = not cached_reads or (self.watch.is_remote and len(cached_reads) < len(candidates))
         if must_ask_store or not self._update(cached_reads, wait):
             return [None] * len(candidates)
-        current_tails = {follower: follower.tail for follower, _ in cached_reads}
-        return [current_tails.get(follower) if follower else None for follower, _ in candidates]
+        current_tails = {cache: cache.tail for cache, _ in cached_reads}
+        return [current_tails.get(cache) if cache else None for cache, _ in candidates]
 
     def _update(self, reads: _ReadPositions, wait: Wait) -> bool:
         """Check the store and load new records, unless another reader has just done so.
@@ -213,70 +211,66 @@ class Followers:
         poll_s = self.watch.poll_s
         self.watch.receive()
         oldest_check = wait.oldest_check(now, poll_s)
-        due_followers = [
-            follower
-            for follower, offset in reads
-            if follower.is_stale(oldest_check) or follower.may_have_lost(offset, wait, now)
+        due_caches = [
+            cache for cache, offset in reads if cache.is_stale(oldest_check) or cache.may_have_lost(offset, wait, now)
         ]
-        if not due_followers:
+        if not due_caches:
             return
-        is_idle = wait.is_last or any(0 < follower.checked_at < now - poll_s for follower in due_followers)
+        is_idle = wait.is_last or any(0 < cache.checked_at < now - poll_s for cache in due_caches)
         if is_idle and now >= self._sweep_at:  # check all partitions, or each idle reader would soon check its own
             self._drop_collected()
             cpu_before = time.thread_time()
             self._check(self.all(), now, with_starts=True)
             self._sweep_at = now + _SWEEP_SHARE * (time.thread_time() - cpu_before)
         else:
-            self._check(
-                [follower for follower, _ in reads] if self.watch.is_remote else due_followers, now, with_starts=is_idle
-            )
+            self._check([cache for cache, _ in reads] if self.watch.is_remote else due_caches, now, with_starts=is_idle)
 
     def _check(self, followers: Iterable[Follower], started_at: float | None = None, *, with_starts: bool) -> None:
-        """Refresh the followers' tails. Pass `started_at` only if pending notifications were received after that time."""
+        """Refresh the caches' tails. Pass `started_at` only if pending notifications were received after that time."""
         if started_at is None:
             started_at = time.monotonic()
             self.watch.receive()
-        old_states = {follower: (follower.notice, follower.tail) for follower in followers if follower.listeners}
+        old_states = {cache: (cache.notice, cache.tail) for cache in followers if cache.listeners}
         try:
             tails = self.watch.check(list(old_states), with_starts=with_starts) if old_states else []
-            for (follower, (notice, initial_tail)), checked_tail in zip(old_states.items(), tails, strict=True):
+            for (cache, (notice, initial_tail)), checked_tail in zip(old_states.items(), tails, strict=True):
                 with self._mutex:
-                    cached_tail, is_first = follower.tail, follower.checked_at < 0
-                    tail = _merge_tails(cached_tail, checked_tail, initial_tail) if follower.listeners else None
+                    cached_tail, is_first = cache.tail, cache.checked_at < 0
+                    tail = _merge_tails(cached_tail, checked_tail, initial_tail) if cache.listeners else None
                     if tail is not cached_tail:
-                        self._set_locked(follower, tail)
-                    follower.seen = notice
-                    follower.checked_at = started_at
-                if not follower.listeners:
-                    self.watch.forget(follower)
+                        self._set_locked(cache, tail)
+                    cache.seen = notice
+                    cache.checked_at = started_at
+                if not cache.listeners:
+                    self.watch.forget(cache)
                 elif tail is not cached_tail and not is_first:  # the notification may have been lost
                     if not (tail and cached_tail and tail.tag == cached_tail.tag):
-                        follower.wake(is_append=False)
+                        cache.wake(is_append=False)
                     elif tail.offsets.end != cached_tail.offsets.end:
-                        follower.wake(is_append=True)
+                        cache.wake(is_append=True)
         except BaseException:
-            for follower in old_states:
-                follower.seen = -1
+            for cache in old_states:
+                cache.seen = -1
             raise
 
     def _load(self, reads: _ReadPositions) -> None:
         """Loads the records of active segments that the readers need and the tails lack."""
-        # Sorted by falling offset, so the dict keeps each follower's lowest one.
+        # Sorted by falling offset, so the dict keeps each cache's lowest one.
         lowest_offsets = dict(sorted(reads, key=lambda position: -position[1]))
         requests = []
-        for follower, offset in lowest_offsets.items():
-            tail = follower.tail
+        for cache, offset in lowest_offsets.items():
+            tail = cache.tail
             if tail and tail.active and tail.after(offset) is None:
                 start = tail.load_from(offset)
                 if start is not None:
-                    requests.append((follower, tail.active, start))
+                    requests.append((cache, tail.active, start))
         if not requests:
             return
-        for (follower, _, _), batch in zip(requests, self.watch.load(requests), strict=True):
+        for (cache, _, _), batch in zip(requests, self.watch.load(requests), strict=True):
             with self._mutex:
-                tail = follower.tail
+                tail = cache.tail
                 if batch is not None and tail is not None:
-                    self._set_locked(follower, tail._replace(batches=_splice_batch(tail.batches, batch)))
+                    self._set_locked(cache, tail._replace(batches=_splice_batch(tail.batches, batch)))
 
     # Writing
 
@@ -309,7 +303,7 @@ class Followers:
         self._drop_collected()
 
     def _set_locked(self, follower: Follower, tail: Tail | None) -> None:
-        """Replaces a tail, and keeps the batches of all followers within the budget."""
+        """Replaces a tail, and keeps the batches of all caches within the budget."""
         self.size -= self._sizes.pop(follower, 0)
         if tail is not None and (batches := tail.batches):
             size = _estimate_memory(batches)

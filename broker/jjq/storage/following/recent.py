@@ -20,7 +20,7 @@ Values = list[Sequence[Any]]  # see `RowCodec`
 
 
 class RecentBatch:
-    """The records `[base, end)`, as the stored message, as its physical columns or, without a schema, as `Values`.
+    """The records `[base_offset, end)`, as the stored message, as physical columns or, without a schema, as `Values`.
 
     `valid_at` is a `time.monotonic` at which the store was known to still have these records, unchanged.
     """
@@ -83,8 +83,8 @@ def from_scan(scan: Batches, start: int, end: int, metadata: TopicMetadataSource
     """A copy of `[start, end)` from a stream's batches, or None if the range is too large or incomplete."""
     batches = []
     size = 0
-    for base, batch in scan:
-        batches.append(batch.slice(max(0, start - base), end - max(start, base)))
+    for base_offset, batch in scan:
+        batches.append(batch.slice(max(0, start - base_offset), end - max(start, base_offset)))
         if (size := size + batch.get_total_buffer_size()) > MAX_BYTES:
             return None
     if sum(map(len, batches)) != end - start:

@@ -30,7 +30,7 @@ _TIMER_S = 0.002  # an event loop's timers count milliseconds, so they can fire 
 class Waiting:
     """One wait of `seconds`, or without a limit. Without notifications, it pauses for `poll_s`, or else backs off.
 
-    Each form returns the result of its final attempt. Its `longest` limits each sleep, for conditions that no
+    Each form returns the result of its final attempt. Its `max_sleep_s` limits each sleep, for conditions that no
     notification announces.
     """
 
@@ -84,8 +84,8 @@ class Waiting:
             self._token, wait = self._listener.token, self.next_attempt()
             if (outcome := await attempt(wait)) or wait.is_last:
                 return outcome
-            if left_s := self.left_s:
-                await self._listener.sleep_async(self._token, min(self._pause_s(), longest(), left_s + _TIMER_S))
+            if remaining_s := self.left_s:
+                await self._listener.sleep_async(self._token, min(self._pause_s(), longest(), remaining_s + _TIMER_S))
 
     async def until_in_thread(
         self,

@@ -99,24 +99,24 @@ def row_counts(table: pa.Table) -> Counter[tuple[object, ...]]:
 
 
 def require_same(actual: pa.Table, expected_rows: pa.Table, label: str) -> None:
-    """Raise Different unless both tables have exactly the same rows in the same order."""
+    """Raise CheckFailed unless both tables have exactly the same rows in the same order."""
     if actual.schema.equals(expected_rows.schema) and actual.equals(expected_rows):
         return
     actual_counts = row_counts(actual)
     expected_counts = row_counts(expected_rows)
-    surplus = actual_counts - expected_counts
-    missing = expected_counts - actual_counts
+    surplus_rows = actual_counts - expected_counts
+    missing_rows = expected_counts - actual_counts
     lines = [f"{label}: {counted(actual.num_rows, 'row')}, {expected_rows.num_rows:,} expected"]
     if actual.schema != expected_rows.schema:
         lines += [f"columns {actual.schema.to_string()}", f"instead of {expected_rows.schema.to_string()}"]
-    for name, rows in (("surplus", surplus), ("missing", missing)):
+    for name, rows in (("surplus", surplus_rows), ("missing", missing_rows)):
         lines.append(f"{rows.total():,} {name}")
         lines += [f"  {row}" for row in list(rows)[:5]]
     raise Different("\n".join(lines))
 
 
 def require_intact(workspace: Workspace) -> str:
-    """Verify the store and return a short summary. Raises Different if it is damaged."""
+    """Verify the store and return a short summary. Raises CheckFailed if it is damaged."""
     with jjq.open(workspace.store, read_only=True) as store:
         report = store.verify()
         rows = {topic.name: sum(bounds.end - bounds.start for bounds in topic.offsets()) for topic in store.topics()}
@@ -145,10 +145,10 @@ def run_killed(
 
         with Job(workspace.store, workspace.checkpoint, rows_per_batch, log) as job:
             job.kill_when(lambda: count_rows() >= kill_at_rows, JOB_SECONDS)
-        in_log = max(writer.last_batch for writer in store.writers()) + 1
-        in_topic = count_rows()
+        store_batch_count = max(writer.last_batch for writer in store.writers()) + 1
+        row_count = count_rows()
         commits = list((workspace.checkpoint / "commits").glob("[0-9]*"))
-        return in_topic, in_log, len(commits)
+        return row_count, store_batch_count, len(commits)
 
 
 def counted(number: int, singular: str, plural: str | None = None) -> str:

@@ -50,7 +50,7 @@ WEATHER = pa.schema(
 )
 FLIGHTS = FLIGHT_CSV.append(pa.field("scheduled", INSTANT))  # the event time, to the minute
 
-# The airport and delay of the record that `closed` adds. The delay must exceed the job's watermark.
+# The airport and delay of the record that `with_closing_records` adds. The delay must exceed the job's watermark.
 CLOSING_ORIGIN = "---"
 CLOSES_AFTER = timedelta(days=2)
 

@@ -137,10 +137,10 @@ def create_output(options: argparse.Namespace, source: jjq.Topic) -> jjq.Topic:
 
 
 def require_same_kind(source: jjq.Topic, target: jjq.Topic) -> None:
-    for typed, plain in ((source, target), (target, source)):
-        if typed.schema is not None and plain.schema is None:
+    for typed_topic, raw_topic in ((source, target), (target, source)):
+        if typed_topic.schema is not None and raw_topic.schema is None:
             raise jobs.Refused(
-                f"topic {typed.name!r} has a schema and {plain.name!r} has none; choose another --output"
+                f"topic {typed_topic.name!r} has a schema and {raw_topic.name!r} has none; choose another --output"
             )
 
 

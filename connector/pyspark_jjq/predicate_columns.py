@@ -15,7 +15,7 @@ Fields = Mapping[str, StructField]
 
 
 class ArrowFields(Mapping[str, pa.Field]):
-    """Types are converted on access, so unread columns cannot fail a query."""
+    """Spark's fields as Arrow fields. Types are converted on access, so unread columns cannot fail a query."""
 
     def __init__(self, fields: Fields) -> None:
         self._fields = fields

@@ -91,7 +91,10 @@ def _register_locally(spark: SparkSession) -> None:
 
 @contextlib.contextmanager
 def _using_task_python(spark: SparkSession) -> Iterator[SparkContext]:
-    """Also passes on this process's current credentials, because the JVM has only the variables of its start."""
+    """Give the block a context with the tasks' interpreter and this process's current credentials.
+
+    The JVM has only the variables of its start.
+    """
     context = spark.sparkContext
     environment = context.environment
     with _as_active_session(spark), using_task_interpreter(spark):

@@ -22,7 +22,10 @@ _POSITION_KEYS = ("v", "topics", "backlog", "unselected", "pattern", "assigned")
 
 
 class ResumeMark(NamedTuple):
-    """`start` is one of the writer's source offsets, or None if it had no commit. `store` is the ID of the source's."""
+    """Says where a new query has started.
+
+    `start` is one of the writer's source offsets, or None if it had no commit. `store` is the ID of the source's store.
+    """
 
     writer: str
     store: str
@@ -30,7 +33,7 @@ class ResumeMark(NamedTuple):
 
     @classmethod
     def of(cls, offsets: Mapping[str, Any]) -> ResumeMark | None:
-        """Return the mark in a source's offsets, if they have one. Raises InvalidArgument."""
+        """Return the token in a source's offsets, if they have one. Raises InvalidArgument."""
         if RESUME not in offsets:
             return None
         fields = offsets[RESUME]
@@ -57,7 +60,7 @@ class JobOptions(NamedTuple):
 
 
 def job_options_in(log_line: str) -> JobOptions | None:
-    """Return the options in a line of the offset log. A line of release 0.13.0 has at most a mark."""
+    """Return the options in a line of the offset log. A line of release 0.13.0 has at most a resume token."""
     if topics_in(log_line) is None:
         return None
     offsets = json.loads(log_line)
@@ -68,7 +71,7 @@ def job_options_in(log_line: str) -> JobOptions | None:
 
 
 def mark_in(log_line: str) -> ResumeMark | None:
-    """Return the mark in a line of the offset log, which may belong to any kind of source."""
+    """Return the resume token in a line of the offset log, which may belong to any kind of source."""
     if f'"{RESUME}"' not in log_line or topics_in(log_line) is None:
         return None
     return ResumeMark.of(json.loads(log_line))
@@ -81,9 +84,9 @@ def position_in(log_line: str) -> str:
     offsets = json.loads(log_line)
     position = {key: offsets[key] for key in _POSITION_KEYS if key in offsets}
     # A change feed must still know of which topics it has read nothing.
-    unread_starts = {
+    unread_topics = {
         name: start for name, start in offsets.get("since", {}).items() if offsets["topics"].get(name) == start
     }
-    if unread_starts:
-        position["since"] = unread_starts
+    if unread_topics:
+        position["since"] = unread_topics
     return json.dumps(position, separators=(",", ":"))

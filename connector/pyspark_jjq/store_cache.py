@@ -1,6 +1,6 @@
 """The open stores of a process. Spark reuses its workers, and opening a store costs more than a small task.
 
-In the adapter's children, each link holds the stores that it uses, and `close_unused` limits the others.
+In the adapter's children, each link keeps the stores that it uses open, and `close_unused` limits the others.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ _in_use_by_thread: dict[int, set[CacheEntry]] = {}  # by thread
 
 
 def find(key: Hashable) -> CacheEntry | None:
-    """Return the entry, and hold it. A thread without a link, such as one that reads ahead, holds it for every link."""
+    """Return the entry, and record that this thread uses it.
+
+    A thread without a link, such as one that reads ahead, records that for every link.
+    """
     with _lock:
         if (entry := _entries.get((os.getpid(), key))) is not None:
             entry.used_at, thread_entries = time.monotonic(), _in_use_by_thread.get(threading.get_ident())

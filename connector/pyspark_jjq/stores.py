@@ -319,7 +319,7 @@ def view_of(topic: Topic, offsets: Iterable[PartitionOffsets]) -> TopicView:
 
 
 def snapshot(path: str, selection: Selection, *, must_exist: bool = False) -> dict[str, TopicView]:
-    """Snapshot the selected topics in one request. With `must_exist`, a missing topic raises TopicNotFound."""
+    """Fetch the selected topics' views in one request. With `must_exist`, a missing topic raises TopicNotFound."""
     if selection.version is not None:
         [name] = selection.names
         version = version_of(open_store(path).topic(name), selection.version)
@@ -374,7 +374,7 @@ def _fetch_offsets(path: str, selection: Selection) -> tuple[Store, dict[str, To
 
 
 def snapshot_named(path: str, names: Sequence[str]) -> dict[str, TopicView]:
-    """Snapshot all partitions of the named topics that exist."""
+    """Fetch the views of the named topics that exist, with all their partitions."""
     store = open_store(path)
     return {
         name: _build_view(store, topic, range(len(topic.partitions))) for name, topic in store.offsets(names).items()
@@ -392,7 +392,7 @@ KEPT_OPEN = 64
 
 
 def release_readers(views: Iterable[TopicView]) -> None:
-    """Close the readers' files if they cover more than KEPT_OPEN partitions."""
+    """Close the readers' files if they cover more than MAX_OPEN_PARTITIONS partitions."""
     views_by_id = {view.id: view for view in views}
     if sum(len(view.offsets) for view in views_by_id.values()) > KEPT_OPEN:
         for view in views_by_id.values():

@@ -19,7 +19,7 @@ _log = logging.getLogger("jjq.topic")
 def checking_nan(
     tables: Iterable[pa.Table], schema: pa.Schema, read_old: Callable[[list[str]], Iterable[pa.RecordBatch]]
 ) -> Iterator[pa.Table]:
-    """Warns of columns that had NaN, and now have nulls but no NaN."""
+    """Yield the tables, and then warn of columns that had NaN, but now have nulls and no NaN."""
     float_columns = {field.name for field in schema if pa.types.is_floating(field.type)}
     null_columns = set[str]()
     nan_columns = set[str]()

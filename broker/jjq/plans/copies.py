@@ -32,23 +32,26 @@ _STAGE_BYTES = 64 << 20
 
 
 class Records(NamedTuple):
-    """A topic up to some ends: its `current` rows, or else the rows of its base and then its records."""
+    """Reads a topic up to `end_positions`.
+
+    With `reads_current_rows`, it reads the table. Otherwise, it reads the base snapshot's rows and then the records.
+    """
 
     topic: Topic
     ends: Mapping[int, LogPosition]
     current: bool = False
     progress: Progress = no_progress
-    parts: Sequence[Divided] | None = None  # some pieces from `plan`, to which reads are limited
+    parts: Sequence[Divided] | None = None  # some slices from `plan`, to which reads are limited
     starts: Mapping[int, int] = {}  # for the partitions that are not read from their beginning
     skips_loss: bool = False
 
     @classmethod
     def at(cls, topic: Topic, point: ReadPoint, progress: Progress = no_progress) -> Records:
-        """The rows of the table at a point."""
+        """Return a scan of the table's rows at a read point."""
         return cls(topic, point._end_positions(), bool(topic.key), progress)
 
     def plan(self, where: Filter | None = None) -> list[Divided]:
-        """The partitions that have records, with at most one piece for each segment."""
+        """Return a task for each partition that has records, with at most one slice for each segment."""
         tasks = plan_pieces(self._build_scan(()), LogAccess(self.topic, False), where, math.inf)
         return [task for task in tasks if task.pieces]
 
@@ -67,7 +70,7 @@ class Records(NamedTuple):
         )
 
     def read(self, names: Iterable[str], where: Filter | None = None) -> Iterator[pa.RecordBatch]:
-        """At least these columns and metadata columns. `where` only skips the files that have no match."""
+        """Read at least these columns and metadata columns. `where` only skips the files that have no match."""
         scan = self._build_scan(names)
         log = LogAccess(self.topic, self.skips_loss)
         tasks = self.plan(where) if self.parts is None else self.parts
@@ -96,7 +99,7 @@ def filter_of(predicate: Predicate) -> Filter:
 
 
 def matches(where: Filter, batch: pa.RecordBatch) -> pa.Array:
-    """Whether the condition is true for each row. `where.stored` must have all of its columns."""
+    """Return whether the condition is true for each row. `where` must map all of its columns to stored names."""
     filter_columns = (
         batch.select(list(where.stored.values())).rename_columns(list(where.stored)) if where.stored else batch
     )
@@ -111,7 +114,7 @@ def stage_records(
     *,
     merge_schema: bool = False,
 ) -> None:
-    """Stages rows with those of the `CARRIED` columns that they have, and adds the result to `files`."""
+    """Stages rows with those of the `COPIED_METADATA` columns that they have, and adds the result to `files`."""
     keeps_times = topic.config.timestamps == "producer" or topic.name.startswith(DRAFT)
     with contextlib.ExitStack() as stack:
         stage = stack.enter_context(new_stage())

@@ -68,7 +68,7 @@ class Correction:
             return sum(map(len, self._records(progress).matching(where)))
 
     def delete(self, where: Filter, progress: Progress = no_progress, batch: WriterBatch | None = None) -> int:
-        """Returns the number of deleted rows."""
+        """Deletes the matching rows, and returns their number."""
         check_offsets_unmoved(self.topic.row, where)
 
         def attempt(point: ReadPoint) -> int:
@@ -129,8 +129,8 @@ class Correction:
         With `is_lazy`, the rows are still being computed, perhaps from this topic.
         """
         name = self.topic.name
-        needs_hold = is_lazy and not self.topic.key and where.predicate != ALL_ROWS
-        with losing_as_conflict(name), holding(self.store, name) if needs_hold else contextlib.nullcontext():
+        retains_topic = is_lazy and not self.topic.key and where.predicate != ALL_ROWS
+        with losing_as_conflict(name), holding(self.store, name) if retains_topic else contextlib.nullcontext():
             self._overwrite(tables, where, key, progress, is_lazy)
 
     def _overwrite(

@@ -32,7 +32,7 @@ _superseded: dict[str, ReadPoint] = {}
 
 
 def record_superseded(point: ReadPoint) -> None:
-    """Note that every row of the table at `point` has been rewritten or deleted."""
+    """Record that every row of the table at `point` has been rewritten or deleted."""
     _superseded[point.topic_id] = point
 
 

@@ -58,7 +58,10 @@ class EditRecords(WritePlan):
 
     @classmethod
     def begin(cls, store: WriteStore, point: ReadPoint, metadata: Sequence[str] = ()) -> EditRecords:
-        """Updated rows have the topic's columns and then `metadata`, of which they may change only the headers."""
+        """Create the scratch topic, and return the plan.
+
+        Updated rows have the topic's columns and then `metadata`, of which they may change only the headers.
+        """
         require(store.backend.features().loads, "change the rows of a topic without a key")
         topic = topic_at(store, point)
         with losing_as_conflict(topic.name):
@@ -83,9 +86,10 @@ class EditRecords(WritePlan):
         return self.scratch
 
     def stage_edits(self, stage: Stage, open_topic: Callable[[str], Topic], edits: Sequence[pa.Array]) -> Admitted:
-        """`edits` has the records' partitions and offsets, whether they are deleted, and their new `columns`.
+        """Stage a batch of edits for the scratch topic.
 
-        The commit must get the edits of each partition in the order of their offsets. `open_topic` opens a topic.
+        `edits` has the records' partitions and offsets, whether they are deleted, and their new `columns`. The commit
+        must get the edits of each partition in the order of their offsets. `open_topic` opens a topic.
         """
         if self.scratch is not None:
             scratch = open_topic(self.scratch)

@@ -21,7 +21,7 @@ HOLD_SCHEMA = pa.schema({"held_for_a_load": pa.bool_()})
 
 
 def hold(store: WriteStore, name: str) -> str | None:
-    """Returns the name of the draft, or None if the writer may only append."""
+    """Creates an empty draft that retains the topic. Returns its name, or None if the writer may only append."""
     with contextlib.suppress(Forbidden, TopicInUse, TopicDeleted, InvalidArgument):  # the last for an ephemeral topic
         if store.backend.features().marks:
             return store.draft_topic(name, mode=CORRECT, partitions=1, schema=HOLD_SCHEMA).name

@@ -27,7 +27,7 @@ def inserts_and_deletes(keys: pa.ChunkedArray, is_delete: pa.ChunkedArray, is_in
 
 
 def new_keys(changes: Sequence[pa.Array]) -> pa.ChunkedArray:
-    """The keys that a write inserts without also deleting their rows."""
+    """Return the keys that a write inserts without also deleting their rows."""
     keys, is_delete = pa.chunked_array(changes, _CHANGE).flatten()
     inserted_keys = keys.filter(pc.invert(is_delete))
     return inserted_keys.filter(pc.invert(pc.is_in(inserted_keys, keys.filter(is_delete))))
@@ -36,7 +36,7 @@ def new_keys(changes: Sequence[pa.Array]) -> pa.ChunkedArray:
 def find_collision(
     topic: Topic, point: ReadPoint, inserted_keys: pa.ChunkedArray, replaced: Predicate = NEVER
 ) -> str | None:
-    """Return an inserted key that had a row at `point`, other than a `replaced` one.
+    """Return an inserted key that had a row at `point`, other than one of the `replaced_rows`.
 
     Only current rows are compared. If one has changed since `point`, the commit fails for that reason.
     """

@@ -1,4 +1,4 @@
-"""Fills a draft with a topic's records. The writer rewrites only the segments that change, and the store takes the rest."""
+"""Fills a draft with a topic's records. The writer rewrites the segments that change; the store reuses the rest."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ def copy_records(
 ) -> None:
     """Copy records to an empty draft. The caller then commits `files`, which gets whatever is still only staged.
 
-    `rewrite` gets at least the segments with a `changed_offsets` offset, in several calls but in order within each partition.
-    `before_fill` gets the number of copied rows by partition, while the draft is still empty.
+    `rewrite` gets at least the segments that contain one of `changed_offsets`, in several calls but in order within
+    each partition. `before_fill` gets the number of copied rows by partition, while the draft is still empty.
     """
     tasks = records.plan()
     target = store.topic(draft)
@@ -68,7 +68,7 @@ def copy_records(
 
     draft_files = list[StagedFile | Slice]()
     initial_file_count = len(files)
-    source_ends = dict[str, int]()
+    source_end_offsets = dict[str, int]()
     group = functools.partial(age_group, target.config if keeps_age else None)
     for reused_slices, runs in passes(
         [task.pieces for task in tasks], lambda log_slice: group(log_slice) if log_slice in changed_slices else None
@@ -81,7 +81,7 @@ def copy_records(
             )
             draft_files += files[first_index:]
             end_offsets = {run[-1].partition: run[-1].end for run in runs if run}
-            source_ends |= {
+            source_end_offsets |= {
                 file.uuid: end_offsets[file.partition] for file in files[first_index:] if file.partition in end_offsets
             }
             rows_done += sum(task.rows_in(log_slice) for task in run_tasks for log_slice in task.pieces)
@@ -92,14 +92,15 @@ def copy_records(
         before_fill(row_counts)
     if len(draft_files) > len(files) - initial_file_count or (keeps_age and draft_files):
         for request in _requests(draft_files):
-            store.backend.fill_draft(target.id, records.topic.id, request, source_ends if keeps_age else None)
+            store.backend.fill_draft(target.id, records.topic.id, request, source_end_offsets if keeps_age else None)
         del files[initial_file_count:]
 
 
 def age_group(config: TopicConfig | None, log_slice: Slice) -> int:
-    """Only neighbours in one group may be rewritten together, because a file has the age of its newest record.
+    """Return a number that is equal for slices of about the same age.
 
-    `config` is None if the records do not keep their age.
+    Only neighbours in one group may be rewritten together, because a file has the age of its newest record. `config` is
+    None if the records do not keep their age.
     """
     if config is None:
         return 0
@@ -112,7 +113,7 @@ def age_group(config: TopicConfig | None, log_slice: Slice) -> int:
 def passes(
     partitions: Sequence[Sequence[Item]], group: Callable[[Item], int | None]
 ) -> Iterator[tuple[list[Item], list[list[Item]]]]:
-    """Yield the next items to keep, whose `group` is None, and then each partition's next run of one group to rewrite.
+    """Yield the next items to reuse, whose `group` is None, and then each partition's next run of one group to rewrite.
 
     A staged file must end with its run. One stage can therefore take one run of every partition.
     """

@@ -23,7 +23,10 @@ _log = logging.getLogger("jjq.topic")
 
 
 def check_losses(topic: Topic, where: Predicate, provenance: Provenance, *, keeps_key: bool = True) -> None:
-    """`where` selects the replaced rows. `keeps_key` says whether a keyed topic still declares a key afterwards."""
+    """Raise InvalidArgument, or warn, if an overwrite would lose metadata or the table's key.
+
+    `where` selects the replaced rows. `keeps_key` says whether a keyed topic still declares a key afterwards.
+    """
     if is_compacted(topic) and "_key" not in provenance.metadata:
         raise missing_record_keys(topic.name)
     if "_headers" not in provenance.metadata and topic.describe().get("has_objects"):
@@ -65,7 +68,7 @@ def missing_record_keys(name: str) -> InvalidArgument:
 
 @functools.cache
 def warn_of_unknown_read(table_id: str, name: str) -> None:
-    """Warns once for each process and table."""
+    """Warn that an overwrite's read point is unknown, once for each process and table."""
     _log.warning(
         "if the rows that overwrite topic %r were read from it, jjq cannot tell when, so the overwrite "
         "undoes any change since then, and drops headers, record keys and times. To correct a topic, call "

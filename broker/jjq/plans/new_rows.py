@@ -26,7 +26,7 @@ _log = logging.getLogger("jjq.topic")
 
 
 def tables_of(topic: Topic, rows: Any) -> Iterator[pa.Table]:
-    """Converts whatever `push_table` takes, or a list of rows. A reader is read a part at a time."""
+    """Converts whatever `push_table` takes, or a list of rows. A reader is read a batch at a time."""
     if isinstance(rows, list) and not (rows and isinstance(rows[0], pa.RecordBatch)):
         if topic.schema is None:
             yield pa.table(
@@ -47,7 +47,7 @@ def is_in_memory(rows: Any) -> bool:
 
 
 def _table_from_list(rows: list[Any], schema: pa.Schema) -> pa.Table:
-    """The result has the columns and metadata columns that any row names."""
+    """Converts rows to a table with the columns and metadata columns that any of them names."""
     given_names = {name for row in rows for name in as_mapping(row) or ()}
     metadata = [pa.field(name, kind) for name, kind in METADATA_TYPES.items() if name in given_names]
     if "_headers" in given_names:
@@ -58,14 +58,14 @@ def _table_from_list(rows: list[Any], schema: pa.Schema) -> pa.Table:
 
 
 def _with_stored_headers(row: Any) -> Any:
-    """Headers may be a mapping, as in `push`."""
+    """Converts a row's headers to their stored form. They may be given as a mapping, as in `push`."""
     if isinstance(row, Mapping) and isinstance(headers := row.get("_headers"), Mapping):
         return {**row, "_headers": headers_array([check_headers(headers)])[0].as_py()}
     return row
 
 
 def with_all_columns(topic: Topic, tables: Iterable[pa.Table]) -> Iterator[pa.Table]:
-    """Raises SchemaMismatch if a table lacks some column, as when it was added after the rows were read."""
+    """Yields the tables. Raises SchemaMismatch if one lacks a column, as when that was added after the read."""
     required_names = [name for name in topic.select(None).names if not (topic.key and name == DELETED)]
     for table in filter(len, tables):
         given_names = match_names(table.schema.names, required_names)

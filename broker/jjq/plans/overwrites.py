@@ -65,7 +65,10 @@ def plan_overwrite(
 
 
 def _rebase_predicate(topic: Topic, provenance: Provenance, where: Predicate | None) -> Predicate | None:
-    """`where`, if the overwrite may be repeated after corrections of other rows. Its new rows must not depend on those."""
+    """Return `where` if the overwrite may be repeated after corrections of other rows, and otherwise None.
+
+    Its new rows must not depend on those other rows.
+    """
     is_independent = provenance.source != "itself" and not (provenance.is_strict or topic.key or is_compacted(topic))
     return where if is_independent and where != ALL_ROWS else None
 
@@ -117,7 +120,7 @@ def _choose_plan(
 
 
 def check_may_overwrite(topic: Topic, point: ReadPoint, provenance: Provenance) -> None:
-    """The checks that do not depend on the new rows, so that a writer can run them before it computes those."""
+    """Run the checks that do not depend on the new rows. A writer can call this before it computes those."""
     check_may_change(topic)
     check_same_table(topic, point)
     # A trim conflicts with an overwrite, but retention normally does not. `was_trimmed` cannot tell them apart,
@@ -162,7 +165,7 @@ class Overwrite(WritePlan):
         where: Predicate = ALL_ROWS,
         columns: Sequence[PartitionColumn | str] = (),
     ) -> Overwrite:
-        """Leave the choice between appending, changing rows and swapping to the commit."""
+        """Return a plan whose commit chooses between appending, changing rows and swapping."""
         topic, point = latest(topic) if provenance.read_at is None else (topic, provenance.read_at)
         with losing_as_conflict(topic.name):
             check_may_overwrite(topic, point, provenance)
@@ -170,7 +173,7 @@ class Overwrite(WritePlan):
         return cls(point, replace(provenance, read_at=point), where, partitioning, bool(topic.key), is_compacted(topic))
 
     def holding(self, store: WriteStore) -> Overwrite:
-        """The plan for a job that may take long."""
+        """Return the plan for a long job, whose topic must stay readable if another load replaces it."""
         return self if self.is_keyed else replace(self, held_by=hold(store, self.read_at.topic))
 
     @property
@@ -193,15 +196,15 @@ class Overwrite(WritePlan):
         admitted: Sequence[Admitted] = (),
     ) -> Commit:
         commit = self._commit(store, files, batch, admitted)
-        self.abort(store)  # ends the hold
+        self.abort(store)  # deletes the retaining draft
         return commit
 
     def _commit(
-        self, store: WriteStore, files: Sequence[StagedFile], batch: WriterBatch | None, admitted: Sequence[Admitted]
+        self, store: WriteStore, files: Sequence[StagedFile], batch: WriterBatch | None, summaries: Sequence[Admitted]
     ) -> Commit:
         where = self.replaces
         if self.columns:
-            where = matching_values(Admitted.joined(admitted).partition_values, self.columns)
+            where = matching_values(Admitted.joined(summaries).partition_values, self.columns)
         with losing_as_conflict(self.read_at.topic):
             topic = store.topic_by_id(self.read_at.topic_id)
         if self.matches_nothing:
@@ -216,7 +219,7 @@ class Overwrite(WritePlan):
         except (TopicInUse, Forbidden) as error:
             return skip_if_repeated(store, files, batch, as_overwrite(self.read_at, self.read_at.ends), error)
         with plan.aborting(store):
-            return plan.commit(store, files, batch, admitted)
+            return plan.commit(store, files, batch, summaries)
 
     def _append(
         self, store: WriteStore, topic: Topic, files: Sequence[StagedFile], batch: WriterBatch | None

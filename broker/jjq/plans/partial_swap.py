@@ -108,7 +108,7 @@ def copy_remaining(
 def _stage_trailing_rows(
     store: WriteStore, draft: Topic, rows: dict[int | None, pa.Table], files: list[StagedFile], is_in_order: bool
 ) -> None:
-    """Stage the dated rows that follow all records. Unless `is_in_order`, some are older than a remaining record."""
+    """Stage the dated rows that go after all records. Unless `is_in_order`, some are older than a remaining one."""
     stage_records(store.stage, draft, _trailing_batches(rows), files)
     if is_compacted(draft):  # a time selects its rows by their commit
         return
@@ -152,13 +152,13 @@ def _take_early_rows(
     insert_offsets = _choose_insert_offsets(records, where, early_rows)
     if insert_offsets is None:
         return {}
-    placed_rows: dict[int | None, pa.Table] = {}
+    inserted_rows: dict[int | None, pa.Table] = {}
     for partition, offsets in insert_offsets.items():
         previous_offsets = pa.array([offset - 1 for offset in offsets], pa.int64())
         rows = dated_rows[partition]
-        placed_rows[partition] = rows[: len(offsets)].append_column("_offset", previous_offsets)
+        inserted_rows[partition] = rows[: len(offsets)].append_column("_offset", previous_offsets)
         dated_rows[partition] = rows[len(offsets) :]
-    return placed_rows
+    return inserted_rows
 
 
 def _choose_insert_offsets(
@@ -186,9 +186,9 @@ def _early_rows_by_partition(
     return {partition: rows for partition, rows in early_rows.items() if rows.times}
 
 
-def _refilled_offsets(placed_rows: dict[int | None, pa.Table], tally: Tally) -> Iterator[Offsets]:
-    """The offsets of the records before which `_take_early_rows` has placed a row."""
-    for partition, rows in placed_rows.items():
+def _refilled_offsets(inserted_rows: dict[int | None, pa.Table], tally: Tally) -> Iterator[Offsets]:
+    """Yield the offsets of the records before which `_take_early_rows` has put a row."""
+    for partition, rows in inserted_rows.items():
         assert partition is not None
         offsets = pc.add(rows["_offset"].combine_chunks(), 1)
         tally.record_refilled(partition, offsets[0].as_py(), len(offsets))
@@ -196,7 +196,7 @@ def _refilled_offsets(placed_rows: dict[int | None, pa.Table], tally: Tally) -> 
 
 
 def _insertion_points(records: Records, pending_rows: dict[int | None, pa.Table], tally: Tally) -> Iterator[Offsets]:
-    """The offsets of the records before which `_merge_new_rows` may put a pending one."""
+    """Yield the offsets of the records before which `_merge_new_rows` may put a pending one."""
     for task in records.plan() if pending_rows else ():
         if (new_rows := pending_rows.get(task.part.rows.partition)) is None:
             continue
@@ -215,7 +215,7 @@ def _insertion_points(records: Records, pending_rows: dict[int | None, pa.Table]
 
 
 def _trailing_batches(pending_rows: dict[int | None, pa.Table]) -> Iterator[pa.RecordBatch]:
-    """The records that `_merge_new_rows` has left, because they follow all others."""
+    """Yield the records that `_merge_new_rows` has left, because they go after all others."""
     for table in pending_rows.values():
         yield from table.to_batches()
 

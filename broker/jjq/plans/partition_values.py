@@ -68,7 +68,10 @@ def _constant(value: Any) -> Any:
 
 
 def _any_of(columns: Sequence[Column], combinations: Sequence[tuple[Any, ...]]) -> Predicate:
-    """Statistics can prune by the values of each column. Combinations are compared only if some are absent."""
+    """Return the condition that a row has one of these combinations of values.
+
+    Statistics can prune by the values of each column. Combinations are compared only if some are absent.
+    """
     if not combinations:
         return NEVER
     values_by_column = [list(dict.fromkeys(values)) for values in zip(*combinations, strict=True)]

@@ -86,9 +86,10 @@ class Admitted(NamedTuple):
 
 class WritePlan(abc.ABC):
     def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> Admitted:
-        """Call this for all staged rows, with the columns that give their record keys. Give the results to `commit`.
+        """Check rows before they are staged, and return their summary. Raises InvalidArgument for a forbidden row.
 
-        `inserted` tells the inserts of a merge from its updates. Raises InvalidArgument for a row that the plan forbids.
+        Call this for all staged rows, and give the results to `commit`. `key` names the columns that give their record
+        keys. `is_insert` tells the inserts of a merge from its updates.
         """
         return Admitted()
 
@@ -102,10 +103,10 @@ class WritePlan(abc.ABC):
     ) -> Commit:
         """Admit, stage and commit records in this process. They have the columns that `stage_records` takes."""
         files = list[StagedFile]()
-        admitted = list[Admitted]()
+        summaries = list[Admitted]()
         with self.aborting(store, files):
-            stage_records(store.stage, topic, self._admit_tables(topic, records, admitted), files)
-            return self.commit(store, files, None, admitted)
+            stage_records(store.stage, topic, self._admit_tables(topic, records, summaries), files)
+            return self.commit(store, files, None, summaries)
 
     def _admit_tables(
         self, topic: Topic, records: Iterable[pa.Table], admitted: list[Admitted]
@@ -201,12 +202,12 @@ class ChangeRows(WritePlan):
             return commit_files(store, files, batch, self.read_at, label)
         topic = store.topic(self.topic) if self.read_at is None else store.topic_by_id(self.read_at.topic_id)
         point = self.read_at or ReadPoint.of(topic)
-        rows = Admitted.joined(admitted)
-        if (error := self._find_collision_error(topic, point, rows)) is not None:
+        summary = Admitted.joined(admitted)
+        if (error := self._find_collision_error(topic, point, summary)) is not None:
             return skip_if_repeated(store, files, batch, point, error)
         if self.replaces is None:
             return commit_files(store, files, batch, point, self.change)
-        deletes = _stage_rows(store, topic, find_deletes(topic, point, self.replaces, rows.keys), batch)
+        deletes = _stage_rows(store, topic, find_deletes(topic, point, self.replaces, summary.keys), batch)
         change = Change("overwrite" if files else "delete", sum(file.rows for file in deletes))
         commit_at = functools.partial(commit_files, store, [*files, *deletes], batch, change=change)
         with self.aborting(store, deletes):
@@ -218,14 +219,14 @@ class ChangeRows(WritePlan):
             record_superseded(point)
         return commit
 
-    def _find_collision_error(self, topic: Topic, point: ReadPoint, rows: Admitted) -> InvalidArgument | None:
+    def _find_collision_error(self, topic: Topic, point: ReadPoint, summary: Admitted) -> InvalidArgument | None:
         if self.replaces == ALL_ROWS:
             return None
         if self.replaces is None:
-            key = find_collision(topic, point, new_keys(rows.changes))
+            key = find_collision(topic, point, new_keys(summary.changes))
             advice = "match that row and update it" if self.may_delete else f"set the property {APPEND_ONLY} to false"
         else:
-            written_keys = pa.chunked_array(rows.keys, pa.binary()).cast(pa.large_binary())
+            written_keys = pa.chunked_array(summary.keys, pa.binary()).cast(pa.large_binary())
             key = find_collision(topic, point, written_keys, self.replaces)
             advice = "include that row in the condition"
         if key is None:
@@ -295,14 +296,16 @@ class Swap(WritePlan):
         self, store: WriteStore, topic: Topic, records: Iterable[pa.Table], progress: Progress = no_progress
     ) -> Commit:
         files = list[StagedFile]()
-        admitted = list[Admitted]()
+        summaries = list[Admitted]()
         with self.aborting(store, files):
-            rows, is_partial = self._admit_tables(topic, records, admitted), self.replaces != ALL_ROWS
+            rows, is_partial = self._admit_tables(topic, records, summaries), self.replaces != ALL_ROWS
             if self.brings_times:
                 rows = checking_times(topic, rows, are_sorted_later=is_partial)
             dated_batches = list(rows) if self.brings_times and is_partial else []
             stage_records(store.stage, store.topic(self.draft), rows, files)
-            return self._copy_and_commit(store, files, None, () if dated_batches else admitted, dated_batches, progress)
+            return self._copy_and_commit(
+                store, files, None, () if dated_batches else summaries, dated_batches, progress
+            )
 
     def commit(
         self,
@@ -318,7 +321,7 @@ class Swap(WritePlan):
         store: WriteStore,
         files: Sequence[StagedFile],
         batch: WriterBatch | None,
-        admitted: Sequence[Admitted],
+        summaries: Sequence[Admitted],
         dated_batches: Sequence[pa.RecordBatch],
         progress: Progress,
     ) -> Commit:
@@ -327,7 +330,7 @@ class Swap(WritePlan):
                 commit = skip_if_repeated(store, files, batch, as_overwrite(point, point.ends), conflict)
                 plan.abort(store)
                 return commit
-            copies, change = plan._copy_remaining(store, admitted, dated_batches, progress)
+            copies, change = plan._copy_remaining(store, summaries, dated_batches, progress)
             with Append().aborting(store, copies):
                 return plan._swap(store, [*copies, *files], change, batch)
 
@@ -356,7 +359,7 @@ class Swap(WritePlan):
         return repeating(store, self.read_at, where, attempt, self.draft)
 
     def _find_append_conflict(self, store: WriteStore) -> CommitConflict | None:
-        """The conflict with a record that could be both among the finished new rows and carried over."""
+        """Return a conflict if a record could be both among the finished new rows and carried over."""
         if self.continues and self.may_read_later and (point := self.read_at) is not None:
             topic = topic_at(store, point)
             if has_later_match(topic, point, self.replaces):
@@ -366,16 +369,20 @@ class Swap(WritePlan):
     def _copy_remaining(
         self,
         store: WriteStore,
-        admitted: Sequence[Admitted],
+        summaries: Sequence[Admitted],
         dated_batches: Sequence[pa.RecordBatch],
         progress: Progress,
     ) -> tuple[list[StagedFile], Change | None]:
-        """`dated_batches` holds new records that are not staged yet, because they are sorted among the copies by timestamp."""
+        """Copy the records that stay to the draft. Return the files that are only staged, and the version's label.
+
+        `dated_batches` holds new records that are not staged yet, because they are sorted among the copies by
+        timestamp.
+        """
         copies: list[StagedFile] = []
         with Append().aborting(store, copies):  # the draft may hold the new rows
             if self.read_at is not None and self.replaces != ALL_ROWS:
                 records = Records.at(topic_at(store, self.read_at), self.read_at, progress)
-                keys = Admitted.joined(admitted).keys
+                keys = Admitted.joined(summaries).keys
                 removed_count = copy_remaining(
                     store, self.draft, records, filter_of(self.replaces), copies, self.tally(store), keys, dated_batches
                 )
@@ -412,7 +419,7 @@ class Swap(WritePlan):
 
 
 def correcting(store: WriteStore) -> str:
-    """The mode of a draft for a change of some rows. An older broker can only replace the topic."""
+    """Return the mode of a draft for a change of some rows. An older broker can only replace the topic."""
     features = store.backend.features()  # with the last two, the whole copy is committed before the swap
     return CORRECT if features.continues and features.keeps_segments and features.keeps_ages else "overwrite"
 
@@ -425,7 +432,10 @@ def plan_append(topic: Topic) -> Append | ChangeRows:
 
 
 def check_within(rows: pa.Table, where: Predicate) -> None:
-    """A new row outside the condition would replace a row that the write does not name, or be added by each repeat."""
+    """Raise InvalidArgument unless every new row matches the overwrite's condition.
+
+    A new row outside the condition would replace a row that the write does not name, or be added by each repeat.
+    """
     for batch in rows.to_batches() if where != ALL_ROWS else ():
         if (index := pc.index(where.mask(batch).fill_null(False), False).as_py()) >= 0:
             names = sorted({path[0] for path in paths(where)})

@@ -87,7 +87,10 @@ def may_expire(topic: TopicRow) -> bool:
 
 
 def warn_of_unknown_trim(topic: Topic, point: ReadPoint) -> None:
-    """A point's JSON has no start offsets, so it cannot tell whether records were removed before or after it."""
+    """Warn if the topic has had records removed, and the read point cannot tell when.
+
+    A point's JSON has no start offsets, so it cannot tell whether records were removed before or after it.
+    """
     if point.removed is None and was_trimmed(topic, replace(point, removed=0)):
         _log.warning(
             "topic %r has had records removed, and a read point from from_json cannot tell when; if that was after the "

@@ -15,9 +15,10 @@ _VARIABLE = "jjq_read_points"  # in the DuckDB connection of a query, which the 
 
 @dataclass(frozen=True)
 class Provenance:
-    """`source` says whether the rows come from the overwritten topic. The write must undo no change after `read_at`.
+    """Describes the new rows of an overwrite.
 
-    The defaults suit a write that has no new rows, and so loses no metadata.
+    `source` says whether the rows come from the overwritten topic. The write must undo no change after `read_at`. The
+    defaults suit a write that has no new rows, and so loses no metadata.
     """
 
     source: Literal["itself", "elsewhere", "unknown"] = "elsewhere"

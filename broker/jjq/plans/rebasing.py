@@ -1,4 +1,4 @@
-"""Lets an overwrite of some rows follow changes to other rows, as when a backfill writes each day from one read."""
+"""Lets an overwrite commit after changes to other rows, as when a backfill writes each day from one read."""
 
 from __future__ import annotations
 
@@ -64,7 +64,10 @@ def _read_matches(topic: Topic, point: ReadPoint, where: Predicate) -> Iterator[
 
 
 def _same_rows(old_tables: Iterator[pa.Table], new_tables: Iterator[pa.Table], accepts_appends: bool) -> bool:
-    """The two sides may be divided differently. A column that was added in between must be null."""
+    """Return whether both sides have the same rows, in the same order.
+
+    The two sides may be divided differently. A column that was added in between must be null.
+    """
     old_rows = next(old_tables, None)
     new_rows = next(new_tables, None)
     while old_rows and new_rows:
@@ -80,5 +83,5 @@ def _same_rows(old_tables: Iterator[pa.Table], new_tables: Iterator[pa.Table], a
 
 
 def _same_values(old_column: pa.ChunkedArray, new_column: pa.ChunkedArray) -> bool:
-    """Unlike Arrow's `equals`, this counts NaN as equal to itself."""
+    """Compare two columns. Unlike Arrow's `equals`, this counts NaN as equal to itself."""
     return bool(old_column.equals(new_column) or repr(old_column.to_pylist()) == repr(new_column.to_pylist()))

@@ -57,7 +57,7 @@ def removal_as_conflict(store: WriteStore, point: ReadPoint) -> Iterator[None]:
 
 
 def latest(topic: Topic) -> tuple[Topic, ReadPoint]:
-    """A topic or its successor, with its current point. This suits a write that has read nothing yet."""
+    """Returns a topic or its successor, with its current point. This suits a write that has read nothing yet."""
     while True:
         try:
             topic = topic._fixed()

@@ -44,10 +44,10 @@ _log = logging.getLogger("jjq.topic")
 
 
 class Restore:
-    """The earlier state is that of `source`, the topic itself or one that it replaced, at the offsets `ends`."""
+    """Restores the state that `source`, the topic itself or one that it replaced, had at `end_offsets`."""
 
     def __init__(self, correction: Correction, time: Any, version: Any = None, *, is_revert: bool = False) -> None:
-        """A revert undoes a load even if older records have expired since."""
+        """Locates the earlier state. A revert undoes a load even if older records have expired since."""
         self._store = correction.store
         self._topic = correction.topic
         self._point = correction.point
@@ -74,12 +74,15 @@ class Restore:
 
     @property
     def replaces_topic(self) -> bool:
-        """With `sequence_by`, appended older values would lose to the current ones."""
+        """Whether the restore needs a swap. With `sequence_by`, appended older values would lose to current ones."""
         return self.source is not self._topic or not self._topic.key or bool(self._topic.config.sequence_by)
 
     @functools.cached_property
     def forgotten_deletes(self) -> int:
-        """The deletes that a base keeps for their sequence. Their keys are erased, so they cannot be copied."""
+        """The number of deletes that base snapshots keep for their sequence.
+
+        Their keys are erased, so they cannot be copied.
+        """
         if not self.source.config.sequence_by or not (snapshots := self.source._bases()):
             return 0
         end_positions = {
@@ -97,7 +100,7 @@ class Restore:
 
     @functools.cached_property
     def forgotten(self) -> str:
-        """Describes what the source knows and its copy would not, if there is anything."""
+        """A warning about what the source knows and its copy would not. It is empty if nothing is forgotten."""
         source = self.source
         subject = f"a {self._operation} of topic {self._topic.name!r} forgets"
         if self._reverts_incomplete_base:
@@ -223,17 +226,17 @@ class Restore:
         return topic.read_table(TableRead(lookups, topic.select(None), CARRIED))
 
     def _reversed_changes(self, progress: Progress) -> Iterator[pa.RecordBatch]:
-        """For each key that has changed, its earlier row or else a delete."""
+        """Yields the earlier row of each key that has changed, or a delete if it had none."""
         topic = self._topic
-        current_ends = self._point.ends
+        current_end_offsets = self._point.ends
         restored_keys = list[pa.Array]()
-        changed_keys = topic.read(self.ends, current_ends, [], ["_key"]).read_all()["_key"].unique()
+        changed_keys = topic.read(self.ends, current_end_offsets, [], ["_key"]).read_all()["_key"].unique()
         earlier_batches = rebatch(self._read_earlier_rows(changed_keys, progress), _CHUNK_BYTES)
         for batch in earlier_batches:
             restored_rows = batch.filter(pc.is_in(batch["_key"], changed_keys))
             restored_keys.append(restored_rows["_key"])
             yield restored_rows
-        rows = topic.read(self.ends, current_ends, topic.key, ["_key"], latest_by_key=True).read_all()
+        rows = topic.read(self.ends, current_end_offsets, topic.key, ["_key"], latest_by_key=True).read_all()
         added_rows = rows.filter(pc.invert(pc.is_in(rows["_key"], pa.chunked_array(restored_keys, pa.binary()))))
         self._removed_count = len(added_rows)
         yield from added_rows.append_column(DELETED, pa.repeat(True, len(added_rows))).to_batches()
@@ -304,14 +307,18 @@ def _check_time(current_topic: Topic, past_state: Past[Topic], time_us: int) -> 
 
 
 def _check_write_at(past_state: Past[Topic], time_us: int) -> None:
-    """A version's or commit's time names the state after it. A push's may mean the last good or the first bad record."""
+    """Refuses a time at which a push was written, and warns of another write to a table at exactly that time.
+
+    A version's or commit's time names the state after it. A push's may mean the last good or the first bad record.
+    """
     topic = past_state.topic
     if topic.row.swap.swapped_at != time_us and not any(start == time_us for start, _ in topic.row.swap.current_during):
-        earlier_ends = dict(enumerate(topic.past_state(time_us).ends))
-        if all(end <= earlier_ends[partition] for partition, end in past_state.ends.items()):
+        earlier_end_offsets = dict(enumerate(topic.past_state(time_us).ends))
+        if all(end <= earlier_end_offsets[partition] for partition, end in past_state.ends.items()):
             return
         version = next(
-            (version for version in versions_after(topic, earlier_ends) if version.includes(past_state.ends)), None
+            (version for version in versions_after(topic, earlier_end_offsets) if version.includes(past_state.ends)),
+            None,
         )
         if topic._log.has_feed_versions() and (version is None or (version.is_push and version.time != time_us)):
             raise InvalidArgument(

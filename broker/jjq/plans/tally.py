@@ -1,4 +1,4 @@
-"""Notes which records a correction changes, and tells the store before the draft is filled."""
+"""Tracks which records a correction changes, and tells the store before the draft is filled."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ class Tally:
         self.is_only_marked = draft.row.swap.is_only_marked
 
     def note(self, partition: int, changed_offsets: pa.Array, removed_offsets: pa.Array) -> None:
-        """Takes ascending offsets that follow those of the partition's last call. `changed_offsets` includes `removed_offsets`."""
+        """Records a partition's changed offsets, which include `removed_offsets`.
+
+        They must be ascending, and come after those of the partition's last call.
+        """
         summary = self._summaries[partition]
         if summary.first_changed < 0:
             summary = summary._replace(first_changed=changed_offsets[0].as_py())
@@ -36,13 +39,19 @@ class Tally:
         self._summaries[partition] = summary
 
     def record_inserts(self, partition: int, first_offset: int, last_offset: int) -> None:
-        """New rows may go before the records from offset `first_offset` to `last_offset`. Call this after the last `note`."""
+        """Records that new rows may go before the records from `first_offset` to `last_offset`.
+
+        Call this after the last `record_changes`.
+        """
         summary = self._summaries[partition]
         first_offset = min(first_offset, summary.first_removed) if summary.floor else first_offset
         self._summaries[partition] = summary._replace(first_removed=first_offset, floor=max(summary.floor, last_offset))
 
     def record_refilled(self, partition: int, first_offset: int, count: int) -> None:
-        """Notes that new rows, from offset `first_offset` on, take `count` removed offsets. Call this after the last `note`."""
+        """Records that new rows, from `first_offset` on, take `count` removed offsets.
+
+        Call this after the last `record_changes`.
+        """
         summary = self._summaries[partition]
         first_offset = min(first_offset, summary.first_removed)
         self._summaries[partition] = summary._replace(first_removed=first_offset, removed=summary.removed - count)

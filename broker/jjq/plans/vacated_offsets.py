@@ -1,4 +1,4 @@
-"""Places the rows that bring a `_timestamp` in a topic that keeps its offsets.
+"""Chooses offsets for the rows that bring a `_timestamp` in a topic that keeps its offsets.
 
 Such a row belongs before the first record with a later timestamp. But no remaining record may get a lower offset, or a
 reader could skip it. Each row therefore needs a removed record at its position or after it:
@@ -90,7 +90,7 @@ def find_removed(records: Records, where: Filter) -> dict[int, RemovedRecords]:
 
 
 def choose_offsets(rows: EarlyRows, removals: RemovedRecords | None) -> list[int] | None:
-    """Returns the offset before which each row goes, or None unless all of them have a place."""
+    """Returns the offset before which each row goes, or None unless all of them have room."""
     if removals is None or len(removals.offsets) < len(rows.times):
         return None
     spare_count = len(removals.offsets) - len(rows.times)

@@ -142,11 +142,13 @@ class _CutoffSearch:
         return (_Candidate(partition, start, end, bounds) for partition, start, end, (bounds,) in statistics if bounds)
 
     def _snapshot_candidates(self) -> Iterator[_Candidate]:
-        snapshot_ends = {(partition, scan.log_start) for partition, scan in self._scans.items() if scan.log_start}
+        snapshot_end_offsets = {
+            (partition, scan.log_start) for partition, scan in self._scans.items() if scan.log_start
+        }
         snapshots = [
             file
-            for file in (self._topic.table_snapshots() if snapshot_ends else ())
-            if (file.partition, file.end) in snapshot_ends
+            for file in (self._topic.table_snapshots() if snapshot_end_offsets else ())
+            if (file.partition, file.end) in snapshot_end_offsets
         ]
         outlines = self._topic.snapshot_outlines([file.uuid for file in snapshots], [self._name]) if snapshots else {}
         for file in snapshots:
@@ -196,7 +198,7 @@ class _CutoffSearch:
 
 
 def _select_column(rows: Rows, column: Column) -> Rows:
-    """The same rows with one column."""
+    """Return the row format with only this column, and those that its filter reads."""
     needed_names = {column.path[0], *(path[0] for path in paths(rows.where or Junction(True)))}
     arrow_schema = pa.schema([field for field in rows.arrow_schema if field.name in needed_names])
     return replace(rows, schema=StructType([rows.schema[column.path[0]]]), arrow_schema=arrow_schema)

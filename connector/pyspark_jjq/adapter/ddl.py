@@ -245,7 +245,7 @@ def _column_changes(old_columns: pa.Schema, new_columns: pa.Schema) -> dict[str,
 
 
 def rename(request: CatalogRequest) -> dict[str, Any]:
-    """Return the table as it was before."""
+    """Rename a table, and return its description from before."""
     store = store_of(request)
     target = renamed(request)
     topic = topic_of(request) or store.topic(name_of(request))

@@ -16,7 +16,7 @@ NOT_EXACT = "this jar cannot run such a DELETE on a table without a key; write i
 
 
 def truncate(request: WriteRequest) -> None:
-    """With `sequence_by`, deletes would hide later rows with lower values, so the topic is replaced."""
+    """Remove all rows. With `sequence_by`, deletes would hide later rows with lower values, so swap the topic."""
     store = store_of(request)
     topic = target_of(request, Table.from_json(request["table"]))
     plan = Swap.begin(store, topic.name, "overwrite") if topic.config.sequence_by else plan_overwrite(store, topic)

@@ -95,7 +95,7 @@ def _partitioning(topic: Topic) -> list[PartitionColumn]:
 
 
 def _describe_row_changes(table: Table, topic: Topic) -> dict[str, Any]:
-    """How DELETE, UPDATE and MERGE become records. A delete carries its row's sequence value, so that it wins."""
+    """Describe how DELETE, UPDATE and MERGE become records. A delete has its row's sequence value, so it wins."""
     key = topic.key or ()
     (headers_name, flag_name) = CHANGE_COLUMNS
     extra_fields = (

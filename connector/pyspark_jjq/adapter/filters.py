@@ -1,6 +1,6 @@
 """Translation of the filters that the adapter passes on to the predicates of the option `where`.
 
-Spark checks every filter again, so a part that jjq cannot evaluate exactly counts as true. A filter is a tree of
+Spark checks every filter again, so a term that jjq cannot evaluate exactly counts as true. A filter is a tree of
 `{"name", "children"}`, `{"column"}` and `{"type", "value"}`. Values are text; strings and binary values are Base64.
 """
 

@@ -12,7 +12,7 @@ from pyspark_jjq.read.layouts import Layout, OffsetRun
 
 @dataclass(frozen=True)
 class FixedTopic:
-    """`start` and `end` have the read's range in each partition of `offsets`."""
+    """A topic at a DataFrame's first use. `start` and `end` have the read's range in each partition of `offsets`."""
 
     id: str
     name: str
@@ -35,7 +35,7 @@ class FixedTopic:
 @dataclass(frozen=True)
 class FirstUse:
     topics: Sequence[FixedTopic] = ()  # none with liveRead
-    without_point: Sequence[str] = ()  # the origins of the topics that are read with liveRead or assign
+    without_point: Sequence[str] = ()  # the table IDs of the topics that are read with liveRead or assign
     starting: str | None = None  # the times that relative boundaries had
     ending: str | None = None
     layout: Layout = ()

@@ -55,7 +55,7 @@ class FormatRead:
         return parse_source(to_read(self.given, self.schema))
 
     def select(self, names: Sequence[str]) -> StructType:
-        """These columns, each once."""
+        """Return the schema of these columns, without duplicates."""
         fields = {field.name: field for field in self.schema}
         return StructType([fields[name] for name in dict.fromkeys(names)])
 
@@ -66,7 +66,7 @@ def options_of(request: Request) -> dict[str, str]:
 
 
 def without_column_options(options: SourceOptions) -> SourceOptions:
-    """For a schema that differs from the one that these options have selected."""
+    """Remove the options that select columns, for a schema that differs from the one that they have selected."""
     return replace(options, columns=None, metadata=(), include_headers=False)
 
 
@@ -136,7 +136,10 @@ class FormatReader(_FixedReader, QueryReader):
         return [*filled_tasks(options, layout, slices, table_scans, exact=self.exact_tasks)]
 
     def _scan(self, view: TopicView, partitions: Sequence[int], policy: ranges.LossPolicy) -> list[Divided]:
-        """A scan begins with what the topic has now, so it would not notice a loss since the first use."""
+        """Plan a scan, and report rows that were removed since the first use.
+
+        A scan begins with what the topic has now, so it would not notice that loss itself.
+        """
         table_scans = super()._scan(view, partitions, policy)
         if not self.options.live_read and self.options.selection.version is None:
             fixed_topic = next(topic for topic in self.first_use.topics if topic.name == view.name)
@@ -149,14 +152,17 @@ class FormatReader(_FixedReader, QueryReader):
 
 
 def _has_lost_rows(options: SourceOptions, fixed_topic: FixedTopic, view: TopicView) -> bool:
-    """A table survives when its records are merged into a base, but their changes do not."""
+    """Return whether rows that the first use covered have been removed.
+
+    A table survives when its records are merged into a base, but their changes do not.
+    """
     topic = pinned_topic(options.path, view.id)
     bounds = zip(view.offsets, fixed_topic.start, fixed_topic.end, strict=True)
-    starts = {partition: start for partition, start, end in bounds if start < end}
+    start_offsets = {partition: start for partition, start, end in bounds if start < end}
     if last_emptied(topic.row) > fixed_topic.emptied_at:
-        return bool(starts) or (has_bases(topic.row.config) and any(fixed_topic.end))
+        return bool(start_offsets) or (has_bases(topic.row.config) and any(fixed_topic.end))
     return options.change_feed and any(
-        offsets.start > starts.get(offsets.partition, offsets.start) for offsets in topic.offsets()
+        offsets.start > start_offsets.get(offsets.partition, offsets.start) for offsets in topic.offsets()
     )
 
 
@@ -238,11 +244,11 @@ def _absolute_time(options: SourceOptions, boundary: Boundary | None) -> Instant
     """Return the time that a boundary such as `-10 minutes` means now, or None if it does not move."""
     if not isinstance(boundary, Instant):
         return None
-    offsets = store_time_us(open_store(options.path))
-    if boundary.at_us(offsets) == boundary.at_us(offsets + 1_000_000):
+    now_us = store_time_us(open_store(options.path))
+    if boundary.at_us(now_us) == boundary.at_us(now_us + 1_000_000):
         return None
     try:
-        return Instant((_EPOCH + timedelta(microseconds=boundary.at_us(offsets))).isoformat())
+        return Instant((_EPOCH + timedelta(microseconds=boundary.at_us(now_us))).isoformat())
     except OverflowError:  # it is before or after all records
         return None
 

@@ -110,7 +110,7 @@ def outdated_jar(jvm: Any) -> Path | None:
 
 
 def _class_path_without_adapter(paths: Iterable[Path]) -> str:
-    """Janino prefers a compiled class to its source, so it must not see an installed adapter."""
+    """Join the paths that have no installed adapter, because Janino prefers a compiled class to its source."""
     return os.pathsep.join(str(path) for path in paths if not _has_adapter(path))
 
 
@@ -122,7 +122,10 @@ def _has_adapter(jar: Path) -> bool:
 
 
 def _compile_in_driver(files: list[str], classes: Path, gateway: Any) -> None:
-    """This is faster than a new JVM, because the driver has opened Spark's jars, and needs Janino anyway."""
+    """Compile the adapter in the driver's JVM.
+
+    This is faster than a new JVM, because the driver has opened Spark's jars, and needs Janino anyway.
+    """
     janino = gateway.jvm.org.codehaus.janino
     file = gateway.jvm.java.io.File
     compiler = janino.Compiler()
@@ -150,7 +153,7 @@ def _compile_in_driver(files: list[str], classes: Path, gateway: Any) -> None:
 
 
 def _compile_in_new_jvm(files: list[str], classes: Path) -> None:
-    """Use the Java and Spark that pyspark would start."""
+    """Compile the adapter with the Java and Spark that pyspark would start."""
     java = os.path.join(home, "bin", "java") if (home := os.environ.get("JAVA_HOME")) else "java"
     class_path = _class_path_without_adapter(sorted(Path(_find_spark_home(), "jars").glob("*.jar")))
     arguments = ["-cp", class_path, *_JANINO, "-classpath", class_path, "-d", str(classes), *files]
@@ -186,7 +189,10 @@ def cached_jar(spark_version: str, gateway: Any = None) -> Path:
 
 
 def _private_directory() -> Path:
-    """The user's cache or else a temporary directory. It must be writable, and others must not be able to put code there."""
+    """Return the user's cache directory, or else a temporary one.
+
+    It must be writable, and others must not be able to put code there.
+    """
     with contextlib.suppress(OSError, RuntimeError):  # the user may have no home directory
         cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "jjq", "catalog").absolute()
         if _create_private(cache, follow_symlinks=True):

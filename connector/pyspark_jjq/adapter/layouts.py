@@ -19,7 +19,7 @@ _RECORDS_DIVISOR = 200
 
 
 def in_order(layout: Layout, like: Layout = ()) -> Layout:
-    """Sort the rows by partition and offset, with the partitions in the order of `like` if it has them.
+    """Sort the rows by partition and offset, with the partitions in the order of `reference_layout` if it has them.
 
     This splits a task whose partitions are not adjacent.
     """

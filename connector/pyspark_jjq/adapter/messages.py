@@ -121,7 +121,7 @@ class TaskRequest(TypedDict, total=False):
     columnar: bool
     partition: int
     properties: dict[str, str]
-    # Real-time mode; see Source.begin:
+    # Real-time mode; see RealTimeSource.begin:
     index: int
     count: int
     start: Json

@@ -1,4 +1,4 @@
-"""The topics and ends that all reads and the write of one statement share. The adapter passes them between requests."""
+"""The topics and end offsets that one statement's reads and write share. The adapter passes them between requests."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.stores import open_store, pinned_topic
 
 
-class _TableEnds(TypedDict):
+class _TablePoint(TypedDict):
     point: str  # the JSON of a ReadPoint
     removed: int  # the sum of the start offsets
 
 
-Moment = dict[str, _TableEnds]  # by `_moment_key`
+Moment = dict[str, _TablePoint]  # by `_moment_key`
 
 
 def topic_in(request: Request, table: Table, options: SourceOptions) -> Topic:
     """Return the topic that the statement reads. It stays the same if the table is replaced between two scans."""
-    if (table_ends := request.get("moment", {}).get(_moment_key(table, options))) is not None:
-        return pinned_topic(options.path, ReadPoint.from_json(table_ends["point"]).topic_id)
+    if (table_point := request.get("moment", {}).get(_moment_key(table, options))) is not None:
+        return pinned_topic(options.path, ReadPoint.from_json(table_point["point"]).topic_id)
     return topic_as_of(open_store(options.path).topic(table.topic), table.as_of_us, table.version)
 
 
 def point_in(request: Request, table: Table, topic: Topic, options: SourceOptions) -> tuple[ReadPoint, Moment]:
     """Return where the statement reads the table, and the request's moment with that in it. Raises TopicDeleted."""
-    # A past time has its own ends, as it waits for the commits that it includes.
+    # A past time has its own end offsets, as it waits for the commits that it includes.
     moment = Moment(request["moment"])
     key = _moment_key(table, options)
     if key not in moment:

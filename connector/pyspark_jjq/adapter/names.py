@@ -1,4 +1,4 @@
-"""From a request's names to its store and topic. A namespace is a prefix: `sales.orders` is a table of `sales`."""
+"""Finds a request's store and topic by their names. A namespace is a prefix: `sales.orders` is a table of `sales`."""
 
 from __future__ import annotations
 

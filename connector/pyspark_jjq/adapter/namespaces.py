@@ -58,7 +58,7 @@ def create(request: CatalogRequest) -> bool:
 
 
 def drop(request: CatalogRequest) -> list[str]:
-    """Return the names of the topics that CASCADE has deleted."""
+    """Drop a namespace, and return the names of the topics that CASCADE has deleted."""
     if not (prefix := prefix_of(request["namespace"])) or is_changes(request["namespace"]):
         raise InvalidArgument(f"the schemas {DEFAULT} and {CHANGES} are built in, and cannot be dropped")
     store = store_of(request)

@@ -30,7 +30,7 @@ _FIXED_BATCH_OPTIONS = {
     "latestByKey": "a keyed topic's table already has the latest rows",
     "includeDeletes": "deletes are in the table changes.NAME",
 }
-# `Table.check_feed` refuses readChangeFeed on a reference that was loaded without it.
+# `CatalogTable.check_feed` refuses readChangeFeed on a reference that was loaded without it.
 _SAME_ROWS = frozenset({"minpartitions", "maxrecordsperpartition", "failondataloss", "readchangefeed", CLAUSE})
 _TIME_TRAVEL = ("timestampasof", "versionasof")  # Spark has already loaded the table in that state
 
@@ -54,12 +54,12 @@ class Connection:
             raise InvalidArgument("the catalog names no store; set path, url or broker")
 
     def location(self) -> str:
-        """The argument of `open_store`. Raises InvalidArgument."""
+        """Return the argument of `open_store`. Raises InvalidArgument."""
         parse_source(self._source_options("any"))
         return parse_sink(self._sink_options("any")).path
 
     def batch(self, topic: str, raw_options: Mapping[str, str]) -> dict[str, str]:
-        """The source options of a batch read. Raises InvalidArgument."""
+        """Return the source options of a batch read. Raises InvalidArgument."""
         options = _check_options(raw_options, _FIXED_BATCH_OPTIONS, ignored=_TIME_TRAVEL)
         if versions.SPARK < (4, 3) and (row_options := sorted(options.keys() - _SAME_ROWS)):
             raise InvalidArgument(
@@ -70,7 +70,7 @@ class Connection:
         return _with_clause(options) | self._source_options(topic)
 
     def stream(self, topic: str, raw_options: Mapping[str, str]) -> dict[str, str]:
-        """The source options of a stream, which by default starts with the rows that the table already has."""
+        """Return the source options of a stream, which by default starts with the rows that the table already has."""
         options = _with_clause(_check_options(raw_options, _FIXED_READ_OPTIONS))
         return (
             ({} if "startingversion" in options else {"startingoffsets": "earliest"})
@@ -79,7 +79,7 @@ class Connection:
         )
 
     def write(self, topic: str, raw_options: Mapping[str, str]) -> dict[str, str]:
-        """The sink options of a write. Raises InvalidArgument."""
+        """Return the sink options of a write. Raises InvalidArgument."""
         options = _check_options(raw_options, _FIXED_OPTIONS)
         if options.pop("asyncprogresstrackingenabled", "false").lower() != "false":  # real-time mode needs it to be off
             raise InvalidArgument("a write to a table needs asyncProgressTrackingEnabled to be false")

@@ -23,7 +23,10 @@ _EVOLUTION = re.compile(r"\bWITH\s+SCHEMA\s+EVOLUTION\b", re.IGNORECASE)
 
 
 def check_columns(table: Table, topic: Topic) -> None:
-    """A statement would erase the values of a column or field that it does not know."""
+    """Raise CommitConflict if the topic's columns have changed since Spark loaded the table.
+
+    A statement would erase the values of a column or field that it does not know.
+    """
     if Table.of(topic, changes=table.changes).schema.simpleString() != table.schema.simpleString():
         raise Precondition.SAME_DEFINITION.failed(topic.name, _LOAD_AGAIN)
 
@@ -43,7 +46,10 @@ def _column_signatures(schema: StructType) -> set[str]:
 
 
 def check_evolution(request: WriteRequest, table: Table) -> None:
-    """Spark ignores Delta Lake's setting, and before 4.3 also the clause. It has applied any change by now."""
+    """Refuse a MERGE, or warn, if it asks for schema evolution but leaves out columns of its source.
+
+    Spark ignores Delta Lake's setting, and before 4.3 also WITH SCHEMA EVOLUTION. It has applied any change by now.
+    """
     table_columns = {name.lower() for name in (*table.schema.names, *table.metadata.names)}
     sql = request.get("sql")
     extra_columns = [name for name in request.get("merged_columns", ()) if name.lower() not in table_columns]

@@ -46,7 +46,7 @@ EMPTY_TASK = InputPartition(None)  # only keeps the numbers of the other tasks
 
 
 def current_offsets(table: Table, topic: Topic) -> Sequence[PartitionOffsets]:
-    """For a past time, it first waits for the writes that were running then."""
+    """Return the offsets of a table's partitions. For a past time, first wait for the writes that ran then."""
     if table.version is not None:
         return version_of(topic, table.version).offsets
     if (time := table.as_of_us) is not None:
@@ -172,7 +172,7 @@ class QueryReader(BatchReader):
 
 
 class TableReader(QueryReader):
-    """A read of a table up to the ends that all scans of its query share, or without those to its current ends."""
+    """A read of a table up to the end positions that all scans of its query share, or else to its current ones."""
 
     _is_reused = False
 
@@ -220,10 +220,12 @@ class TableReader(QueryReader):
             view = replace(view, offsets=offsets)
         if self._table.as_of_us is not None and not self._table.latest:
             skip = not self.options.fail_on_data_loss
-            past_ends = ends_as_of(topic, self._table.as_of_us, with_base=self._with_base, skip=skip)
+            past_end_offsets = ends_as_of(topic, self._table.as_of_us, with_base=self._with_base, skip=skip)
             view = replace(
                 view,
-                offsets={p: replace(bounds, end=min(bounds.end, past_ends[p])) for p, bounds in view.offsets.items()},
+                offsets={
+                    p: replace(bounds, end=min(bounds.end, past_end_offsets[p])) for p, bounds in view.offsets.items()
+                },
             )
         return {view.name: view}
 
@@ -239,7 +241,7 @@ class TableReader(QueryReader):
     def _tasks(
         self, options: SourceOptions, slices: Sequence[Sequence[Slice]], table_scans: Sequence[Divided]
     ) -> list[InputPartition]:
-        """The rows always come in the order of partitions and offsets. The tasks of a lookup never depend on files."""
+        """Divide a plan into tasks, in the order of partitions and offsets. Those of a lookup ignore the files."""
         if self.exact_tasks and all(scan.part.rows.keys is None for scan in table_scans):
             return [*filled_tasks(options, layouts.by_offsets(options, self._bounds, table_scans), slices, table_scans)]
         layout = layouts.in_order(of_sizes(options, slices, table_scans, self._read_share))

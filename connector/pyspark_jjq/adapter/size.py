@@ -29,7 +29,7 @@ _WORD_BYTES = 8  # Spark's rows have one word for the null flags, and one for ea
 
 
 class _Extent(NamedTuple):
-    """A range of the plan. `snapshot` is the part that gives its rows, unless they are in the log."""
+    """A range of the plan. `snapshot` is the scan task that gives its rows, unless they are in the log."""
 
     records: Slice
     rows: int
@@ -83,7 +83,7 @@ def estimate(topic: Topic, rows: Rows, slice_groups: Sequence[Sequence[Slice]], 
 
 
 def _scan_extents(scan: Divided) -> Iterator[_Extent]:
-    # A part that ends with its snapshot reads no later changes.
+    # A scan task that ends with its snapshot reads no later changes.
     snapshot = replace(scan.part, rows=scan.part.rows._replace(end=scan.log_start))
     for block in scan.pieces:
         yield _Extent(block, scan.rows_in(block), snapshot if block.start < scan.log_start else None)

@@ -55,7 +55,7 @@ class AdapterStream(ResumingStreamReader):
             log.warning("`jjq job list` may show too much lag until this query's next micro-batch: %s", error.message)
 
     def partition_ends(self) -> Json | None:
-        """The ends that the last poll found."""
+        """Return the end offsets that the last poll found."""
         return None if self._seen is None else self._seen.to_json()
 
     def next_end(self, start: Json, *, limited: bool) -> Json:

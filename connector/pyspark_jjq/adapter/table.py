@@ -87,7 +87,7 @@ class Table:
         return name if self.typed else name.removeprefix("_")
 
     def select(self, names: Sequence[str]) -> StructType:
-        """These columns and metadata columns, each once."""
+        """Return the schema of these columns and metadata columns, without duplicates."""
         fields = {field.name: field for field in (*ROW_ID, *self.schema, *self.metadata)}
         return StructType([fields[name] for name in dict.fromkeys(names)])
 

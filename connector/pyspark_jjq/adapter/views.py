@@ -29,7 +29,7 @@ def check_no_view(request: CatalogRequest, topic: Topic | None) -> None:
 
 
 def load(request: CatalogRequest, name: str) -> dict[str, Any] | None:
-    """Return None if Spark asks only for a table."""
+    """Return the description of a view, or None if Spark asks only for a table."""
     if versions.SPARK < (4, 2):
         raise InvalidArgument(f"{name!r} is a stored view, which needs Spark 4.2 or later; query its tables instead")
     if (

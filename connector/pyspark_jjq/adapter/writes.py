@@ -130,7 +130,7 @@ def _format_writer(request: WriteRequest, schema: StructType) -> writer.BatchWri
 
 
 def _format_overwrite(topic: Topic, points: Sequence[ReadPoint | None]) -> Statement:
-    """The overwrite must not undo what was written after the earliest of its reads."""
+    """Describe an overwrite by the format. It must not undo what was written after the earliest of its reads."""
     if known_points := [point for point in points if point is not None]:
         if None in points:
             warn_of_unknown_read(topic.row.origin, topic.name)
@@ -150,7 +150,10 @@ def _format_overwrite(topic: Topic, points: Sequence[ReadPoint | None]) -> State
 
 
 def check_defaults(request: WriteRequest, schema: StructType) -> None:
-    """Spark fills in no defaults in a stream, or if it does not match the query's columns with the table's."""
+    """Raise SchemaMismatch if the query omits a column that has a default.
+
+    Spark fills in no defaults in a stream, or if it does not match the query's columns with the table's.
+    """
     query_columns = set(map(str.lower, schema.names))
     for column in request["table"]["schema"]["fields"] if "table" in request else ():
         default = column["metadata"].get(DEFAULT_KEY, "NULL")
@@ -182,7 +185,10 @@ def stream_writer(text: str, schema: StructType) -> writer.StreamWriter:
 
 
 def check_update_mode(target: Destination) -> None:
-    """For a query that aggregates. A topic without a schema is a log of keys and values, so it takes every result."""
+    """Refuse update mode in a query that aggregates, if its table has no key.
+
+    A topic without a schema is a log of keys and values, so it takes every result.
+    """
     if not target.key and target.wanted is not None:
         raise InvalidArgument(
             f"update mode needs a key to replace the earlier results, but table {target.options.topic!r} has none; "
@@ -232,7 +238,7 @@ def target_of(request: WriteRequest, table: Table) -> Topic:
 
 
 def _replaced_rows(request: WriteRequest) -> Predicate | None:
-    """The condition of an overwrite. Spark does not check it again, so every part of it must be exact."""
+    """Return an overwrite's condition. Spark does not check it again, so each of its terms must be exact."""
     if "where" not in request:
         return None
     table = Table.from_json(request["table"])

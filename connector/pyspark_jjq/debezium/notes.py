@@ -34,7 +34,7 @@ _SCHEMA = pa.schema(
 
 
 class Notes(notes.Notes):
-    """The notes of one micro-batch. Their topic is created with the first one."""
+    """The warnings of one micro-batch. Their topic is created with the first one."""
 
     def __init__(self, store: jjq.Store, output: str) -> None:
         self._store = store
@@ -42,28 +42,32 @@ class Notes(notes.Notes):
         super().__init__()
 
     def stored_columns(self, output: jjq.Topic) -> Iterator[dict[str, Any]]:
-        """Yield the notes of earlier micro-batches on changed columns."""
+        """Yield the stored warnings of earlier micro-batches about changed columns."""
         with contextlib.suppress(jjq.TopicNotFound):
             names = ["table", "columns", "lsn", "partition", "offset", "output_id"]
             for batch in self._store.topic(self._name).read(columns=names):
-                is_column_note = compute.and_(batch["columns"].is_valid(), compute.equal(batch["output_id"], output.id))
-                yield from batch.filter(is_column_note).to_pylist()
+                is_column_change = compute.and_(
+                    batch["columns"].is_valid(), compute.equal(batch["output_id"], output.id)
+                )
+                yield from batch.filter(is_column_change).to_pylist()
 
     def stage(self, stage: jjq.Stage, output: jjq.Topic | None) -> None:
         if self.all:
             topic = self._store.create_topic(self._name, schema=_SCHEMA, exist_ok=True)
-            rows = [_note_to_row(note) | {"output_id": None if output is None else output.id} for note in self.all]
+            rows = [
+                _note_to_row(warning) | {"output_id": None if output is None else output.id} for warning in self.all
+            ]
             stage.write(topic, pa.Table.from_pylist(rows, _SCHEMA))
 
     def warn(self) -> None:
-        """Log the first note of each kind and column."""
+        """Log the first warning of each kind and column."""
         for message, events in self.summary():
             log.warning("%s (%s; see topic %r)", message, events, self._name)
 
 
-def _note_to_row(note: notes.Note) -> dict[str, Any]:
-    event = note.event
+def _note_to_row(warning: notes.Note) -> dict[str, Any]:
+    event = warning.event
     key = json.dumps({name: event.row.get(name) for name in event.key_names}, default=str) if event.row else None
-    value = None if note.value is None else json.dumps(note.value, default=str)
+    value = None if warning.value is None else json.dumps(warning.value, default=str)
     position = {"partition": event.partition, "offset": event.offset, "table": event.table, "lsn": event.lsn}
-    return note._asdict() | position | {"key": key, "value": value}
+    return warning._asdict() | position | {"key": key, "value": value}

@@ -94,16 +94,18 @@ class Replica:
         run = RunId(uuid.uuid4().hex, is_micro_batch=True, source=source)
         if self._is_committed(topic, query_id, batch_id, _run_id(run, query, topic)):
             return
-        notes = Notes(self._store, self._output)
+        warnings = Notes(self._store, self._output)
         stored_schema = None if topic is None else topic.schema
         self._decoder.use_table(stored_schema)
-        queues = self._decode_events(records, batch_id, notes)
+        queues = self._decode_events(records, batch_id, warnings)
         typed_events = [event for queue in queues for event in queue if event.sent_columns]
         self._check_key(topic, queues)
-        alterations = self._check_columns(topic, typed_events, notes)
+        alterations = self._check_columns(topic, typed_events, warnings)
         for repeat in SnapshotTracker({}, has_rows=topic is not None).find_repeats(typed_events):
-            notes.add("snapshot", repeat.event, NEW_SNAPSHOT)
-        changes = plan(topic, queues, notes, skip_invalid=self._skip_invalid, allow_new_columns=self._allow_new_columns)
+            warnings.add("snapshot", repeat.event, NEW_SNAPSHOT)
+        changes = plan(
+            topic, queues, warnings, skip_invalid=self._skip_invalid, allow_new_columns=self._allow_new_columns
+        )
         if topic is None:
             changes = list(itertools.dropwhile(lambda event: event.is_delete, changes))  # there is nothing to delete
         if topic is None and changes:
@@ -124,13 +126,13 @@ class Replica:
                         "type, take a new snapshot into a new topic"
                     ) from None
             # Check after the writes, because a type that does not fit has another remedy.
-            types = self._check_types(topic, stored_schema, typed_events, notes)
+            types = self._check_types(topic, stored_schema, typed_events, warnings)
             self._save_types(stage, topic, types)
-            notes.stage(stage, topic)
+            warnings.stage(stage, topic)
             self._store.commit(stage.finish(), _writer_id(topic, query_id), batch_id, run_id=_run_id(run, query, topic))
         self._tables = None if topic is None else alterations.tables
         self._types = types
-        notes.warn()
+        warnings.warn()
 
     def _find_output(self) -> jjq.Topic | None:
         with contextlib.suppress(jjq.TopicNotFound):
@@ -140,7 +142,10 @@ class Replica:
         return None
 
     def _is_committed(self, topic: jjq.Topic | None, query_id: str, batch_id: int, run_id: str) -> bool:
-        """A repeated batch is not decoded again, because its rows depend on what the topic held before it."""
+        """Return whether the micro-batch has already been committed.
+
+        A repeated batch is not decoded again, because its rows depend on what the topic held before it.
+        """
         batches = {writer.id: writer.last_batch for writer in self._store.writers()}
         writer = _writer_id(topic if _writer_id(topic, query_id) in batches else None, query_id)
         last_batch = batches.get(writer, -1)
@@ -160,7 +165,7 @@ class Replica:
                 "use the latest checkpoint, or a new --checkpoint with a new --output"
             ) from None
 
-    def _decode_events(self, records: pa.Table, batch_id: int, notes: Notes) -> list[deque[Event]]:
+    def _decode_events(self, records: pa.Table, batch_id: int, warnings: Notes) -> list[deque[Event]]:
         """Return the events of each partition, in order."""
         source = self._store.topic(self._source)
         offsets = source.offsets()
@@ -178,7 +183,7 @@ class Replica:
         for partition, offset, key, value in zip(*sorted_records.to_pydict().values(), strict=True):
             event = self._decoder.decode(key, value, self._source, partition, offset)
             for column, skipped_value, problem in event.skipped:
-                notes.add("value" if column else "event", event, problem, column, skipped_value)
+                warnings.add("value" if column else "event", event, problem, column, skipped_value)
             if event.op == UNREADABLE:
                 continue
             if len(offsets) > 1 and (
@@ -193,38 +198,41 @@ class Replica:
         key_names = topic.key if topic is not None else events[0].key_names if events else ()
         check_key(self._output, key_names or (), events)
 
-    def _check_columns(self, topic: jjq.Topic | None, events: list[Event], notes: Notes) -> Alterations:
+    def _check_columns(self, topic: jjq.Topic | None, events: list[Event], warnings: Notes) -> Alterations:
         tables = dict(self._tables or {})
         if self._tables is None and topic is not None:
             stored_names = set(pa.schema(topic.schema).names) - {DELETED}
-            # The order of the columns is noted only when it changes.
+            # The order of the columns is recorded only when it changes.
             earlier_events = self._events_before(events[0].partition, events[0].offset) if events else ()
             tables = {
                 event.table: Columns(event.sent_columns)
                 for event in earlier_events
                 if set(event.sent_columns) == stored_names
             }
-            for table, note in {row["table"]: row for row in notes.stored_columns(topic)}.items():
-                noted_position = None if note["lsn"] is None else ChangePosition(note["lsn"])
-                event = next(self._events_before(note["partition"], note["offset"] + 1, 1), None)
-                is_same = event is not None and (event.table, event.lsn) == (table, note["lsn"])
-                tables[table] = Columns(note["columns"], event.position if event and is_same else noted_position)
-        alterations = Alterations(topic, tables, notes, allowed=self._allow_new_columns)
+            for table, change in {row["table"]: row for row in warnings.stored_columns(topic)}.items():
+                recorded_position = None if change["lsn"] is None else ChangePosition(change["lsn"])
+                event = next(self._events_before(change["partition"], change["offset"] + 1, 1), None)
+                is_same = event is not None and (event.table, event.lsn) == (table, change["lsn"])
+                tables[table] = Columns(change["columns"], event.position if event and is_same else recorded_position)
+        alterations = Alterations(topic, tables, warnings, allowed=self._allow_new_columns)
         alterations.check(events, is_ordered=self._store.topic(self._source).partitions == 1)
         return alterations
 
     def _check_types(
-        self, topic: jjq.Topic | None, stored_schema: pa.Schema | None, events: list[Event], notes: Notes
+        self, topic: jjq.Topic | None, stored_schema: pa.Schema | None, events: list[Event], warnings: Notes
     ) -> dict[str, Types]:
         types = dict(self._types)
         if events and not types and topic is not None and stored_schema is not None:
             types = self._earlier_types(events) | SavedTypes(self._store, topic).read()
-        changes = TypeChanges(types, stored_schema, pa.schema([]), notes, allowed=self._allow_new_columns)
+        changes = TypeChanges(types, stored_schema, pa.schema([]), warnings, allowed=self._allow_new_columns)
         changes.check(events, is_ordered=self._store.topic(self._source).partitions == 1)
         return types
 
     def _save_types(self, stage: jjq.Stage, topic: jjq.Topic | None, types: dict[str, Types]) -> None:
-        """One table in one partition needs no saved types, because the events before a micro-batch show them."""
+        """Stage the source tables' types if they have changed.
+
+        One table in one partition needs no saved types, because the events before a micro-batch show them.
+        """
         is_changed = types != self._types or self._tables is None  # a new output has no saved types
         if topic is not None and is_changed and (len(types) > 1 or self._store.topic(self._source).partitions > 1):
             SavedTypes(self._store, topic).stage(stage, types)
@@ -274,5 +282,5 @@ def _run_id(run: RunId, query: QueryInfo | None, topic: jjq.Topic | None) -> str
 
 
 def _writer_id(topic: jjq.Topic | None, query_id: str) -> str:
-    """The name includes the topic's ID, so that a recreated topic does not inherit the batches of the old one."""
+    """Return the job's writer. Its name has the topic's ID, so that a recreated topic inherits no batches."""
     return f"cdc-{query_id}" if topic is None else f"cdc-{query_id}-{topic.id}"

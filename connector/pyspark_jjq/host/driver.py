@@ -49,7 +49,7 @@ class DriverCalls:
         return Message(answer.reply, [] if answer.attachment is None else [pickle.dumps(answer.attachment)])
 
     def _answer_stream(self, request: StreamRequest) -> Message:
-        """Offsets travel as text, because Spark compares them as text."""
+        """Answer a stream's request. Offsets travel as text, because Spark compares them as text."""
         stream = self._stream
         offsets = None
         start = json.loads(request.get("start", "{}"))
@@ -81,5 +81,5 @@ class DriverCalls:
 
 
 def _tasks_message(tasks: Sequence[InputPartition], large_table: str | None = None) -> Message:
-    """The JVM ends an empty task by itself. `large_table` is for RepeatedScans.java."""
+    """Pickle the tasks. The JVM ends an empty task by itself. `large_table` is for RepeatedScans.java."""
     return Message(large_table, [b"" if task.value in (None, ()) else pickle.dumps(task) for task in tasks])

@@ -77,7 +77,7 @@ class Link:
             raise LinkClosedError from None
 
     def _read(self, size: int) -> pa.Buffer:
-        """Arrow's allocator aligns the bytes, so rows need no copy."""
+        """Read exactly `size` bytes. Arrow's allocator aligns them, so rows need no copy."""
         buffer = pa.allocate_buffer(size)
         free_space = memoryview(buffer)
         with contextlib.suppress(OSError):

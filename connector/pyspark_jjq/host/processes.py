@@ -65,7 +65,7 @@ def run_host() -> None:
 
 
 def _can_fork() -> bool:
-    """The system libraries of macOS fail after a fork, and another thread may hold a lock."""
+    """Return whether forking is safe. macOS's system libraries fail after one, and another thread may hold a lock."""
     return sys.platform == "linux" and threading.active_count() == 1
 
 
@@ -128,7 +128,7 @@ def _close_unused_stores() -> NoReturn:
 
 
 def _serve_driver(listener: socket.socket) -> None:
-    """Return when no link is left. A link that arrives later waits in the socket for the next child."""
+    """Serve links until none is left. A link that arrives later waits in the socket for the next child."""
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
     links: dict[int, socket.socket] = {}
     events = select.poll()
@@ -160,7 +160,10 @@ def _serve_task(link: socket.socket) -> None:
 
 
 def _set_threads(count: str) -> None:
-    """Arrow has already read the variable in the host. Like Arrow, use the first number of a list."""
+    """Set the number of Arrow's threads, and OMP_NUM_THREADS.
+
+    Arrow has already read the variable in the host. Like Arrow, use the first number of a list.
+    """
     os.environ["OMP_NUM_THREADS"] = count
     with contextlib.suppress(ValueError):
         pa.set_cpu_count(int(count.partition(",")[0]))
@@ -168,19 +171,22 @@ def _set_threads(count: str) -> None:
 
 def _serve_link(connection: socket.socket, calls_class: type[DriverCalls | TaskCalls]) -> None:
     def answer(message: Message) -> Message:
-        """A request holds its stores until its reply. A stream or real-time task holds them until its link closes."""
+        """Answer a request, and keep its stores open until the reply.
+
+        A stream or real-time task keeps them open until its link closes.
+        """
         if message.value["operation"] == "threads":
             _set_threads(message.value["threads"])
             return Message()
         if not calls.has_state:
-            store_holds.enter_context(store_cache.holding())
+            open_stores.enter_context(store_cache.holding())
         try:
             return calls.answer(message)
         finally:
             if not calls.has_state:
-                store_holds.close()
+                open_stores.close()
 
-    with connection, contextlib.ExitStack() as store_holds:
+    with connection, contextlib.ExitStack() as open_stores:
         try:
             calls = calls_class(link := Link(connection))
             link.serve(answer)

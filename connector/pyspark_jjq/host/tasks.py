@@ -67,7 +67,7 @@ class TaskCalls:
                 has_replied = True
 
     def _received_rows(self) -> Iterator[pa.RecordBatch]:
-        """Acknowledge each request at once, so that the JVM builds its next rows while these are written."""
+        """Yield the JVM's batches. Each is acknowledged at once, so that the JVM builds the next during the write."""
         self._link.reply(Message())
         while (request := self._link.receive()).value["operation"] == "rows":
             self._link.reply(Message())

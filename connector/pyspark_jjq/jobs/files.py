@@ -110,8 +110,10 @@ class FileStream:
             if file_format == "parquet" or not rows.isEmpty():  # a header alone would make every column text
                 return rows.schema
         elif files:
-            reading = self._read_options(spark)
-            sources = [loader.Source(loader.Input.below(self._directory, path), reading, _print_note) for path in files]
+            read_options = self._read_options(spark)
+            sources = [
+                loader.Source(loader.Input.below(self._directory, path), read_options, _print_note) for path in files
+            ]
             try:
                 return from_arrow_schema(loader.infer_schema(sources, _print_note), prefer_timestamp_ntz=True)
             except loader.options.EmptyInput:

@@ -70,7 +70,7 @@ class TableDefinition:
 
     @classmethod
     def of(cls, topic: Topic) -> TableDefinition:
-        """Raises InvalidArgument if the topic has no key."""
+        """Return a topic's current definition. Raises InvalidArgument if it has no key."""
         if not topic.key or topic.schema is None:
             raise InvalidArgument(
                 f"lookup needs a keyed topic, but {topic.name!r} has no key columns; use Spark's join, or write its "

@@ -66,7 +66,7 @@ class Access:
 
 
 class SharedUrl(str):  # noqa: SLOT000 - a str subclass cannot have non-empty slots
-    """A shared store's URL, usable wherever a store path is expected. Only `full` includes its password."""
+    """A shared store's URL, usable wherever a store path is expected. Only `full_url` includes its password."""
 
     full: str
     data: str | None
@@ -100,7 +100,7 @@ class BrokerUrl(str):  # noqa: SLOT000 - a str subclass cannot have non-empty sl
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SourceOptions:
-    """Parsed read options. `starting` and `ending` are None by default; `ignored` lists options without effect."""
+    """Parsed read options. `starting` and `ending` default to None; `ignored_names` lists options without effect."""
 
     path: str
     selection: Selection
@@ -368,7 +368,7 @@ _warned: set[str] = set()
 
 
 def warn_ignored(ignored: Sequence[str]) -> None:
-    """Warn once per process. Spark parses options in several processes, so call this from only one."""
+    """Warn of ignored options, once per process. Spark parses them in several, so call this from only one."""
     if _CHECKPOINT in ignored and _CHECKPOINT not in _warned:
         _warned.add(_CHECKPOINT)
         log.warning(

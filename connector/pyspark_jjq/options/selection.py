@@ -18,7 +18,7 @@ OPTIONS = ("subscribe", "topic", "subscribePattern", "assign")
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """Topics selected by name or by a full-match pattern. `assigned` restricts the partitions."""
+    """Topics selected by name or by a full-match pattern. `assignment` restricts the partitions."""
 
     names: tuple[str, ...] = ()
     pattern: str | None = None

@@ -19,9 +19,9 @@ def first_added_offsets(table: Topic, old_version: Version, swap: Version) -> li
         new_topic = table.pinned(swap.topic_id)
         continuation = new_topic.row.swap.continuation
         if continuation and (continuation.kept or any(continuation.starts)):
-            new_partition_starts = [0] * (len(swap.places) - len(old_version.places))
+            new_partition_offsets = [0] * (len(swap.places) - len(old_version.places))
             # The overwrite has kept the offsets, and put the new rows last.
-            return [end for end, _ in old_version.places] + new_partition_starts
+            return [end for end, _ in old_version.places] + new_partition_offsets
         old_topic = table.pinned(old_version.topic_id)
         copied_ranges = [
             range(bounds.start, end) for bounds, (end, _) in zip(old_topic.offsets(), old_version.places, strict=False)

@@ -12,7 +12,7 @@ from pyspark_jjq.session_tables import is_table, widening_advice
 
 
 class Converter:
-    """Converts and filters stored batches, which must have been read with the fields of `user` and `metadata`."""
+    """Converts and filters stored batches, which must have been read with `user_schema` and `metadata`."""
 
     def __init__(self, rows: Rows, topic: Topic, name: str | None = None) -> None:
         """Work out which stored columns supply the Spark schema and the filter that `rows` describes.

@@ -140,9 +140,9 @@ class SkippedCorrections:
         self._options = options
         self._policy = policy
         self._schemas = {topic.name: topic.schema for topic in topics}
-        self.starts: dict[str, TopicPositions] = {}  # by name, where the stream enters the topics of the last `views`
+        self.starts: dict[str, TopicPositions] = {}  # by name, where the stream enters the last `unread_views`
         self.unfinished: set[str] = set()  # the IDs of those topics that come before their goal
-        self._later: dict[str, TopicPositions] = {}  # by name, see `latest`
+        self._later: dict[str, TopicPositions] = {}  # by name, see `offsets_to_report`
         self._marked: set[str] = set()  # topic IDs
         self._caught_up: dict[str, _CaughtUp] = {}  # by name
         if options.skip_change_commits and (options.change_feed or any(topic.key for topic in topics)):
@@ -156,17 +156,17 @@ class SkippedCorrections:
                 self._keep_offsets(topic.id)
 
     def _keep_offsets(self, topic_id: str) -> None:
-        """Mark a topic once, so that its corrections keep the offsets."""
+        """Give a topic stable offsets, once, so that its corrections keep them."""
         if topic_id in self._marked:
             return
         topic = find_retained_topic(self._options.path, topic_id)
         if topic:
-            with contextlib.suppress(TopicDeleted):  # the next trigger marks its successor
+            with contextlib.suppress(TopicDeleted):  # the next trigger does this for its successor
                 topic.keep_offsets()
                 self._marked.add(topic_id)
 
     def latest(self, polled_ends: Offsets) -> Offsets:
-        """Return the ends to report. Those of a replaced topic that is being read count all unread records."""
+        """Return the end offsets to report. While a replaced topic is read, its offsets count all unread records."""
         return Offsets({**polled_ends.topics, **self._later})
 
     def in_retained_topics(self, *offsets: Offsets, is_target: bool = False) -> list[Offsets]:
@@ -276,11 +276,11 @@ class SkippedCorrections:
 
     def _with_later_records(self, end: TopicPositions, topic: Topic, current_view: TopicView) -> TopicPositions:
         """Add the number of records that were appended after a stretch to its end."""
-        current_ends = ranges.positions(current_view, end=True)
+        current_end_positions = ranges.positions(current_view, end=True)
         route = stretches(topic.versions(up_to=ANY_VERSION), end, current_view.id) or ()
         positions = dict(end.partitions)
         for stretch in route[1:]:
-            stretch_end = stretch.end or current_ends
+            stretch_end = stretch.end or current_end_positions
             for p in positions.keys() & stretch_end.partitions.keys():
                 start = stretch.start.partitions.get(p, Position(0, 0))
                 count = stretch_end.partitions[p].offset - start.offset
@@ -308,7 +308,7 @@ class SkippedCorrections:
             self._check_columns(goal_topic.pinned(start.id).schema, goal_topic)
         ids = [end.id if end else goal_id for _, end, _ in route]
         # The stream never returns from a successor to an earlier topic, in which it has used some offsets already.
-        holder_index = ids.index(start.id)
+        source_index = ids.index(start.id)
         skipped_to = 0
         for i, (stretch_start, end, swap) in enumerate(route):
             if i < skipped_to:
@@ -322,15 +322,15 @@ class SkippedCorrections:
             end = self._select_partitions(name, end)
             if stretch_start.id == end.id and not _is_before(stretch_start, end):
                 continue
-            holder = self._find_holder(goal_topic, ids, own=i, first=max(i, holder_index))
-            if holder is None:
+            source = self._find_holder(goal_topic, ids, own=i, first=max(i, source_index))
+            if source is None:
                 self._policy.erased(name, end.id)
                 continue
-            holder_index, topic = holder
+            source_index, topic = source
             self._check_columns(topic.schema, goal_topic)
             next_start, is_exact = self._move_start(stretch_start, topic)
             stretch_end, is_end_exact = moved(end, topic)
-            if holder_index == i or (is_exact and is_end_exact and not _has_no_new_rows(topic, ids[i])):
+            if source_index == i or (is_exact and is_end_exact and not _has_no_new_rows(topic, ids[i])):
                 # A partition that was added later belongs to a later stretch.
                 next_start = replace(
                     next_start,
@@ -341,17 +341,17 @@ class SkippedCorrections:
                 if _is_before(next_start, stretch_end):
                     yield Stretch(next_start, stretch_end), topic
                 continue
-            holder_stretch = route[holder_index]
-            skipped_to = holder_index + 1
+            source_stretch = route[source_index]
+            skipped_to = source_index + 1
             yield (
                 self._remaining_stretch(
-                    name, stretch_start, ids[i], topic, holder_stretch.end, holder_stretch.start.version
+                    name, stretch_start, ids[i], topic, source_stretch.end, source_stretch.start.version
                 ),
                 topic,
             )
 
     def _find_holder(self, table: Topic, ids: Sequence[str], own: int, first: int) -> tuple[int, Topic] | None:
-        """Return the index and handle of a topic from `first` on that has the records of the topic `ids[own]`."""
+        """Return the index and handle of a topic from `first_index` on with the records of `ids[stretch_index]`."""
         for i in (first, *range(len(ids) - 1, first, -1)):
             with contextlib.suppress(TopicDeleted):
                 if (topic := table.pinned(ids[i])).row.keeps_offsets_of(ids[own]):
@@ -359,12 +359,12 @@ class SkippedCorrections:
         return None
 
     def _move_start(self, start: TopicPositions, topic: Topic) -> tuple[TopicPositions, bool]:
-        """Like `moved`. A partition that was added after the position starts at 0, which may have moved too."""
+        """Like `translate_positions`. A partition that was added later starts at 0, which may have moved too."""
         next_start, is_exact = moved(start, topic)
         if self._options.selection.assigned is None:
             added_partitions = (p for p in range(topic.partitions) if p not in next_start.partitions)
-            added_starts = {p: Position(resume_at(topic.row, None, p, 0), 0) for p in added_partitions}
-            next_start = replace(next_start, partitions={**added_starts, **next_start.partitions})
+            added_positions = {p: Position(resume_at(topic.row, None, p, 0), 0) for p in added_partitions}
+            next_start = replace(next_start, partitions={**added_positions, **next_start.partitions})
         return next_start, is_exact
 
     def _remaining_stretch(
@@ -385,7 +385,7 @@ class SkippedCorrections:
             end = self._select_partitions(name, end)
         return Stretch(next_start, end)
 
-    def _start_after(self, name: str, table: Topic, before: Version, swap: Version) -> TopicPositions:
+    def _start_after(self, name: str, table: Topic, old_version: Version, swap: Version) -> TopicPositions:
         """Return the positions at which the stream enters the new topic of a swap.
 
         The rows of an overwrite that removed none count as appended, even if it replaced the topic.
@@ -398,7 +398,7 @@ class SkippedCorrections:
             offsets = [0] * len(swap.places)
         elif swap.operation not in ("overwrite", "replace"):
             return end_positions
-        elif not (offsets := first_added_offsets(table, before, swap)):
+        elif not (offsets := first_added_offsets(table, old_version, swap)):
             self._policy.lost(
                 f"version {swap.version} of topic {name!r} only added rows, but {_OPTION} cannot tell them from those "
                 "that this query has read: their _timestamp sorted them among the others, or the replaced topic is no "

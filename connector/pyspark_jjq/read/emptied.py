@@ -56,8 +56,8 @@ def report_if_emptied(
         if any(offset > emptied_at(row, p) for p, offset in offsets.items()):
             return
         continuation = row.swap.continuation
-        starts = continuation.starts if options.skip_change_commits and continuation else ()
-        if all(p < len(starts) and emptied_at(row, p) == starts[p] for p in offsets):
+        start_offsets = continuation.starts if options.skip_change_commits and continuation else ()
+        if all(p < len(start_offsets) and emptied_at(row, p) == start_offsets[p] for p in offsets):
             return  # a correction has moved the start up
         if options.change_feed:
             policy.lost(

@@ -89,5 +89,5 @@ def with_whole_versions(scan: Scan, options: SourceOptions, has_commit_columns: 
 
 def offset_ranges_of(slices: Sequence[Slice]) -> dict[int, tuple[int, int]]:
     """Return the offsets from the first to the last of each partition's ordered slices."""
-    starts = {log_slice.partition: log_slice.start for log_slice in reversed(slices)}
-    return {log_slice.partition: (starts[log_slice.partition], log_slice.end) for log_slice in slices}
+    start_offsets = {log_slice.partition: log_slice.start for log_slice in reversed(slices)}
+    return {log_slice.partition: (start_offsets[log_slice.partition], log_slice.end) for log_slice in slices}

@@ -53,7 +53,7 @@ class IdleWait:
         time.sleep(min(pause, self._poll_cost_s * _POLL_SHARE))
 
     def watch(self, views: Collection[TopicView]) -> None:
-        """Record the partition ends that a poll found."""
+        """Record the end offsets that a poll found."""
         self._ends = [(view.id, p, bounds.end) for view in views for p, bounds in view.offsets.items()]
 
     def schedule(self, cost: float, *, wake_on_write: bool) -> None:
@@ -73,6 +73,6 @@ class IdleWait:
         self._pause_s = 0.0
 
     def batch_started(self) -> None:
-        """Note a micro-batch. The one that directly follows this source's records may only advance a watermark."""
+        """Record a micro-batch. The one that directly follows this source's records may only advance a watermark."""
         if self._empty_polls > 1:
             self._other_source_at = self._clock()

@@ -13,7 +13,7 @@ from pyspark_jjq.stores import TopicView, pinned_topic
 
 
 def find_retained_topic(path: str, topic_id: str) -> Topic | None:
-    """Return a handle for a current or replaced topic, or None if it is no longer kept."""
+    """Return a handle for a current or replaced topic, or None if it is no longer retained."""
     try:
         return pinned_topic(path, topic_id)
     except TopicDeleted:
@@ -21,7 +21,10 @@ def find_retained_topic(path: str, topic_id: str) -> Topic | None:
 
 
 def first_holder(path: str, current_topic: Topic, old_id: str) -> Topic:
-    """Return the first kept successor with a topic's offsets. Later ones may use offsets that the next micro-batch needs."""
+    """Return the first retained successor with a topic's offsets.
+
+    Later ones may use offsets that the next micro-batch needs.
+    """
     earlier_ids = list(current_topic.row.earlier_ids)
     if old_id in earlier_ids:
         earlier_ids = earlier_ids[earlier_ids.index(old_id) + 1 :]
@@ -42,7 +45,7 @@ def moved(positions: TopicPositions, topic: Topic) -> tuple[TopicPositions, bool
 
 
 def moved_end(positions: TopicPositions, topic: Topic) -> TopicPositions:
-    """Like `moved`, for the end of a planned micro-batch. The next one may start at the exact positions."""
+    """Like `translate_positions`, for a planned micro-batch's end. The next one may start at the exact positions."""
     partitions = {
         p: replace(position, offset=translate(topic.row, positions.id, p, position.offset).end)
         for p, position in positions.partitions.items()
@@ -97,7 +100,7 @@ def _plain_offsets(boundary: Boundary, name: str) -> dict[int, int]:
 
 
 def in_topic(offsets: Offsets, name: str, old_id: str, topic: Topic, *, is_end: bool) -> tuple[Offsets, bool]:
-    """Apply `moved` to all positions that the offsets of a name have in one topic."""
+    """Apply `translate_positions` to all positions that the offsets of a name have in one topic."""
     exact_flags: list[bool] = []
 
     def move(topics: Mapping[str, TopicPositions]) -> Mapping[str, TopicPositions]:

@@ -89,11 +89,11 @@ def of_ranges(
     sized_ranges = [
         replace(bounds, bytes=size * (bounds.end - bounds.start)) for bounds in ranges if bounds.start < bounds.end
     ]
-    # Change feeds and parts with a base are not split; `table_tasks._stays_whole` gives the reasons.
+    # Change feeds and scans of a base snapshot are not split; `table_tasks._stays_whole` gives the reasons.
     unsplittable = {
-        (part.topic_id, part.rows.partition)
-        for part in (table.part for table in table_scans)
-        if part.changes or part.base_end is not None
+        (scan_task.topic_id, scan_task.rows.partition)
+        for scan_task in (table.part for table in table_scans)
+        if scan_task.changes or scan_task.base_end is not None
     }
     # Two or four tasks keep two cores evenly busy, and three do not.
     is_large = sum(bounds.bytes for bounds in sized_ranges) > 3 * planning.TASK_BYTES_MIN
@@ -121,19 +121,19 @@ def of_ranges(
 
 
 def _divisible_slices(options: SourceOptions, bounds: Slice, unsplittable: Collection[tuple[str, int]]) -> list[Slice]:
-    """Return a range as the planner may divide it. A piece of one offset stands for a part that must stay together."""
+    """Return a range as the planner may divide it. A slice of one offset stands for rows that must stay together."""
     if not options.latest_by_key and partition_of(bounds) not in unsplittable:
         return [bounds]
     rows = bounds.end - bounds.start
     count = math.ceil(math.sqrt(rows) / TABLE_DIVISOR) if options.latest_by_key else 1
-    starts = (bounds.start + rows * index // count for index in range(count))
-    return [replace(bounds, start=start, end=start + 1, bytes=bounds.bytes // count) for start in starts]
+    start_offsets = (bounds.start + rows * index // count for index in range(count))
+    return [replace(bounds, start=start, end=start + 1, bytes=bounds.bytes // count) for start in start_offsets]
 
 
 def fill(
     layout: Layout, slice_groups: Sequence[Sequence[Slice]], table_scans: Sequence[Divided], *, exact: bool = True
 ) -> Iterator[tuple[list[Slice], list[Part]]]:
-    """Divide a plan among a layout's tasks, and yield the slices and parts of each. A task may be empty.
+    """Divide a plan among a layout's tasks, and yield the slices and scan tasks of each. A task may be empty.
 
     Unless `exact`, one task looks up a partition's keys. The order of rows is the same.
     """
@@ -152,20 +152,20 @@ def fill(
         layout = [*layout[:-1], last_task]
     for task in layout:
         slices = list[Slice]()
-        parts = list[Part]()
-        # If a task has one part of a topic, it must read all of that topic as parts.
-        with_parts = {run.topic_id for run in task if partition_of(run) in tables}
+        scan_tasks = list[Part]()
+        # If a task has one scan task for a topic, it must read all of that topic through scan tasks.
+        scanned_topic_ids = {run.topic_id for run in task if partition_of(run) in tables}
         for run in task:
             run_range = run_ranges.get(run, (0, LONG_MAX))
             run_slices = intersect(logs.get(partition_of(run), ()), [run_range])
             slices += run_slices
-            if run_slices and run.topic_id in with_parts:
+            if run_slices and run.topic_id in scanned_topic_ids:
                 table = tables.get(partition_of(run))
                 if table:
-                    parts.append(table.only(run_slices))
+                    scan_tasks.append(table.only(run_slices))
                 else:
-                    parts.append(Part.of_records(run_slices))
-        yield slices, parts
+                    scan_tasks.append(Part.of_records(run_slices))
+        yield slices, scan_tasks
 
 
 def _run_ranges(layout: Layout) -> dict[OffsetRun, tuple[int, int]]:
@@ -185,5 +185,5 @@ def _without_lookup(table: Divided) -> Divided:
     rows = table.part.rows
     if rows.keys is None:
         return table
-    part = replace(table.part, rows=rows._replace(keys=None))
-    return Divided(part, [replace(table.pieces[0], end=rows.end)])
+    scan_task = replace(table.part, rows=rows._replace(keys=None))
+    return Divided(scan_task, [replace(table.pieces[0], end=rows.end)])

@@ -62,11 +62,11 @@ class LegacyStreamReader(ResumingStreamReader):
 
     def _first_end(self) -> dict[str, object]:
         """Return the end of a run's first micro-batch, with the offsets at which a new query would start."""
-        resume_mark = None
+        resume_token = None
         initial_offsets = None
         try:
-            resume_mark = self._find_mark()
-            if resume_mark is None or resume_mark.start is None:
+            resume_token = self._find_mark()
+            if resume_token is None or resume_token.start is None:
                 initial_offsets = self._resolve(self.options.starting or LATEST, end=False).to_json()
         except JjqError as error:  # a restarted query needs no start, and a new one gets the error from initialOffset
             if error.retryable:
@@ -77,9 +77,9 @@ class LegacyStreamReader(ResumingStreamReader):
         end = {**self._corrections.with_versions(end_offsets).to_json(), INITIAL: initial_offsets}
         end = with_selection(end, self.options.selection)
         end = self._with_job_options(end)
-        if resume_mark is None:
+        if resume_token is None:
             return end
-        return resume_mark.added_to(end)
+        return resume_token.added_to(end)
 
     @message_first()
     def partitions(self, start: dict[str, object], end: dict[str, object]) -> Sequence[InputPartition]:

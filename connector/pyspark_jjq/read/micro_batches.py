@@ -176,20 +176,20 @@ class MicroBatches:
         release_readers(views.values())
 
     def _partition_ranges(
-        self, name: str, view: TopicView, starts: Mapping[int, Position], ends: Mapping[int, Position]
+        self, name: str, view: TopicView, start_positions: Mapping[int, Position], end_positions: Mapping[int, Position]
     ) -> Wanted:
         """Return the range of each partition whose position has changed, and report those that no longer exist."""
         earliest_positions = ranges.positions(view, end=False).partitions
-        missing_partitions = ends.keys() - earliest_positions.keys()
+        missing_partitions = end_positions.keys() - earliest_positions.keys()
         if missing_partitions:
             self.policy.missing_partitions(name, missing_partitions)
         offset_ranges = {}
-        for p, planned_end in sorted(ends.items()):
+        for p, planned_end in sorted(end_positions.items()):
             if p in missing_partitions:
                 continue
             # Checkpoints from earlier versions have no `since` entry for new partitions.
-            default_start = Position(0, 0) if starts else earliest_positions[p]
-            start = starts.get(p, default_start)
+            default_start = Position(0, 0) if start_positions else earliest_positions[p]
+            start = start_positions.get(p, default_start)
             end = self._clamp_end(view, view.offsets[p], planned_end)
             if start != end:
                 offset_ranges[p] = (start, end)
@@ -203,7 +203,7 @@ class MicroBatches:
         return Position(bounds.end, bounds.lineage)
 
     def _plan_topic(self, view: TopicView, offset_ranges: Wanted) -> tuple[list[list[Slice]], list[Divided]]:
-        """Return the records that are read as they are, and the parts for latestByKey, change feeds and bases."""
+        """Return the records that are read as they are, and the scans for latestByKey, change feeds and bases."""
         is_latest = self.options.latest_by_key
         # A range that starts at 0, or before the first record that is left, may need the rows of a base.
         early_ranges = [
@@ -215,20 +215,22 @@ class MicroBatches:
             return list(ranges.plan_all(view, offset_ranges, self.policy).values()), []
         log = scans.SparkLog.of(self.options, view, self.policy)
         if self.options.change_feed:
-            starts = {partition: start.offset for partition, (start, _) in offset_ranges.items()}
-            self._removals.check(log.topic, view.offsets, starts)
-        parts: list[Part] = []
+            start_offsets = {partition: start.offset for partition, (start, _) in offset_ranges.items()}
+            self._removals.check(log.topic, view.offsets, start_offsets)
+        scan_tasks: list[Part] = []
         if early_ranges:
-            parts = retry_for_new_bases(log.topic, lambda: plan_first_batch(log, early_ranges, current=is_latest))
-        planned_partitions = {part.rows.partition for part in parts}
+            scan_tasks = retry_for_new_bases(log.topic, lambda: plan_first_batch(log, early_ranges, current=is_latest))
+        planned_partitions = {task.rows.partition for task in scan_tasks}
         log_ranges = {p: offset_ranges[p] for p in sorted(offset_ranges.keys() - planned_partitions)}
         records = list(ranges.plan_all(view, log_ranges, self.policy).values())
         if is_latest:
-            parts = parts + [Part.last_changes(group) for group in records if group]
+            scan_tasks = scan_tasks + [Part.last_changes(group) for group in records if group]
             records = []
-            check_keys_stay(log, parts)
+            check_keys_stay(log, scan_tasks)
         elif self.options.change_feed and log.topic.key:
-            parts += [Part.of_records(group) for group in records if group]
+            scan_tasks += [Part.of_records(group) for group in records if group]
             records = []
-            parts = [replace(part, changes=True) for part in parts]
-        return records, divide(log.topic, parts, self.rows.filter(log.topic), table_tasks.split_bytes(self.options))
+            scan_tasks = [replace(task, changes=True) for task in scan_tasks]
+        return records, divide(
+            log.topic, scan_tasks, self.rows.filter(log.topic), table_tasks.split_bytes(self.options)
+        )

@@ -46,7 +46,7 @@ class Position:
 
 @dataclass(frozen=True, slots=True)
 class TopicPositions:
-    """Positions in one topic. `id` detects a recreated topic; `gone` marks a deletion that was already reported."""
+    """Positions in one topic. `id` detects a recreated topic; `is_gone` means that its deletion was reported."""
 
     id: str
     partitions: Mapping[int, Position]

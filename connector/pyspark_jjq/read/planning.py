@@ -185,21 +185,25 @@ def tasks(
 ) -> list[tuple[AnyRange, ...]]:
     """Split and pack each partition's slices into tasks, keeping their order.
 
-    `open_bytes` gives the fixed cost of a slice. There are `at_least` tasks if there are enough records, and none
+    `open_bytes` gives the fixed cost of a slice. There are `min_tasks` tasks if there are enough records, and none
     exceeds `max_rows`. A driver with few cores probably runs the tasks itself, so it gets fewer.
     `read_share` is the share of the stored bytes that the selected columns have. `min_bytes` replaces
     TASK_BYTES_MIN.
     """
-    few = max(2, min(FEW_TASKS, driver_cores))
+    parallelism = max(2, min(FEW_TASKS, driver_cores))
     least_bytes = min_bytes or TASK_BYTES_MIN
     weighted_ranges = [
         [_WeightedRange(chunk, chunk.start, chunk.end, chunk.bytes + open_bytes(chunk)) for chunk in slices]
         for slices in ranges
     ]
-    weighted_tasks = _divide_by_size(weighted_ranges, at_least=1, few=few, read_share=read_share, min_bytes=least_bytes)
+    weighted_tasks = _divide_by_size(
+        weighted_ranges, at_least=1, few=parallelism, read_share=read_share, min_bytes=least_bytes
+    )
     groups = [tuple(weighted_range.piece for weighted_range in task) for task in weighted_tasks]
     if len(groups) < at_least:
-        finer_tasks = _divide_by_size(ranges, at_least=at_least, few=few, read_share=read_share, min_bytes=least_bytes)
+        finer_tasks = _divide_by_size(
+            ranges, at_least=at_least, few=parallelism, read_share=read_share, min_bytes=least_bytes
+        )
         groups = _halve_largest(max(groups, finer_tasks, key=len), at_least)
     if max_rows is not None:
         groups = [subtask for task in groups for subtask in cut_rows(task, max_rows)]
@@ -207,7 +211,7 @@ def tasks(
 
 
 def _halve_largest(groups: list[tuple[AnyRange, ...]], at_least: int) -> list[tuple[AnyRange, ...]]:
-    """Split tasks until there are `at_least`. Sizes alone can give fewer, because a record cannot be split."""
+    """Split tasks until there are `min_tasks`. Sizes alone can give fewer, because a record cannot be split."""
     while len(groups) < at_least:
         rows = [sum(chunk.end - chunk.start for chunk in task) for task in groups]
         sizes = {index: sum(chunk.bytes for chunk in task) for index, task in enumerate(groups) if rows[index] > 1}
@@ -227,7 +231,7 @@ def _halve_largest(groups: list[tuple[AnyRange, ...]], at_least: int) -> list[tu
 def _divide_by_size(
     ranges: Sequence[Sequence[AnyRange]], at_least: int, few: int, read_share: float, min_bytes: int
 ) -> list[tuple[AnyRange, ...]]:
-    """Cut large partitions and pack small ones into even tasks, of which `few` are expected to run at once."""
+    """Cut large partitions and pack small ones into even tasks, of which `parallelism` are expected to run at once."""
     sized_groups = [(slices, sum(chunk.bytes for chunk in slices)) for slices in ranges if slices]
     total_bytes = sum(size for _, size in sized_groups)
     per_core = int(total_bytes * _IMBALANCE_FACTOR / few)
@@ -253,7 +257,7 @@ def _divide_by_size(
 
 
 def cut(slices: Sequence[AnyRange], task_bytes: int) -> list[tuple[AnyRange, ...]]:
-    """Split one partition's slices into roughly equal parts of about `task_bytes`."""
+    """Split one partition's slices into roughly equal tasks of about `task_bytes`."""
     rest_bytes = sum(chunk.bytes for chunk in slices)
     task_count = max(1, ceil_div(rest_bytes, task_bytes))
     groups: list[tuple[AnyRange, ...]] = []
@@ -287,7 +291,7 @@ def cut(slices: Sequence[AnyRange], task_bytes: int) -> list[tuple[AnyRange, ...
 
 
 def cut_rows(task: Sequence[AnyRange], max_rows: int) -> list[tuple[AnyRange, ...]]:
-    """Split a task into roughly equal parts of at most `max_rows` records."""
+    """Split a task into roughly equal tasks of at most `max_rows` records."""
     total_rows = sum(chunk.end - chunk.start for chunk in task)
     count = max(1, ceil_div(total_rows, max_rows))
     groups: list[tuple[AnyRange, ...]] = []

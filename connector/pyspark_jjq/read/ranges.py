@@ -41,7 +41,7 @@ class LossPolicy:
 
 
 def positions(view: TopicView, end: bool) -> TopicPositions:
-    """The first (or with `end` the next) position of every partition."""
+    """Return the first (or with `end` the next) position of every partition."""
     partitions = {}
     for p, bounds in view.offsets.items():
         offset = bounds.end if end else bounds.start
@@ -207,8 +207,8 @@ def _is_empty(starting: Any, ending: Any) -> bool:
         ending_topics = ending.topics if type(ending) is type(starting) else None
         return _is_empty(starting.topics, ending_topics)
     if isinstance(starting, Mapping):
-        ends = ending if isinstance(ending, Mapping) else {}
-        return all(_is_empty(start, ends.get(key)) for key, start in starting.items())
+        ending_by_key = ending if isinstance(ending, Mapping) else {}
+        return all(_is_empty(start, ending_by_key.get(key)) for key, start in starting.items())
     if starting in (LATEST, LATEST_OFFSET):
         return True
     return isinstance(starting, int) and isinstance(ending, int) and 0 <= ending <= starting

@@ -69,7 +69,7 @@ class _Task(InputPartition):
 class SlicePartition(_Task):
     """The input of one task: consecutive slices of one partition, or of several small ones.
 
-    A task with `parts` reads those, and its slices only stand for their rows. `times` filters the rows.
+    A task with `scan_tasks` reads those, and its slices only stand for their rows. `time_range` filters the rows.
     Spark sends a stream's options only once, so `broker` brings the authorities that the driver trusts now.
     """
 
@@ -184,8 +184,8 @@ def _read_topic(
 ) -> Iterator[pa.RecordBatch]:
     """Yield a task's rows of one topic, converted for Spark."""
     store: Store | DetachedTopic
-    parts = [part for part in task.parts if part.topic_id == slices[0].topic_id]
-    needs_store = bool(rows.commit_columns) or any(part.needs_store for part in parts)
+    scan_tasks = [scan_task for scan_task in task.parts if scan_task.topic_id == slices[0].topic_id]
+    needs_store = bool(rows.commit_columns) or any(scan_task.needs_store for scan_task in scan_tasks)
     definition = task.topics.get(slices[0].topic_id)
     if definition is not None and not needs_store:
         store = DetachedTopic(definition, lambda *a, **k: open_store(options.path).read_slices(*a, **k))
@@ -196,13 +196,15 @@ def _read_topic(
     converter = Converter(rows, topic, slices[0].topic)
     log = scans.SparkLog(store, topic, policy)
     columns = converter.user
-    reads_plain_log = task.times is None and not any(part.current or part.needs_store for part in parts)
+    reads_plain_log = task.times is None and not any(
+        scan_task.current or scan_task.needs_store for scan_task in scan_tasks
+    )
     probe = converter.probe() if reads_plain_log else None
     if probe is not None:
         batches = probe.read(slices, topic.reader.matching, log.read)
-    elif parts:
-        read = read_feed if parts[0].changes else read_parts
-        batches = read(log, parts, columns, converter.metadata, SEALED_BATCH_BYTES)
+    elif scan_tasks:
+        read = read_feed if scan_tasks[0].changes else read_parts
+        batches = read(log, scan_tasks, columns, converter.metadata, SEALED_BATCH_BYTES)
     elif task.times is not None:
         batches = _read_times(options, policy, log, slices, converter, task.times)
     else:
@@ -239,11 +241,11 @@ def _read_times(
 
 
 def _range_of(table: Divided) -> Slice:
-    """The offsets of a part before pruning. A lookup counts as one."""
-    part = table.part
-    if part.rows.keys is not None:
+    """Return the offset range of a scan before pruning. A lookup counts as one offset."""
+    scan_task = table.part
+    if scan_task.rows.keys is not None:
         return table.pieces[0]
-    return layouts.offset_range(part.topic_id, part.rows.partition, part.first, part.rows.end)
+    return layouts.offset_range(scan_task.topic_id, scan_task.rows.partition, scan_task.first, scan_task.rows.end)
 
 
 def _open_in_task(options: SourceOptions) -> Store:
@@ -256,7 +258,7 @@ def _open_in_task(options: SourceOptions) -> Store:
 class BatchReader(DataSourceReader):
     """One read of a range that is fixed when the query is planned, or with liveRead when each task starts."""
 
-    _read_share = 1.0  # see `planning.tasks`
+    _read_share = 1.0  # see `planning.plan_tasks`
     _pushed: Predicate | None = None  # the query's filters, with pushDownPredicate
     _declared: Rows | None = None  # all columns of the DataFrame, if `rows` has only those of one query
     _is_reused = True  # Spark may run its tasks again in a later query
@@ -306,7 +308,7 @@ class BatchReader(DataSourceReader):
     def _plan_tasks(self, share: LivePartition | None = None) -> list[InputPartition]:
         """Plan the tasks of the whole read, or only of the partitions that one liveRead task owns."""
         options = self.options
-        if share is not None:  # this task reads all the parts, so splitting would only repeat work
+        if share is not None:  # this task reads its whole share, so splitting would only repeat work
             options = replace(options, min_partitions=None, max_records_per_partition=None)
         slices, table_scans = self._plan(share)
         if share is None:
@@ -330,7 +332,7 @@ class BatchReader(DataSourceReader):
         return [*tasks]
 
     def _plan(self, share: LivePartition | None = None) -> tuple[list[list[Slice]], list[Divided]]:
-        """Return each partition's records if they are read as they are, and otherwise its part of a scan."""
+        """Return each partition's records if they are read as they are, and otherwise its table scan."""
         options = self.options
         policy = ranges.LossPolicy(self.options.fail_on_data_loss)
         views = self._views()

@@ -45,17 +45,17 @@ class ResumingStreamReader(BaseStreamReader):
 
     def _first_start(self) -> Json:
         try:
-            mark = self._find_mark()
+            token = self._find_mark()
         except JjqError as error:  # deferred, because a repeat of the first micro-batch does not need the start
             self._checkpoint.asked_for_start()
             self._initial_error = error
             return NO_OFFSETS.to_json()
-        if mark is None:
+        if token is None:
             return self._start_from_options()
-        if mark.start is None:
-            return mark.added_to(self._start_from_options())
+        if token.start is None:
+            return token.added_to(self._start_from_options())
         # The writer has committed this start, so the subscriber may move there before the first micro-batch has finished.
-        return mark.added_to(json.loads(mark.start))
+        return token.added_to(json.loads(token.start))
 
     def _start_from_options(self) -> Json:
         return with_selection(super().initialOffset(), self.options.selection)
@@ -81,7 +81,7 @@ class ResumingStreamReader(BaseStreamReader):
         return self._marked(start, end)
 
     def _marked(self, start: Json, end: Json) -> Json:
-        """Add the job's options to a micro-batch's end, and the mark if it begins at the query's start."""
+        """Add the job's options to a micro-batch's end, and the resume token if it begins at the query's start."""
         if end != start:
             end = self._with_job_options(end)
         if self._mark is None or start != self._given_start:
@@ -107,8 +107,8 @@ class ResumingStreamReader(BaseStreamReader):
         is_new_checkpoint = start == self._given_start
         if is_new_checkpoint and ResumeMark.of(end):
             start = _recorded_start(start, end)
-        mark = ResumeMark.of(end) or self._mark
-        log_start(self.options, Offsets.from_json(start), mark, is_new_checkpoint=is_new_checkpoint)
+        token = ResumeMark.of(end) or self._mark
+        log_start(self.options, Offsets.from_json(start), token, is_new_checkpoint=is_new_checkpoint)
 
     def _check_writer(self, start: Json) -> None:
         """Check once, after this run has finished a micro-batch, that a new checkpoint would find its offsets."""
@@ -127,11 +127,11 @@ class ResumingStreamReader(BaseStreamReader):
 
 def _recorded_start(given_start: Json, end: Json) -> Json:
     """Return the start that the first micro-batch was planned with. The writer may have moved on before a repeat."""
-    planned_mark = ResumeMark.of(end)
-    if planned_mark is not None and planned_mark.start is not None:
-        return planned_mark.added_to(json.loads(planned_mark.start))
-    current_mark = ResumeMark.of(given_start)
-    if current_mark is None or current_mark.start is None:
+    planned_token = ResumeMark.of(end)
+    if planned_token is not None and planned_token.start is not None:
+        return planned_token.added_to(json.loads(planned_token.start))
+    current_token = ResumeMark.of(given_start)
+    if current_token is None or current_token.start is None:
         return given_start
     initial_offsets = end.get(INITIAL)
     if isinstance(initial_offsets, dict):

@@ -221,7 +221,7 @@ class Rows:
     ) -> Rows:
         """Validate `schema`, which may come from the user, against the topics and options. Raises InvalidArgument.
 
-        If a pattern matches no topic yet, the schema defines the columns that future topics must have. A `pruned` schema
+        If a pattern matches no topic yet, the schema defines the columns that future topics must have. A pruned schema
         has the columns that a query uses of a catalog's table, so it may lack `_deleted`.
         """
         names = schema.fieldNames()

@@ -75,13 +75,13 @@ def before_bases(
                 check_feed_start(log.topic, position(options, boundary, view), view.offsets)
             except DataLoss as error:
                 log.lost(error)
-    table_starts: dict[int, int] = {}
+    table_offsets: dict[int, int] = {}
     if boundary != LATEST and any(bounds.start for bounds in view.offsets.values()):
         with contextlib.suppress(TopicDeleted):  # reported when its records are planned
-            table_starts = stream_starts(
+            table_offsets = stream_starts(
                 SparkLog.of(options, view, policy), position(options, boundary, view), view.offsets
             )
-    partitions = {p: replace(first, offset=table_starts.get(p, first.offset)) for p, first in start.partitions.items()}
+    partitions = {p: replace(first, offset=table_offsets.get(p, first.offset)) for p, first in start.partitions.items()}
     return replace(start, partitions=partitions)
 
 
@@ -114,13 +114,13 @@ class SparkLog(LogAccess):
 
     def slices(self, wanted: Sequence[tuple[TablePart, int, int]], /) -> list[list[Slice]]:
         offset_ranges = {
-            part.partition: (Position(start, part.lineage or 0), Position(end, part.lineage or 0))
-            for part, start, end in wanted
+            table_range.partition: (Position(start, table_range.lineage or 0), Position(end, table_range.lineage or 0))
+            for table_range, start, end in wanted
             if start < end
         }
         view = TopicView(self.topic.id, self.topic.name, {}, self.topic.reader)
         slices_by_partition = ranges.plan_all(view, offset_ranges, self._policy) if offset_ranges else {}
-        return [slices_by_partition.get(part.partition, []) for part, _, _ in wanted]
+        return [slices_by_partition.get(table_range.partition, []) for table_range, _, _ in wanted]
 
     def read(self, slices: Sequence[Slice], user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
         remaining_slices = list(slices)

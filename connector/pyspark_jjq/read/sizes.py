@@ -22,24 +22,24 @@ def measure(
     """Measure the backlog as (rows, bytes) per segment. Lost rows count as zero bytes."""
     runs_by_key: dict[limits.TopicPartition, list[tuple[int, int]]] = {}
     for name, view in views.items():
-        starts = {p: start_positions[name, p].offset for p in view.offsets if (name, p) in rows}
-        end_offsets = {p: start + rows[name, p] for p, start in starts.items()}
-        runs = _measure_runs(max_bytes, view, starts, end_offsets)
+        start_offsets = {p: start_positions[name, p].offset for p in view.offsets if (name, p) in rows}
+        end_offsets = {p: start + rows[name, p] for p, start in start_offsets.items()}
+        runs = _measure_runs(max_bytes, view, start_offsets, end_offsets)
         runs_by_key |= {(name, p): partition_runs for p, partition_runs in runs.items()}
     release_readers(views[name] for name, _ in rows)
     return {key: runs_by_key[key] for key in rows}
 
 
 def _measure_runs(
-    max_bytes: int, view: TopicView, starts: Mapping[int, int], end_offsets: Mapping[int, int]
+    max_bytes: int, view: TopicView, start_offsets: Mapping[int, int], end_offsets: Mapping[int, int]
 ) -> dict[int, list[tuple[int, int]]]:
     """Return each partition's runs: the (rows, bytes) of its consecutive slices, and of the gaps between them.
 
     It measures only as much as fits in one micro-batch, so that a long backlog is not planned on every trigger.
     """
-    runs: dict[int, list[tuple[int, int]]] = {p: [] for p in starts}
-    cursors = dict(starts)
-    free_bytes = dict.fromkeys(starts, max_bytes)
+    runs: dict[int, list[tuple[int, int]]] = {p: [] for p in start_offsets}
+    cursors = dict(start_offsets)
+    free_bytes = dict.fromkeys(start_offsets, max_bytes)
     step = FIRST_STEP_ROWS
     while True:
         windows = {

@@ -18,13 +18,17 @@ def warn_of_skipped_records(options: SourceOptions, start: Offsets) -> None:
     skipped_count = 0
     with contextlib.suppress(JjqError):  # the read reports it
         for name, view in snapshot(options.path, options.selection).items():
-            starts = start.topics[name].partitions if name in start.topics else {}
+            start_positions = start.topics[name].partitions if name in start.topics else {}
             skipped_count += sum(
-                max(0, starts[p].offset - bounds.start) for p, bounds in view.offsets.items() if p in starts
+                max(0, start_positions[p].offset - bounds.start)
+                for p, bounds in view.offsets.items()
+                if p in start_positions
             )
             if any(bounds.start for bounds in view.offsets.values()):
                 snapshots = open_store(options.path).topic_by_id(view.id).table_snapshots()
-                skipped_count += sum(base.rows for base in snapshots if base.is_base and base.partition in starts)
+                skipped_count += sum(
+                    file.rows for file in snapshots if file.is_base and file.partition in start_positions
+                )
     if skipped_count:
         log.warning(
             "this new stream of %s reads only new records, and skips %s; to read all records, set startingOffsets to "

@@ -69,7 +69,7 @@ class BaseStreamReader(DataSourceStreamReader):
         self._checkpoint = CheckpointTracker(asynchronous=options.async_progress)
         self._initial: Offsets | None = None
         self._initial_error: JjqError | None = None  # why there is no initial offset
-        self._seen: Offsets | None = None  # partition ends at the last poll
+        self._seen: Offsets | None = None  # at the last poll
         self._target: Offsets | None = None  # where an AvailableNow query ends
         self._idle = IdleWait(options.path)
         self._may_skip = options.starting is None
@@ -135,11 +135,11 @@ class BaseStreamReader(DataSourceStreamReader):
             return Offsets(by_topic)
         for name, positions in by_topic.items():
             backdated.check_stream_start(self.options, views[name], boundary, positions)
-        starts = {
+        start_positions = {
             name: scans.before_bases(self.options, views[name], positions, boundary, self.policy)
             for name, positions in by_topic.items()
         }
-        return self._corrections.with_versions(Offsets(starts))
+        return self._corrections.with_versions(Offsets(start_positions))
 
     def _next_end(self, start: dict[str, object], *, limited: bool) -> dict[str, object]:
         """Return the end of the next micro-batch, or `start` unchanged if there is nothing to read."""
@@ -163,7 +163,7 @@ class BaseStreamReader(DataSourceStreamReader):
     def _advance(self, start: Offsets, limited: bool, before: int | None = None, *, waits: bool = True) -> Offsets:
         """Poll the topics, and return the end of the micro-batch that begins at `start`.
 
-        With `before`, the micro-batch ends at that event time, which another source of the query has chosen.
+        With `before_time`, the micro-batch ends at that event time, which another source of the query has chosen.
         """
         if self.options.ending is not None and self._target is None:
             raise InvalidArgument(
@@ -191,7 +191,7 @@ class BaseStreamReader(DataSourceStreamReader):
         return self._admit(backlog_end, views, limited=False)
 
     def _move_replaced_target(self, views: Mapping[str, TopicView]) -> None:
-        """Move the end of an AvailableNow query to the successors of replaced topics that are no longer kept."""
+        """Move the end of an AvailableNow query to the successors of replaced topics that are no longer retained."""
         if self._target is None:
             return
         targets = self._target.topics
@@ -217,12 +217,12 @@ class BaseStreamReader(DataSourceStreamReader):
                     option="eventTimeOrder",
                 )
 
-    def _apply_renames(self, start: Offsets, current_ends: Offsets) -> Offsets:
+    def _apply_renames(self, start: Offsets, current_offsets: Offsets) -> Offsets:
         """Return `start` with each topic under its current name, matching topics by ID.
 
         If topic A was deleted and topic B was renamed to A, B's entry replaces A's. The old A is reported as deleted.
         """
-        renamed_start = start.renamed({topic.id: name for name, topic in current_ends.topics.items()})
+        renamed_start = start.renamed({topic.id: name for name, topic in current_offsets.topics.items()})
         remaining_ids = {topic.id for topic in renamed_start.topics.values()}
         for name, topic in start.topics.items():
             if topic.id not in remaining_ids and not topic.gone:
@@ -251,21 +251,21 @@ class BaseStreamReader(DataSourceStreamReader):
             if not self._is_due(view):
                 gone_topics |= self._report_replaced_topic(start, view)
                 continue
-            starts = self._start_positions(start, view)
-            new_positions = self._new_positions(start, view, starts)
+            start_positions = self._start_positions(start, view)
+            new_positions = self._new_positions(start, view, start_positions)
             if new_positions.partitions:
                 since[name] = new_positions
             for p, bounds in view.offsets.items():
-                position = self._resume_position(view, bounds, starts[p])
+                position = self._resume_position(view, bounds, start_positions[p])
                 end_offset = self._end_offset(view, bounds)
                 first_available = min(bounds.start, end_offset)
                 if position.offset < first_available:
                     # Advance past removed records even if none follow, so that planning reports the loss.
                     position = Position(first_available, bounds.lineage)
-                starts[p] = position
+                start_positions[p] = position
                 first_unread[name, p] = Position(position.offset, bounds.lineage)
                 backlog[name, p] = max(0, end_offset - position.offset)
-            end_positions[name] = starts
+            end_positions[name] = start_positions
         backlog = self._commits.backlog(views, first_unread, backlog)
         shares: Mapping[limits.TopicPartition, int] = backlog
         if limited:
@@ -273,7 +273,11 @@ class BaseStreamReader(DataSourceStreamReader):
             if waits and self._target is None and self._limits.should_wait(sum(backlog.values())):
                 return start
             if any(backlog.values()):
-                rows_read = sum(position.offset for starts in end_positions.values() for position in starts.values())
+                rows_read = sum(
+                    position.offset
+                    for topic_positions in end_positions.values()
+                    for position in topic_positions.values()
+                )
                 measure = functools.partial(sizes.measure, self.options.max_bytes_per_trigger or 0, views, first_unread)
                 divide = functools.partial(self._limits.admit, read_before=rows_read, runs=measure)
                 fits = self._limits.fits(backlog, measure)
@@ -291,9 +295,9 @@ class BaseStreamReader(DataSourceStreamReader):
             name: TopicPositions(views[name].id, partitions, version=passed_versions.get(name))
             for name, partitions in end_positions.items()
         }
-        versioned_ends = self._corrections.with_versions(Offsets(positions))
+        versioned_offsets = self._corrections.with_versions(Offsets(positions))
         # Keep absent topics, or they would be read from the start if they returned.
-        end = Offsets({**start.topics, **gone_topics, **versioned_ends.topics}, since)
+        end = Offsets({**start.topics, **gone_topics, **versioned_offsets.topics}, since)
         if time_column is not None:
             unread_names = {name for (name, _), rows in backlog.items() if rows}
             unread_views = [views[name] for name in unread_names]
@@ -312,8 +316,8 @@ class BaseStreamReader(DataSourceStreamReader):
     ) -> Planned:
         """Yield each topic that has a backlog, with the slices of its partitions."""
         for name, view in views.items():
-            starts = {p: first_unread[name, p].offset for p in view.offsets if backlog.get((name, p))}
-            offset_ranges = {p: (start, start + backlog[name, p]) for p, start in starts.items()}
+            start_offsets = {p: first_unread[name, p].offset for p in view.offsets if backlog.get((name, p))}
+            offset_ranges = {p: (start, start + backlog[name, p]) for p, start in start_offsets.items()}
             if offset_ranges:
                 yield open_store(self.options.path).topic_by_id(view.id), sizes.plan_remaining(view, offset_ranges)
 
@@ -408,12 +412,14 @@ class BaseStreamReader(DataSourceStreamReader):
                 saved_topic,
                 partitions={p: position for p, position in saved_topic.partitions.items() if p not in lost_partitions},
             )
-        default_starts = (
+        default_positions = (
             earliest_positions if self.options.selection.assigned else dict.fromkeys(earliest_positions, Position(0, 0))
         )
-        return {**default_starts, **saved_topic.partitions}
+        return {**default_positions, **saved_topic.partitions}
 
-    def _new_positions(self, start: Offsets, view: TopicView, starts: Mapping[int, Position]) -> TopicPositions:
+    def _new_positions(
+        self, start: Offsets, view: TopicView, start_positions: Mapping[int, Position]
+    ) -> TopicPositions:
         """Return the starting positions that the checkpoint lacks."""
         saved_topic = start.topics.get(view.name)
         saved_positions: Mapping[int, Position] = {}
@@ -423,7 +429,7 @@ class BaseStreamReader(DataSourceStreamReader):
             saved_positions = {}  # the stream has passed over the new rows of a correction
         if self.options.change_feed and start.since.get(view.name) == saved_topic:
             saved_positions = {}  # shows that nothing has been read, so that an earlier emptying is not a loss
-        return TopicPositions(view.id, {p: starts[p] for p in view.offsets if p not in saved_positions})
+        return TopicPositions(view.id, {p: start_positions[p] for p in view.offsets if p not in saved_positions})
 
     def _resume_position(self, view: TopicView, bounds: PartitionOffsets, position: Position) -> Position:
         """Return `position`, or the position to resume from if the partition was truncated."""

@@ -1,7 +1,7 @@
 """Divides micro-batches into tasks, so that a repeat has the same rows in each task.
 
 A large micro-batch is divided by its stored sizes when its end is chosen. Maintenance changes those, so the end also
-records the result: `"tasks":[[[["t",0,1200],["t",1,990]],…]]`. It has a layout for each `Reading`, which
+records the result: `"tasks":[[[["t",0,1200],["t",1,990]],…]]`. It has a layout for each `PlannedRead`, which
 lists the topic, partition and first offset of each task's runs. Without it, the offsets alone decide.
 """
 
@@ -24,7 +24,7 @@ _TASKS = "tasks"
 
 
 class Reading(NamedTuple):
-    """The records of a micro-batch, or of its part that `times` selects. `ranges` are its offsets before pruning."""
+    """The records of a micro-batch, or those of them that `time_range` selects."""
 
     ranges: Sequence[Slice]
     slices: Sequence[Sequence[Slice]]
@@ -62,52 +62,50 @@ class StreamTasks:
         ):
             return end_json
         try:
-            readings = self._plan_and_measure(start, end)
+            reads = self._plan_and_measure(start, end)
         except JjqError:  # `tasks` reports it, unless it was transient
             return end_json
         if not by_time and _is_small(_count_records(start, end) * (self._record_bytes or 0)):
             return end_json
         # A layout has a task even without rows, because a repeat may prune less.
-        task_layouts = [
-            layouts.of_sizes(self._options, reading.slices, reading.divided) or [[]] for reading in readings
-        ]
+        task_layouts = [layouts.of_sizes(self._options, read.slices, read.divided) or [[]] for read in reads]
         end_json[_TASKS] = [
             [[[names[topic], p, first] for topic, p, first in task] for task in layout] for layout in task_layouts
         ]
-        self._prepared = _CachedPlan(start, Offsets.from_json(end_json), readings)
+        self._prepared = _CachedPlan(start, Offsets.from_json(end_json), reads)
         return end_json
 
     def tasks(self, start: Offsets, end: Offsets, saved: Mapping[str, Any]) -> list[InputPartition]:
-        """Return the tasks of a micro-batch. `saved` is the checkpoint form of its end."""
+        """Return the tasks of a micro-batch. `end_json` is the checkpoint form of its end."""
         cached_plan = self._prepared
         self._prepared = None
         if cached_plan is not None and cached_plan.start == start and cached_plan.end == end:
-            readings = cached_plan.readings
+            reads = cached_plan.readings
         else:
-            readings = self._plan_and_measure(start, end)
+            reads = self._plan_and_measure(start, end)
         if _TASKS in saved:
-            task_layouts = _parse_layouts(saved[_TASKS], end, len(readings))
+            task_layouts = _parse_layouts(saved[_TASKS], end, len(reads))
         else:
-            task_layouts = [layouts.of_ranges(self._options, reading.ranges, reading.divided) for reading in readings]
+            task_layouts = [layouts.of_ranges(self._options, read.ranges, read.divided) for read in reads]
         return [
             task
-            for layout, reading in zip(task_layouts, readings, strict=True)
-            for task in filled_tasks(self._options, layout, reading.slices, reading.divided, times=reading.times)
+            for layout, read in zip(task_layouts, reads, strict=True)
+            for task in filled_tasks(self._options, layout, read.slices, read.divided, times=read.times)
         ]
 
     def _plan_and_measure(self, start: Offsets, end: Offsets) -> Sequence[Reading]:
         """Plan a micro-batch, and remember the average size of its records."""
-        readings = self._plan(start, end)
-        logs = [log for reading in readings for log in (*reading.slices, *(table.pieces for table in reading.divided))]
+        reads = self._plan(start, end)
+        logs = [log for read in reads for log in (*read.slices, *(table.pieces for table in read.divided))]
         slices = [log_slice for log in logs for log_slice in log]
         records = sum(log_slice.end - log_slice.start for log_slice in slices)
         if records:
             size = sum(log_slice.bytes for log_slice in slices)
             size += sum(planning.OBJECT_OPEN_BYTES for log_slice in slices if log_slice.cold_url)
             self._record_bytes = max(layouts.RECORD_BYTES, size / records)
-        elif self._record_bytes is None and any(reading.ranges for reading in readings):  # a filter left nothing
+        elif self._record_bytes is None and any(read.ranges for read in reads):  # a filter left nothing
             self._record_bytes = layouts.RECORD_BYTES
-        return readings
+        return reads
 
 
 def _is_small(size: float) -> bool:
@@ -119,9 +117,12 @@ def _count_records(start: Offsets, end: Offsets) -> int:
     """Count the records between two offsets."""
     count = 0
     for name, topic in end.topics.items():
-        starts = [offsets[name] for offsets in (start.topics, end.since) if name in offsets]
+        start_positions = [offsets[name] for offsets in (start.topics, end.since) if name in offsets]
         first_offsets = {
-            p: position.offset for entry in starts if entry.id == topic.id for p, position in entry.partitions.items()
+            p: position.offset
+            for entry in start_positions
+            if entry.id == topic.id
+            for p, position in entry.partitions.items()
         }
         count += sum(max(0, position.offset - first_offsets.get(p, 0)) for p, position in topic.partitions.items())
     return count

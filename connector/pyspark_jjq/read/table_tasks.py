@@ -1,4 +1,4 @@
-"""Groups the parts of scans into tasks. All records of a key are in one partition, so tasks need no shuffle."""
+"""Groups table scans into tasks. All records of a key are in one partition, so tasks need no shuffle."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def split_bytes(options: SourceOptions) -> int:
 
 
 def group(options: SourceOptions, table_scans: Sequence[Divided]) -> list[Sequence[Slice]]:
-    """Return the pieces of each task."""
+    """Group scans into tasks, and return the slices of each task."""
     tables = {_partition_key(table.pieces[0]): table for table in table_scans if table.pieces}
     unsplit_tables = {key: table for key, table in tables.items() if _stays_whole(options, table.part)}
     long_tails: dict[tuple[str, int], int] = {}
@@ -57,27 +57,27 @@ def _open_bytes_of_segment(chunk: Slice) -> int:
 
 
 def _tail_rows(table: Divided) -> int:
-    """The records after the snapshot, if the part scans one."""
-    part = table.part
-    scans_snapshot = part.current and part.log is None and part.rows.keys is None
-    return part.rows.end - table.log_start if scans_snapshot else 0
+    """Return the number of records after the snapshot, or 0 unless the scan reads one."""
+    scan_task = table.part
+    scans_snapshot = scan_task.current and scan_task.log is None and scan_task.rows.keys is None
+    return scan_task.rows.end - table.log_start if scans_snapshot else 0
 
 
-def _stays_whole(options: SourceOptions, part: Part) -> bool:
-    """Return whether one task should read all of a part.
+def _stays_whole(options: SourceOptions, scan_task: Part) -> bool:
+    """Return whether one Spark task should read all of a scan task.
 
     Without a snapshot, each task would read all later keys. A base can move past deletes only if it is not split.
 
     Each task of a change feed would read all earlier keys.
     """
-    if part.current:
-        return part.log is not None
-    is_feed_or_base = part.changes or part.base_end is not None
-    return is_feed_or_base and bool(part.log) and not sets_task_size(options)
+    if scan_task.current:
+        return scan_task.log is not None
+    is_feed_or_base = scan_task.changes or scan_task.base_end is not None
+    return is_feed_or_base and bool(scan_task.log) and not sets_task_size(options)
 
 
 def _split_by_rows(task: Sequence[Slice], tables: ByPartition, most: float) -> list[list[Slice]]:
-    """Split a task into tasks of at most `most` rows."""
+    """Split a task into tasks of at most `max_rows` rows."""
     groups = list[list[Slice]]()
     free_rows = 0.0
     for chunk in task:

@@ -89,13 +89,15 @@ class WholeCommits:
         return admitted_rows if any(admitted_rows.values()) else shares
 
     def _round_to_pushes(
-        self, topic: Topic, starts: Starts, rows: Rows, cut_rows: Rows, fits: Callable[[Rows], bool]
+        self, topic: Topic, start_positions: Starts, rows: Rows, cut_rows: Rows, fits: Callable[[Rows], bool]
     ) -> Rows:
         """Move each cut in `cut_rows` to the end of a push, unless that push exceeds the limit by itself."""
-        cuts = {key: starts[key].offset + cut_rows[key] for key, count in rows.items() if 0 < cut_rows[key] < count}
+        cuts = {
+            key: start_positions[key].offset + cut_rows[key] for key, count in rows.items() if 0 < cut_rows[key] < count
+        }
         bounds = {}
         for (name, p), cut in cuts.items():
-            start = starts[name, p].offset
+            start = start_positions[name, p].offset
             bounds[p] = (start, cut, start + rows[name, p])
         rounded_rows = dict(cut_rows)
         oversized_keys: list[TopicPartition] = []
@@ -104,8 +106,8 @@ class WholeCommits:
             for key in cuts:
                 _, p = key
                 push_start, push_end = pushes[p]
-                rows_before_push = push_start - starts[key].offset
-                rows_with_push = push_end - starts[key].offset
+                rows_before_push = push_start - start_positions[key].offset
+                rows_with_push = push_end - start_positions[key].offset
                 if rows_before_push:
                     rounded_rows[key] = rows_before_push
                 elif fits({key: rows_with_push}):
@@ -126,12 +128,12 @@ def _topics_with_rows(backlog: Rows) -> list[str]:
 
 
 def _rows_per_commit(
-    topic: Topic, name: str, starts: Mapping[int, int], backlog: Rows
+    topic: Topic, name: str, start_offsets: Mapping[int, int], backlog: Rows
 ) -> Iterator[tuple[dict[TopicPartition, int], bool]]:
     """Yield the rows of the backlog up to each of its commits, and whether that one consists of separate pushes."""
-    all_rows = {(name, p): backlog[name, p] for p in starts}
-    for version in versions_after(topic, starts):
-        rows = {(name, p): min(max(0, version.end(p) - start), all_rows[name, p]) for p, start in starts.items()}
+    all_rows = {(name, p): backlog[name, p] for p in start_offsets}
+    for version in versions_after(topic, start_offsets):
+        rows = {(name, p): min(max(0, version.end(p) - start), all_rows[name, p]) for p, start in start_offsets.items()}
         if any(rows.values()):
             yield rows, version.is_push
         if rows == all_rows:
@@ -142,7 +144,7 @@ def _rows_per_commit(
 def _find_pushes(topic: Topic, bounds: Mapping[int, tuple[int, int, int]], most: int) -> dict[int, tuple[int, int]]:
     """Return the range of the push at each cut, given `(start, cut, end)`. The records of a push share a timestamp.
 
-    A push that reaches more than `most` records from its cut counts as reaching the start or the end.
+    A push that reaches more than `max_distance` records from its cut counts as reaching the start or the end.
     """
     push_ranges = dict[int, tuple[int, int]]()
     open_bounds = dict(bounds)

@@ -1,4 +1,4 @@
-"""The source of a real-time task, which follows its share of one topic's partitions.
+"""The source of a real-time task, which tails its share of one topic's partitions.
 
 It reads in sweeps. A sweep plans the new records of all its partitions together, and returns them one partition after
 another. Spark may end a batch after any row, and that row then determines the position in every partition.
@@ -39,10 +39,10 @@ _POLL_S = 0.02  # for the others
 
 
 class RealTimeSource(BaseStreamReader):
-    """Created on the driver, and pickled for the children. Spark gets the columns in `sent`."""
+    """Created on the driver, and pickled for the children. Spark gets the columns in `sent_rows`."""
 
     def __init__(self, options: SourceOptions, rows: Rows, topic: Topic, sent: Rows) -> None:
-        """`sent` is a part of `rows`, and must include the partition and the offset."""
+        """`sent_rows` has some of the columns of `rows`, and must include the partition and the offset."""
         super().__init__(options, rows, [topic])
         self._sent_rows = sent
         self._name = topic.name
@@ -51,7 +51,7 @@ class RealTimeSource(BaseStreamReader):
         self._new_columns = NewColumns(options, rows, [topic])
 
     def begin(self, index: int, count: int, start: dict[str, Any], latest: dict[str, Any]) -> None:
-        """Start task `index` of `count`. `latest` is where a micro-batch would end, and has the topic to follow."""
+        """Start task `index` of `count`. `latest` is where a micro-batch would end, and has the topic to tail."""
         if self._driver_path is not None:
             self._driver_path.check_visible(self.options.path)
         start_offsets = Offsets.from_json(start)

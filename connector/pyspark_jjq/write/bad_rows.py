@@ -43,7 +43,7 @@ def stage_rows(
 
 
 def _without_bad_rows(
-    target: Destination, staging: Staging, batch: pa.RecordBatch, origin: DeadLetterSource
+    target: Destination, staging: Staging, batch: pa.RecordBatch, dead_letter_source: DeadLetterSource
 ) -> pa.RecordBatch:
     """Stage the bad rows as dead letters, and return the others. A refused write could end a stage, so this comes first."""
     reasons = {}
@@ -51,7 +51,7 @@ def _without_bad_rows(
         reasons[bad_row.position] = _refusal_reason(bad_row.error, batch.slice(bad_row.position, 1))
     if not reasons:
         return batch
-    stage_dead_letters(target, staging, batch.take(list(reasons)), list(reasons.values()), origin)
+    stage_dead_letters(target, staging, batch.take(list(reasons)), list(reasons.values()), dead_letter_source)
     return batch.filter([position not in reasons for position in range(len(batch))])
 
 

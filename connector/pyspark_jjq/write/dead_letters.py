@@ -1,4 +1,4 @@
-"""The sink option deadLetter: its topic, and the letters for rows that their own topic cannot store."""
+"""The sink option deadLetter: its topic, and the dead letters for rows that their own topic cannot store."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from pyspark_jjq.write.destination import Destination, Staging
 
 _HEADER_PREFIX = "jjq-dead-"
 _EPOCH = datetime.fromtimestamp(0, UTC)
-_TRUNCATED_BYTES = 64 << 10  # of a letter that is too large
+_TRUNCATED_BYTES = 64 << 10  # of a dead letter that is too large
 _LETTER_OVERHEAD_BYTES = 64  # a generous allowance for offsets, of which each header has more
 _HEADER_OVERHEAD_BYTES = 16
 
@@ -39,7 +39,7 @@ Headers = list[tuple[str, bytes | None]]
 
 
 class DeadLetterSource(NamedTuple):
-    """The writer and the batch or micro-batch that a letter names. A plain batch write has neither."""
+    """The writer and the batch or micro-batch that a dead letter names. A plain batch write has neither."""
 
     writer: str | None = None
     batch: int | None = None
@@ -76,7 +76,7 @@ def check_appends(options: SinkOptions, *, only_appends: bool) -> None:
 
 
 def find_dead_letter_topic(store: Store, name: str) -> Topic | None:
-    """Return the topic if it exists. Raises SchemaMismatch if it cannot hold letters."""
+    """Return the topic if it exists. Raises SchemaMismatch if it cannot store dead letters."""
     topic = find_topic(store, name)
     if topic is not None and (topic.schema is not None or topic.config.ephemeral):
         problem = "is ephemeral" if topic.schema is None else "has a schema"
@@ -103,7 +103,7 @@ def _dead_letter_topic(store: Store, name: str) -> Topic:
 def stage_dead_letters(
     target: Destination, staging: Staging, rows: pa.RecordBatch, reasons: Sequence[str], origin: DeadLetterSource
 ) -> None:
-    """Stage a letter for each row, so that they are committed with the other rows."""
+    """Stage a dead letter for each row, so that they are committed with the other rows."""
     name = target.options.dead_letter
     assert name is not None
     if name not in staging.topics:
@@ -137,7 +137,7 @@ def topic_of_row(target: Destination, row: pa.RecordBatch) -> str | None:
 
 
 def _position_headers(staging: Staging, name: str | None) -> Headers:
-    """Record where a keyed target ends, so that a retry can find the rows that are newer than the letter."""
+    """Record where a keyed target ends, so that a retry can find the rows that are newer than the dead letter."""
     topic = staging.topics.get(name or "")
     if topic is None or not topic.key:
         return []
@@ -146,7 +146,7 @@ def _position_headers(staging: Staging, name: str | None) -> Headers:
 
 
 class _DeadLetterWriter:
-    """Stages letters. One that is too large keeps the beginning of its value, and all of it as a large object."""
+    """Stages dead letters. One that is too large keeps the start of its value, and all of it as a large object."""
 
     def __init__(self, target: Destination, staging: Staging, topic: Topic) -> None:
         self._target = target
@@ -155,12 +155,12 @@ class _DeadLetterWriter:
         self._max_bytes = min(topic.config.max_record_bytes, staging.store.backend.max_value_bytes())
 
     def write(self, rows: pa.RecordBatch, added_headers: Sequence[Headers]) -> None:
-        letters = [
+        dead_letters = [
             self._build_dead_letter(rows.slice(index, 1), headers) for index, headers in enumerate(added_headers)
         ]
-        groups = [letters]
-        if any(letter.size > self._max_bytes for letter in letters):  # it was checked alone, and may barely fit
-            groups = [[letter] for letter in letters]
+        groups = [dead_letters]
+        if any(record.size > self._max_bytes for record in dead_letters):  # it was checked alone, and may barely fit
+            groups = [[record] for record in dead_letters]
         for group in groups:
             self._staging.stage.write(self._topic, _to_table(group), partition=0)
 
@@ -172,56 +172,60 @@ class _DeadLetterWriter:
         is_record = _is_record(self._target, values)
         if is_record:
             row_headers: Headers = [(header["key"], header["value"]) for header in values.get("headers") or ()]
-            letter = _DeadLetter(
+            dead_letter = _DeadLetter(
                 _to_bytes(values["value"]), _to_bytes(values.get("key")), row_headers + added_headers, time
             )
         else:
-            letter = _DeadLetter(json_text(jsonable(values)).encode(), None, added_headers, time)
-        if self._fits(letter):
-            return letter
+            dead_letter = _DeadLetter(json_text(jsonable(values)).encode(), None, added_headers, time)
+        if self._fits(dead_letter):
+            return dead_letter
 
-        short_letter = self._truncate(letter)
-        has_own_object = OBJECT_HEADER in dict(letter.headers)
-        if not is_record or has_own_object or short_letter.size > self._max_bytes:
+        truncated_record = self._truncate(dead_letter)
+        has_own_object = OBJECT_HEADER in dict(dead_letter.headers)
+        if not is_record or has_own_object or truncated_record.size > self._max_bytes:
             # The small columns identify the row, so they must come before the cut.
             smallest_first = {name: values[name] for name in sorted(values, key=lambda name: row[name].nbytes)}
-            letter = _DeadLetter(json_text(jsonable(smallest_first)).encode(), None, added_headers, time)
-            short_letter = self._truncate(letter)
-        self._staging.store.backend.stage_object(self._topic.id, letter.value or b"")
-        return short_letter
+            dead_letter = _DeadLetter(json_text(jsonable(smallest_first)).encode(), None, added_headers, time)
+            truncated_record = self._truncate(dead_letter)
+        self._staging.store.backend.stage_object(self._topic.id, dead_letter.value or b"")
+        return truncated_record
 
-    def _fits(self, letter: _DeadLetter) -> bool:
-        if letter.size <= self._max_bytes:
+    def _fits(self, dead_letter: _DeadLetter) -> bool:
+        if dead_letter.size <= self._max_bytes:
             return True
         stage = CheckingStage(self._staging.store, topics=self._staging.topics)
         try:
-            stage.write(self._topic, _to_table([letter]), partition=0)
+            stage.write(self._topic, _to_table([dead_letter]), partition=0)
         except RecordTooLarge:
             return False
         return True
 
-    def _truncate(self, letter: _DeadLetter) -> _DeadLetter:
-        value = letter.value or b""
+    def _truncate(self, dead_letter: _DeadLetter) -> _DeadLetter:
+        value = dead_letter.value or b""
         reference = f"sha256:{hashlib.sha256(value).hexdigest()}"
-        headers = [*letter.headers, (TRUNCATED_HEADER, str(len(value)).encode()), (OBJECT_HEADER, reference.encode())]
-        empty_letter = letter._replace(value=None, headers=headers)
-        free_bytes = max(0, min(_TRUNCATED_BYTES, self._max_bytes - empty_letter.size))
-        return empty_letter._replace(value=value[:free_bytes])
+        headers = [
+            *dead_letter.headers,
+            (TRUNCATED_HEADER, str(len(value)).encode()),
+            (OBJECT_HEADER, reference.encode()),
+        ]
+        empty_record = dead_letter._replace(value=None, headers=headers)
+        free_bytes = max(0, min(_TRUNCATED_BYTES, self._max_bytes - empty_record.size))
+        return empty_record._replace(value=value[:free_bytes])
 
 
-def _to_table(letters: Sequence[_DeadLetter]) -> pa.Table:
+def _to_table(dead_letters: Sequence[_DeadLetter]) -> pa.Table:
     columns = {
-        "value": pa.array([letter.value for letter in letters], pa.binary()),
-        "key": pa.array([letter.key for letter in letters], pa.binary()),
-        "headers": headers_array([letter.headers for letter in letters]),
+        "value": pa.array([record.value for record in dead_letters], pa.binary()),
+        "key": pa.array([record.key for record in dead_letters], pa.binary()),
+        "headers": headers_array([record.headers for record in dead_letters]),
     }
-    if letters[0].time is not None:
-        columns["timestamp"] = pa.array([letter.time for letter in letters], pa.timestamp("us", "UTC"))
+    if dead_letters[0].time is not None:
+        columns["timestamp"] = pa.array([record.time for record in dead_letters], pa.timestamp("us", "UTC"))
     return pa.table(columns)
 
 
 def _is_record(target: Destination, values: dict[str, Any]) -> bool:
-    """Return whether a row is a value, a key and headers that a letter can keep as they are."""
+    """Return whether a row is a value, a key and headers that a dead letter can keep as they are."""
     if target.wanted is not None or values.get(target.options.delete_column or ""):
         return False
     return all(header is not None and isinstance(header["key"], str) for header in values.get("headers") or ())

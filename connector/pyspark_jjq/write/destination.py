@@ -307,12 +307,12 @@ class Destination(abc.ABC):
     new: bool = False  # the topic (or the store, if rows name their topics) does not exist yet
     key: tuple[str, ...] = ()  # the topic's declared key
     plan: WritePlan = field(default_factory=Append)
-    replaces_schema: bool = False  # `wanted` need not hold the topic's rows
+    replaces_schema: bool = False  # `target_schema` need not fit the topic's rows
     has_change_columns: bool = False  # batches go on with CHANGE_COLUMNS after those of `schema`
     needs_static_session: bool = False  # it replaces all partition values, and only its tasks see the session's mode
     new_partitioning: str = ""  # the value that the write gives the property PARTITIONED_BY
     topic_id: str = ""  # if the topic existed
-    origin: str = ""  # see `TopicRow.origin`
+    origin: str = ""  # stays the same when the topic is replaced
     driver_path: DriverPath | None = None
     ignores_timestamps: bool = False  # the frame has record times, but the topic assigns its own
     ignored_settings: str = ""  # the options for a new topic that differ from the existing one
@@ -461,9 +461,9 @@ class SchemaRows(Destination):
         if self.has_change_columns:
             headers, is_insert = _change_columns(batch)
         key_columns = [key] if key else []
-        admission = self.plan.admit(rows, self.key or key_columns, is_insert)
-        if any(admission):  # the plan has noted something for the commit
-            staging.admitted.append(admission)
+        summary = self.plan.admit(rows, self.key or key_columns, is_insert)
+        if any(summary):  # the plan has recorded something for the commit
+            staging.admitted.append(summary)
         staging.stage.write(topic, rows, key=key, headers=headers, timestamps=times, merge_schema=merge, **route)
 
 
@@ -546,19 +546,19 @@ class KafkaRows(Destination):
 def _change_columns(batch: pa.RecordBatch) -> tuple[pa.Array | None, pa.Array]:
     """Decode CHANGE_COLUMNS. A row has no headers if its flag is true or null; ChangeWriter.java gives the reason."""
     headers, is_insert = map(batch.column, CHANGE_COLUMNS)
-    kept_headers = None
+    update_headers = None
     if is_insert.false_count:
-        kept_headers = pc.if_else(is_insert, pa.scalar(None, headers.type), headers)
-    return kept_headers, is_insert.fill_null(False)
+        update_headers = pc.if_else(is_insert, pa.scalar(None, headers.type), headers)
+    return update_headers, is_insert.fill_null(False)
 
 
 def _mark_deletes(batch: pa.RecordBatch, column: str) -> pa.RecordBatch:
     """Set `_deleted` where the column is true. Rows that were deletes remain so."""
-    is_marked = batch.column(column).fill_null(False)
+    is_flagged = batch.column(column).fill_null(False)
     [flag_name] = match_names([DELETED], batch.schema.names)
     if flag_name not in batch.schema.names:
-        return batch.append_column(DELETED, is_marked)
-    is_delete = pc.or_(is_marked, batch.column(flag_name).cast(pa.bool_()).fill_null(False))
+        return batch.append_column(DELETED, is_flagged)
+    is_delete = pc.or_(is_flagged, batch.column(flag_name).cast(pa.bool_()).fill_null(False))
     return batch.set_column(batch.schema.get_field_index(flag_name), flag_name, is_delete)
 
 

@@ -24,7 +24,7 @@ _KAFKA_METADATA = ("headers", "key", "timestamp", "partition", "offset")
 
 @dataclass(frozen=True, kw_only=True)
 class EditedRows(Destination):
-    """Stages updates and deletes as edits of stored records, and passes new rows on to `inserts`."""
+    """Stages updates and deletes as edits of stored records, and passes new rows on to `insert_target`."""
 
     inserts: Destination
     plan: EditRecords

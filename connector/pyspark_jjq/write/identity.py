@@ -84,7 +84,7 @@ class ConnectCaller:
 
 
 def _find_blocked_query(queries: list[StreamingQuery]) -> StreamingQuery:
-    """The only query that stays in its current trigger. The query that was started last never has to wait."""
+    """Return the only query that stays in its current trigger. The query that was started last never has to wait."""
     deadline = time.monotonic() + WAIT_S
     candidates = [(query, _last_trigger(query)) for query in queries]
     while True:

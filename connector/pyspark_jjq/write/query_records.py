@@ -60,7 +60,7 @@ def describe(
     """Return a micro-batch's record, without its output. Raises InvalidArgument if resumeWriter would not be exact."""
     info = replace(names, source_offsets=tuple(position_in(line) for line in logged_batch.offsets))
     record = QueryRecord(info, is_sink, logged_batch.location, logged_batch.has_state)
-    resume_marks = [mark for mark in map(mark_in, logged_batch.offsets) if mark is not None]
+    resume_tokens = [token for token in map(mark_in, logged_batch.offsets) if token is not None]
     jobs = [job for job in map(job_options_in, logged_batch.offsets) if job is not None]
     subscribers = tuple(name for job in jobs if has_store_id(options.path, job.store) for name in job.subscribers)
     record = replace(record, subscribers=subscribers)
@@ -70,7 +70,7 @@ def describe(
             _warn_cannot_resume(f"works only if all sources are jjq topics. {_MANUAL_RESUME_ADVICE}")
         return record
     obstacle = _find_resume_obstacle(resuming_jobs, record, options, batch)
-    found_commit = [mark.start is not None for mark in resume_marks]
+    found_commit = [token.start is not None for token in resume_tokens]
     if obstacle is None and batch == 0 and any(found_commit) and not all(found_commit):
         obstacle = "found that another query has just begun to commit as this writer; stop that query"
     record = replace(record, has_resume_writer=obstacle is None)
@@ -86,7 +86,7 @@ def describe(
         raise InvalidArgument(
             f"resumeWriter {obstacle}. Nothing was written; start again with a new checkpoint", option="resumeWriter"
         )
-    return replace(record, resumed_at=tuple(mark.start for mark in resume_marks if mark.start is not None))
+    return replace(record, resumed_at=tuple(token.start for token in resume_tokens if token.start is not None))
 
 
 def _reads_other_format(record: QueryRecord) -> bool:

@@ -77,10 +77,10 @@ def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: 
     batch = micro_batch if streaming else target.options.batch_id
     writer = writer_of(target.options, query_id)
     owner = named_owner
-    origin = _letter_origin(named_owner)
+    dead_letter_source = _letter_origin(named_owner)
     if streaming and query_id is not None and batch is not None:
         owner = _stream_owner(query_id, batch)
-        origin = DeadLetterSource(writer, batch)
+        dead_letter_source = DeadLetterSource(writer, batch)
 
     def store() -> Store:
         if streaming:
@@ -95,7 +95,7 @@ def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: 
         return rows
 
     target.check_visible()  # even without files, or a misconfigured query would run until its first large batch
-    output = write_task(target, map(inspect_rows, batches), context.partitionId(), owner, store, origin)
+    output = write_task(target, map(inspect_rows, batches), context.partitionId(), owner, store, dead_letter_source)
     freeze_gc()  # a small task has not opened the store
     run_id = None
     names = QueryInfo()
@@ -197,16 +197,16 @@ def commit_messages(
     if any(message.has_null_rows for message in task_outputs):
         warn_of_null_rows(target.options.path, target.options.topic)
     owner = None if batch is None else batch.owner
-    origin = _letter_origin(owner)
+    dead_letter_source = _letter_origin(owner)
     if batch is not None and record is not None and record.is_sink:
         owner = _stream_owner(str(batch.query_id), batch.batch_id)
     output = Output()
     files = output.files
-    is_later_micro_batch = record is not None and bool(origin.batch)
+    is_later_micro_batch = record is not None and bool(dead_letter_source.batch)
     try:
         if target.options.dead_letter is not None and not is_later_micro_batch:
             find_dead_letter_topic(store, target.options.dead_letter)  # refuses an unfit one before it is needed
-        stage_messages(target, store, task_outputs, owner, origin, output)
+        stage_messages(target, store, task_outputs, owner, dead_letter_source, output)
         if batch is not None and record is not None:
             record = with_output(record, target.options, output.topics, files)
             run = RunId.parse(batch.run_id)._replace(query=record)

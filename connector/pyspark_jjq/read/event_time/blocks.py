@@ -34,7 +34,7 @@ _READ_TOGETHER = 256  # blocks in one request
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Block:
-    """Consecutive records whose times are null, or from `low` to `high`. The defaults mean that nothing is known."""
+    """Consecutive records whose times are null, or from `min_time` to `max_time`. By default, nothing is known."""
 
     piece: Slice
     low: int = NULL_TIME
@@ -78,7 +78,7 @@ class TopicTimes:
         return self._cover_slices(partitions, batches=True)
 
     def files(self, partitions: Sequence[Sequence[Slice]]) -> list[Block]:
-        """Like `blocks`, but with one block for each file that has only known times. The catalog has most of those."""
+        """Like `batch_blocks`, but with one block for each file with only known times. The catalog has most of them."""
         file_blocks = self._cover_slices(partitions, batches=False)
         batch_blocks = self.batches([block for block in file_blocks if block.is_unknown or block.nulls])
         return [child for block in file_blocks for child in batch_blocks.get(block, [block])]

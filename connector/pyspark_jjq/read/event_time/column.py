@@ -101,7 +101,7 @@ def time_of(bound: date) -> int:
 
 @dataclass(frozen=True, slots=True)
 class TimeRange:
-    """The times of one micro-batch. Both limits are inclusive. `redacted` is copied from the `Backlog`."""
+    """The times of one micro-batch. Both limits are inclusive. `redaction_times` is copied from the `Backlog`."""
 
     column: str
     first: int

@@ -28,7 +28,7 @@ _HOUR_US = 3600 * 10**6  # what counts as far older; a source does not know the 
 _MAX_FILES = 256  # about how many files have their statistics fetched
 _BYTES = 16 << 20  # the bytes that are read to get finer blocks
 _MAX_SUBBLOCKS = 64  # the most finer blocks that one sample is split into
-_MAX_SAMPLES = 32  # the most places to read in a backlog that exceeds those bytes
+_MAX_SAMPLES = 32  # the most blocks to read in a backlog that exceeds those bytes
 _PAUSE_S = 60  # between two surveys, for a stream that is always a little behind
 
 

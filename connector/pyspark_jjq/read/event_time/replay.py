@@ -26,7 +26,7 @@ _FULL_SHARE = 1 + 1e-9  # the limit, with room for rounding
 _MAX_UNCERTAIN_SHARE = 0.5  # how much of a range may be in blocks that it cuts without a sample
 _SAMPLES_PER_RANGE = 256
 _MAX_SAMPLES = 1 << 20
-_MAX_SUBBLOCKS = 16  # a sampled block is split into at most this many, none smaller than the same part of a range
+_MAX_SUBBLOCKS = 16  # a sampled block is split into at most this many, none smaller than the same share of a range
 
 
 class _Estimate(NamedTuple):
@@ -65,7 +65,7 @@ class Replay:
         return replace(own_backlog, time=backlog.time) == backlog and own_backlog.time <= backlog.time
 
     def advance(self, backlog: Backlog, before: int | None = None) -> Offsets:
-        """Return the offsets after the range that starts at the backlog's time. `before` sets its end."""
+        """Return the offsets after the range that starts at the backlog's time. `before_time` sets its end."""
         self._backlog = backlog
         self._blocks = [block for block in self._blocks if block.high >= backlog.time]
         time = self._range_end(backlog.time) if before is None else before
@@ -74,18 +74,18 @@ class Replay:
         unread_ranges = self.spans(time, LAST_TIME)
         if not unread_ranges:
             return Offsets(backlog.until)
-        starts = {}
+        start_positions = {}
         for name, topic in backlog.until.items():
             partitions = dict(topic.partitions)
             for p, end in topic.partitions.items():
                 if (topic.id, p) in unread_ranges:
                     first_unread, _ = unread_ranges[topic.id, p][0]
                     partitions[p] = replace(end, offset=first_unread)
-            starts[name] = replace(topic, partitions=partitions)
-        return Offsets(starts, backlog=replace(backlog, time=time))
+            start_positions[name] = replace(topic, partitions=partitions)
+        return Offsets(start_positions, backlog=replace(backlog, time=time))
 
     def spans(self, first_time: int, last_time: int) -> Spans:
-        """The offsets at which a record may have a time from `first_time` to `last_time`."""
+        """Return the offsets at which a record may have a time from `first_time` to `last_time`."""
         ranges_by_partition: Spans = {}
         for records in (block.piece for block in self._blocks if block.overlaps(first_time, last_time)):
             offset_ranges = ranges_by_partition.setdefault((records.topic_id, records.partition), [])

@@ -42,7 +42,7 @@ class Task(Generic[Result]):
 
 
 def overlapped(call: Callable[[Item], Result], items: Iterable[Item], width: int = 8) -> Iterator[Result]:
-    """Like `map`, with up to `width` calls in progress."""
+    """Like `map`, with up to `max_concurrent` calls in progress."""
     running_tasks: deque[Task[Result]] = deque()
     for item in items:
         running_tasks.append(Task(partial(call, item)))

@@ -25,11 +25,13 @@ thread = _ThreadState()
 
 
 def before_blocking() -> None:
+    """Raises WouldBlock if this thread is inside `without_blocking`."""
     if not thread.may_block:
         raise WouldBlock
 
 
 def without_blocking(call: Callable[Arguments, Result], *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
+    """Makes a call that raises WouldBlock where it would otherwise wait."""
     could_block = thread.may_block
     thread.may_block = False
     try:

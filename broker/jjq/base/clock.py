@@ -124,7 +124,7 @@ def from_us(us: int) -> datetime:
 
 
 def iso(us: int) -> str:
-    """`2026-01-31T12:00:00.000000Z`, which sorts as text and parses back to the same microsecond."""
+    """Format a time as `2026-01-31T12:00:00.000000Z`, which sorts as text and parses back to the same microsecond."""
     return from_us(us).isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 

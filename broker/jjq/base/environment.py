@@ -23,5 +23,5 @@ class ProcessSettings:
 
 
 def process_settings(variables: Mapping[str, str] = os.environ) -> ProcessSettings:
-    """Raises InvalidArgument."""
+    """Returns the settings that the environment variables give. Raises InvalidArgument."""
     return ProcessSettings(size(variables.get(DISK_CACHE_BYTES) or "2GiB", DISK_CACHE_BYTES))

@@ -13,7 +13,10 @@ Value = TypeVar("Value")
 
 
 def cached_property(compute: Callable[[Any], Value]) -> functools.cached_property[Value]:
-    """Python 3.11 computes the value under one lock for all instances, which another thread may hold during a fork."""
+    """Like `functools.cached_property`, but gives a forked child a new lock.
+
+    Python 3.11 computes the value under one lock for all instances, which another thread may hold during a fork.
+    """
     descriptor = functools.cached_property(compute)
     if hasattr(descriptor, "lock"):
         register_at_fork(after_in_child=lambda: setattr(descriptor, "lock", threading.RLock()))

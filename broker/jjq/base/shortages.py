@@ -16,7 +16,7 @@ _SHORTAGE_MESSAGES = re.compile(
 
 
 def raise_if_shortage(error: Exception) -> None:
-    """Call this before treating an error as damage."""
+    """Raises the error if a lack of resources caused it. Call this before treating an error as damage."""
     details = error.details if isinstance(error, JjqError) else {}
     numbers = details.get("errno"), getattr(error, "errno", None), getattr(error.__cause__, "errno", None)
     if (

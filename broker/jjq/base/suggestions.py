@@ -117,7 +117,7 @@ def keywords(public_name: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
 
 
 def suggest_keywords(*methods: str) -> Callable[[type[T]], type[T]]:
-    """Apply `keywords` to the named methods of a class. It adds overhead, so avoid it on per-record methods."""
+    """Apply `with_keyword_suggestions` to the named methods. It adds overhead, so avoid it on per-record ones."""
 
     def decorate(kind: type[T]) -> type[T]:
         for name in methods:

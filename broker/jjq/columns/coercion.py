@@ -61,7 +61,10 @@ def as_mapping(value: Any) -> Mapping[Any, Any] | None:
 
 
 def _read_attributes(instance: Any, kind: Any, names: Iterable[str]) -> dict[str, Any]:
-    """A reader cannot tell a pushed None from the null of an added column, so the writer warns of it."""
+    """Return an object's fields by name, and warn of a None that readers will replace with the field's default.
+
+    A reader cannot tell a pushed None from the null of an added column, so the writer warns of it.
+    """
     _warn_of_excluded_fields(kind)
     row = {}
     for name in names:
@@ -91,7 +94,10 @@ def _field_names(kind: type) -> Sequence[str] | None:
 
 
 def _is_misread(kind: type) -> bool:
-    """pyarrow reads a pandas Series in the order of its labels, and ignores the mask of a NumPy array."""
+    """Return whether pyarrow would read the wrong items from a value of this class.
+
+    pyarrow reads a pandas Series in the order of its labels, and ignores the mask of a NumPy array.
+    """
     return hasattr(kind, "mask") and hasattr(kind, "tolist")
 
 
@@ -321,7 +327,7 @@ def _check_lists(values: Sequence[Any], kind: pa.DataType) -> None:
 
 
 def _refuse_text(values: Sequence[Any]) -> None:
-    """pyarrow would take empty text for an empty map or struct."""
+    """Raise TypeError for text or bytes, because pyarrow would take empty text for an empty map or struct."""
     if any(issubclass(value_class, (str, bytes)) for value_class in set(map(type, values))):
         raise TypeError("expected a mapping, not text")
 

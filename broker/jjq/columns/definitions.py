@@ -134,7 +134,7 @@ def _simple_type(hint: Any) -> pa.DataType | None:
         return _PYDANTIC_TYPES.get(hint.__name__)
     if issubclass(hint, enum.Enum):
         return _type_of_values([member.value for member in hint])
-    return next((kind for base, kind in _PYTHON_TYPES.items() if issubclass(hint, base)), None)
+    return next((kind for base_class, kind in _PYTHON_TYPES.items() if issubclass(hint, base_class)), None)
 
 
 def _type_of_values(values: Sequence[Any]) -> pa.DataType | None:

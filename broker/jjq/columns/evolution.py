@@ -139,7 +139,7 @@ def holds(wide: pa.DataType, narrow: pa.DataType) -> bool:
 
 
 def holds_fields(wide: Iterable[pa.Field], narrow: Iterable[pa.Field]) -> bool:
-    """`holds` for schemas and structs."""
+    """`can_represent` for schemas and structs."""
     types = {field.name: field.type for field in wide}
     return all(field.name in types and holds(types.pop(field.name), field.type) for field in narrow)
 

@@ -34,7 +34,7 @@ def check_headers(headers: object) -> list[tuple[str, bytes | None]] | None:
 
 
 def headers_size(headers: Sequence[tuple[str, bytes | None]]) -> int:
-    """Bytes of names and values."""
+    """Return the total bytes of the headers' names and values."""
     size = 0
     for name, value in headers:
         size += len(name.encode()) + len(value or b"")

@@ -18,7 +18,7 @@ def parse_objects(texts: pa.Array, schema: pa.Schema, times: ParseTimes = cast_t
     """The columns of a binary array of JSON objects, with the values that `json_rows.parse_row` gives.
 
     Returns None if any text is null, invalid or unusual, and for a schema with decimals, maps, binary, times of day
-    or durations. `times` converts the text of each date or timestamp column, and declines by raising ValueError.
+    or durations. `parse_times` converts the text of each date or timestamp column, and declines by raising ValueError.
     """
     from pyarrow import json as arrow_json
 

@@ -32,7 +32,7 @@ def columns_to_json(names: Sequence[str], columns: Sequence[pa.Array]) -> pa.Arr
 
 
 def row_to_json(row: Mapping[str, Any], types: Mapping[str, pa.DataType]) -> bytes:
-    """The same text for a row of Python values."""
+    """Encode a row of Python values as `columns_to_json` would."""
     return msgspec.json.encode({name: _maps_to_objects(jsonable(value), types[name]) for name, value in row.items()})
 
 

@@ -36,7 +36,7 @@ class JsonRow(bytes):
 def decode_json(
     data: bytes, pairs: Callable[[list[tuple[str, Any]]], Any] | None = None, *, exact: bool = False
 ) -> Any:
-    """Parse strict JSON. Unlike msgspec's decoder, `json` lets the `pairs` hook detect duplicate keys.
+    """Parse strict JSON. Unlike msgspec's decoder, `json` lets the `pairs_hook` detect duplicate keys.
 
     With `exact`, fractional numbers become Decimal, so that a decimal column gets every digit.
     """
@@ -57,7 +57,7 @@ def _reject_constant(name: str) -> Any:
 
 
 def parse_row(text: bytes, schema: pa.Schema, index: int) -> dict[str, Any]:
-    """Raises SchemaMismatch with the index as its `record`."""
+    """Parse a JSON object as a row of the schema. Raises SchemaMismatch with the index as its `record`."""
     try:
         return fit_row(decode_json(text, unique, exact=True), schema)
     except ValueError as error:
@@ -112,7 +112,10 @@ def rows_from_json(texts: Sequence[bytes], types: Mapping[str, pa.DataType]) -> 
 
 
 def _decode_objects(texts: Sequence[bytes], *, exact: bool) -> list[dict[str, Any]]:
-    """Raises ValueError unless msgspec is installed, and all texts are objects without duplicate keys."""
+    """Decode JSON objects with msgspec.
+
+    Raises ValueError unless msgspec is installed, and all texts are objects without duplicate keys.
+    """
     if (msgspec := _msgspec()) is None:
         raise ValueError("msgspec is missing")
     try:

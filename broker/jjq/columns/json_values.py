@@ -99,7 +99,7 @@ def jsonable(value: Any) -> Any:
 def fitted(value: Any, kind: pa.DataType, spelled: bool = False) -> Any:
     """Convert a JSON value for a column of type `kind`, reversing `jsonable`. A map is an object or a list of pairs.
 
-    With `spelled`, its numbers come from `json_number`, so a text column can take the JSON text of any value.
+    With `keeps_number_text`, its numbers come from `json_number`, so a text column can take any value as JSON.
     """
     if value is None:
         return None
@@ -131,7 +131,10 @@ def fitted(value: Any, kind: pa.DataType, spelled: bool = False) -> Any:
 
 
 def _from_text(text: str, kind: pa.DataType) -> Any:
-    """Text that does not fit may be returned as it is, for the column to refuse."""
+    """Convert a JSON string for a column of type `kind`.
+
+    Text that does not fit may be returned as it is, for the column to refuse.
+    """
     is_ = pa.types
     if is_.is_timestamp(kind) or is_.is_date(kind):
         try:

@@ -96,7 +96,7 @@ def _refines_placeholder(placeholder: pa.DataType, kind: pa.DataType) -> bool:
 
 
 def replaced(fields: Iterable[pa.Field], changes: Mapping[Path, pa.Field | None]) -> pa.Schema:
-    """Applies the changes. None makes a field's present type final."""
+    """Returns a schema with the fields at these paths replaced. None makes a field's present type final."""
 
     def change_field(field: pa.Field) -> pa.Field:
         subchanges = {path[1:]: new_field for path, new_field in changes.items() if path[0] == field.name}

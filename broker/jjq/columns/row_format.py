@@ -139,13 +139,13 @@ class _CheckGenerator:
         self.constants[name] = value
         return name
 
-    def fields(self, v: str, fields: Sequence[pa.Field], depth: int, flag: str | None = None) -> list[str]:
-        """`flag` names a field that is false instead of null."""
+    def fields(self, v: str, fields: Sequence[pa.Field], depth: int, flag_name: str | None = None) -> list[str]:
+        """Generates the checks for the fields of the variable `v`. The field `flag_name` is false instead of null."""
         names = [next(self._names) for _ in fields]
         lines = []
         for name, field in zip(names, fields, strict=True):
             lines += [f"{name} = {v}.get({self.constant(field.name)})", *self._value_lines(name, field.type, depth)]
-            if field.name == flag:
+            if field.name == flag_name:
                 lines.append(f"{name} = {name} or False")
         return [*lines, f"{v} = {', '.join(names)},"]
 
@@ -214,7 +214,7 @@ def _convert_value(value: Any, kind: pa.DataType, unrounded_type: pa.DataType) -
 
 
 def _to_row_value(scalar: pa.Scalar) -> Any:
-    """A scalar as a value of a `Row`."""
+    """A scalar as a value of a `CheckedRow`."""
     is_ = pa.types
     kind = scalar.type
     if not scalar.is_valid:

@@ -64,6 +64,7 @@ _REPLACEMENTS = {
 
 
 def physical(topic_schema: pa.Schema | None) -> pa.Schema:
+    """Return the schema of a topic's files: the system columns, followed by the topic's own."""
     return pa.schema([*SYSTEM_FIELDS, *(RAW if topic_schema is None else topic_schema)])
 
 
@@ -83,7 +84,7 @@ def is_reserved(name: str) -> bool:
 def check_schema(schema: pa.Schema) -> pa.Schema:
     """Validate a schema and return its stored form. Raises SchemaMismatch.
 
-    Types are normalised by `plain_type`. All fields become nullable, and keep their metadata.
+    Types are normalised by `stored_type_of`. All fields become nullable, and keep their metadata.
     """
     if not len(schema):
         raise SchemaMismatch("a schema needs at least one column; leave it out for a topic of plain values")

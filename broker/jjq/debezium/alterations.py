@@ -41,7 +41,7 @@ def require_consent(event: Event, problem: str, *, allowed: bool) -> None:
 
 
 class Alterations:
-    """Checks one batch. `tables` has the last columns of each source table, and is updated."""
+    """Checks one batch for changed columns. `tables` has the last columns of each source table, and is updated."""
 
     def __init__(
         self,
@@ -64,7 +64,7 @@ class Alterations:
         self._stale_columns: dict[str, set[str]] = {}
 
     def check(self, events: Sequence[Event], *, is_ordered: bool) -> None:
-        """Note changed columns. Raises SchemaMismatch if earlier rows probably have values that the output lacks."""
+        """Record changed columns. Raises SchemaMismatch if earlier rows probably have values that the output lacks."""
         events, is_ordered = in_log_order(events, is_ordered=is_ordered)
         prior_events: list[Event] = []
         for (_, names), group in itertools.groupby(events, lambda event: (event.table, event.sent_columns)):
@@ -160,6 +160,9 @@ class Alterations:
 
 
 def _find_moved_columns(old_names: Sequence[str], new_names: Sequence[str]) -> list[str]:
-    """PostgreSQL cannot reorder columns, so one that moved towards the end was dropped and added again."""
+    """Return the columns that are out of their former order.
+
+    PostgreSQL cannot reorder columns, so one that moved towards the end was dropped and added again.
+    """
     remaining_names = iter(old_names)
     return [name for name in new_names if name in old_names and name not in remaining_names]

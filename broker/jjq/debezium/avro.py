@@ -28,7 +28,7 @@ class AvroRecords:
         self._schemas: dict[tuple[bytes, str], dict[str, Any]] = {}
 
     def unwrap(self, data: bytes, subject: str) -> tuple[Any, Any]:
-        """Raises ValueError or RegistryUnavailable."""
+        """Returns a record's Connect schema and payload. Raises ValueError or RegistryUnavailable."""
         prefix = prefix_of(data)
         payload = _as_json(self.format.plain(data, subject))
         if (schema := self._schemas.get((prefix, subject))) is None:

@@ -27,7 +27,7 @@ def plan(
 ) -> list[Event]:
     """Return complete rows and deletes. A partition waits if a row's old key is deleted in another one.
 
-    With the log positions of `truncates`, a truncate spares the later rows that other partitions have already given.
+    With `truncate_lsns`, a truncate spares the later rows that other partitions have already given.
     """
     history = History(
         topic, queues, notes, skip_invalid=skip_invalid, allow_new_columns=allow_new_columns, truncates=truncates
@@ -123,7 +123,10 @@ def _expand_truncate(
 
 
 def _is_after_truncate(row: EventHeaders, truncate: Event) -> bool:
-    """A row that a later delete has spared may be one that the truncate had removed."""
+    """Return whether a stored row was written after a truncate. Raises SchemaMismatch if that is uncertain.
+
+    A row that a later delete has spared may be one that the truncate had removed.
+    """
     if row.lsn is None or truncate.lsn is None or (row.op == DELETE and row.lsn > truncate.lsn):
         raise unordered(truncate)
     return row.lsn > truncate.lsn

@@ -124,7 +124,7 @@ class Event:
         return self.op in (DELETE, TOMBSTONE) and not self.is_spared
 
     def error(self, problem: str, job: str = "", pipe: str = "") -> SchemaMismatch:
-        """`job` and `pipe` continue the message with the remedy for each."""
+        """Build an error that names this event. `job` and `pipe` continue the message with the remedy for each."""
         where = f"offset {self.offset} of partition {self.partition} of {self.topic!r}"
         return SchemaMismatch(f"{where}: {problem}{job}", index=self.index, pipe_reason=problem + pipe)
 
@@ -206,13 +206,13 @@ class Decoder:
         self._table: dict[str, pa.DataType] = {}
 
     def use_table(self, schema: pa.Schema | None) -> None:
-        """Note the output's column types, so that each boolean column keeps its stored form: boolean or integer."""
+        """Record the output's column types, so that each boolean column keeps its stored form: boolean or integer."""
         if (table := {column.name: column.type for column in schema or ()}) != self._table:
             self._table = table
             self._layouts = []
 
     def decode(self, key: bytes | None, value: bytes | None, topic: str, partition: int, offset: int) -> Event:
-        """Raises SchemaMismatch for a record that cannot be applied exactly."""
+        """Decode one record. Raises SchemaMismatch if it cannot be applied exactly."""
         event = Event(TOMBSTONE, topic, partition, offset)
         try:
             self._fill_event(event, self._unwrap(key, f"{topic}-key"), self._unwrap(value, f"{topic}-value"))

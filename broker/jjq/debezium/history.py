@@ -208,8 +208,10 @@ class History:
                 key_rows += [row for row in deletes if EventHeaders.of(row).lsn in self._move_lsns]
         wanted_keys = {key_of(row, names) for row in key_rows}
         candidates = pa.array([row[names[0]] for row in key_rows])
-        has_base = topic.config.history_us is not None and any(start_offsets.values())
-        base_batches = topic.read(end=start_offsets, metadata=["_headers"], latest_by_key=True) if has_base else ()
+        has_base_snapshot = topic.config.history_us is not None and any(start_offsets.values())
+        base_batches = (
+            topic.read(end=start_offsets, metadata=["_headers"], latest_by_key=True) if has_base_snapshot else ()
+        )
         for batch in itertools.chain(base_batches, topic.read(start_offsets, metadata=["_headers"])):
             for row in batch.filter(compute.is_in(batch[names[0]], candidates)).to_pylist():
                 key = key_of(row, names)
@@ -217,8 +219,8 @@ class History:
                     live_row = None if row.get(DELETED) else row
                     self._update_state(key, EventHeaders.of(row), live_row)
 
-    def _update_state(self, key: Key, origin: EventHeaders, row: Row | None) -> None:
-        (op, lsn, transaction, is_stale) = origin
+    def _update_state(self, key: Key, event_headers: EventHeaders, row: Row | None) -> None:
+        (op, lsn, transaction, is_stale) = event_headers
         old_state = self._states.get(key, _KeyState())
         if is_stale:
             self._last_rows.pop(key, None)
@@ -287,13 +289,15 @@ class History:
             event = self._check_identity(event, values, state.row)
         if old_key:
             self._states[old_key] = _KeyState()
-        origin = EventHeaders(event.op, event.lsn, event.transaction, event.is_stale)
+        event_headers = EventHeaders(event.op, event.lsn, event.transaction, event.is_stale)
         live_row = None if event.is_delete else event.row
-        self._update_state(key, origin, live_row)
+        self._update_state(key, event_headers, live_row)
         return event
 
     def _earlier_without_position(self, event: Event, current_row: Row | None) -> Row | None:
-        """Only a repeated event updates a deleted row, or moves a row to a key that has one.
+        """Return the row that has the unchanged values of a flattened event, where no log position identifies it.
+
+        Only a repeated event updates a deleted row, or moves a row to a key that has one.
 
         The old key may have had another row since, so a repeated move must agree with the row that it replaces.
         """
@@ -370,7 +374,10 @@ def _resolve_shared_key(event: Event, state: _KeyState) -> Event:
 
 
 def _spare_row(delete: Event, row: Row | None) -> Event:
-    """The row is written again under the delete's log position, so that its tombstone and repetitions spare it too."""
+    """Turn a delete into a write of the row that stays, if there is one.
+
+    The row is written again under the delete's log position, so that its tombstone and repetitions spare it too.
+    """
     return delete if row is None else replace(delete, row=row, is_spared=True)
 
 

@@ -10,7 +10,7 @@ from jjq.debezium.events import Event
 
 
 class Note(NamedTuple):
-    """`columns` has the table's columns after they changed."""
+    """One possible difference from the source table. `columns` has the table's columns after they changed."""
 
     kind: str
     event: Event

@@ -17,7 +17,10 @@ DEFAULT = "__debezium_unavailable_value"
 
 
 class Placeholder:
-    """`setting` is the connector's `unavailable.value.placeholder`. Raises InvalidArgument."""
+    """Recognises the placeholder in values and columns.
+
+    `setting` is the connector's `unavailable.value.placeholder`. Raises InvalidArgument.
+    """
 
     def __init__(self, setting: str | None) -> None:
         setting = DEFAULT if setting is None else setting
@@ -37,7 +40,7 @@ class Placeholder:
         self._container_forms = [*([form] for form in (*texts, name_uuid)), self._numeric_form, {text: text}]
 
     def matches(self, value: Any, decoded: Any = None) -> bool:
-        """`value` is in its JSON form."""
+        """Whether a value, in its JSON form, is the placeholder."""
         if type(value) is str:
             return value in self._text_forms
         return type(value) in (list, dict) and (value in self._container_forms or decoded == self._numeric_form)

@@ -16,7 +16,7 @@ class ChangePosition(NamedTuple):
 
     @classmethod
     def of(cls, source: Mapping[str, Any], sent_ms: int | None) -> ChangePosition | None:
-        """From PostgreSQL's LSN, or from the binlog file and offset of MySQL and MariaDB."""
+        """Read the position from PostgreSQL's LSN, or from the binlog file and offset of MySQL and MariaDB."""
         lsn, offset, time = (
             value if type(value) is int else None for value in map(source.get, ("lsn", "pos", "ts_ms"))
         )

@@ -37,7 +37,7 @@ _UNITS = {"ms": "", "us": "Micro", "ns": "Nano"}
 
 
 class RecordDecoder(Decoder):
-    """The `declared` columns keep their types. Events without a schema can have no others."""
+    """Decodes a pipe's events. The `declared_columns` keep their types. Events without a schema can have no others."""
 
     def __init__(self, settings: PipeSettings, declared: pa.Schema, key: pa.Schema, avro: AvroRecords | None) -> None:
         super().__init__({}, settings.placeholder, key, settings.on_error == "rescue")
@@ -135,7 +135,10 @@ class RecordDecoder(Decoder):
         return self._decoded_keys[data]
 
     def record_old_key(self, event: Event, header: bytes) -> None:
-        """Without a log position, only this header links the two halves of a changed key."""
+        """Set an event's former key from the header `OLD_KEY_HEADER`.
+
+        Without a log position, only this header links the two halves of a changed key.
+        """
         event.op = CREATE
         with contextlib.suppress(*DECODING_ERRORS, AttributeError):
             old_key = self._rename_row(unwrap_json(header)[1])
@@ -145,7 +148,10 @@ class RecordDecoder(Decoder):
 
 
 def _is_envelope(payload: dict[str, Any], key: Any) -> bool:
-    """A table's columns can have the names of an envelope's fields, but only a flattened event has its key among them."""
+    """Whether a payload is Debezium's envelope, and not a flattened event.
+
+    A table's columns can have the names of an envelope's fields, but only a flattened event has its key among them.
+    """
     struct_names = [name for name in ("source", *_SIDES) if type(payload.get(name)) is dict]
     if "op" not in payload or not struct_names or SOFT_DELETE in payload:
         return False

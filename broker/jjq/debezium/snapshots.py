@@ -21,7 +21,10 @@ _NO_POSITION = "snapshot"
 
 
 class RepeatedSnapshot(NamedTuple):
-    """If `is_first_event`, all earlier events of this table and partition are from before the snapshot."""
+    """An event that shows a further snapshot of its table.
+
+    If `is_first_event`, all earlier events of this table and partition are from before the snapshot.
+    """
 
     event: Event
     is_first_event: bool

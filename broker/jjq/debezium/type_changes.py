@@ -52,8 +52,8 @@ _CAPACITIES = {
     "double": _Capacity("float", 15, 15),
     "Date": _Capacity("Timestamp", -1),
     **{
-        unit + family: _Capacity(family, places)
-        for unit, places in (("", 3), ("Micro", 6), ("Nano", 9))
+        unit + family: _Capacity(family, scale)
+        for unit, scale in (("", 3), ("Micro", 6), ("Nano", 9))
         for family in ("Timestamp", "Time", "Duration")
     },
 }
@@ -77,9 +77,9 @@ def _may_change_values(old_type: str, new_type: str) -> bool:
 
 
 class TypeChanges:
-    """Checks one batch. `tables` has the last types of each source table, and is updated.
+    """Checks one batch for changed types. `tables` has the last types of each source table, and is updated.
 
-    `stored` has the output's columns if it has rows, and `declared` those whose types the user chose.
+    `stored_columns` has the output's columns if it has rows, and `declared_columns` those whose types the user chose.
     """
 
     def __init__(

@@ -78,12 +78,14 @@ def translate(
     if translator.record_fields(main_schema, ""):
         return *translator.walk(main_schema, "", table, is_nested=False), translator.unions
     translator.old_column = field_type(translator.old_column, "value")
-    plain, declared = translator.walk(main_schema, "", field_type(table, "value"))
-    return translator.record({"value": plain}), struct_of({"value": declared}), translator.unions
+    plain_schema, declared_type = translator.walk(main_schema, "", field_type(table, "value"))
+    return translator.record({"value": plain_schema}), struct_of({"value": declared_type}), translator.unions
 
 
 class _SchemaTranslator:
-    """A named type is translated anew at each use, except inside itself, where it is JSON text.
+    """Translates Avro types to plain schemas and column types.
+
+    A named type is translated anew at each use, except inside itself, where it is JSON text.
 
     In each method, `column` is the type that the table has for the value.
     """
@@ -143,7 +145,7 @@ class _SchemaTranslator:
         if kind in ("record", "error") and is_nested and schema["fields"]:
             return self._walk_nested_record(schema, namespace, column)
         if kind in ("record", "error", "enum", "fixed"):
-            plain, declared = self._define_named_type(schema, namespace, column)
+            plain_schema, declared_type = self._define_named_type(schema, namespace, column)
         elif kind == "array":
             item_schema, item_type = self.walk(schema["items"], namespace, getattr(column, "value_type", column))
             if _is_empty(item_schema):  # a few bytes could then claim billions of items
@@ -153,34 +155,44 @@ class _SchemaTranslator:
             item_schema, item_type = self.walk(schema["values"], namespace, getattr(column, "item_type", column))
             return {"type": kind, "values": item_schema}, map_of(Declared(pa.string(), AS_IS), item_type)
         else:
-            plain, declared = self.walk(kind, namespace, column, is_nested)
+            plain_schema, declared_type = self.walk(kind, namespace, column, is_nested)
         if self._is_plain(column):
-            return plain, declared
-        return plain, _find_logical_type(schema) or self._connect_time(schema, column) or declared
+            return plain_schema, declared_type
+        return plain_schema, _find_logical_type(schema) or self._connect_time(schema, column) or declared_type
 
     def _is_plain(self, column: pa.DataType) -> bool:
         """Whether a value has no column to fill, and so needs no logical type, which might reject it."""
         return bool(column == NEW and self._new_field_mode is not Unasked.TYPED)
 
     def _connect_time(self, schema: dict[str, Any], column: pa.DataType) -> Declared | None:
-        """A column that already takes the plain numbers or text keeps getting those."""
+        """Return the time type that a Kafka Connect name declares, or None.
+
+        A column that already takes the plain numbers or text keeps getting those.
+        """
         time = named_time(schema.get("connect.name"))
         is_time = pa.types.is_timestamp(column) and not self._has_epoch_unit
         return time if time and (is_time or column in (NEW, time.type)) else None
 
     def _walk_nested_record(self, schema: dict[str, Any], namespace: str, column: pa.DataType) -> tuple[Any, Declared]:
-        """If the column was created for a union with this record, the record goes to its branch."""
+        """Translate a record that becomes a struct inside the row.
+
+        If the column was created for a union with this record, the record goes to its branch.
+        """
         name = _branch_name(schema)
         is_branch = _has_branch(column, name) and name not in self.record_fields(schema, namespace)
-        plain, (kind, fix) = self._define_named_type(
+        plain_schema, (kind, convert) = self._define_named_type(
             schema, namespace, field_type(column, name) if is_branch else column
         )
         is_decimal = schema.get("connect.name") == VARIABLE_DECIMAL and not self._is_plain(column)
         if is_decimal and (number := variable_decimal(column)):
-            return plain, number
+            return plain_schema, number
         first_field, *other_fields = kind
-        declared = Declared(pa.struct([first_field.with_metadata({_RECORD: name}), *other_fields]), fix)
-        return (self.record({name: plain}), struct_of({name: declared})) if is_branch else (plain, declared)
+        declared_type = Declared(pa.struct([first_field.with_metadata({_RECORD: name}), *other_fields]), convert)
+        return (
+            (self.record({name: plain_schema}), struct_of({name: declared_type}))
+            if is_branch
+            else (plain_schema, declared_type)
+        )
 
     def _define_named_type(
         self, schema: dict[str, Any], outer_namespace: str, column: pa.DataType
@@ -189,12 +201,12 @@ class _SchemaTranslator:
         namespace = schema.get("namespace", outer_namespace)
         name = name if "." in name or not namespace else f"{namespace}.{name}"
         self._named_types[name] = schema, outer_namespace
-        plain = {"type": schema["type"], "name": self._new_name()}
+        plain_schema = {"type": schema["type"], "name": self._new_name()}
         if schema["type"] == "enum":
-            return plain | {"symbols": schema["symbols"]}, Declared(pa.string(), AS_IS)
+            return plain_schema | {"symbols": schema["symbols"]}, Declared(pa.string(), AS_IS)
         if schema["type"] == "fixed":
-            return plain | {"size": schema["size"]}, Declared(pa.binary(), AS_IS)
-        self._enclosing_records[name] = plain["name"]
+            return plain_schema | {"size": schema["size"]}, Declared(pa.binary(), AS_IS)
+        self._enclosing_records[name] = plain_schema["name"]
         fields = self._walk_fields(schema, name.rpartition(".")[0], column)
         if len(fields) != len(schema["fields"]):
             raise ValueError(f"the record {name} repeats a field")
@@ -222,11 +234,11 @@ class _SchemaTranslator:
 
     def _walk_union(self, schemas: list[Any], namespace: str, column: pa.DataType) -> tuple[Any, Declared]:
         branches = {index: schema for index, schema in enumerate(schemas) if _branch_name(schema) != "null"}
-        plain: list[Any] = ["null"] * len(schemas)
+        plain_schema: list[Any] = ["null"] * len(schemas)
         if len(branches) <= 1:
             index = min(branches, default=0)
-            plain[index], declared = self.walk(schemas[index], namespace, column)
-            return plain, declared
+            plain_schema[index], declared_type = self.walk(schemas[index], namespace, column)
+            return plain_schema, declared_type
         names = frozenset(schema for schema in branches.values() if isinstance(schema, str))
         if len(branches) == 2 and names in _NUMERIC_UNIONS:
             return schemas, Declared(_NUMERIC_UNIONS[names], AS_IS)
@@ -244,13 +256,16 @@ class _SchemaTranslator:
             branch, fields[name] = self.walk(
                 schema, namespace, column if index == inline_index else field_type(column, name)
             )
-            plain[index], inline_name = self.record({name: branch}), name if index == inline_index else inline_name
+            plain_schema[index], inline_name = (
+                self.record({name: branch}),
+                name if index == inline_index else inline_name,
+            )
         union = struct_of(fields)
         if inline_name is None:
             self.unions.add(union.type)
-            return plain, union
+            return plain_schema, union
         kind = pa.struct([*fields[inline_name].type, *(field for field in union.type if field.name != inline_name)])
-        return plain, Declared(kind, lambda value: union.fix(value).get(inline_name, value))
+        return plain_schema, Declared(kind, lambda value: union.fix(value).get(inline_name, value))
 
     def _find_inline_branch(self, branches: dict[int, Any], namespace: str, column: pa.DataType) -> int | None:
         """The record for which the column was created before the field became a union. Its fields stay where they are."""
@@ -279,14 +294,14 @@ def _has_branch(column: pa.DataType, name: str) -> bool:
     return bool(pa.types.is_struct(column) and name in column.names and pa.types.is_struct(column[name].type))
 
 
-def _is_empty(plain: Any) -> bool:
-    if isinstance(plain, dict) and plain["type"] == "record":
-        return all(_is_empty(field["type"]) for field in plain["fields"])
-    return bool(plain == "null" or (isinstance(plain, dict) and plain.get("size") == 0))
+def _is_empty(plain_schema: Any) -> bool:
+    if isinstance(plain_schema, dict) and plain_schema["type"] == "record":
+        return all(_is_empty(field["type"]) for field in plain_schema["fields"])
+    return bool(plain_schema == "null" or (isinstance(plain_schema, dict) and plain_schema.get("size") == 0))
 
 
 def _find_logical_type(schema: dict[str, Any]) -> Declared | None:
-    """An unknown or invalid logical type is ignored, as the specification requires."""
+    """Return a schema's logical type, or None. An unknown or invalid one is ignored, as the specification requires."""
     kind = schema["type"]
     name = schema.get("logicalType")
     if name != "decimal":

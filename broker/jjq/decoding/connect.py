@@ -29,14 +29,14 @@ def struct_fields(text: str) -> dict[str, str]:
 
 
 class ConnectSchemas:
-    """Remembers the recent schemas, since every record repeats its own."""
+    """Unwraps envelopes. It caches the recent schemas, since every record repeats its own."""
 
     def __init__(self) -> None:
         self._recent_schemas: list[tuple[Any, pa.Schema | None, Declared]] = []
         self._table = NO_COLUMNS
 
     def use_table(self, table: pa.Schema) -> None:
-        """Values keep the form that they already have in this table."""
+        """Sets the target table's schema, so that values keep the form that they already have there."""
         if table != self._table:
             self._table = table
             self._recent_schemas = []
@@ -50,8 +50,12 @@ class ConnectSchemas:
         try:
             cache_entry = next((candidate for candidate in self._recent_schemas if candidate[0] == schema), None)
             if cache_entry is None:
-                declared = column_of(schema, pa.struct(self._table), exact=False)
-                cache_entry = schema, top_level(declared.type) if pa.types.is_struct(declared.type) else None, declared
+                declared_type = column_of(schema, pa.struct(self._table), exact=False)
+                cache_entry = (
+                    schema,
+                    top_level(declared_type.type) if pa.types.is_struct(declared_type.type) else None,
+                    declared_type,
+                )
                 self._recent_schemas = [cache_entry, *self._recent_schemas[:_CACHED_SCHEMAS]]
             return cache_entry[1], cache_entry[2].fix(payload)
         except (TypeError, KeyError, AttributeError) as error:

@@ -1,7 +1,7 @@
 """Maps Kafka Connect's schemas to Arrow types, and decodes the JSON form of their values.
 
 Change capture reads values *exactly*: one that would change is an error. Other pipes cut nanoseconds, and leave the
-checks to `Rows`, which may widen a column or rescue the value.
+checks to `RowCollector`, which may widen a column or rescue the value.
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ TEMPORALS = {
 
 
 def _parse_decimal(value: Any, scale: int) -> Decimal:
-    """A decimal is a two's complement integer in bytes or base64, a JSON number, or a struct with its own scale."""
+    """Parses a two's complement integer in bytes or base64, a JSON number, or a struct with its own scale."""
     if type(value) is dict:
         value, scale = value["value"], _expect_type(value["scale"], int)
     if type(value) in (int, Decimal, SpelledNumber):
@@ -258,8 +258,8 @@ def _struct_column(schema: ConnectSchema, column: pa.DataType, exact: bool) -> D
     return struct_of(fields)._replace(fix=decode_fields)
 
 
-def _with_type_check(declared: Declared, *kinds: type) -> Declared:
-    return declared._replace(fix=lambda value: declared.fix(_expect_type(value, *kinds)))
+def _with_type_check(declared_type: Declared, *kinds: type) -> Declared:
+    return declared_type._replace(fix=lambda value: declared_type.fix(_expect_type(value, *kinds)))
 
 
 def _wider_time_column(name: str, usual_type: Declared, column: pa.DataType, exact: bool) -> Declared | None:

@@ -14,7 +14,7 @@ from jjq.decoding.values import Convert, entries_of, json_text
 
 
 class Declared(NamedTuple):
-    """`fix` is not called for None."""
+    """A column type, and the function that converts a parsed value to it. `convert` is not called for None."""
 
     type: pa.DataType
     fix: Convert
@@ -41,36 +41,39 @@ NEW = pa.null()  # the type of a column that the table does not have yet
 
 
 def struct_of(fields: dict[str, Declared]) -> Declared:
-    fixes = {name: field.fix for name, field in fields.items() if field.fix is not AS_IS}
+    converters = {name: field.fix for name, field in fields.items() if field.fix is not AS_IS}
 
-    def fix(value: dict[str, Any]) -> dict[str, Any]:
-        for name, fix_field in fixes.items():
+    def convert(value: dict[str, Any]) -> dict[str, Any]:
+        for name, convert_field in converters.items():
             if (field_value := value.get(name)) is not None:
-                value[name] = fix_field(field_value)
+                value[name] = convert_field(field_value)
         return value
 
     if not fields:
         return AS_JSON
-    return Declared(pa.struct([(name, field.type) for name, field in fields.items()]), fix if fixes else AS_IS)
+    return Declared(pa.struct([(name, field.type) for name, field in fields.items()]), convert if converters else AS_IS)
 
 
 def list_of(item: Declared) -> Declared:
-    def fix(value: Any) -> Any:
+    def convert(value: Any) -> Any:
         return [None if element is None else item.fix(element) for element in value] if type(value) is list else value
 
-    return Declared(pa.list_(item.type), AS_IS if item.fix is AS_IS else fix)
+    return Declared(pa.list_(item.type), AS_IS if item.fix is AS_IS else convert)
 
 
 def map_of(key: Declared, item: Declared) -> Declared:
-    def fix(value: Any) -> Any:
+    def convert(value: Any) -> Any:
         pairs = entries_of(value)
         return value if pairs is None else [(key.fix(k), None if v is None else item.fix(v)) for k, v in pairs]
 
-    return Declared(pa.map_(key.type, item.type), AS_IS if key.fix is item.fix is AS_IS else fix)
+    return Declared(pa.map_(key.type, item.type), AS_IS if key.fix is item.fix is AS_IS else convert)
 
 
 def field_type(column: pa.DataType, name: str) -> pa.DataType:
-    """A column that is not a struct holds the whole value, so its type also applies to the parts."""
+    """Returns the type that a column has for a nested field, or `NEW_COLUMN` if it lacks the field.
+
+    A column that is not a struct stores the whole value, so its own type also applies to each field.
+    """
     if not pa.types.is_struct(column):
         return column
     spellings = name.lower(), column_name(name).lower()

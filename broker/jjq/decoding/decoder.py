@@ -41,7 +41,9 @@ _INFERENCE_PASSES = 4  # enough for a field to go from dates through both kinds 
 
 
 class Decoder:
-    """For one thread at a time. See `Converters` for `ignore_new`, and `Registry` for `wait_s` and `retry_s`.
+    """Decodes batches of JSON, Avro or Protobuf records to rows.
+
+    For one thread at a time. See `Converters` for `ignore_new`, and `SchemaRegistry` for `wait_s` and `retry_s`.
 
     `subject` is that of the values' schemas in the registry. By default it is named after each record's topic.
     `field_names` has the columns of Protobuf's field numbers, which the caller keeps from one decoder to the next.
@@ -98,11 +100,11 @@ class Decoder:
         headers: pa.Array | None = None,
         max_bytes: int | None = None,
     ) -> Decoded:
-        """Fits binary `values` to `schema`, which the result extends. Raises RegistryUnavailable or TooLarge.
+        """Fits binary `values` to `schema`, which the result extends.
 
         If the table has a key, a null value becomes a row that deletes the key in `keys`. If there are no key columns
         yet, it has nothing to delete, and is neither a row nor rejected. With `topics`, new JSON columns follow
-        their registered schemas.
+        their registered schemas. Raises RegistryUnavailable or DecodedBatchTooLarge.
         """
         rules = key if isinstance(key, Rules) else Rules(key)
         size_limit = None if max_bytes is None else SizeLimit(values, max_bytes)
@@ -208,7 +210,10 @@ class Decoder:
         return self._columns_of(list(zip(prefixes, _subjects_of(topics, "value"), strict=True)), schema)
 
     def _columns_of(self, prefixes: Sequence[tuple[bytes, str | None]], schema: pa.Schema) -> pa.Schema:
-        """A `schema` with columns stays as it is, and only `field_names` learns which fields belong to them."""
+        """Returns the columns of the schemas that some prefixes and subjects name.
+
+        A `schema` with columns stays as it is, and only `field_names` learns which fields belong to them.
+        """
         require(self._settings.format)
         limit = 0 if len(schema) else self._max_columns
         rows = Rows(schema, Rules(), limit, self._converters, self._rescue)
@@ -305,15 +310,15 @@ def _subjects_of(topics: pa.Array, suffix: str, fixed_subject: str | None = None
     return [*names.values()] * len(topics) if len(names) == 1 else list(map(names.get, topics.to_pylist()))
 
 
-def _reject_null_keys(decoded: Decoded, key: list[str]) -> Decoded:
+def _reject_null_keys(batch: Decoded, key: list[str]) -> Decoded:
     """Rejects the rows whose key is null or has a null field."""
-    is_envelope = {"op", "source"} <= set(decoded.schema.names) and {"before", "after"} & set(decoded.schema.names)
+    is_envelope = {"op", "source"} <= set(batch.schema.names) and {"before", "after"} & set(batch.schema.names)
     advice = "; for Debezium's envelope, use a pipe with the format debezium" if is_envelope else ""
     for name in key:
-        index = decoded.schema.get_field_index(name)
-        has_key = _is_complete(decoded.columns[index] if index >= 0 else pa.nulls(len(decoded.indices)))
-        decoded = decoded.only(has_key, f"key column {name!r} is null or missing{advice}")
-    return decoded
+        index = batch.schema.get_field_index(name)
+        has_key = _is_complete(batch.columns[index] if index >= 0 else pa.nulls(len(batch.indices)))
+        batch = batch.only(has_key, f"key column {name!r} is null or missing{advice}")
+    return batch
 
 
 def _is_complete(column: pa.Array) -> pa.Array:

@@ -1,7 +1,7 @@
 """How a key or value names its schema: a zero byte and a four-byte ID, or the same or a GUID in a header.
 
-`framed` moves a header's ID in front of the data, so that the formats read only one form. A GUID then follows the ID 0,
-which no schema has. Its own first byte, a one, would be too common in data that has no schema.
+`prepend_schema_ids` moves a header's ID in front of the data, so that the formats read only one form. A GUID then
+follows the ID 0, which no schema has. Its own first byte, a one, would be too common in data that has no schema.
 """
 
 from __future__ import annotations

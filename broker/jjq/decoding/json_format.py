@@ -127,7 +127,7 @@ def _parse_json(data: bytes) -> Any:
 
 
 def _parse_times(rows: Rows, needs_zones: bool, texts: pa.Array, kind: pa.DataType) -> pa.Array:
-    """Tries the common forms on a sample first, because a cast is slow to fail."""
+    """Parses a column of dates or times. It tries the common forms on a sample first, since a cast is slow to fail."""
     converters = rows.converters
     if rows.rescue and getattr(kind, "tz", None) and _may_have_ranges(texts):
         raise ValueError("possible ranges of times are rescued one by one")
@@ -147,7 +147,10 @@ def _parse_times(rows: Rows, needs_zones: bool, texts: pa.Array, kind: pa.DataTy
 
 
 def _may_have_ranges(texts: pa.Array) -> bool:
-    """A time with seconds is no range. Testing for that first is much faster than the pattern."""
+    """Returns whether any text may be a range of times.
+
+    A time with seconds is no range. Testing for that first is much faster than the pattern.
+    """
     have_seconds = pc.all(pc.starts_with(pc.binary_slice(texts.cast(pa.binary()), 16, 17), ":")).as_py()
     return not have_seconds and bool(pc.any(pc.match_substring_regex(texts, OFFSET_OR_RANGE)).as_py())
 

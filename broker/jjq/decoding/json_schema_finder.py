@@ -36,7 +36,7 @@ class JsonSchemaFinder:
         return schemas
 
     def _fetch_schema(self, name: SchemaName) -> Subschema:
-        """Raises ValueError if the schema is invalid, unknown or unavailable."""
+        """Fetch and parse a schema. Raises ValueError if it is invalid, unknown or unavailable."""
         if name in self._failures:
             raise ValueError(self._failures[name])
         try:
@@ -49,7 +49,10 @@ class JsonSchemaFinder:
             raise ValueError(error.message) from None
 
     def end_batch(self) -> None:
-        """Failures expire only here, so that a batch that is decoded again does not wait for them again."""
+        """Let the next batch ask again for missing schemas, and for those whose failures have expired.
+
+        Failures expire only here, so that a batch that is decoded again does not wait for them again.
+        """
         self._registry.forget_missing()
         if time.monotonic() >= self._failures_expire_at:
             self._failures.clear()

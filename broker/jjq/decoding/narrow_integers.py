@@ -8,7 +8,7 @@ from jjq.columns.evolution import holds
 
 
 def with_declared_integers(columns: pa.Schema, table: pa.Schema, declared: pa.Schema) -> pa.Schema:
-    """Return the `columns` with the table's types for the narrower integers that a user has `declared`."""
+    """Return the `columns` with the table's types for the narrower integers that a user has declared."""
     if not len(declared):
         return columns
     return pa.schema(_narrow_type(pa.struct(columns), pa.struct(table), pa.struct(declared)))

@@ -59,7 +59,7 @@ _FAMILIES = {Field.CPPTYPE_MESSAGE: "m", Field.CPPTYPE_STRING: "s", Field.CPPTYP
 
 
 class Misfits(Exception):
-    """Why some values of an array cannot be converted, by their position."""
+    """Some values of an array cannot be converted. `reasons` says why, by their position."""
 
     def __init__(self, reasons: Mapping[int, str]) -> None:
         self.reasons = reasons
@@ -70,7 +70,7 @@ class TooManyItems(ValueError):
 
 
 class _Column(NamedTuple):
-    """A field's type as a column. `convert` takes what ptars has read for a field, without nulls. It raises Misfits."""
+    """A field's type as a column. `convert` takes the non-null values that ptars has read, and raises UnfitValues."""
 
     type: pa.DataType
     convert: Callable[[pa.Array], pa.Array]
@@ -249,7 +249,10 @@ class MessageLayout:
         )
 
     def _lay_out_repeated(self, children: list[_Column], split: Callable[[pa.Array], list[pa.Array]]) -> _Column:
-        """A list has one child, and a map two. Maps are sorted, because Google's order differs between processes."""
+        """Lay out a repeated field as a list or a map.
+
+        A list has one child, and a map two. Maps are sorted, because Google's order differs between processes.
+        """
         is_list = len(children) == 1
         types = [child.type for child in children]
         kind = pa.list_(*types) if is_list else pa.map_(*types)

@@ -71,7 +71,7 @@ class Reader:
 
 
 class ProtobufFormat:
-    """See `MessageLayout` for `names`."""
+    """Decodes Protobuf keys and values. See `MessageLayout` for `names`."""
 
     def __init__(
         self,
@@ -133,7 +133,7 @@ class ProtobufFormat:
         self._history.changes += [warning for warning in layout.warnings if warning not in self._history.changes]
 
     def learn_names(self, frame: bytes, subject: str | None, table: pa.Schema) -> None:
-        """Notes the field names of all types in a schema, since records may have any of them. Raises ValueError."""
+        """Records the field names of all types in a schema, since records may have any of them. Raises ValueError."""
         for message in self._fetch_schema(frame, subject).main_messages():
             with contextlib.suppress(ValueError):  # a record of this type is rejected when it is read
                 self._record_changes(
@@ -156,7 +156,7 @@ class ProtobufFormat:
         return reader
 
     def frame_of(self, data: bytes) -> bytes:
-        """What precedes the message. Raises ValueError."""
+        """Returns the schema ID and indexes before a message, or no bytes without a registry. Raises ValueError."""
         return b"" if self._registry is None else data[: _parse_indexes(data)[1]]
 
     def columns(self, frame: bytes, subject: str | None, table: pa.Schema) -> pa.Schema:
@@ -288,7 +288,10 @@ def _compile_registered_schema(sources: tuple[tuple[str, str], ...]) -> schemas.
 
 @functools.lru_cache(256)
 def _load_stored_message(proto: str, message: str | None) -> Any:
-    """Raises StoreError, which delays the pipe: the schema was checked when it was stored, so no record is at fault."""
+    """Returns a message type from the schema that a pipe has stored.
+
+    Raises StoreError, which delays the pipe: the schema was checked when it was stored, so no record is at fault.
+    """
     try:
         return schemas.from_text(proto).named(message)
     except ValueError as error:

@@ -149,7 +149,7 @@ def is_entry(message: Any) -> bool:
 
 
 def from_registry(sources: Sequence[tuple[str, str]]) -> Schema:
-    """Takes files by import name, each as text or as a descriptor in base64."""
+    """Builds a schema from files by import name, each as text or as a descriptor in base64."""
     texts = {}
     files = []
     for name, source in sources:
@@ -171,7 +171,7 @@ def from_registry(sources: Sequence[tuple[str, str]]) -> Schema:
 
 
 def from_text(source: str) -> Schema:
-    """Takes the text of a .proto file, or a descriptor set in base64."""
+    """Builds a schema from the text of a .proto file, or from a descriptor set in base64."""
     files = _parse_descriptor(descriptor_pb2.FileDescriptorSet, _check_size(source))
     return Schema(_compile({ROOT_FILE: source}) if files is None else files.file)
 

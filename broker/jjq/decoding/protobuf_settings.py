@@ -53,10 +53,10 @@ def with_compiled_proto(settings: Settings, declared: pa.Schema, *, ignore_new: 
     from jjq.decoding.protobuf_history import FieldHistory
     from jjq.decoding.protobuf_schemas import from_text
 
-    unasked = Unasked.IGNORED if ignore_new else Unasked.TYPED
+    new_field_mode = Unasked.IGNORED if ignore_new else Unasked.TYPED
     try:
         schema = from_text(settings.proto)
-        reader = Reader(schema.named(settings.message), declared, {}, FieldHistory(), unasked)
+        reader = Reader(schema.named(settings.message), declared, {}, FieldHistory(), new_field_mode)
         return replace(settings, proto=schema.to_text(), message=reader.name)
     except ValueError as error:
         raise InvalidArgument(f"unusable Protobuf schema: {error}") from None

@@ -24,7 +24,7 @@ from jjq.errors import RegistryUnavailable
 from jjq.pipe_settings import REGISTRY_TOKEN, REGISTRY_USER_INFO
 
 ROOT_FILE = "jjq-schema.proto"  # the import name of a schema that nothing refers to
-# These limit a Protobuf schema together with its imports
+# These limit a Protobuf schema together with its imports.
 MAX_FILES = 200
 MAX_SCHEMA_BYTES = 2 << 20
 _TIMEOUT_S = 10.0
@@ -66,7 +66,9 @@ class _NoRedirects(urllib.request.HTTPRedirectHandler):
 
 
 class Registry:
-    """With `wait_s`, a slower request continues in the background, and a later call gets its result.
+    """A client of a schema registry, which caches the schemas that it fetches.
+
+    With `wait_s`, a slower request continues in the background, and a later call gets its result.
 
     A request that fails for a temporary reason is repeated for up to `retry_s` seconds.
     """
@@ -82,7 +84,7 @@ class Registry:
         self._first_seen: dict[SchemaName, float] = {}
 
     def expect(self, values: Iterable[tuple[bytes, str | None]]) -> None:
-        """Takes a batch's values and subjects, so that their unknown schemas share one wait for a lagging node."""
+        """Records when a batch's schemas were first seen, so that unknown ones share one wait for a lagging node."""
         for name in filter(None, (schema_name(*value) for value in values)):
             self._first_seen.setdefault(name, time.monotonic())
 
@@ -105,7 +107,10 @@ class Registry:
         return schema.sources
 
     def fetched(self, name: SchemaName) -> _FetchedSchema:
-        """Raises ValueError if the registry keeps saying that it has no such schema, and otherwise RegistryUnavailable."""
+        """Returns a schema with its references, from the cache or the registry.
+
+        Raises ValueError if the registry keeps saying that it has no such schema, and otherwise RegistryUnavailable.
+        """
         if (request := self._requests.get(name)) is None:
             request = self._requests[name] = concurrent.futures.Future()
             deadline = self._first_seen.setdefault(name, time.monotonic()) + _LAG_S * bool(name[0])  # no ID is 0
@@ -121,11 +126,14 @@ class Registry:
     def _run_fetch(self, name: SchemaName, deadline: float, request: concurrent.futures.Future[_FetchedSchema]) -> None:
         try:
             request.set_result(self._fetch_by_id(*name, deadline))
-        except Exception as error:  # noqa: BLE001 - raised by `fetched`
+        except Exception as error:  # noqa: BLE001 - raised by `fetch_schema`
             request.set_exception(error)
 
     def _fetch_by_id(self, schema_id: object, subject: str | None, deadline: float) -> _FetchedSchema:
-        """The last request has no subject, because producers may name subjects after something other than the topic."""
+        """Fetches a schema by its ID or GUID, and retries until the deadline while it is not found.
+
+        The last request has no subject, because producers may name subjects after something other than the topic.
+        """
         path = f"schemas/{'ids' if isinstance(schema_id, int) else 'guids'}/{schema_id}"
         backoff = Backoff(0.1, 1.0)
         query = first_query = "" if subject is None else f"?subject={quote(subject, safe='')}"
@@ -161,7 +169,7 @@ class Registry:
         )
 
     def _fetch_with_references(self, path: str, name: str, sizes: dict[str, int]) -> _FetchedSchema:
-        """`sizes` has the size of each schema so far."""
+        """Fetches a schema and those that it refers to. `sizes` has the size of each schema so far."""
         reply = self._get_json(path)
         sources = list[tuple[str, str]]()
         try:
@@ -271,7 +279,7 @@ def _certificate_advice(error: ssl.SSLCertVerificationError) -> str:
 
 
 def _version_path(subject: str, version: object) -> str:
-    """Includes soft-deleted versions, since records that use them may remain."""
+    """Returns the path of a subject's version. Soft-deleted ones count, since records that use them may remain."""
     return f"subjects/{quote(subject, safe='')}/versions/{quote(str(version), safe='')}".rstrip("/") + "?deleted=true"
 
 

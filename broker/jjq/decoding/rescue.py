@@ -31,7 +31,7 @@ def _match_spellings(value: dict[str, Any], folded_names: dict[str, str]) -> dic
 
 
 class Rescuer:
-    """Converts objects to rows of a schema. Only the `declared` fields and the `required` columns must fit.
+    """Converts objects to rows of a schema. Only the declared fields and the required columns must fit.
 
     After each call, `is_outgrown` says whether a wider schema might hold more of the object.
     """
@@ -53,8 +53,11 @@ class Rescuer:
             row[RESCUED.name] = text.encode(errors="backslashreplace").decode()  # escapes lone surrogates
         return row
 
-    def _field_converter(self, field: pa.Field, declared: pa.Field | None, is_required: bool) -> _Convert:
-        """A list or map is set aside as a whole, except that the objects in a list keep their other fields."""
+    def _field_converter(self, field: pa.Field, declared_field: pa.Field | None, is_required: bool) -> _Convert:
+        """Builds the function that converts a field's value.
+
+        A list or map is set aside as a whole, except that the objects in a list keep their other fields.
+        """
         kind = field.type
         depth = 0
         while pa.types.is_list(kind):
@@ -62,7 +65,7 @@ class Rescuer:
             depth = depth + 1
         if is_required or not pa.types.is_struct(kind):
             convert_value = self._converters.of_field(field)
-            check = None if is_required or declared is not None else _build_type_check(known_type(field))
+            check = None if is_required or declared_field is not None else _build_type_check(known_type(field))
             has_times = pa.types.is_timestamp(innermost(kind)) or pa.types.is_date(innermost(kind))
 
             def convert_leaf(value: Any, path: _ValuePath) -> Any:
@@ -72,22 +75,23 @@ class Rescuer:
                 return typed_value
 
             return convert_leaf
-        declared_type = pa.null() if declared is None else innermost(declared.type)
+        declared_type = pa.null() if declared_field is None else innermost(declared_field.type)
         convert = self._struct_converter(kind, declared_type if pa.types.is_struct(declared_type) else ())
         for _ in range(depth):
             convert = _list_converter(convert)
         return convert
 
     def _struct_converter(
-        self, kind: pa.StructType, declared: Iterable[pa.Field], required: Collection[str] = ()
+        self, kind: pa.StructType, declared_fields: Iterable[pa.Field], required_names: Collection[str] = ()
     ) -> _Convert:
-        user_fields = {field.name.lower(): field for field in declared}
+        user_fields = {field.name.lower(): field for field in declared_fields}
         fields = {
-            f.name: self._field_converter(f, user_fields.get(f.name.lower()), f.name.lower() in required) for f in kind
+            f.name: self._field_converter(f, user_fields.get(f.name.lower()), f.name.lower() in required_names)
+            for f in kind
         }
         folded_names = {name.lower(): name for name in fields}
         strict_names = {
-            lower: name for lower, name in folded_names.items() if lower in user_fields or lower in required
+            lower: name for lower, name in folded_names.items() if lower in user_fields or lower in required_names
         }
 
         def convert(value: Any, path: _ValuePath) -> dict[str, Any]:
@@ -195,7 +199,7 @@ class _FieldTree:
 def admitted(
     schema: pa.Schema, objects: Iterable[dict[str, Any]], room: int, required: Sequence[str], declared: Sequence[str]
 ) -> list[dict[str, Any]]:
-    """Reduces the objects to the fields to infer: at most `room` new columns, apart from the `required` ones.
+    """Reduces the objects to the fields to infer: at most `free_columns` new ones, apart from the required ones.
 
     Fields are admitted in order of arrival, so that the result does not depend on how records are batched.
     """
@@ -220,22 +224,28 @@ def admitted(
             return value
         pruned_object = {}
         for name, child in value.items():
-            lower = name.lower()
-            is_strict = not depth and lower in strict_names
+            folded_name = name.lower()
+            is_strict = not depth and folded_name in strict_names
             in_declared = in_declared if depth else is_strict
-            if child is None or (is_strict and name != strict_names[lower] and strict_names[lower] in value):
+            if child is None or (
+                is_strict and name != strict_names[folded_name] and strict_names[folded_name] in value
+            ):
                 continue
-            if lower not in parent.fields:
-                if _SURROGATE.search(name) or (not depth and (lower == RESCUED.name or column_name(name) != name)):
+            if folded_name not in parent.fields:
+                if _SURROGATE.search(name) or (
+                    not depth and (folded_name == RESCUED.name or column_name(name) != name)
+                ):
                     continue
                 if parent.fields or not depth:  # an object's first field takes the object's own column
                     if room <= 0 and not is_strict:
                         continue
                     room -= 1
-                parent.fields[lower] = _FieldTree(name)
-            if is_strict or parent.fields[lower].name == name:
+                parent.fields[folded_name] = _FieldTree(name)
+            if is_strict or parent.fields[folded_name].name == name:
                 pruned_object[name] = (
-                    child if is_strict and lower in required_names else prune(child, parent.fields[lower], depth + 1)
+                    child
+                    if is_strict and folded_name in required_names
+                    else prune(child, parent.fields[folded_name], depth + 1)
                 )
         return pruned_object
 

@@ -58,7 +58,9 @@ class Decoded(NamedTuple):
 
 
 class Rows:
-    """`schema` may have no columns. It grows to at most `max_columns`, and with 0 it does not change at all.
+    """Collects the rows and rejected records of one batch.
+
+    `schema` may have no columns. It grows to at most `max_columns`, and with 0 it does not change at all.
 
     With `rescue`, the result also has the column `RESCUED`, which `schema` leaves out until then.
     `find_json_schemas` returns the registered schemas of the records at some indices, when those need new columns.
@@ -90,7 +92,10 @@ class Rows:
         self._adopt_schema(pa.schema([field for field in schema if not (rescue and field.name == RESCUED.name)]))
 
     def _adopt_schema(self, schema: pa.Schema) -> None:
-        """The integers of a key or a sequence must stay exact, so their types are never provisional."""
+        """Makes `schema` the current one, and checks the size limit.
+
+        The integers of a key or a sequence must stay exact, so their types are never provisional.
+        """
         required_names = {name.lower() for name in self._rules.required}
         required_leaves = leaves(field for field in schema if field.name.lower() in required_names)
         final_paths = [path for path, leaf in required_leaves.items() if pa.types.is_integer(innermost(leaf.type))]
@@ -119,7 +124,7 @@ class Rows:
         return rejected_records
 
     def end_before(self, index: int) -> None:
-        """Raises TooLarge, if the caller can decode a shorter batch."""
+        """Raises DecodedBatchTooLarge, if the caller can decode a shorter batch."""
         if self._size_limit is not None:
             raise TooLarge(index)
 
@@ -220,7 +225,10 @@ class Rows:
     def _convert_objects(
         self, objects: Mapping[int, dict[str, Any]], schema: pa.Schema, may_grow: bool = False
     ) -> tuple[dict[int, Any], dict[int, Exception]]:
-        """If the schema `may_grow`, nothing is rescued that a wider one might hold."""
+        """Returns the rows of the objects that fit the schema, and the errors of the others.
+
+        If the schema `may_grow`, nothing is rescued that a wider one might hold.
+        """
         rescuer = self._create_rescuer(schema) if self.rescue else None
         convert_row = rescuer or self.converters.of(pa.struct(schema))
         rows = {}
@@ -239,9 +247,9 @@ class Rows:
     def _grow_schema(self, objects: dict[int, dict[str, Any]]) -> dict[int, Exception]:
         """Extends the schema for the objects that then fit, and adds those. Returns why the others do not."""
         self._json_schemas = self.find_json_schemas(list(objects))
-        for maps in (False, True):  # maps depend on the batch, so they are only a way to stay within the limit
+        for infers_maps in (False, True):  # maps depend on the batch, so they are only a way to stay within the limit
             with contextlib.suppress(*RECORD_ERRORS):
-                return self._grow_for_all(objects, maps)
+                return self._grow_for_all(objects, infers_maps)
         errors: dict[int, Exception] = {}
         pending_rows: dict[int, Any] = {}
         convert_row = None
@@ -267,12 +275,12 @@ class Rows:
         self._add_rows(pending_rows)
         return errors
 
-    def _grow_for_all(self, objects: dict[int, dict[str, Any]], maps: bool) -> dict[int, Exception]:
+    def _grow_for_all(self, objects: dict[int, dict[str, Any]], infers_maps: bool) -> dict[int, Exception]:
         """Like `_grow_schema`, but raises SchemaMismatch, and adds nothing, if the objects together exceed a limit."""
-        schema = self._infer_schema(objects.values(), maps)
+        schema = self._infer_schema(objects.values(), infers_maps)
         rows, errors = self._convert_objects(objects, schema)
         if errors:  # a rejected record adds no columns
-            schema = self._infer_schema([objects[index] for index in rows], maps)
+            schema = self._infer_schema([objects[index] for index in rows], infers_maps)
             rows, retry_errors = self._convert_objects(objects, schema)
             errors = {index: errors.get(index, error) for index, error in retry_errors.items()}
         self._adopt_schema(schema)
@@ -282,15 +290,17 @@ class Rows:
     def _too_wide_error(self) -> SchemaMismatch:
         return SchemaMismatch(f"its new fields would exceed the limit of {self._max_columns:,} columns")
 
-    def _infer_schema(self, objects: Collection[dict[str, Any]], maps: bool) -> pa.Schema:
-        room = self._max_columns - width(self.schema)
+    def _infer_schema(self, objects: Collection[dict[str, Any]], infers_maps: bool) -> pa.Schema:
+        free_columns = self._max_columns - width(self.schema)
         rules = self._rules
-        choices = Choices(maps and not self.rescue, self.converters.zone is not None)
+        options = Choices(infers_maps and not self.rescue, self.converters.zone is not None)
         while True:
             samples = (
-                admitted(self.schema, objects, room, rules.required, rules.declared.names) if self.rescue else objects
+                admitted(self.schema, objects, free_columns, rules.required, rules.declared.names)
+                if self.rescue
+                else objects
             )
-            schema = pa.schema(grown_fields(self.schema, list(samples), choices))
+            schema = pa.schema(grown_fields(self.schema, list(samples), options))
             if self._json_schemas:
                 schema = with_registered_types(schema, self.schema, self._json_schemas, objects, rules, self.rescue)
             if self._keep_used_types(schema):
@@ -300,11 +310,11 @@ class Rows:
             except SchemaMismatch:  # a topic's own limit also counts lists and structs
                 if not self.rescue:
                     raise
-                if room <= 0:
+                if free_columns <= 0:
                     if len(objects) > 1:
                         raise
                     return self.schema
-                room //= 2
+                free_columns //= 2
 
     def finish(self) -> Decoded:
         indices = pa.concat_arrays([integers([], pa.int64()), *(chunk for chunk, _ in self._tables)])

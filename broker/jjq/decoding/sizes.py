@@ -45,7 +45,7 @@ class SizeLimit:
         return pc.count_substring_regex(self._values, r"[\[,]\s*[{n]").fill_null(0).cast(pa.int64())
 
     def check(self, schema: pa.Schema) -> None:
-        """Raises TooLarge with a count that fills half the limit, so that the schema can still grow."""
+        """Raises DecodedBatchTooLarge with a count that fills half the limit, so that the schema can still grow."""
         (row_bytes, item_bytes) = fixed_bytes(schema)
         count = len(self._values)
         if count < 2 or row_bytes * count + item_bytes * self._values.nbytes // 8 <= self._max_bytes:

@@ -106,7 +106,7 @@ def _to_text(value: Any) -> str:
 class Converters:
     """Builds functions that take a value other than None, and return one that `pa.array` stores unchanged.
 
-    They raise Unfit or another ValueError. With `ignore_new`, unknown fields are left out. If types `can_change`,
+    They raise UnfitValue or another ValueError. With `ignore_new`, unknown fields are left out. If types `can_change`,
     a number such as 2.0 outgrows an inferred integer.
     """
 
@@ -324,7 +324,9 @@ def _to_exact_double(value: Any) -> Any:
 
 
 def _may_be_double(number: Decimal) -> bool:
-    """RapidJSON and Java 17 print digits that identify a double without being the nearest ones.
+    """Whether a number may have been printed from a double.
+
+    RapidJSON and Java 17 print digits that identify a double without being the nearest ones.
 
     Such text cannot be told from a decimal of the same length. It passes unless rounding could change the hundredths.
     """

@@ -68,7 +68,10 @@ def _translate_node(node: Any, types: Mapping[str, Any]) -> str | None:
 
 
 def _sql_literals(values: Any, dtype: Any) -> str:
-    """Raises ValueError unless both sides compare these values with such a column in the same way."""
+    """Format values as SQL literals, separated by commas.
+
+    Raises ValueError unless Polars and jjq compare them with such a column in the same way.
+    """
     if (
         values is None
         or not len(values)

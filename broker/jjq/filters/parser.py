@@ -278,8 +278,8 @@ def _comparable_column(node: Any, fields: Fields) -> Column:
 
 
 def _column_path(node: Any) -> list[str]:
-    if not _is_column(node) or not all(isinstance(part, exp.Identifier) for part in node.unnest().parts):
+    if not _is_column(node) or not all(isinstance(identifier, exp.Identifier) for identifier in node.unnest().parts):
         raise ValueError(
             f"{node.sql('spark')} is not a column; quote names with backticks, and filter the result for expressions"
         )
-    return [part.name for part in node.unnest().parts]
+    return [identifier.name for identifier in node.unnest().parts]

@@ -199,7 +199,7 @@ def _normalize_floats(values: pa.Array) -> pa.Array:
 
 @dataclass(frozen=True)
 class Junction:
-    """The AND of `parts` if `every` is true, otherwise their OR. Without parts, it is the constant `every`."""
+    """The AND of `terms` if `is_and` is true, otherwise their OR. Without terms, it is the constant `is_and`."""
 
     every: bool
     parts: tuple[Predicate, ...] = ()

@@ -18,7 +18,7 @@ Selection = tuple[pa.Schema, Sequence[str]]  # columns and metadata
 
 
 class Probe(NamedTuple):
-    """A filtered read of the `wanted` columns. `mask` evaluates the filter on a batch of the `tested` columns."""
+    """A filtered read of the `output_columns`. `mask` evaluates the filter on a batch of the `filter_columns`."""
 
     tested: Selection
     wanted: Selection

@@ -42,13 +42,16 @@ def decide(tests: Sequence[Test], bounds_by_column: Mapping[str, Bounds | None])
 
 
 def _must_hold(predicate: Predicate, bounds: Bounds) -> bool:
+    """Return whether the statistics prove that every row matches the predicate."""
     if isinstance(predicate, Junction):
         return (all if predicate.every else any)(_must_hold(term, bounds) for term in predicate.parts)
     if isinstance(predicate, IsNull):
         return bounds.nulls == (0 if predicate.negated else bounds.rows)
     if bounds.nulls or not (isinstance(predicate, Compare) or bounds.low == bounds.high):
         return False
-    return all(end is not None and predicate.may_match(Bounds(end, end, 0, 1)) for end in (bounds.low, bounds.high))
+    return all(
+        bound is not None and predicate.may_match(Bounds(bound, bound, 0, 1)) for bound in (bounds.low, bounds.high)
+    )
 
 
 class Statistics(Protocol):
@@ -59,7 +62,10 @@ class Statistics(Protocol):
 
 
 class Filter(NamedTuple):
-    """A predicate on one topic. `stored` has the topic's name for each column whose statistics can rule out a match."""
+    """A predicate on one topic.
+
+    `stored_names` has the topic's name for each column whose statistics can rule out a match.
+    """
 
     predicate: Predicate
     stored: Mapping[str, str]

@@ -9,7 +9,7 @@ def quoted(name: str) -> str:
 
 
 def literal(value: object) -> str:
-    """Raises ValueError for a value that has no literal."""
+    """Format a value as an SQL literal. Raises ValueError for a value that has none."""
     if isinstance(value, int):  # including booleans
         return str(value)
     if isinstance(value, Decimal):

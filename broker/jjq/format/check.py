@@ -53,12 +53,12 @@ def check_sealed(directory: Path, segment: Segment, schema: pa.Schema, tick: Tic
     min_ts = 1 << 62
     max_ts = NO_TS
     declared_bounds = {name: reader.bounds(name) for name in leaves(list(schema)[SYSTEM_COLUMNS:])}
-    for number, (base, batch) in enumerate(reader.scan(segment.base, segment.end)):
+    for number, (base_offset, batch) in enumerate(reader.scan(segment.base, segment.end)):
         if reason := find_damage(batch):
             raise reader.damaged(reason, number)
         bounds = time_range(batch.column(0).cast(pa.int64()))
         field = reader.field(number)
-        if base != next_offset or (field.min_ts, field.max_ts) != bounds or not reader.matches_footer(number):
+        if base_offset != next_offset or (field.min_ts, field.max_ts) != bounds or not reader.matches_footer(number):
             raise damage_error(f"batch {number} has metadata that does not match its rows")
         for name, column_bounds in declared_bounds.items():
             batch_bounds = column_bounds[number]
@@ -82,6 +82,7 @@ def _find_batch_damage(reader: SealedReader, number: int) -> DamagedSegment | No
 def check_row(
     segment: Segment, end: int, min_ts: int, max_ts: int, damage_error: Callable[[str], DamagedSegment]
 ) -> None:
+    """Check that a segment's catalog row has the end offset and timestamps that were found in its file."""
     if end != segment.end:
         raise damage_error(f"{counted(end - segment.base, 'row')}, but the catalog says {segment.rows:,}")
     # Discarded records may have lowered the catalog's minimum, which is harmless.

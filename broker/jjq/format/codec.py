@@ -135,21 +135,21 @@ def fill_field(message: EncodedMessage, field: ActiveField) -> bytes:
     head = message.head
     field_start = message.field_at
     end = field_start + ACTIVE_CHARS
-    topic, partition, base, rows, synced_to, appended_at, _, _ = field
-    packed = ACTIVE.pack(
+    topic, partition, base_offset, rows, synced_to, appended_at, _, _ = field
+    field_bytes = ACTIVE.pack(
         MAGIC_ACTIVE,
         FORMAT_VERSION,
         partition,
         0,
         topic,
-        base,
+        base_offset,
         rows,
         synced_to,
         appended_at,
         message.producer,
         message.sequence,
     )
-    head[field_start:end] = b2a_base64(packed, newline=False) + NO_CRC
+    head[field_start:end] = b2a_base64(field_bytes, newline=False) + NO_CRC
     crc = crc32c(bytes(head))
     for buffer in message.body:
         crc = crc32c(buffer, crc)
@@ -169,11 +169,11 @@ def check_active(head: bytes, body: pa.Buffer) -> ActiveField:
     field_start = _field_position(head, MAGIC_ACTIVE)
     end = field_start + ACTIVE_CHARS
     try:
-        raw = a2b_base64(head[field_start:end], strict_mode=True)
-        _, version, partition, _, topic, base, rows, synced_to, appended_at, producer, sequence = ACTIVE.unpack_from(
-            raw
+        field_bytes = a2b_base64(head[field_start:end], strict_mode=True)
+        _, version, partition, _, topic, base_offset, rows, synced_to, appended_at, producer, sequence = (
+            ACTIVE.unpack_from(field_bytes)
         )
-        (crc,) = ACTIVE_CRC.unpack_from(raw, ACTIVE.size)
+        (crc,) = ACTIVE_CRC.unpack_from(field_bytes, ACTIVE.size)
     except (ValueError, struct.error) as error:
         raise flatbuffers.NotAMessage("the message's field is damaged") from error
     # The CRC does not cover its own characters, so require their canonical encoding.
@@ -183,16 +183,16 @@ def check_active(head: bytes, body: pa.Buffer) -> ActiveField:
         raise flatbuffers.NotAMessage("the message's checksum does not match")
     if version != FORMAT_VERSION:
         raise flatbuffers.NotAMessage(f"a message of format version {version}")
-    return ActiveField(topic, partition, base, rows, synced_to, appended_at, producer.rstrip(b"\0"), sequence)
+    return ActiveField(topic, partition, base_offset, rows, synced_to, appended_at, producer.rstrip(b"\0"), sequence)
 
 
 class IndexEntry(NamedTuple):
     """One entry of an index. The meaning of the fields depends on `kind`:
 
-    OPEN   the head of the file: base = the file's base offset, length = bytes of the schema message
-    BATCH  a message: offsets `[base, base + rows)`, bytes `[position, position + length)`
-    CLOSE  the file's end: base = its end offset, position = its end in bytes, rows = the reason (CLOSE_REASONS)
-    SYNC   all earlier data is durable: base = the end offset then, position = the end in bytes
+    OPEN   the head of the file: base_offset = the file's base offset, length = bytes of the schema message
+    BATCH  a message: offsets `[base_offset, base_offset + rows)`, bytes `[position, position + length)`
+    CLOSE  the file's end: base_offset = its end offset, position = its end in bytes, rows = the reason (CLOSE_REASONS)
+    SYNC   all earlier data is durable: base_offset = the end offset then, position = the end in bytes
 
     `file_crc` is the CRC of the file from byte 0 to the end of this entry's bytes, so that any run of messages is
     verified by one pass. Timestamps and `appended_at` in microseconds; `run_max_ts` over the file so far.
@@ -242,8 +242,8 @@ NO_TS = -(1 << 63)
 
 def pack_entry(entry: tuple[int, ...]) -> bytes:
     """Pack an entry and append its CRC."""
-    packed = ENTRY.pack(*entry)
-    return packed + crc32c(packed, RESIDUE).to_bytes(4, "little")
+    entry_bytes = ENTRY.pack(*entry)
+    return entry_bytes + crc32c(entry_bytes, RESIDUE).to_bytes(4, "little")
 
 
 def entries_valid(data: bytes) -> bool:
@@ -275,7 +275,7 @@ def valid_prefix(data: bytes) -> list[IndexEntry]:
 
 
 def reuse(message: pa.Buffer, field: ActiveField, entry: IndexEntry) -> EncodedMessage:
-    """A verified message of an active file, ready to be appended to another one."""
+    """Prepare a verified message of an active file to be appended to another one."""
     head_length = flatbuffers.PREFIX + flatbuffers.metadata_length(message[: flatbuffers.PREFIX])
     head = bytearray(message[:head_length])
     body = (message[head_length:],)
@@ -333,10 +333,10 @@ def first_buffers(schema: pa.Schema) -> tuple[int, ...]:
 
 def column_ranges(head: Any, body_length: int, first_buffers: Sequence[int]) -> list[tuple[int, int]]:
     """Each column's byte range in the body. `first_buffers` is the schema's `first_buffers`."""
-    starts = (*flatbuffers.buffer_starts(head, flatbuffers.batch_layout(head)), body_length)
-    if first_buffers[-1] >= len(starts):
+    buffer_starts = (*flatbuffers.buffer_starts(head, flatbuffers.batch_layout(head)), body_length)
+    if first_buffers[-1] >= len(buffer_starts):
         raise flatbuffers.NotAMessage("fewer buffers than the schema has")
-    return [(starts[first], starts[next_first]) for first, next_first in pairwise(first_buffers)]
+    return [(buffer_starts[first], buffer_starts[next_first]) for first, next_first in pairwise(first_buffers)]
 
 
 def fill_sealed_field(message: EncodedMessage, first_row: int, first_buffers: Sequence[int]) -> None:
@@ -355,15 +355,17 @@ def check_sealed(head: bytes, columns: int) -> SealedField:
     field_start = _field_position(head, _MAGIC_SEALED)
     end = field_start + _sealed_chars(columns)
     try:
-        raw = a2b_base64(head[field_start:end], strict_mode=True)
-        _magic, version, crc, count, rows, first_row, min_ts, max_ts = _SEALED.unpack_from(raw)
-        crcs = struct.unpack_from(f"<{columns}I", raw, _SEALED.size)
+        field_bytes = a2b_base64(head[field_start:end], strict_mode=True)
+        _magic, version, crc, count, rows, first_row, min_ts, max_ts = _SEALED.unpack_from(field_bytes)
+        crcs = struct.unpack_from(f"<{columns}I", field_bytes, _SEALED.size)
     except (ValueError, struct.error) as error:
         raise flatbuffers.NotAMessage("the batch's field is damaged") from error
     if count != columns or version != FORMAT_VERSION:
         raise flatbuffers.NotAMessage(f"a batch of {counted(count, 'column')}, format version {version}")
     # The checksum was computed with its own bytes set to zero.
-    zeroed_field = b2a_base64(raw[:_SEALED_CRC_AT] + bytes(4) + raw[_SEALED_CRC_AT + 4 :], newline=False)
+    zeroed_field = b2a_base64(
+        field_bytes[:_SEALED_CRC_AT] + bytes(4) + field_bytes[_SEALED_CRC_AT + 4 :], newline=False
+    )
     if crc32c(head[end:], crc32c(zeroed_field, crc32c(head[:field_start]))) != crc:
         raise flatbuffers.NotAMessage("the batch's metadata does not match its checksum")
     return SealedField(rows, first_row, min_ts, max_ts, crcs)

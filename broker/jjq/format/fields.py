@@ -20,7 +20,7 @@ def name_of(path: Sequence[str]) -> str:
 
 
 def path_of(name: str) -> FieldPath:
-    """The inverse of `name_of`. Any other text is taken for the name of a column."""
+    """The inverse of `statistics_name`. Any other text is taken for the name of a column."""
     if name.startswith(f'{_NESTED}["'):
         with contextlib.suppress(ValueError, RecursionError):
             return tuple(map(str, json.loads(name.removeprefix(_NESTED))))
@@ -36,7 +36,7 @@ def walk(fields: Iterable[pa.Field], parent: FieldPath = ()) -> Iterator[tuple[F
 
 
 def leaves(schema: Iterable[pa.Field]) -> dict[str, pa.Field]:
-    """The columns and nested fields that are not structs, by `name_of`."""
+    """Return the columns and nested fields that are not structs, by the names of their statistics."""
     return {name_of(path): field for path, field in walk(schema) if not pa.types.is_struct(field.type)}
 
 
@@ -51,8 +51,8 @@ def values_at(batch: pa.RecordBatch, path: Sequence[str]) -> pa.Array:
 def narrowed(schema: Iterable[pa.Field], paths: Iterable[FieldPath], tested: Iterable[FieldPath] = ()) -> pa.Schema:
     """The schema with only the columns and fields at these paths. Names match in any case, as they do in conversions.
 
-    A filter can only test a struct for null, so a struct in `tested` keeps just one field. So does a struct that has
-    none of the requested fields.
+    A filter can only test a struct for null, so a struct in `tested_paths` keeps just one field. So does a struct that
+    has none of the requested fields.
     """
     subpaths: dict[str, tuple[list[FieldPath], list[FieldPath]]] = {}
     for kind, path_group in enumerate((paths, tested)):
@@ -71,5 +71,5 @@ def narrowed(schema: Iterable[pa.Field], paths: Iterable[FieldPath], tested: Ite
 
 
 def leaf_paths(schema: Iterable[pa.Field]) -> list[FieldPath]:
-    """The paths of all fields that are not structs. Pass them to `narrowed` to select these fields in another schema."""
+    """Return the paths of all fields that are not structs. `select_field_paths` selects them in another schema."""
     return [path for path, field in walk(schema) if not pa.types.is_struct(field.type)]

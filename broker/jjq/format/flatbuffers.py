@@ -161,7 +161,7 @@ def selected(head: bytes, nodes: Sequence[int], groups: Sequence[range], lengths
 
 
 def footer_blocks(footer: Any) -> tuple[int, int]:
-    """(position, count) of the record batch blocks in a file's footer."""
+    """Return the position and the number of the record batch blocks in a file's footer."""
     try:
         vector = _deref(footer, _slot(footer, _deref(footer, 0), 3))
         return vector + 4, int(_U32.unpack_from(footer, vector)[0])
@@ -213,7 +213,7 @@ def footer_metadata(footer: bytes) -> dict[bytes, bytes]:
 
 
 def read_blocks(footer: Any) -> list[tuple[int, int, int]]:
-    """(position in the file, bytes of prefix and metadata, bytes of body) of each batch."""
+    """Return each batch's position in the file, the length of its prefix and metadata, and the length of its body."""
     position, count = footer_blocks(footer)
     try:
         return [

@@ -1,7 +1,7 @@
 """Where the fields of a sealed batch are, which bytes to fetch for some of them, and how to decode only those.
 
-Fields are numbered in the order of `fields.walk`. A struct's own bytes are its validity bitmap. A `Columns` value lists
-field numbers in ascending order, including those of each field's parent structs.
+Fields are numbered in the order of `fields.walk_fields`. A struct's own bytes are its validity bitmap. A
+`FieldNumbers` value lists them in ascending order, including those of each field's parent structs.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Range = tuple[int, int]
 
 
 def join_ranges(ranges: Iterable[Range], gap: int, most: int) -> list[Range]:
-    """Cover ascending ranges with at most `most` ranges, which leave out the widest gaps of more than `gap` bytes."""
+    """Cover ascending ranges with at most `max_ranges`, which leave out the widest gaps of more than `gap_bytes`."""
     nonempty_ranges = [(start, end) for start, end in ranges if start < end]
     gaps = [(before[1], after[0]) for before, after in pairwise(nonempty_ranges) if after[0] - before[1] > gap]
     widest_gaps = sorted(sorted(gaps, key=lambda hole: hole[0] - hole[1])[: most - 1])
@@ -39,7 +39,7 @@ def join_ranges(ranges: Iterable[Range], gap: int, most: int) -> list[Range]:
 
 
 def pack(entries: Iterable[bytes]) -> bytes:
-    """The value of the footer key, from each batch's `Layout.entry`."""
+    """The value of the footer key, from each batch's `FieldLayout.entry`."""
     return base64.b64encode(zlib.compress(b"".join(entries), 1))
 
 
@@ -65,7 +65,7 @@ class Layout:
         return codec.column_ranges(head, body_length, self._first_buffers)
 
     def entry(self, head: bytes, body: pa.Buffer) -> bytes:
-        """What the footer keeps of a batch: its head, and the checksums of its fields."""
+        """Return a batch's entry for the footer: its head, and the checksums of its fields."""
         ranges = self.ranges(head, len(body)) if self.has_structs else ()
         return head + self._crcs.pack(*(codec.crc32c(body[start:end]) for start, end in ranges))
 

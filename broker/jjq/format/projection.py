@@ -25,7 +25,7 @@ def output_schema(user: pa.Schema, metadata: Sequence[str]) -> pa.Schema:
 
 
 def columns_of(physical: pa.Schema, user: pa.Schema, metadata: Sequence[str]) -> Columns | None:
-    """The fields to read (at least one), or None for all. A struct in `user` may have only some of its fields."""
+    """The fields to read (at least one), or None for all. A struct in `user_schema` may omit some of its fields."""
     layout = layout_of(physical)
     names = {*user.names, *metadata}
     columns = [number for number, path in enumerate(layout.paths) if path[0] in names]
@@ -44,7 +44,7 @@ def project(
     metadata: Sequence[str],
     output: pa.Schema,
 ) -> pa.RecordBatch:
-    """Chosen columns of a physical batch whose first row is at offset `base`."""
+    """Select the requested columns of a physical batch whose first row is at `base_offset`."""
     rows = batch.num_rows
     if not output.names:
         return batch.select([])  # keeps the row count, which an empty list of arrays would lose

@@ -219,9 +219,9 @@ def _encode_rows(requests: list[Append], metadata: TopicMetadataSource, version:
         batches = [batch_for(request, schema, version) for request in requests]
         batch = batches[0] if len(batches) == 1 else pa.concat_batches(batches)
         if template is not None and broker_stamps:
-            encoded = template.encode_batch(batch)
-            if encoded is not None:
-                return encoded
+            message = template.encode_batch(batch)
+            if message is not None:
+                return message
         stamped_batch = batch.add_column(0, schema.field(0), stamp_array(stamps, rows, broker_stamps))
     else:
         if len(requests) == 1:
@@ -276,11 +276,11 @@ def as_batch(request: Append) -> pa.RecordBatch:
     rows = request.rows
     headers = request.headers
     keys = pa.nulls(rows, pa.binary()) if request.keys is None else byte_strings(request.keys)
-    listed_headers = null_headers(rows) if headers is None else headers_array(headers).cast(HEADERS)
+    header_column = null_headers(rows) if headers is None else headers_array(headers).cast(HEADERS)
     if (row_format := request.row_format) is not None:
         columns = row_format.columns(request.values)
-        return pa.RecordBatch.from_arrays([keys, listed_headers, *columns], schema=row_format.pushed)
-    return pa.RecordBatch.from_arrays([keys, listed_headers, byte_strings(request.values)], schema=PLAIN)
+        return pa.RecordBatch.from_arrays([keys, header_column, *columns], schema=row_format.pushed)
+    return pa.RecordBatch.from_arrays([keys, header_column, byte_strings(request.values)], schema=PLAIN)
 
 
 def keys_of(request: Append) -> Sequence[bytes | None]:
@@ -289,7 +289,7 @@ def keys_of(request: Append) -> Sequence[bytes | None]:
 
 
 def byte_strings(items: Sequence[bytes | None] | pa.Array) -> pa.Array:
-    """Build a binary array. Short ones avoid pa.array; see `template.listed`."""
+    """Build a binary array. Short ones avoid pa.array; see `template.binary_buffers`."""
     if isinstance(items, pa.Array):
         return items
     if len(items) > TEMPLATE_ROWS:

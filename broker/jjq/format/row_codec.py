@@ -32,7 +32,10 @@ _MICROSECOND = timedelta(microseconds=1)
 
 
 class RowCodec:
-    """For one physical schema. Columns are lists: timestamps in microseconds, keys, headers and the topic's own."""
+    """Encodes and decodes the messages of one physical schema.
+
+    Columns are lists: timestamps in microseconds, keys, headers and the topic's own.
+    """
 
     def __init__(self, schema: pa.Schema) -> None:
         self.types = {field.name: field.type for field in list(schema)[SYSTEM_COLUMNS:]}
@@ -44,7 +47,7 @@ class RowCodec:
         self._layout = flatbuffers.batch_layout(self._head)
 
     def encode(self, columns: Sequence[Sequence[Any]]) -> EncodedMessage:
-        """The topic's values must come from `RowFormat.check`."""
+        """Encode columns as a message. The topic's values must come from `RowFormat.check`."""
         nodes = list[int]()
         buffers = list[Any]()
         buffer_table = list[int]()
@@ -74,8 +77,8 @@ class RowCodec:
         layout = flatbuffers.batch_layout(message)
         body = flatbuffers.PREFIX + flatbuffers.metadata_length(message)
         nodes = iter(struct.unpack_from(f"<{2 * layout.node_count}q", message, layout.nodes))
-        starts = map(body.__add__, flatbuffers.buffer_starts(message, layout))
-        return [column.read(message, nodes, starts) for column in self._columns]
+        buffer_starts = map(body.__add__, flatbuffers.buffer_starts(message, layout))
+        return [column.read(message, nodes, buffer_starts) for column in self._columns]
 
 
 class _Column:
@@ -128,34 +131,34 @@ class _Column:
             case code:
                 buffers.append(struct.pack(f"<{len(values)}{code}", *values))
 
-    def read(self, data: bytes, nodes: Iterator[int], starts: Iterator[int]) -> Sequence[Any]:
+    def read(self, data: bytes, nodes: Iterator[int], buffer_starts: Iterator[int]) -> Sequence[Any]:
         count = next(nodes)
         nulls = next(nodes)
-        validity = next(starts)
+        validity = next(buffer_starts)
         values: Sequence[Any]
         match self._form:
             case "bytes" if count == 1:
-                (start, end) = _OFFSET_PAIR.unpack_from(data, next(starts))
-                data_start = next(starts)
+                (start, end) = _OFFSET_PAIR.unpack_from(data, next(buffer_starts))
+                data_start = next(buffer_starts)
                 values = [data[data_start + start : data_start + end]]
             case "bytes":
-                ranges = _read_ranges(data, next(starts), count)
-                data_start = next(starts)
+                ranges = _read_ranges(data, next(buffer_starts), count)
+                data_start = next(buffer_starts)
                 values = [data[data_start + start : data_start + end] for start, end in ranges]
             case "list":
-                ranges = _read_ranges(data, next(starts), count)
-                items = list(self._children[0].read(data, nodes, starts))
+                ranges = _read_ranges(data, next(buffer_starts), count)
+                items = list(self._children[0].read(data, nodes, buffer_starts))
                 values = [items[start:end] for start, end in ranges]
             case "struct":
-                values = list(zip(*[child.read(data, nodes, starts) for child in self._children], strict=True))
+                values = list(zip(*[child.read(data, nodes, buffer_starts) for child in self._children], strict=True))
                 if self._names:
                     values = [dict(zip(self._names, row, strict=True)) for row in values]
             case "bits":
-                values = _read_bits(data, next(starts), count)
+                values = _read_bits(data, next(buffer_starts), count)
             case "decimal":
-                values = struct.unpack_from(f"{_DECIMAL_BYTES}s" * count, data, next(starts))
+                values = struct.unpack_from(f"{_DECIMAL_BYTES}s" * count, data, next(buffer_starts))
             case code:
-                values = struct.unpack_from(f"<{count}{code}", data, next(starts))
+                values = struct.unpack_from(f"<{count}{code}", data, next(buffer_starts))
         if nulls:
             valid_flags = _read_bits(data, validity, count)
             values = [value if is_valid else None for value, is_valid in zip(values, valid_flags, strict=True)]

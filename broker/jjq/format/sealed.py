@@ -36,7 +36,7 @@ BATCH_BYTES = 1 << 20  # the size of batches returned to readers
 SEALED_BATCH_BYTES = 4 << 20  # the size of stored batches; larger, to amortise the cost per batch
 COMPRESSED_ROWS = 4096  # in a small compressed batch; a random read decompresses all of them
 
-# Takes a batch's number. Gives at least the rows that a scan needs of it, in pieces with their first offsets.
+# Takes a batch's number. Gives at least the rows that a scan needs of it, as batches with their first offsets.
 Decode = Callable[[int], Iterable[tuple[int, pa.RecordBatch]]]
 
 
@@ -259,7 +259,7 @@ class SealedReader:
         return self._data.slice(position, length)
 
     def _fetch(self, number: int, columns: Columns | None) -> Callable[[int, int], pa.Buffer]:
-        """Return a function that reads a position and a length within the `ranges` of some columns of a batch."""
+        """Return a function that reads a position and a length within the `byte_ranges` of some columns of a batch."""
         if number not in self._touched_batches:
             self._touched_batches.add(number)
             self.mapped += sum(self._blocks[number][1:])
@@ -476,37 +476,39 @@ class SealedReader:
     def spans(self, start: int, end: int, since: int, until: int) -> list[tuple[int, int]]:
         """The ranges of `[start, end)` whose batches may have a timestamp in `[since, until)` microseconds."""
 
-        def may_have(number: int) -> bool:
+        def may_match(number: int) -> bool:
             field = self.field(number)
             return field.max_ts >= since and field.min_ts < until
 
-        return self._matching_ranges(start, end, may_have)
+        return self._matching_ranges(start, end, may_match)
 
     def ranges_where(self, start: int, end: int, tests: Sequence[statistics.Test]) -> list[tuple[int, int]]:
         """The ranges of `[start, end)` whose batches may have a row that passes all tests."""
-        statistics_in = {name: self.bounds(name) for name in {test.column for test in tests}}
+        bounds_by_column = {name: self.bounds(name) for name in {test.column for test in tests}}
 
-        def may_have(number: int) -> bool:
+        def may_match(number: int) -> bool:
             return all(
-                (bounds := statistics_in[test.column][number]) is None or test.may_match(bounds) for test in tests
+                (bounds := bounds_by_column[test.column][number]) is None or test.may_match(bounds) for test in tests
             )
 
-        return self._matching_ranges(start, end, may_have)
+        return self._matching_ranges(start, end, may_match)
 
     def ranges_of_types(self, start: int, end: int, matches: type_index.Matcher) -> list[tuple[int, int]]:
         """The ranges of `[start, end)` whose batches may have a matching event type."""
         batch_matches = type_index.matching_batches(self.footer_metadata(), len(self), matches)
         return self._matching_ranges(start, end, batch_matches.__getitem__) if any(batch_matches) else []
 
-    def _matching_ranges(self, start: int, end: int, may_have: Callable[[int], bool]) -> list[tuple[int, int]]:
-        base = self.segment.base
+    def _matching_ranges(self, start: int, end: int, may_match: Callable[[int], bool]) -> list[tuple[int, int]]:
+        base_offset = self.segment.base
         ranges: list[tuple[int, int]] = []
-        for number in range(self._block_of(start - base), len(self._blocks)) if start < end and self._blocks else ():
+        for number in (
+            range(self._block_of(start - base_offset), len(self._blocks)) if start < end and self._blocks else ()
+        ):
             field = self.field(number)
-            batch_start = base + field.first_row
+            batch_start = base_offset + field.first_row
             if batch_start >= end:
                 break
-            if may_have(number):
+            if may_match(number):
                 add_offset_range(ranges, max(start, batch_start), min(end, batch_start + field.rows))
         return ranges
 
@@ -538,9 +540,9 @@ class SealedReader:
         if name == "_timestamp":
             heads = map(self.field, range(len(self)))
             return [statistics.of_record_times(field.min_ts, field.max_ts, field.rows) for field in heads]
-        if (stored := self._layout.named.get(name)) is None:  # as above
+        if (stored_field := self._layout.named.get(name)) is None:  # as above
             return [statistics.Bounds(None, None, count, count) for count in rows]
-        return statistics.bounds_of(self._statistics, stored, rows)
+        return statistics.bounds_of(self._statistics, stored_field, rows)
 
     @cached_property
     def _layout(self) -> layout.Layout:
@@ -572,6 +574,6 @@ class SealedReader:
 
 
 def file_crc(path: Path) -> tuple[int, int]:
-    """(bytes, CRC32C) of a file as it is now."""
+    """Return the current length and CRC32C of a file."""
     data = mapped(path)
     return len(data), fmt.crc32c(data)

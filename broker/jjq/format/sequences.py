@@ -86,5 +86,5 @@ def from_producer_fields(producer: bytes, sequence: int) -> Sequenced | None:
     if sequence >= 0:
         return None
     high = int.from_bytes(producer.ljust(6, b"\0")) ^ 1 << 47
-    packed = ~sequence
-    return Sequenced(high << 15 | packed >> 46, packed >> 31 & 0x7FFF, packed % _SEQUENCE_MODULUS)
+    packed_bits = ~sequence
+    return Sequenced(high << 15 | packed_bits >> 46, packed_bits >> 31 & 0x7FFF, packed_bits % _SEQUENCE_MODULUS)

@@ -22,7 +22,10 @@ _OFFSETS = {
 
 
 def _is_shifted(array: pa.Array, stored: bool = False) -> bool:
-    """A valid `stored` array whose values are all empty is right with any offsets."""
+    """Return whether the offsets of an array, or of one inside it, do not start at 0.
+
+    A valid `stored` array whose values are all empty is right with any offsets.
+    """
     if not len(array):
         return False
     kind = array.type
@@ -54,7 +57,7 @@ def normalised(batch: pa.RecordBatch) -> pa.RecordBatch:
 
 
 def find_damage(batch: pa.RecordBatch) -> str | None:
-    """What is wrong with a batch that was decoded from one message, in which all offsets should start at 0."""
+    """Describe a batch's damage, or return None. It must come from one message, so that all offsets start at 0."""
     try:
         batch.validate()
     except pa.ArrowInvalid as error:

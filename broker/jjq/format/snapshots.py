@@ -34,12 +34,12 @@ def layout(physical: pa.Schema) -> pa.Schema:
 
 
 def erased(key: bytes) -> bytes:
-    """What a snapshot keeps of a deleted key, which is enough to recognise a late change of it."""
+    """Returns the digest that a snapshot stores for a deleted key. It is enough to recognise a late change of it."""
     return hashlib.blake2b(key, digest_size=16, person=b"jjq-deleted-key").digest()
 
 
 class SnapshotWriter:
-    """Writes batches in the `layout` to a sealed file."""
+    """Writes batches to a sealed file. Their columns must be those of `snapshot_schema_of`."""
 
     def __init__(self, file: SealedWriter) -> None:
         self.file = file

@@ -40,7 +40,7 @@ def group_by_hash(keys: pa.Array) -> pa.Array:
 
 
 class Spill:
-    """Collects batches of one schema, which `parts` yields by group. A group keeps the order of its rows.
+    """Collects batches of one schema, which `read_groups` yields by group. A group keeps the order of its rows.
 
     Raises StoreError.
     """

@@ -51,7 +51,10 @@ class Test(Protocol):
 
 
 def of_column(column: pa.Array) -> tuple[Any, Any, int] | None:
-    """(low, high, nulls), the bounds as Arrow scalars or None; None for a column that has no bounds."""
+    """Return a column's lower bound, upper bound and null count, or None if it gets no statistics.
+
+    Each bound is an Arrow scalar, or None if it is unknown.
+    """
     kind = column.type
     if pa.types.is_floating(kind):
         # Spark orders NaN above all other numbers, whereas Arrow ignores it.

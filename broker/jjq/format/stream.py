@@ -43,7 +43,7 @@ def stream_paths(directory: Path, uuid: str) -> tuple[Path, Path]:
 
 
 def damaged(path: Path | str, position: int, lost: tuple[int, int], why: str) -> DamagedSegment:
-    """The error for damage at a byte position that affects the offset range `lost`."""
+    """The error for damage at a byte position that affects the offsets in `lost_range`."""
     return DamagedSegment(
         f"{path}: damaged at byte {position} (offsets {lost[0]} to {max(lost[0], lost[1] - 1)}): {why}. "
         "Run `jjq repair` to recover the intact records",
@@ -55,14 +55,14 @@ def damaged(path: Path | str, position: int, lost: tuple[int, int], why: str) ->
 
 def refuse_shifted(batches: Batches, path: Path | str) -> Batches:
     """Raises DamagedSegment for shifted text, which nothing can detect once it has been rewritten."""
-    for base, batch in batches:
+    for base_offset, batch in batches:
         if reason := find_damage(batch):
-            raise damaged(path, 0, (base, base + len(batch)), reason)
-        yield base, batch
+            raise damaged(path, 0, (base_offset, base_offset + len(batch)), reason)
+        yield base_offset, batch
 
 
 def missing_active(path: Path, base: int) -> DamagedSegment:
-    """The error for a missing active file that starts at offset `base`."""
+    """The error for a missing active file that starts at `base_offset`."""
     return DamagedSegment(
         f"{path}: the active file is missing; run `jjq repair`", path=str(path), position=0, lost=(base, base)
     )
@@ -175,24 +175,24 @@ class StreamReader:
             raise files.translate(error, "read", self.index_path) from error
 
     def entries(self, first: int, last: int) -> list[IndexEntry]:
-        """Entries `[first, last)`, verified."""
+        """Read and verify the index entries `[start, end)`."""
         entries, damage = self._entries_before_damage(first, last)
         if damage is not None:
             raise damage
         return entries
 
-    def _entries_before_damage(self, first: int, last: int) -> tuple[list[IndexEntry], DamagedSegment | None]:
-        """Entries `[first, last)` up to the first damaged one, and the error for that one."""
+    def _entries_before_damage(self, start: int, end: int) -> tuple[list[IndexEntry], DamagedSegment | None]:
+        """Return the entries `[start, end)` up to the first damaged one, and the error for that one."""
         if self._supplied_entries is not None:
-            return self._supplied_entries[first:last], None
+            return self._supplied_entries[start:end], None
         data = b""
         for _ in range(_REREADS):
             # Retry, because a writer may be overwriting a partial entry.
-            data = self._index_bytes(first, last)
-            if len(data) == (last - first) * ENTRY_SIZE and fmt.entries_valid(data):
+            data = self._index_bytes(start, end)
+            if len(data) == (end - start) * ENTRY_SIZE and fmt.entries_valid(data):
                 return fmt.unpack_entries(data), None
         intact_entries = fmt.valid_prefix(data)
-        position = (first + len(intact_entries)) * ENTRY_SIZE
+        position = (start + len(intact_entries)) * ENTRY_SIZE
         return intact_entries, DamagedSegment(
             f"{self.index_path}: the index is damaged at byte {position}; run `jjq repair`, which rebuilds it from the data",
             path=str(self.index_path),
@@ -200,9 +200,9 @@ class StreamReader:
             lost=None,
         )
 
-    def _index_bytes(self, first: int, last: int) -> bytes:
+    def _index_bytes(self, start: int, end: int) -> bytes:
         try:
-            return files.pread(self._index_fd, (last - first) * ENTRY_SIZE, first * ENTRY_SIZE)
+            return files.pread(self._index_fd, (end - start) * ENTRY_SIZE, start * ENTRY_SIZE)
         except OSError as error:
             raise files.translate(error, "read", self.index_path) from error
 
@@ -242,7 +242,7 @@ class StreamReader:
         return min(minimums, default=NO_TS)
 
     def end(self) -> tuple[int, bool]:
-        """(visible end offset, whether the file is closed)"""
+        """Return the visible end offset, and whether the file is closed."""
         final_entry = self.last()
         return final_entry.end, final_entry.kind == CLOSE
 
@@ -403,12 +403,12 @@ class StreamReader:
                 while stop < len(run) and run[stop].layout == template.layout and run[stop].rows == 1:
                     stop += 1
                 run_bytes = data.to_pybytes() if run_bytes is None else run_bytes
-                singles = run[index:stop]
-                keys, values = template.rows_at(run_bytes, [e.position - run_start for e in singles])
+                one_row_entries = run[index:stop]
+                keys, values = template.rows_at(run_bytes, [e.position - run_start for e in one_row_entries])
                 columns = [
-                    integers([e.min_ts for e in singles], self.schema.field(0).type),
+                    integers([e.min_ts for e in one_row_entries], self.schema.field(0).type),
                     binaries(keys),
-                    null_headers(len(singles)),
+                    null_headers(len(one_row_entries)),
                     binaries(values),
                 ]
                 yield entry.base, pa.RecordBatch.from_arrays(columns, schema=self.schema)
@@ -460,8 +460,8 @@ class StreamReader:
         start = min(position, data.size)  # a truncated file gives a short result, as a read would
         return data.slice(start, min(length, data.size - start))
 
-    def _damage_error(self, entry: IndexEntry, why: str, end: int | None = None) -> DamagedSegment:
-        return damaged(self.path, entry.position, (entry.base, entry.end if end is None else end), why)
+    def _damage_error(self, entry: IndexEntry, reason: str, end: int | None = None) -> DamagedSegment:
+        return damaged(self.path, entry.position, (entry.base, entry.end if end is None else end), reason)
 
     def seek_time(self, ts: int) -> int | None:
         """The first offset of the file whose timestamp is at least `ts` microseconds, None if there is none."""
@@ -474,9 +474,9 @@ class StreamReader:
         # A failed sync may have discarded the batch.
         if entry.kind != BATCH or (final_entry.kind == CLOSE and entry.base >= final_entry.base):
             return None
-        for base, batch in self.scan(entry.base, entry.end):
+        for base_offset, batch in self.scan(entry.base, entry.end):
             if (row := first_at_least(batch, ts)) is not None:
-                return base + row
+                return base_offset + row
         return None
 
     def spans(self, start: int, end: int, since: int, until: int) -> list[tuple[int, int]]:
@@ -501,7 +501,7 @@ class StreamReader:
 
 
 def add_offset_range(spans: list[tuple[int, int]], first: int, last: int) -> None:
-    """Append `[first, last)` to ordered spans, merging it with an adjacent one."""
+    """Append `[start, end)` to ordered offset ranges, merging it with an adjacent one."""
     if spans and spans[-1][1] == first:
         spans[-1] = (spans[-1][0], last)
     elif first < last:

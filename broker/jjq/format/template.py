@@ -101,7 +101,7 @@ class RowsTemplate:
     _NODE_COUNT = 7
 
     def __init__(self, schema: pa.Schema) -> None:
-        # Without pa.array, as in `listed`.
+        # Without pa.array, as in `binary_buffers`.
         byte = pa.Array.from_buffers(pa.binary(), 1, [None, pa.py_buffer(b"\0\0\0\0\1\0\0\0"), pa.py_buffer(b"v")])
         stamp = pa.Array.from_buffers(schema.field(0).type, 1, [None, pa.py_buffer(bytes(8))])
         headers = pa.nulls(1, schema.field(2).type)
@@ -148,9 +148,9 @@ class RowsTemplate:
         head = sample.head
         body = b"".join(sample.body)
         layout = self._layout
-        starts = flatbuffers.buffer_starts(head, layout)
-        key_at = starts[self._KEY + 2]
-        value_at = starts[self._VALUE + 2]
+        buffer_starts = flatbuffers.buffer_starts(head, layout)
+        key_at = buffer_starts[self._KEY + 2]
+        value_at = buffer_starts[self._VALUE + 2]
         length_at = layout.buffers + 16 * (self._VALUE + 2) + 8
         key_length_at = layout.buffers + 16 * (self._KEY + 2) + 8
         constant_starts = [0, layout.body_length + 8, self._field_at + ACTIVE_CHARS, length_at + 8]
@@ -160,15 +160,15 @@ class RowsTemplate:
             constant_ends.insert(2, key_length_at)
         constants = [bytes(head[start:end]) for start, end in zip(constant_starts, constant_ends, strict=True)]
         constants[2] = NO_CRC + constants[2]
-        a, b, *more = (f"{len(constant)}s" for constant in constants)
-        row = f"{a}q{b}{ACTIVE_CHARS - CRC_CHARS}s{'q'.join(more)}q"
-        ends_at = value_at - 8  # the value column's two offsets
+        a, b, *other_formats = (f"{len(constant)}s" for constant in constants)
+        row_format = f"{a}q{b}{ACTIVE_CHARS - CRC_CHARS}s{'q'.join(other_formats)}q"
+        offsets_at = value_at - 8  # the value column's two offsets
         if words is None:
-            row += f"{ends_at - 8}x"
+            row_format += f"{offsets_at - 8}x"
         else:
-            constants.append(body[key_at + 8 * words : ends_at])
-            row += f"ii{8 * words}s{len(constants[-1])}s"
-        packer = struct.Struct(f"<{row}ii")
+            constants.append(body[key_at + 8 * words : offsets_at])
+            row_format += f"ii{8 * words}s{len(constants[-1])}s"
+        packer = struct.Struct(f"<{row_format}ii")
         if packer.size != self.head_length + value_at or (words is not None and key_at != 16):
             raise flatbuffers.NotAMessage("pyarrow lays out the metadata in an unknown way")
         return packer.pack, tuple(constants), value_at
@@ -181,8 +181,8 @@ class RowsTemplate:
         headers: Headers | None = None,
     ) -> EncodedMessage:
         rows = len(stamps)
-        packed = struct.pack(f"<{rows}q", *stamps)
-        return self._encode(rows, packed, min(stamps), max(stamps), listed(keys), listed(values), headers)
+        stamp_bytes = struct.pack(f"<{rows}q", *stamps)
+        return self._encode(rows, stamp_bytes, min(stamps), max(stamps), listed(keys), listed(values), headers)
 
     def encode_values(self, keys: Sequence[bytes | None], values: Sequence[bytes | None]) -> EncodedMessage:
         """Encode rows with placeholder timestamps."""
@@ -208,8 +208,8 @@ class RowsTemplate:
         assert value is not None
         if stamps is None:
             return self._encode(rows, bytes(8 * rows), 0, 0, key, value)
-        packed = pa.array(stamps, pa.int64()).buffers()[1][: 8 * rows]
-        return self._encode(rows, packed, min(stamps), max(stamps), key, value)
+        stamp_bytes = pa.array(stamps, pa.int64()).buffers()[1][: 8 * rows]
+        return self._encode(rows, stamp_bytes, min(stamps), max(stamps), key, value)
 
     def _encode(
         self, rows: int, stamps: Any, low: int, high: int, key: _Column, value: _Column, headers: Headers | None = None
@@ -289,10 +289,10 @@ class RowsTemplate:
         push_id: tuple[bytes, int] = NO_PRODUCER,
     ) -> bytearray:
         """Build a complete one-row message, three times as fast as `encode` followed by `fill_field`."""
-        packed = ACTIVE.pack(
+        field_bytes = ACTIVE.pack(
             MAGIC_ACTIVE, FORMAT_VERSION, partition, 0, topic, base, 1, synced_to, appended_at, push_id[0], push_id[1]
         )
-        field = b2a_base64(packed, newline=False)
+        field = b2a_base64(field_bytes, newline=False)
         length = len(value)
         padding = -length & 7
         if key is None:

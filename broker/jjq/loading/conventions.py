@@ -30,7 +30,7 @@ _OTHER_MARK = {".": ",", ",": "."}
 
 
 class Finding(NamedTuple):
-    """A column's decimal mark or date order, which its values prove or which ambiguous values were read with."""
+    """A column's decimal separator or date order, which its values prove or which ambiguous values were read with."""
 
     path: ColumnPath
     subject: Literal["mark", "order"]
@@ -62,7 +62,7 @@ _SHAPES = {
 
 
 class Conventions:
-    """The decimal marks and date orders of one load. Pass the same object to inference and to every read."""
+    """The decimal separators and date orders of one load. Pass the same object to inference and to every read."""
 
     def __init__(self, sources: Sequence[Source]) -> None:
         self.sources = sources
@@ -74,7 +74,7 @@ class Conventions:
     def findings(self) -> Iterator[Finding]:
         """Yield what is known so far, for other processes that read files of this load."""
         for path, column in self._columns.items():
-            yield from (Finding(path, "mark", mark, is_choice=False) for mark in column.marks)
+            yield from (Finding(path, "mark", separator, is_choice=False) for separator in column.marks)
             yield from (Finding(path, "order", order, is_choice=False) for order in column.orders)
             if column.mark is not None:
                 yield Finding(path, "mark", column.mark, is_choice=True)
@@ -92,46 +92,46 @@ class Conventions:
             column.order = finding.value
 
     def decimal_separator_of(self, path: ColumnPath) -> str | None:
-        """Return the decimal mark that the column's ambiguous values have been read with, if it has any."""
+        """Return the decimal separator that the column's ambiguous values have been read with, if it has any."""
         return self._columns[path].mark
 
     def prove_separator(self, path: ColumnPath, mark: str) -> None:
-        """Record a value that only this decimal mark explains."""
+        """Record a value that only this decimal separator explains."""
         column = self._columns[path]
         column.marks.add(mark)
         if column.mark not in (None, mark):
             raise AmbiguousValue(f"contradicts the decimal mark {column.mark!r} of earlier values; {_DECIMAL_ADVICE}")
 
     def choose_separator(self, path: ColumnPath, text: str) -> str:
-        """Return the decimal mark for a value such as 1,234. Raises AmbiguousValue."""
+        """Return the decimal separator for a value such as 1,234. Raises AmbiguousValue."""
         column = self._columns[path]
         if column.mark is None:
             if not column.marks:
                 self._scan_for_evidence(path)
             separator = "." if "." in text else ","
-            marks = column.marks or self._unproven_marks(path, separator)
-            if len(marks) != 1:
+            candidates = column.marks or self._unproven_marks(path, separator)
+            if len(candidates) != 1:
                 raise AmbiguousValue(f"could have a decimal mark or a thousands separator; {_DECIMAL_ADVICE}")
-            (column.mark,) = marks
+            (column.mark,) = candidates
             if not (column.marks and separator == column.mark == "."):
                 meaning = "a decimal mark" if separator == column.mark else "a thousands separator"
                 column.unreported.append(f"{short_repr(text)} is read with {meaning}; --decimal overrides this")
         return column.mark
 
     def _unproven_marks(self, path: ColumnPath, separator: str) -> set[str]:
-        other_marks = self.fraction_separators(path)
-        if separator == "." and "," not in other_marks and (other_marks or not self.has_semicolons):
+        other_separators = self.fraction_separators(path)
+        if separator == "." and "," not in other_separators and (other_separators or not self.has_semicolons):
             return {"."}
         # No decimal format writes both 980 and 1,250: it would write 980,000 or 1,25.
         is_grouped = self._columns[path].shapes == {"small integer", "final zero"}
-        return other_marks if is_grouped and other_marks == {_OTHER_MARK[separator]} else set()
+        return other_separators if is_grouped and other_separators == {_OTHER_MARK[separator]} else set()
 
     def fraction_separators(self, excluded_path: ColumnPath) -> set[str]:
-        """Return the decimal marks of the other numeric columns."""
+        """Return the decimal separators of the other numeric columns."""
         other_columns = (
             column for path, column in self._columns.items() if path != excluded_path and "text" not in column.shapes
         )
-        return {mark for column in other_columns if "fraction" in column.shapes for mark in column.marks}
+        return {separator for column in other_columns if "fraction" in column.shapes for separator in column.marks}
 
     @property
     def has_semicolons(self) -> bool:
@@ -200,7 +200,7 @@ def _record_evidence(column: _ColumnEvidence, texts: pa.Array) -> None:
             if any_match(dates, r"^\d+\."):
                 column.shapes.add("dotted date")
     texts = pc.utf8_trim(texts.filter(pc.match_substring_regex(texts, r"\d")), "()-−")
-    fits_point, fits_comma = (pc.match_substring_regex(texts, f"^{PATTERNS[mark]}$") for mark in ".,")
+    fits_point, fits_comma = (pc.match_substring_regex(texts, f"^{PATTERNS[separator]}$") for separator in ".,")
     if _proves_mark(fits_point, fits_comma):
         column.marks.add(".")
     if _proves_mark(fits_comma, fits_point):
@@ -210,8 +210,8 @@ def _record_evidence(column: _ColumnEvidence, texts: pa.Array) -> None:
     column.shapes.update([name for name in _SHAPES.keys() - column.shapes if any_match(texts, _SHAPES[name])])
 
 
-def _proves_mark(fits_mark: pa.Array, fits_other: pa.Array) -> bool:
-    return bool(pc.and_not(fits_mark, fits_other).true_count)
+def _proves_mark(fits_separator: pa.Array, fits_other: pa.Array) -> bool:
+    return bool(pc.and_not(fits_separator, fits_other).true_count)
 
 
 def _order_advice(separator: str) -> str:

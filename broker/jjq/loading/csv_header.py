@@ -187,7 +187,7 @@ def header_below_comment(header: Row, data_rows: list[Row]) -> Row | None:
 
 
 def is_comment(row: Row) -> bool:
-    """A cell that is only `#` names a column of row numbers."""
+    """Return whether a row starts with `#`. A lone `#` does not count, since it names a column of row numbers."""
     return bool(row.cells) and row.cells[0].startswith("#") and row.cells[0].strip() != "#"
 
 

@@ -26,7 +26,7 @@ def is_labelled(row: Sequence[bytes | None]) -> bool:
 
 
 def ends_with_sum(blocks: Iterable[Mapping[str, pa.Array]]) -> bool:
-    """Return whether the last value of some column is the sum of the others, with either decimal mark."""
+    """Return whether the last value of some column is the sum of the others, with either decimal separator."""
     sums: dict[tuple[str, str], float] = defaultdict(float)
     last_row: dict[str, bytes | None] = {}
     for block in blocks:
@@ -36,16 +36,16 @@ def ends_with_sum(blocks: Iterable[Mapping[str, pa.Array]]) -> bool:
                 cells.filter(pc.match_substring_regex(cells, r"^[^a-zA-Z]*\d([eE].*)?[^a-zA-Z]*$"))
             )
             for cell, count in zip(*(array.to_pylist() for array in counts.flatten()), strict=True):
-                for mark, value in _values_by_decimal_mark(cell).items():
-                    sums[name, mark] += value * count
+                for separator, value in _values_by_decimal_mark(cell).items():
+                    sums[name, separator] += value * count
     return any(
-        value and math.isclose(sums[name, mark] - value, value, rel_tol=_ROUNDING)
+        value and math.isclose(sums[name, separator] - value, value, rel_tol=_ROUNDING)
         for name, cell in last_row.items()
-        for mark, value in _values_by_decimal_mark(cell).items()
+        for separator, value in _values_by_decimal_mark(cell).items()
     )
 
 
 def _values_by_decimal_mark(cell: bytes | None) -> dict[str, float]:
     with contextlib.suppress(ValueError):
-        return {mark: float(text) for mark, text in readings((cell or b"").decode().strip(), ".,").items()}
+        return {separator: float(text) for separator, text in readings((cell or b"").decode().strip(), ".,").items()}
     return {}

@@ -16,13 +16,16 @@ import pyarrow as pa
 from jjq.errors import InvalidArgument
 
 LOG = "_delta_log"
-_MAX_CONCURRENT_READS = 8  # at the same time
+_MAX_CONCURRENT_READS = 8
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
 
 
 class TableFolder(Protocol):
-    """`name` is for messages, and `uri` and `options` are for `deltalake`. Paths are relative to the table."""
+    """The folder of a Delta table.
+
+    `name` is for messages, and `uri` and `options` are for `deltalake`. Paths are relative to the table.
+    """
 
     name: str
     uri: str

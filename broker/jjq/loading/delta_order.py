@@ -22,7 +22,7 @@ _MAX_COMPARED_ROWS = 5_000_000
 
 
 class Written(NamedTuple):
-    """The versions in which a file's rows were written. `number` is the file's place in the log."""
+    """The versions in which a file's rows were written. `log_index` orders the files as the log added them."""
 
     first: int
     last: int
@@ -34,7 +34,7 @@ _BEFORE_THE_LOG = Written(first=-1, last=-1, number=0, is_mixed=True)
 
 
 class WriteOrder:
-    """`files` has the files of a version, oldest rows first."""
+    """The order in which the rows of a version were written. `files` has its files, oldest rows first."""
 
     def __init__(self, folder: TableFolder, version: int, files: Sequence[DataFile]) -> None:
         self._writes_by_path: dict[str, Written] = {}

@@ -23,7 +23,10 @@ def has_export_columns(names: Collection[str]) -> bool:
 
 
 def warn_if_export(source: Source, line: bytes) -> None:
-    """A line of an export is also a valid value, so only a flag can say which is meant."""
+    """Warn if a line that is stored as one value looks like part of an export.
+
+    A line of an export is also a valid value, so only a flag can say which is meant.
+    """
     if line.startswith((b'{"value":', b'"value",', b'"value"\t')) and b'"_key"' in line:
         source.note(
             "this looks like an export, but each line is stored whole; --from-export loads its keys and values, "

@@ -29,7 +29,7 @@ _MAX_BULK_CELLS = 1 << 23
 def infer_schema(
     sources: Sequence[Source], notify: Notify, declared: Sequence[pa.Field] = (), conventions: Conventions | None = None
 ) -> pa.Schema:
-    """Return a schema that holds all the data. `declared` columns override or extend it.
+    """Return a schema that holds all the data. The `declared_fields` override or extend it.
 
     Without `conventions`, each file is a load of its own, as in `read_tables`.
     Raises EmptyInput if there are no rows to infer from.
@@ -104,7 +104,10 @@ class _InferredColumns:
             self._register_column(name)
 
     def _check_shared_columns(self, source: Source, names: set[str], line: int) -> None:
-        """The parts that `split` cuts from a file have no header, except for the first."""
+        """Report a header that shares no name with the earlier CSV files, since it may be data.
+
+        The parts that `split` cuts from a file have no header, except for the first.
+        """
         earlier_names = self._csv_columns
         if earlier_names and names and names.isdisjoint(self._known_names) and not source.options.header_line:
             if len(names) == len(earlier_names):

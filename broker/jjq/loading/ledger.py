@@ -1,4 +1,4 @@
-"""Shares the decimal marks and date orders of one load among the processes and runs that read its files.
+"""Shares the decimal separators and date orders of one load among the processes and runs that read its files.
 
 Each reader records its findings as small files in a common directory. It writes its entries before it lists the others,
 so at least one of two conflicting readers sees the conflict. The entries outlive the input files.

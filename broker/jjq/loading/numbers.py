@@ -1,4 +1,4 @@
-"""Parses numbers written with either decimal mark and optional thousands separators."""
+"""Parses numbers written with either decimal separator and optional thousands separators."""
 
 from __future__ import annotations
 
@@ -12,12 +12,13 @@ from jjq.columns import compute as pc
 _SPACES = " \u00a0\u202f'’"
 # These patterns are also evaluated by Arrow's regex engine.
 PATTERNS = {
-    mark: rf"[-+−]?(?:(?:[0-9]+|[1-9][0-9]{{0,2}}(?:[{group}{_SPACES}][0-9]{{3}})+)(?:[{mark}][0-9]*)?|[{mark}][0-9]+)"
+    separator: rf"[-+−]?(?:(?:[0-9]+|[1-9][0-9]{{0,2}}(?:[{group}{_SPACES}][0-9]{{3}})+)"
+    rf"(?:[{separator}][0-9]*)?|[{separator}][0-9]+)"
     r"(?:[eE][-+]?[0-9]{1,4})?"
-    for mark, group in (".,", ",.")
+    for separator, group in (".,", ",.")
 }
-_COMPILED = {mark: re.compile(pattern) for mark, pattern in PATTERNS.items()}
-_TO_PLAIN = {mark: str.maketrans(f"{mark}−", ".-", group + _SPACES) for mark, group in (".,", ",.")}
+_COMPILED = {separator: re.compile(pattern) for separator, pattern in PATTERNS.items()}
+_TO_PLAIN = {separator: str.maketrans(f"{separator}−", ".-", group + _SPACES) for separator, group in (".,", ",.")}
 _PLAIN_DIGITS = str.maketrans("０１２３４５６７８９．，－", "0123456789.,-")
 _ACCOUNTING_NEGATIVE = re.compile(r"\((.+)\)|(.+)-")
 SAFE_DIGITS = 15  # a double preserves this many
@@ -26,17 +27,23 @@ POINT_OR_THOUSANDS = r"^[-+]?[1-9][0-9]{0,2}\.[0-9]{3}$"
 
 
 def readings(text: str, decimal_marks: str) -> dict[str, str]:
-    """Rewrite a number in Python's syntax, for each decimal mark that it could have. Raises ValueError."""
+    """Rewrite a number in Python's syntax, for each decimal separator that it could have. Raises ValueError."""
     if not text.isascii():
         text = text.translate(_PLAIN_DIGITS)
     if text.endswith((")", "-")) and (match := _ACCOUNTING_NEGATIVE.fullmatch(text)):
         text = f"-{match[1] or match[2]}"
-    text_by_mark = {mark: text.translate(_TO_PLAIN[mark]) for mark in decimal_marks if _COMPILED[mark].fullmatch(text)}
-    if len(text_by_mark) > 1 and "e" in text.lower():  # scientific notation has no thousands separator
-        text_by_mark = {mark: reading for mark, reading in text_by_mark.items() if mark in text} or text_by_mark
-    if not text_by_mark:
+    text_by_separator = {
+        separator: text.translate(_TO_PLAIN[separator])
+        for separator in decimal_marks
+        if _COMPILED[separator].fullmatch(text)
+    }
+    if len(text_by_separator) > 1 and "e" in text.lower():  # scientific notation has no thousands separator
+        text_by_separator = {
+            separator: reading for separator, reading in text_by_separator.items() if separator in text
+        } or text_by_separator
+    if not text_by_separator:
         raise ValueError("is not a number")
-    return text_by_mark
+    return text_by_separator
 
 
 def fits_double(text: str) -> bool:

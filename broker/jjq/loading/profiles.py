@@ -73,13 +73,13 @@ class Profile:
         self.kinds: set[str] = set()
         self.ambiguity: InputError | None = None  # matters only if the column does not turn out to be text
         self._parser: ColumnParser | None = None
-        self._examples: dict[str, str] = {}  # the first value of each spelling that is worth a note
+        self._examples: dict[str, str] = {}  # the first value of each spelling that is worth a warning
         self._group_counts: set[int] = set()  # of the thousands separators in each integer
-        self._decimal_marks: set[str] = set()  # the decimal marks of fractions that cannot be lists
+        self._decimal_marks: set[str] = set()  # the decimal separators of fractions that cannot be lists
         self._possible_list: tuple[str, ColumnParser, int] | None = None  # the first fraction that can, and its line
         self._fields: dict[str, Profile] = {}
         self._item_profile: Profile | None = None
-        self._digits = self._scale = 0  # before and after the decimal mark
+        self._digits = self._scale = 0  # before and after the decimal separator
         self._fits_double = self._fits_int64 = self._knows_scale = True
         self._has_large_integer = False  # beyond the range in which a double has every integer
 
@@ -367,7 +367,10 @@ class Profile:
             )
 
     def _may_be_codes(self) -> bool:
-        """Versions, phone numbers and colours have a fixed number of groups, whereas amounts vary in size."""
+        """Return whether integers with several separators may be codes instead of amounts.
+
+        Versions, phone numbers and colours have a fixed number of groups, whereas amounts vary in size.
+        """
         if "groups" not in self._examples or self._parser is None:
             return False
         is_dotted = "." in self._examples["groups"] and not self._parser.conventions.has_semicolons

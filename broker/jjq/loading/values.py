@@ -67,12 +67,12 @@ class ColumnParser:
 
     def number(self, text: str) -> str:
         """Rewrite a number in Python's syntax. Raises ValueError."""
-        text_by_mark = readings(text, self._decimal_marks)
-        if len(text_by_mark) == 1:
-            self.conventions.prove_separator(self.path, next(iter(text_by_mark)))
-        elif text_by_mark["."] != text_by_mark[","]:
-            return text_by_mark[self.conventions.choose_separator(self.path, text)]
-        return next(iter(text_by_mark.values()))
+        text_by_separator = readings(text, self._decimal_marks)
+        if len(text_by_separator) == 1:
+            self.conventions.prove_separator(self.path, next(iter(text_by_separator)))
+        elif text_by_separator["."] != text_by_separator[","]:
+            return text_by_separator[self.conventions.choose_separator(self.path, text)]
+        return next(iter(text_by_separator.values()))
 
     def time(self, text: str) -> dt.date:
         return times.parse_time(text, self.options.date_format, self)
@@ -84,11 +84,11 @@ class ColumnParser:
         return self.conventions.choose_order(self.path, text, separator)
 
     def points_are_decimal(self, numbers: pa.Array) -> bool:
-        """Return whether Arrow may read these plain numbers. Otherwise each one has to pass through `number`."""
-        decimal_mark = DECIMAL_MARKS.get(self.options.decimal or "") or self.conventions.decimal_separator_of(self.path)
-        if decimal_mark == "." or not contains(numbers, b"."):
+        """Return whether Arrow may read these plain numbers. Otherwise each one needs `normalize_number`."""
+        separator = DECIMAL_MARKS.get(self.options.decimal or "") or self.conventions.decimal_separator_of(self.path)
+        if separator == "." or not contains(numbers, b"."):
             return True
-        if decimal_mark == ",":
+        if separator == ",":
             return False
         short_texts = numbers.filter(pc.less_equal(pc.binary_length(numbers), len("-123.456")))
         ambiguous_texts = short_texts.filter(pc.match_substring_regex(short_texts, POINT_OR_THOUSANDS))

@@ -64,7 +64,7 @@ class Catalog:
     """The catalog of one store."""
 
     def __init__(self, driver: Driver, has_lost_lock: Callable[[Statements, str], bool] | None = None) -> None:
-        """Where locks can expire, `has_lost_lock` tells whether this process lost the one of a scope."""
+        """Where locks can expire, `has_lost_lock` tells whether this process has lost a scope's lock."""
         self.driver = self._driver = driver
         self.retry = driver.retry
         self._has_lost_lock = has_lost_lock
@@ -154,7 +154,7 @@ class Catalog:
         return [name for (name,) in self.driver.rows("namespaces")]
 
     def set_namespace(self, name: str, declared: bool) -> bool:
-        """Returns whether anything changed."""
+        """Declares or drops a namespace. Returns whether anything changed."""
         return self.driver.run("add_namespace" if declared else "drop_namespace", durable=True, name=name) > 0
 
     def topic_lineages(self, names: Sequence[str] | None) -> dict[str, TopicLineages]:
@@ -201,7 +201,7 @@ class Catalog:
 
     @transaction
     def add_topic(self, topic: TopicRow, boot_id: str, prefix_max_ts: int) -> bool:
-        """Returns False, without changes, if the name is taken."""
+        """Adds a topic with its partitions. Returns False, without changes, if the name is taken."""
         with self.driver.write(durable=True) as tx:
             if tx.row("topic_by_name", name=topic.name) or is_view(tx, topic.name):
                 return False
@@ -423,7 +423,9 @@ class Catalog:
 
     @transaction
     def add_subscriber(self, row: SubscriberRow, cursors: Mapping[int, LogPosition], topic: str | None = None) -> bool:
-        """Returns False if the name is taken. Raises TopicDeleted if its topic no longer has the name `topic`.
+        """Adds a subscriber. Returns False if the name is taken.
+
+        Raises TopicDeleted if its topic no longer has the name `topic`.
 
         Partitions missing from `cursors` start at offset 0.
         """
@@ -446,7 +448,7 @@ class Catalog:
         return {partition: LogPosition(offset, lineage) for partition, offset, lineage in rows}
 
     def move_cursor(self, subscriber_id: str, partition: int, expected: int, offset: int, lineage: int) -> bool:
-        """Compare-and-set. Returns False if the cursor has left `expected` or the partition has left `lineage`."""
+        """Moves a cursor. Returns False if it is no longer at `expected`, or the partition has left `lineage`."""
         changed_rows = self.driver.scoped(f"subscriber {subscriber_id}").run(
             "move_cursor",
             durable=False,
@@ -469,7 +471,7 @@ class Catalog:
         """Moves the cursors. With `only_forward`, it never moves them back. A later lineage counts as forward.
 
         Nothing changes if the subscriber was deleted, which returns False, or if its count of seeks differs from
-        `seeks`, which raises SubscriberBusy.
+        `seek_count`, which raises SubscriberBusy.
         """
         scope = f"subscriber {subscriber_id}"
         with self.driver.scoped(scope).write(durable=False) as tx:
@@ -506,7 +508,10 @@ class Catalog:
     def add_channel(
         self, row: ChannelRow, positions: Mapping[int, LogPosition], append_only: bool = False
     ) -> int | None:
-        """Returns the new ID, or None if the name is taken. Partitions missing from `positions` start at offset 0."""
+        """Adds a channel and returns its ID, or None if the name is taken.
+
+        Partitions missing from `positions` start at offset 0.
+        """
         with self.driver.write(durable=True) as tx:
             check_current(tx, row.topic_id, row.topic)
             if not tx.run("add_channel", **dataclasses.asdict(row) | {"ordered": int(row.ordered)}):
@@ -514,11 +519,11 @@ class Catalog:
             channel_id = inserted_id(tx)
             if append_only:
                 set_append_only(tx, channel_id, True)
-            starts = [
+            position_rows = [
                 {"channel_id": channel_id, "partition": partition, "fetch_offset": offset, "lineage": lineage}
                 for partition, (offset, lineage) in positions.items()
             ]
-            tx.run_many("add_channel_place", starts)
+            tx.run_many("add_channel_place", position_rows)
             tx.run("fill_channel_partitions", topic_id=row.topic_id)
             return channel_id
 
@@ -541,7 +546,7 @@ def fenced() -> SubscriberBusy:
 
 
 def _read_seek_count(reads: Statements | Driver, subscriber_id: str) -> int | None:
-    """None if the subscriber was deleted."""
+    """Returns the number of a subscriber's seeks, or None if it was deleted."""
     row = reads.row("subscriber_seeks", id=subscriber_id, key=Meta.SEEKS.key(subscriber_id))
     return None if row is None else int(row[0] or 0)
 

@@ -31,7 +31,7 @@ _PATIENCE_S = 0.1  # how long requests wait for the transaction before theirs, w
 
 @dataclass(eq=False)
 class Request:
-    """Its result is valid once it `is_served` without an `error`."""
+    """A change to one channel. Its result is valid once it `is_served` without an `error`."""
 
     channel: ChannelState
     now: int
@@ -47,7 +47,7 @@ class Request:
 
 @dataclass(eq=False)
 class FinishRequest(Request):
-    """Finishes records, and adds them to a counter. `late` gets those that the consumer no longer held."""
+    """Finishes records and adds them to a counter. `late_bitmaps` gets those no longer leased to the consumer."""
 
     marks: Sequence[LeaseBitmap]
     counter: str = "acked"
@@ -56,12 +56,12 @@ class FinishRequest(Request):
 
 @dataclass(eq=False)
 class LeaseRequest(Request):
-    """Leases up to `want` records: due records first, then those of the offers that contain the fetch position.
+    """Leases up to `max_records`: due records first, then those of the offers that contain the fetch position.
 
-    With `sizes`, the records fit in `max_bytes`, and the error is SizesNeeded if the first due record has no size.
-    With `only_fresh`, nothing is leased while any record is due.
-    A suspect is a record on its last attempt whose previous attempt was never settled. With `suspect_beside`, a suspect
-    ends the request, and is leased only if the consumer holds at most that many other records.
+    With `sizes`, the records fit in `max_bytes`, and the error is SizesNeeded if the first due record has no size. With
+    `only_fresh`, nothing is leased while any record is due. A suspect is a record on its last attempt whose previous
+    attempt was never settled. With `max_beside_suspect`, a suspect ends the request, and is leased only if the consumer
+    holds at most that many other records.
     """
 
     consumer: str
@@ -107,7 +107,10 @@ class ChannelRequests:
         request.check()
 
     def try_serve(self, requests: Sequence[Request]) -> None:
-        """Leaves a request unserved if its channel is locked, or if another request made the transaction fail."""
+        """Serves requests without waiting for their channels' locks.
+
+        Leaves a request unserved if its channel is locked, or if another request made the transaction fail.
+        """
         self._join_group(requests, may_wait=False)
 
     def _join_group(self, requests: Sequence[Request], may_wait: bool) -> None:
@@ -189,7 +192,10 @@ def _apply(tx: Statements, requests: Sequence[Request]) -> None:
 
 
 def _split_batches(requests: list[Kind]) -> list[list[Kind]]:
-    """A batch has one request for each channel, because its requests do not see each other's changes."""
+    """Splits requests into batches with at most one for each channel.
+
+    The requests of a batch do not see each other's changes.
+    """
     if len(requests) < 2:
         return [requests] if requests else []
     by_channel: dict[int, list[Kind]] = {}

@@ -109,7 +109,7 @@ class ChannelState:
 
     @transaction
     def empty(self, end_positions: Mapping[int, LogPosition]) -> None:
-        """Drops all leases and advances each partition to its position in `end_positions`, unless it is already past it."""
+        """Drops all leases and advances each partition to its entry in `end_positions`, unless it is past that."""
         with self._driver.write(durable=True) as tx:
             positions = self._read_positions(tx)
             if not positions:
@@ -199,7 +199,7 @@ class ChannelState:
 
     @transaction
     def place(self, partition: int, expected: LogPosition, target: LogPosition, lost: int) -> bool:
-        """Advances a fetch position past `lost` missing records. Returns False if it was not at `expected`."""
+        """Advances a fetch position past missing records. Returns False if it was not at `expected`."""
         with self._driver.write(durable=False) as tx:
             return self._set_position(tx, partition, expected, target, lost)
 
@@ -227,14 +227,16 @@ class ChannelState:
             return lost_records
 
     def _set_position(
-        self, tx: Statements, partition: int, expected: LogPosition, target: LogPosition, lost: int
+        self, tx: Statements, partition: int, expected: LogPosition, target: LogPosition, lost_records: int
     ) -> bool:
-        if tx.run("place_channel", **self._move_values(partition, expected, target, lost)):
+        if tx.run("place_channel", **self._move_values(partition, expected, target, lost_records)):
             return True
         self._check_exists(tx)
         return False
 
-    def _move_values(self, partition: int, expected: LogPosition, target: LogPosition, lost: int) -> dict[str, int]:
+    def _move_values(
+        self, partition: int, expected: LogPosition, target: LogPosition, lost_records: int
+    ) -> dict[str, int]:
         return {
             "channel_id": self.id,
             "partition": partition,
@@ -242,7 +244,7 @@ class ChannelState:
             "lineage": target.lineage,
             "expected": expected.offset,
             "expected_lineage": expected.lineage,
-            "lost": lost,
+            "lost": lost_records,
         }
 
     # Settling
@@ -267,7 +269,7 @@ class ChannelState:
 
     @transaction
     def _reschedule_all(
-        self, bitmaps: Sequence[LeaseBitmap], due: int, reason: str | None, now: int, count: str | None = None
+        self, bitmaps: Sequence[LeaseBitmap], due_at: int, reason: str | None, now: int, count: str | None = None
     ) -> tuple[list[tuple[LeaseBitmap, Lease]], list[LeaseBitmap]]:
         moves: list[tuple[LeaseBitmap, Lease]] = []
         late_bitmaps: list[LeaseBitmap] = []
@@ -276,7 +278,7 @@ class ChannelState:
             old_leases = find_leases(tx, [(self.id, bitmap) for bitmap in bitmaps])
             for bitmap, old_lease in zip(bitmaps, old_leases, strict=True):
                 moved_bits = 0
-                for subset, lease in self._reschedule_records(changes, bitmap, old_lease, due, reason, count):
+                for subset, lease in self._reschedule_records(changes, bitmap, old_lease, due_at, reason, count):
                     moves.append((subset, lease))
                     moved_bits |= subset.bits
                 if count is not None:
@@ -297,7 +299,7 @@ class ChannelState:
         changes: LeaseChanges,
         bitmap: LeaseBitmap,
         lease: Lease | None,
-        due: int,
+        due_at: int,
         reason: str | None,
         counter: str | None,
     ) -> Iterator[tuple[LeaseBitmap, Lease]]:
@@ -314,7 +316,7 @@ class ChannelState:
         consumer = lease.consumer if is_touch else None
         if bits and bits == lease.undone and not is_returned:
             lease.consumer = consumer
-            lease.due = due
+            lease.due = due_at
             lease.reason = reason
             changes.save(lease)
             yield subset_of(bitmap, bits, shift), lease
@@ -330,7 +332,7 @@ class ChannelState:
                 run_end - run_start,
                 lease.attempts - is_returned,
                 consumer,
-                due,
+                due_at,
                 lease.key,
                 reason,
             )
@@ -363,7 +365,7 @@ class ChannelState:
         return {"id": lease.id, "channel_id": self.id, "attempts": lease.attempts, **extra_values}
 
     def dead_position(self) -> tuple[str | None, int]:
-        """Returns the ID of the dead-letter topic and its first offset that has not been revived; see `REVIVAL_GUARD`."""
+        """Returns the ID of the dead-letter topic and its first unrevived offset; see `REVIVAL_GUARD`."""
         row = self._driver.row("channel_dead", channel_id=self.id)
         if row is None:
             raise self.gone(self._driver)
@@ -402,11 +404,14 @@ def state_of(row: tuple[Any, ...]) -> LeaseState:
 
 
 def find_leases(tx: Statements, marks: Sequence[tuple[int, LeaseBitmap]]) -> list[Lease | None]:
-    """The lease for each channel ID and mark, unless it is gone or was delivered again. No two marks may share one."""
-    rows = tx.row_each("lease", [{"channel_id": channel_id, "id": mark.lease} for channel_id, mark in marks])
+    """Returns the lease for each channel ID and bitmap, or None if it is gone or was delivered again.
+
+    No two bitmaps may belong to the same lease.
+    """
+    rows = tx.row_each("lease", [{"channel_id": channel_id, "id": bitmap.lease} for channel_id, bitmap in marks])
     return [
-        None if row is None or row[6] != mark.attempts else lease_of(row)
-        for (_, mark), row in zip(marks, rows, strict=True)
+        None if row is None or row[6] != bitmap.attempts else lease_of(row)
+        for (_, bitmap), row in zip(marks, rows, strict=True)
     ]
 
 

@@ -23,7 +23,10 @@ REVIVAL_GUARD = 1 << 62
 
 
 def successor(reads: Statements | Driver, topic_id: str, name: str | None = None) -> TopicRow | None:
-    """The current topic that continues the one with this ID. Without its name, that topic must still be kept."""
+    """Returns the current topic that continues the one with this ID.
+
+    Without `name`, the earlier topic must still be retained.
+    """
     if name is None and (old_row := reads.row("topic_by_id", id=topic_id)):
         _, name, *_ = old_row
     if not name or name.startswith(DRAFT):
@@ -36,7 +39,10 @@ def successor(reads: Statements | Driver, topic_id: str, name: str | None = None
 
 
 def mark_key(topic: TopicRow) -> Key:
-    """The key in `meta` of a table that keeps its offsets, because it has had a reader that holds its own positions."""
+    """Returns the key in `meta` that gives a table stable offsets.
+
+    A table has that entry once it has had a reader that stores its own positions.
+    """
     return Meta.KEEPS_OFFSETS.key(topic.origin)
 
 
@@ -81,7 +87,7 @@ class ConsumerPosition(NamedTuple):
 
 
 def consumer_positions(reads: Statements | Driver, topic: TopicRow) -> list[ConsumerPosition]:
-    """Leaves out the subscribers of streams, which never block a swap."""
+    """Returns the positions of a topic's consumers, except the subscribers of streams, which never block a swap."""
     users = reads.rows("topic_users", topic_id=topic.id, name=topic.name)
     stream_subscribers = {("subscriber", name) for kind, name in users if kind == "switching"}
     return [
@@ -93,7 +99,7 @@ def consumer_positions(reads: Statements | Driver, topic: TopicRow) -> list[Cons
 
 
 def unfinished_jobs(reads: Statements | Driver, topic: TopicRow, floors: Sequence[int], now: int) -> dict[str, str]:
-    """For each channel with a lease below its floor, whether that is `delayed` or `in_flight`. A delay takes precedence."""
+    """Returns `delayed` or `in_flight` for each channel with a lease below its floor. A delay takes precedence."""
     job_states: dict[str, str] = {}
     for name, partition, offset, is_in_flight in reads.rows("first_held_jobs", topic_id=topic.id, now=now):
         if offset < floors[partition] and job_states.get(channel := f"channel {name!r}") != "delayed":
@@ -115,7 +121,10 @@ def move_writers(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, offse
 
 
 def move_consumers(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, copied: Sequence[Copied]) -> None:
-    """For a successor that keeps the offsets. It also moves the marks of revived and retried dead letters."""
+    """Moves consumers to a successor with the same offsets.
+
+    It also moves the positions up to which dead letters have been revived or retried.
+    """
     for statement in _CONSUMER_MOVES:
         tx.run(statement, old=old_topic.id, new=new_topic.id)
     for channel_id, dead_id, dead_next in tx.rows("dead_letter_topics", topic_id=new_topic.id):
@@ -144,10 +153,11 @@ def _translate_offset(mapping: Copied, offset: int) -> int | None:
     return offset + mapping.removed if offset <= mapping.first_removed else None
 
 
-def _straddled_position_error(topic: TopicRow, user: str, offset: int, partition: int = 0) -> TopicInUse:
+def _straddled_position_error(topic: TopicRow, consumer: str, offset: int, partition: int = 0) -> TopicInUse:
     return TopicInUse(
-        f"{user} has taken the records of topic {topic.name!r} up to offset {offset} of partition {partition}, and the "
-        f"correction removes some on both sides; first delete those with _partition = {partition} AND _offset < {offset}",
+        f"{consumer} has taken the records of topic {topic.name!r} up to offset {offset} of partition {partition}, and "
+        f"the correction removes some on both sides; first delete those with _partition = {partition} "
+        f"AND _offset < {offset}",
         topic=topic.name,
-        users=[user],
+        users=[consumer],
     )

@@ -30,7 +30,7 @@ class FeedVersionRow(NamedTuple):
 def _read_versions(
     reads: Statements | Driver, statement: str, topic: TopicRow, number: int, count: int
 ) -> list[FeedVersionRow]:
-    """Oldest first. Of a version that is in both tables, it takes the row with `current_until`."""
+    """Reads versions, oldest first. Of a version that is in both tables, it takes the row with `current_until`."""
     rows = reads.rows(statement, topic_id=topic.id, origin=topic.origin, number=number, count=count)
     by_number = {row[0]: row for row in sorted(rows, key=lambda row: (row[0], row[5]))}
     return [FeedVersionRow(*row[:3], json.loads(row[3]), json.loads(row[4]), row[5]) for row in by_number.values()]  # type: ignore[call-arg]
@@ -73,11 +73,13 @@ def is_within(end_offsets: Sequence[int], offsets: Mapping[int, int]) -> bool:
 
 
 def maintain(driver: Driver) -> None:
-    """Drops the versions before the last one whose records are all gone, and thins out those of topics without a key."""
+    """Drops the versions before the last one whose records are all gone, and thins out those of unkeyed topics."""
     work_rows = driver.rows("feed_version_work", recent=commit_times.RECENT_COMMITS)
-    for topic_id, start_sum, second_ends, last_old in work_rows:
-        may_have_expired = second_ends is not None and start_sum > 0 and sum(json.loads(second_ends)) <= start_sum
-        if not may_have_expired and not last_old:
+    for topic_id, start_sum, second_end_offsets, last_old_number in work_rows:
+        may_have_expired = (
+            second_end_offsets is not None and start_sum > 0 and sum(json.loads(second_end_offsets)) <= start_sum
+        )
+        if not may_have_expired and not last_old_number:
             continue
         row = driver.row("topic_by_id", id=topic_id)
         if row is None:
@@ -85,9 +87,11 @@ def maintain(driver: Driver) -> None:
         topic = topic_row((*row[:6], None))  # the schema is not needed, so it is not parsed
         if may_have_expired and (expired_version := _last_expired(driver, topic)) is not None:
             driver.run("drop_feed_versions_before", durable=False, topic_id=topic_id, number=expired_version.number)
-        if last_old and not topic.config.get("key"):
-            after = last_old - _THINNED_AT_ONCE
-            driver.run("thin_feed_versions", durable=False, topic_id=topic_id, after=after, number=last_old)
+        if last_old_number and not topic.config.get("key"):
+            after_number = last_old_number - _THINNED_AT_ONCE
+            driver.run(
+                "thin_feed_versions", durable=False, topic_id=topic_id, after=after_number, number=last_old_number
+            )
 
 
 def _last_expired(reads: Driver, topic: TopicRow) -> FeedVersionRow | None:

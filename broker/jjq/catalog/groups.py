@@ -17,7 +17,9 @@ from jjq.model import GroupOffset
 
 
 class SavedMember(NamedTuple):
-    """`protocols` and `assignment` are the client's bytes in Base64; `topics` and `partitions` are read from them.
+    """A group member as the catalog stores it.
+
+    `protocols` and `assignment` are the client's bytes in Base64; `topics` and `partitions` are read from them.
 
     A member with `group.protocol=consumer` has its epochs and assignments in `progress` instead.
     """
@@ -51,7 +53,10 @@ class Membership(NamedTuple):
 
 
 class GroupState(NamedTuple):
-    """`membership` is None if the group has no members, or no coordinator has renewed them."""
+    """A group as the catalog stores it.
+
+    `membership` is None if the group has no members, or no coordinator has renewed them.
+    """
 
     revision: str = ""
     generation: int = 0
@@ -66,7 +71,7 @@ class GroupState(NamedTuple):
 
     @property
     def topics(self) -> set[str]:
-        """Those that the members subscribe to."""
+        """The topics that the members subscribe to."""
         return {topic for member in self.members for topic in member.topics}
 
 
@@ -86,7 +91,9 @@ class GroupCatalog:
     def save(
         self, name: str, revision: str, generation: int | None, membership: Membership, lifetime_s: float
     ) -> tuple[str, int] | None:
-        """Returns the new revision and the generation, or None without changes unless `revision` is current.
+        """Saves a group's members.
+
+        Returns the new revision and the generation, or None without changes unless `revision` is current.
 
         Without a `generation` it starts one, creating the group if needed. Earlier ones can then no longer commit.
         """
@@ -116,7 +123,10 @@ class GroupCatalog:
     def commit(
         self, name: str, generation: int | None, offsets: Sequence[GroupOffset], has_epochs: bool = False
     ) -> bool:
-        """Returns False, without changes, unless `generation` is current or None. Ignores deleted topics."""
+        """Commits a group's offsets.
+
+        Returns False, without changes, unless `generation` is current or None. Ignores deleted topics.
+        """
         now = self._driver.now_us()
         by_partition = {(offset.topic_id, offset.partition): offset for offset in offsets}
         with self._scoped_driver(name).write(durable=True) as tx:
@@ -134,14 +144,14 @@ class GroupCatalog:
         return [GroupOffset(*row) for row in self._driver.rows("offsets_of_group", name=name)]
 
     def all_offsets(self) -> dict[str, list[GroupOffset]]:
-        """By group, and sorted by topic and partition."""
+        """Returns the committed offsets by group, sorted by topic and partition."""
         offsets_by_group: dict[str, list[GroupOffset]] = {}
         for name, *row in self._driver.rows("offsets_of_groups"):
             offsets_by_group.setdefault(name, []).append(GroupOffset(*row))
         return offsets_by_group
 
     def protocol_type(self, name: str) -> str | None:
-        """None if the group does not exist, and empty if nobody has ever joined it."""
+        """Returns a group's protocol type: None if it does not exist, and empty if nobody has ever joined it."""
         row = self._driver.row("group", name=name)
         return None if row is None else str(row[1])
 
@@ -155,14 +165,14 @@ class GroupCatalog:
 
     @transaction
     def drop_offsets(self, name: str, partitions: Sequence[tuple[str, int]]) -> None:
-        """`partitions` has topic names and numbers."""
+        """Deletes a group's offsets in some partitions. `partitions` has topic names and numbers."""
         with self._scoped_driver(name).write(durable=True) as tx:
             _override_pending_offsets(tx, name, partitions)
             tx.run_many("drop_group_offset", [{"name": name, "topic": t, "partition": p} for t, p in partitions])
 
     @transaction
     def reset(self, name: str, offsets: Sequence[GroupOffset], *, create: bool) -> None:
-        """Raises GroupNotFound or GroupBusy."""
+        """Sets the offsets of a group that has no members. Raises GroupNotFound or GroupBusy."""
         now = self._driver.now_us()
         with self._scoped_driver(name).write(durable=True) as tx:
             check_unused(name, _parse_state(tx.row("group_state", name=name, now=now)))
@@ -190,7 +200,10 @@ class GroupCatalog:
 
     @transaction
     def drop(self, name: str, unused_since: int | None = None) -> bool:
-        """Returns False if the group is missing, or was used after `unused_since`. Raises GroupBusy."""
+        """Deletes a group.
+
+        Returns False if the group is missing, or was used after `unused_since`. Raises GroupBusy.
+        """
         now = self._driver.now_us()
         with self._scoped_driver(name).write(durable=True) as tx:
             state = _parse_state(tx.row("group_state", name=name, now=now))
@@ -251,7 +264,10 @@ def _renewal_values(name: str, revision: str, lifetime_s: float, now: int) -> di
 
 
 def _override_pending_offsets(tx: Statements, name: str, partitions: Sequence[tuple[str, int]]) -> None:
-    """As in Kafka, a transaction that commits afterwards does not undo a reset or a deletion."""
+    """Overrides the offsets that open transactions would commit for these partitions.
+
+    As in Kafka, a transaction that commits afterwards does not undo a reset or a deletion.
+    """
     tx.run_many("override_held_offsets", [{"name": name, "topic": t, "partition": p} for t, p in partitions])
 
 

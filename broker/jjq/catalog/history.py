@@ -106,7 +106,8 @@ class HistoryCatalog:
     ) -> None:
         """Drops the records and snapshots of a locked topic, in the caller's transaction.
 
-        Subscribers and channels move to `end_offsets`, so that a deliberate deletion is not reported to them as data loss.
+        Subscribers and channels move to `end_offsets`, so that a deliberate deletion is not reported to them as data
+        loss.
         """
         self._advance_starts(tx, topic_id, end_offsets, now)
         drop_snapshots(tx, topic_id, due_at, now)
@@ -130,7 +131,7 @@ class HistoryCatalog:
         """Sets the first offsets of partitions, and drops every segment that begins before them.
 
         `copies` has each segment that continues beyond its partition's offset, with the files that hold its remainder.
-        Returns False, without changes, if those are not the segments that do.
+        Returns False, without changes, if the partitions now have other segments at those offsets.
         """
         with contextlib.suppress(_InputGone), self._write(topic_id) as tx:
             tx.run_many("advance_start", _prefix_ranges(topic_id, starts))
@@ -138,10 +139,10 @@ class HistoryCatalog:
             record_removal(tx, topic_id, self._driver.now_us())
             old_segments = [(p, Segment(*row)) for p, *row in tx.rows("segments_before_start", topic_id=topic_id)]
             cut_uuids = {p: segment.uuid for p, segment in old_segments if segment.end > starts.get(p, 0)}
-            if cut_uuids != {p: original.uuid for p, (original, _) in copies.items()}:
+            if cut_uuids != {p: segment.uuid for p, (segment, _) in copies.items()}:
                 raise _InputGone
             self._drop_segments(
-                tx, _prefix_ranges(topic_id, {**starts, **{p: original.end for p, (original, _) in copies.items()}})
+                tx, _prefix_ranges(topic_id, {**starts, **{p: segment.end for p, (segment, _) in copies.items()}})
             )
             remainders = [(p, output) for p, (_, outputs) in copies.items() for output in outputs]
             tx.run_many(
@@ -149,7 +150,7 @@ class HistoryCatalog:
             )
             if keys := {segment.key for _, segment in remainders if segment.key is not None}:
                 tx.run_many("finish_upload", [{"key": key} for key in keys])
-                end_offset = max(original.end for original, _ in copies.values())
+                end_offset = max(segment.end for segment, _ in copies.values())
                 live_rows = tx.rows("live_keys_before", topic_id=topic_id, end_offset=end_offset)
                 _check_uploads(keys, {key for (key,) in live_rows})
             add_garbage(
@@ -171,7 +172,7 @@ class HistoryCatalog:
         due_at: int,
         is_due: Callable[[Statements], bool],
     ) -> list[tuple[int, Segment]]:
-        """Drops the segments that end at or before `end_offsets`, and that pipes and the consumers in `waits` have read.
+        """Drops the segments up to `end_offsets` that pipes and the consumers in `waits` have read.
 
         Returns them with their partitions. It drops nothing unless `is_due` confirms the limits within the transaction.
         """

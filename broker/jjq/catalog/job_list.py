@@ -1,4 +1,7 @@
-"""Stores the last runs of exports, the progress of queries and the retired jobs. Older versions ignore these in `meta`."""
+"""Stores the last runs of exports, the progress of queries and the retired jobs.
+
+They are entries in `meta`, which older versions ignore.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +75,7 @@ class JobListCatalog:
             tx.run("set_meta", key=key, value=json.dumps(progress._asdict()))
 
     def save_export(self, record: ExportRecord) -> None:
-        """Replaces the run for the same location, and forgets the table's oldest exports beyond KEPT_EXPORTS."""
+        """Replaces the run for the same location, and forgets the table's oldest exports beyond MAX_EXPORTS."""
 
         def add(exports: list[ExportRecord]) -> list[ExportRecord]:
             other_exports = [export for export in exports if export.location != record.location]
@@ -89,8 +92,8 @@ class JobListCatalog:
         self._change_exports(record.origin, retire)
 
     @transaction
-    def _change_exports(self, origin: str, change: Callable[[list[ExportRecord]], list[ExportRecord]]) -> None:
-        key = Meta.EXPORTS.key(origin)
+    def _change_exports(self, table_id: str, change: Callable[[list[ExportRecord]], list[ExportRecord]]) -> None:
+        key = Meta.EXPORTS.key(table_id)
         with self._driver.scoped(f"meta {key}").write(durable=True) as tx:
             (text,) = tx.row("meta", key=key) or ("[]",)
             exports = change(_load_exports(text))

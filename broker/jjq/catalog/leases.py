@@ -53,7 +53,10 @@ class ByteBudget:
         return not self.full
 
     def admit_due(self, address: Address) -> bool:
-        """If the first size is unknown, the transaction becomes a dry run that collects addresses in `unmeasured`."""
+        """Calls `admit` for a due record.
+
+        If the first size is unknown, the transaction becomes a dry run that fills `unmeasured_addresses`.
+        """
         if address in self._sizes and not self.unmeasured:
             return self.admit(self._sizes[address])
         if self._has_admitted:
@@ -65,7 +68,7 @@ class ByteBudget:
 
 @dataclass(slots=True)
 class Lease:
-    """Offsets `[start, end)`, except those whose bit is set in `done`. `attempts` includes this delivery."""
+    """Offsets `[start, end)`, except those whose bit is set in `done_bits`. `attempts` includes this delivery."""
 
     id: int
     partition: int
@@ -78,7 +81,7 @@ class Lease:
     due: int
     key: int | None = None
     reason: str | None = None
-    is_suspect: bool = False  # not stored; see `LeaseRequest.suspect_beside`
+    is_suspect: bool = False  # not stored; see `LeaseRequest.max_beside_suspect`
 
     def offsets(self) -> list[int]:
         """Returns the unfinished offsets."""
@@ -94,7 +97,7 @@ class Lease:
 
 @dataclass(slots=True)
 class LeaseBitmap:
-    """A subset of a delivered lease: bit n of `bits` is the record at offset `base + n`."""
+    """A subset of a delivered lease: bit n of `bits` is the record at offset `base_offset + n`."""
 
     lease: int
     attempts: int
@@ -132,7 +135,7 @@ class Offer:
 
 @dataclass(slots=True)
 class LeaseState:
-    """A channel as one consumer sees it. `ready` means that a lease is due, and `next_due` is when another will be."""
+    """A channel as one consumer sees it. `next_due` is when the next lease that is not yet due will be."""
 
     paused: bool
     max_attempts: int | None
@@ -146,10 +149,10 @@ class LeaseState:
 
 @dataclass(slots=True)
 class Grant:
-    """The result of a lease request. `again` means that the state changed, so a retry may return more.
+    """The result of a lease request. `should_retry` means that the state changed, so a retry may return more.
 
-    `fresh` leases come from the offers, `redelivered` ones from any offset. `dead` ones have no attempts left.
-    `state` is from before the request, except for its `places`, `in_flight` and `next_due`.
+    `fresh_leases` come from the offers, and `redelivered_leases` from any offset. `dead_leases` have no attempts left.
+    `state` is from before the request, except for its `positions`, `in_flight` and `next_due`.
     `must_drain` means that the next record is a suspect, and the consumer holds too many others to get it.
     """
 
@@ -195,7 +198,10 @@ class Leasing:
         self._parking_room: int | None = None
 
     def take(self, offers: Sequence[Offer]) -> LeaseChanges:
-        """Leases due records, then offered ones, and returns the changes to flush. Raises SizesNeeded before any write."""
+        """Leases due records, then offered ones, and returns the changes to flush.
+
+        Raises SizesNeeded before any write.
+        """
         if self._grant.state.ready:
             self._lease_due_records()
         self._lease_offers(offers)
@@ -272,7 +278,10 @@ class Leasing:
         return self._first_of_key.get(lease.key, lease)
 
     def _find_first_of_keys(self, keys: Iterable[int]) -> None:
-        """A request changes these answers only by taking a key, so they can all be read first."""
+        """Reads the next waiting record of each key.
+
+        A request changes these answers only by taking a key, so they can all be read first.
+        """
         parameters = self._key_parameters(keys)
         holders = self._tx.row_each("key_is_held", parameters)
         first_rows = self._tx.row_each("first_of_key", parameters)
@@ -356,8 +365,8 @@ class Leasing:
             self._grant.state.places[offer.partition] = LogPosition(end, lineage)
             self._changes.fetch_to(offer.partition, end)
 
-    def _lease_range(self, partition: int, start: int, end: int, done: int, pending: int) -> None:
-        lease = Lease(0, partition, start, end, done, pending, 1, self._consumer, self._deadline)
+    def _lease_range(self, partition: int, start: int, end: int, done_bits: int, pending_count: int) -> None:
+        lease = Lease(0, partition, start, end, done_bits, pending_count, 1, self._consumer, self._deadline)
         self._changes.add(lease)
         self._count_delivery(lease)
         self._grant.fresh.append(lease)
@@ -418,11 +427,14 @@ class Leasing:
         return self._parking_room >= 0
 
     def _is_busy(self, key: int, offer: Offer, offset: int, later_offers: Sequence[Offer]) -> bool:
-        """Looks up the keys that follow in the offers with this one, and twice as many each time."""
+        """Returns whether an earlier record has this key.
+
+        Each lookup also covers the keys that follow in the offers, and twice as many as the previous lookup.
+        """
         if key in self._leased_keys:
             return True
         if key not in self._is_key_busy:
-            starts = [
+            scan_starts = [
                 (offer, offset),
                 *(
                     (later_offer, self._grant.state.places[later_offer.partition].offset)
@@ -431,7 +443,7 @@ class Leasing:
             ]
             upcoming_keys = (
                 candidate.key(position)
-                for candidate, start in starts
+                for candidate, start in scan_starts
                 for position in range(max(start, candidate.start), candidate.end)
             )
             count = self._lookup_rows
@@ -467,7 +479,7 @@ class LeaseChanges:
         return self._partitions[partition]
 
     def finish(self, lease: Lease, mark: LeaseBitmap, now: int) -> int:
-        """Finishes records of a lease. Returns the bits of the mark that were unfinished."""
+        """Finishes records of a lease. Returns the bits of `bitmap` that were unfinished."""
         bits = mark.within(lease)
         finished_bits = subset_of(mark, bits, lease.start - mark.base).bits
         lease.done |= bits
@@ -478,11 +490,11 @@ class LeaseChanges:
         return finished_bits
 
     def add(self, lease: Lease) -> None:
-        """`flush` sets the ID of the new lease."""
+        """Queues a new lease. `flush` sets its ID."""
         self._added_leases.append(lease)
 
     def save(self, lease: Lease) -> None:
-        """Trims a lease to its first unfinished record. It is deleted if all records are finished."""
+        """Queues a changed lease, trimmed to its first unfinished record. It is deleted if all records are finished."""
         if lease.pending and lease.done & 1:
             shift = (lease.undone & -lease.undone).bit_length() - 1
             lease.start, lease.done = lease.start + shift, lease.done >> shift
@@ -556,7 +568,7 @@ def runs(bits: int) -> Iterator[tuple[int, int]]:
 
 
 def subset_of(mark: LeaseBitmap, bits: int, shift: int) -> LeaseBitmap:
-    """Returns the subset of `mark` selected by `bits`, which are relative to its lease."""
+    """Returns the subset of `bitmap` selected by `bits`, which are relative to its lease."""
     shifted_bits = bits << shift if shift >= 0 else bits >> -shift
     return LeaseBitmap(mark.lease, mark.attempts, mark.partition, mark.base, shifted_bits)
 

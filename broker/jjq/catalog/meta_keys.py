@@ -9,7 +9,7 @@ Key = NewType("Key", str)
 
 
 class Owner(enum.Enum):
-    """The thing whose deletion removes an entry. Its ID ends the key, and that of a table is its origin."""
+    """The thing whose deletion removes an entry. Its ID ends the key; a table's ID is that of its first topic."""
 
     STORE = "store"
     TABLE = "table"
@@ -40,7 +40,7 @@ class Meta(enum.Enum):
     FIRST_TABLE = "first table {}", WRITER, KEEP, KEEP, KEEP
     UNLISTED = "unlisted {}", WRITER, KEEP, KEEP, KEEP
     ACCEPTED = "accepted {}", WRITER, KEEP, DROP, KEEP
-    WRITERS_LOST = "writers lost {}", STORE, KEEP, KEEP, KEEP  # by origin; a repair cannot tell which tables remain
+    WRITERS_LOST = "writers lost {}", STORE, KEEP, KEEP, KEEP  # by table; a repair cannot tell which tables remain
     RETIRED = "retired {}", TOPIC, KEEP, DROP, DROP  # maintenance retires the surplus again
     DEAD_LETTERS = "dead letters {}", TOPIC, KEEP, KEEP, KEEP
     CHANNEL_LETTERS = "channel letters {}", TOPIC, KEEP, KEEP, KEEP

@@ -35,7 +35,10 @@ class ObjectCatalog:
 
     @transaction
     def begin(self, reference: str, *, local: bool = True) -> None:
-        """`local` means that the push has stored a local copy, even if an earlier one was evicted."""
+        """Records that a push is about to append its record.
+
+        `local` means that the push has stored a local copy, even if an earlier one was evicted.
+        """
         with self._write(reference) as tx:
             if not tx.run("begin_object_reference", id=reference):  # possible only where locks expire
                 raise StoreError("the upload expired while this process was paused; push the object again")
@@ -157,10 +160,8 @@ def copy_references(
     A hash counts only if the source topic has a reference to it, because any writer can forge the header.
     """
     tx.run_many("lock_object", [{"hash": digest} for digest in sorted(set(filter(None, digests)))])
-    if (
-        any(digests) and (successor_topic := successor(tx, topic_id)) is not None
-    ):  # the commit has switched to a successor
-        topic_id = successor_topic.id
+    if any(digests) and (successor_topic := successor(tx, topic_id)) is not None:
+        topic_id = successor_topic.id  # the commit has switched to a successor
     shared_parameters = {"source_id": source_id, "topic_id": topic_id, "partition": partition, "created_at": now}
     tx.run_many(
         "copy_object_reference",

@@ -1,4 +1,4 @@
-"""Pipes and their positions. A position moves only from the value that its mover has seen."""
+"""Pipes and their positions. A position changes only if it still has the value that the caller read."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Rebuild(NamedTuple):
 
 
 class PipeRow(NamedTuple):
-    """`partitions` is the source's count, or None if it was deleted."""
+    """A pipe as the catalog stores it. `partitions` is the source's count, or None if it was deleted."""
 
     id: str
     name: str
@@ -68,7 +68,7 @@ class PipeRow(NamedTuple):
 
     @property
     def scope(self) -> str:
-        """Of all changes to the pipe; see `Driver.scoped`."""
+        """The scope of all changes to the pipe; see `Driver.scoped`."""
         return f"pipe {self.id}"
 
 
@@ -84,7 +84,10 @@ class Progress(NamedTuple):
 
 
 class PipeConflict(Exception):
-    """Another process has moved, paused or deleted the pipe, or moved a new one's start. Rolls the transaction back."""
+    """Rolls back a transaction because another process has moved, paused or deleted the pipe.
+
+    For a new pipe, it means that the start of the source has moved.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +103,7 @@ class Move:
     notes: Mapping[str, Any] | None = None  # if they change
 
     def apply(self, tx: Statements) -> None:
-        """Runs in a transaction of the pipe's scope. Raises PipeConflict."""
+        """Saves the change in a transaction of the pipe's scope. Raises PipeConflict."""
         pipe = self.pipe
         progress = _read_progress(tx, pipe.id)
         has_moved = any(progress.get(partition, Progress()) != self.before[partition] for partition in self.after)
@@ -119,18 +122,18 @@ class Move:
 
 
 class PipeCatalog:
-    """Each method is one transaction, and changes are durable."""
+    """Reads and changes pipes. Each method is one transaction, and changes are durable."""
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
 
     def all(self) -> list[PipeRow]:
-        """Sorted by name, including the hidden pipes of rebuilds."""
+        """Returns all pipes in name order, including the hidden pipes of rebuilds."""
         pipes = (PipeRow(*row) for row in self._driver.rows("pipes"))
         return [pipe._replace(state="running") if pipe.state in _RUNNING_STATES else pipe for pipe in pipes]
 
     def rescued(self) -> dict[str, int]:
-        """By pipe ID."""
+        """Returns the number of rescued rows by pipe ID."""
         return {row[0]: row[1] for row in self._driver.rows("pipe_rescues")}
 
     def left_at(self, source_id: str, target_id: str) -> dict[int, Progress]:
@@ -138,11 +141,11 @@ class PipeCatalog:
         return _read_progress(self._driver, f"{source_id} {target_id}")
 
     def inherited(self, source_id: str, target_id: str) -> dict[int, Progress]:
-        """The same for the topics that the target has replaced."""
+        """Like `deleted_pipe_positions`, for the topics that the target has replaced."""
         return _read_progress(self._driver, f"{source_id}>{target_id}")
 
     def progress(self) -> dict[str, dict[int, Progress]]:
-        """By pipe ID and partition."""
+        """Returns the progress of all pipes, by pipe ID and partition."""
         return _group_by_pipe(self._driver.rows("all_pipe_positions"))
 
     def earliest(self, source_id: str) -> dict[int, int]:
@@ -159,7 +162,10 @@ class PipeCatalog:
         rebuild: Rebuild | None = None,
         notes: Mapping[str, Any] | None = None,
     ) -> bool:
-        """Returns False, without changes, if the name is taken. Raises PipeConflict if `earliest` has changed."""
+        """Adds a pipe. Returns False, without changes, if the name is taken.
+
+        Raises PipeConflict if the source no longer begins at `source_start_offsets`.
+        """
         with self._driver.write(durable=True) as tx:
             check_current(tx, row["source_id"], settings.source)
             if row["target_id"]:
@@ -184,7 +190,7 @@ class PipeCatalog:
 
     @transaction
     def set_settings(self, pipe: PipeRow, settings: PipeSettings, notes: Mapping[str, Any] | None = None) -> None:
-        """Also replaces the pipe's notes, if they are given. Raises PipeConflict."""
+        """Replaces a pipe's settings, and its `notes` if they are given. Raises PipeConflict."""
         if notes is None:
             notes = pipe.notes
         with self._driver.scoped(pipe.scope).write(durable=True) as tx:
@@ -194,7 +200,7 @@ class PipeCatalog:
 
     @transaction
     def set_target(self, pipe: PipeRow, target_id: str) -> bool:
-        """Returns False if the pipe has a target already, or was deleted."""
+        """Gives a pipe its target. Returns False if the pipe has a target already, or was deleted."""
         with self._driver.scoped(pipe.scope).write(durable=True) as tx:
             return bool(tx.run("set_pipe_target", id=pipe.id, target_id=target_id))
 
@@ -230,7 +236,7 @@ def _encode_settings(settings: PipeSettings, notes: Mapping[str, Any], rebuild: 
 
 
 def check_reached(reads: Statements | Driver, hidden_pipe: PipeRow, ignored: Collection[int]) -> None:
-    """Raises PipeConflict if a pipe is ahead of its rebuild in a partition that is not `ignored`."""
+    """Raises PipeConflict if a pipe is ahead of its rebuild in a partition outside `ignored_partitions`."""
     assert hidden_pipe.rebuild is not None
     live_progress, rebuild_progress = (
         _read_progress(reads, pipe_id) for pipe_id in (hidden_pipe.rebuild.pipe_id, hidden_pipe.id)
@@ -254,7 +260,10 @@ def take_over(
     target_id: str | None,
     report: Mapping[str, Any],
 ) -> None:
-    """Gives a pipe the settings and progress of its rebuild, and removes that. Raises PipeConflict if it has moved."""
+    """Gives a pipe the settings and progress of its rebuild, and removes the hidden pipe.
+
+    Raises PipeConflict if the hidden pipe has moved.
+    """
     assert hidden_pipe.rebuild is not None
     if (
         tx.row("pipe_revision", id=hidden_pipe.id) != (hidden_pipe.revision, hidden_pipe.target_id)
@@ -274,13 +283,16 @@ def take_over(
 
 
 def _leave_positions(tx: Statements, pipe_id: str) -> None:
-    """See `PipeCatalog.left_at`."""
+    """Stores a pipe's positions under its source and target, for `PipeCatalog.deleted_pipe_positions`."""
     if route := tx.row("pipe_route", id=pipe_id):
         _reassign_rows(tx, "positions", pipe_id, route[0])
 
 
 def inherit_positions(tx: Statements, old_id: str, new_id: str) -> None:
-    """See `PipeCatalog.inherited`. A topic's own positions take precedence over those that it has inherited."""
+    """Passes the positions of deleted pipes on to their target's replacement; see `PipeCatalog.inherited_positions`.
+
+    A topic's own positions take precedence over those that it has inherited.
+    """
     tx.run_many("inherit_pipe_positions", [{"old": separator + old_id, "new": f">{new_id}"} for separator in " >"])
 
 

@@ -6,12 +6,15 @@ from jjq.catalog.rows import Driver, Statements
 
 
 def record_removal(tx: Statements, topic_id: str, now: int) -> None:
-    """Has no effect unless the start of a partition has moved since the last call."""
+    """Saves the time of a removal, if the start of a partition has moved since the last call."""
     tx.run_many("record_removal", [{"topic_id": topic_id, "now": now}])
 
 
 def last_removal(reads: Driver, topic_id: str) -> int | None:
-    """None if the topic has all its records. A removal by an older version counts as happening now until it is recorded."""
+    """Returns the time of the last removal, or None if the topic has all its records.
+
+    A removal by an older version counts as happening now until it is recorded.
+    """
     removed_records = sum(row[2] for row in reads.rows("partitions", topic_id=topic_id))
     if not removed_records:
         return None

@@ -1,11 +1,11 @@
 """Records renames, so that a reader with only a name and a version notices that another table has taken that name.
 
 A renamed topic keeps its former names, and the store keeps those of the last deleted topics. A topic that is renamed to
-one of those notes the time, and numbers its versions above the other's. Every version that was saved from the other table
-is then from before that time.
+one of those records the time, and numbers its versions above the other's. Every version that was saved from the other
+table is then from before that time.
 
-A topic that is created with such a name must start at version 0, so it only notes which numbers are ambiguous. In both cases,
-Kafka's epochs continue above those of the other topic.
+A topic that is created with such a name must start at version 0, so it only records which numbers are ambiguous. In
+both cases, Kafka's epochs continue above those of the other topic.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from jjq.history.swap_record import SwapRecord
 from jjq.history.versions import EARLIER_USE, FORMER_NAMES, TOOK_NAME_AT, EarlierUse
 from jjq.model import SWAP, TopicRow, is_hidden
 
-_KEPT_NAMES = 8
+_MAX_FORMER_NAMES = 8
 _DELETED_CHARACTERS = 16_000  # a few hundred names, each on a line
 
 
@@ -38,7 +38,7 @@ def _former_names(topic: TopicRow) -> list[_FormerName]:
     return [_FormerName(*fields) for fields in topic.config.get(FORMER_NAMES, ())]
 
 
-def _uses_of(reads: Statements | Driver, name: str, except_origin: str | None = None) -> list[_FormerName]:
+def _uses_of(reads: Statements | Driver, name: str, except_table_id: str | None = None) -> list[_FormerName]:
     """Returns the renames and deletions that have freed a name."""
     quoted_name = json.dumps(name)
     entries = []
@@ -48,8 +48,8 @@ def _uses_of(reads: Statements | Driver, name: str, except_origin: str | None = 
             entries += [json.loads(line) for line in complete_lines if quoted_name in line]
             continue
         config = json.loads(text)
-        origin = SwapRecord.load(config.get(SWAP, {})).origin or topic_id
-        if origin != except_origin:
+        table_id = SwapRecord.load(config.get(SWAP, {})).origin or topic_id
+        if table_id != except_table_id:
             entries += config.get(FORMER_NAMES, ())
     freed_names = [_FormerName(*fields) for fields in entries]
     return [use for use in freed_names if use.name == name]
@@ -64,7 +64,7 @@ def earlier_use(reads: Statements | Driver, name: str) -> EarlierUse:
 
 
 def with_earlier_use(topic: TopicRow, use: EarlierUse) -> TopicRow:
-    """Notes in a new topic that its name has been used, if it has."""
+    """Records in a new topic that its name has been used, if it has."""
     if not (use.next_version or use.epoch_s):
         return topic
     return replace(topic, config=topic.config | {EARLIER_USE: list(use)})
@@ -115,7 +115,7 @@ def record(
     own_names.append(
         _FormerName(new_topic.named_at, number, old_topic.name, old_topic.config.get(TOOK_NAME_AT, 0), issued_s)
     )
-    config = new_topic.config | {FORMER_NAMES: [list(use) for use in own_names[-_KEPT_NAMES:]]}
+    config = new_topic.config | {FORMER_NAMES: [list(use) for use in own_names[-_MAX_FORMER_NAMES:]]}
     if other_uses:
         config[TOOK_NAME_AT] = new_topic.named_at
     elif TOOK_NAME_AT in config:

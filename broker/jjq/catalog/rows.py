@@ -130,7 +130,10 @@ def schema_of_bytes(data: bytes | None) -> pa.Schema | None:
 
 
 def _unreadable_error(subject: str, error: Exception) -> StoreFormat:
-    """SQLite pages have no checksums, so corruption may only appear as an invalid value."""
+    """Builds the error for a value that cannot be parsed.
+
+    SQLite pages have no checksums, so corruption may only appear as an invalid value.
+    """
     return StoreFormat(
         f"cannot read a topic's {subject} from the catalog ({error}); run `jjq repair` to rebuild it", path="catalog.db"
     )
@@ -256,7 +259,7 @@ def unpack_positions(text: str) -> Positions:
 
 
 def staged_segment(file: StagedFile, base: int, prefix_max_ts: int, appended_at: int) -> Segment:
-    """Returns the segment that a staged file becomes when it is committed at offset `base`."""
+    """Returns the segment that a staged file becomes when it is committed at `base_offset`."""
     return Segment(
         file.uuid,
         "arrow",

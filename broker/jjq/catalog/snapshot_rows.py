@@ -12,7 +12,7 @@ from jjq.config import MAX_PARTITIONS
 from jjq.errors import StagedFileMissing
 from jjq.model import TableSnapshot
 
-KEPT = 1 << 62  # added to the offset of a reference from a base's row to a large object
+KEPT = 1 << 62  # added to the offset of a reference from a base snapshot's row to a large object
 
 
 def add_snapshots(tx: Statements, snapshots: Sequence[TableSnapshot]) -> None:
@@ -32,13 +32,13 @@ def drop_snapshots(tx: Statements, topic_id: str, due_at: int | None, now: int) 
 def drop_for_good(tx: Statements, snapshots: Sequence[TableSnapshot], due_at: int | None, now: int) -> None:
     """Drops snapshots that nothing replaces, and releases the large objects of the bases among them."""
     drop_some(tx, snapshots, due_at, now)
-    bases = [
+    base_partitions = [
         {"topic_id": snapshot.topic_id, "partition": snapshot.partition, "kept": KEPT}
         for snapshot in snapshots
         if snapshot.is_base
     ]
-    if bases:
-        tx.run_many("drop_kept_references", bases)
+    if base_partitions:
+        tx.run_many("drop_kept_references", base_partitions)
 
 
 def drop_some(tx: Statements, snapshots: Sequence[TableSnapshot], due_at: int | None, now: int) -> None:

@@ -30,7 +30,7 @@ class SnapshotCatalog:
         return list(newest_snapshots.values())
 
     def usable(self, topic_id: str | None, partitions: Sequence[int] = ()) -> list[TableSnapshot]:
-        """Like `current`, with the earlier caches too. A partition's snapshots are in order of their ends."""
+        """Like `list_current`, with the earlier caches too. A partition's snapshots are in order of end offset."""
         return [snapshot for snapshot, is_current in snapshot_rows(self._driver, topic_id, partitions) if is_current]
 
     def bases(self, topic_id: str | None = None) -> list[TableSnapshot]:
@@ -73,7 +73,7 @@ class SnapshotCatalog:
     ) -> list[tuple[int, Segment]] | None:
         """Drops the segments below new bases of a topic, and returns them with their partitions.
 
-        Returns None, without changes, if a log no longer begins at its offset in `starts`, a consumer in `waits`
+        Returns None, without changes, if a log no longer begins at its offset in `start_offsets`, a consumer in `waits`
         needs those segments, or `is_due` fails. `references` says which references to large objects the bases keep.
         The files of the segments and of the replaced snapshots stay until `due_at`.
         """
@@ -92,7 +92,10 @@ class SnapshotCatalog:
         return None
 
     def _replace_snapshots(self, tx: Statements, snapshots: Sequence[TableSnapshot], due_at: int) -> None:
-        """Also drops the caches that a new base has passed, which may hold erased values."""
+        """Adds snapshots and drops those that they replace.
+
+        That includes the caches that a new base has passed, which may hold erased values.
+        """
         by_partition = {snapshot.partition: snapshot for snapshot in snapshots}
         obsolete_snapshots = [
             snapshot

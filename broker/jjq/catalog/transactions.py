@@ -1,4 +1,4 @@
-"""The rows of Kafka's transactions, and the rule that keeps their held records committable."""
+"""The rows of Kafka's transactions, and the rule that keeps their pending records committable."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ class Phase(StrEnum):
 
 
 class TransactionRow(NamedTuple):
-    """An ID that is not in the catalog has an empty `revision`. Only a lookup by ID fills in the last two fields."""
+    """The stored state of a transactional ID.
+
+    An ID that is not in the catalog has an empty `revision`. Only a lookup by ID fills in the last two fields.
+    """
 
     id: str
     revision: str = ""
@@ -56,7 +59,10 @@ class TransactionConflict(Exception):
 
 
 def save(tx: Statements, row: TransactionRow, now: int) -> TransactionRow:
-    """Replaces the row that has this revision, and releases what an ended transaction held. Raises TransactionConflict."""
+    """Replaces the row that has this revision. Raises TransactionConflict.
+
+    If the transaction has ended, its pending records, offsets and objects are released.
+    """
     if row.phase != Phase.OPEN:
         row = row._replace(due_at=now + (STALLED_US if row.is_open else LIFETIME_US))
     values = row._asdict() | {"phase": str(row.phase), "next": uuid.uuid4().hex}
@@ -86,7 +92,7 @@ def cancel_undecided(tx: Statements, now: int) -> None:
 
 
 def check_committable(tx: Statements, old_topic: TopicRow, new_topic: TopicRow | None, now: int) -> None:
-    """Raises TopicInUse if records are held for `old_topic` that `new_topic`, which takes its name, cannot store.
+    """Raises TopicInUse if records are pending for `old_topic` that `new_topic`, which takes its name, cannot store.
 
     Without `new_topic`, the topic is being deleted or renamed. `tx` must be unscoped, so that it excludes new records.
     """
@@ -114,7 +120,7 @@ def in_use(topic: str, change: str, ids: Sequence[str]) -> TopicInUse:
 
 
 def accepts_records(new_topic: TopicRow, old_topic: TopicRow) -> bool:
-    """Whether every valid record of `old_topic` is valid in the same partition of `new_topic`, with the same values and key."""
+    """Whether each valid record of `old_topic` fits the same partition of `new_topic`, with the same values and key."""
     if new_topic.partitions < old_topic.partitions or (new_topic.schema is None) != (old_topic.schema is None):
         return False
     holds_columns = holds_fields(new_topic.schema or (), old_topic.schema or ())

@@ -40,7 +40,10 @@ class UploadCatalog:
         self._driver = driver
 
     def _run_update(self, query: str, **values: object) -> int:
-        """Each statement checks the state of the rows that it changes, so uploads need not exclude each other."""
+        """Runs one statement.
+
+        Each statement checks the state of the rows that it changes, so uploads need not exclude each other.
+        """
         scope = f"upload {values.get('key') or values.get('subject')}"
         return self._driver.scoped(scope).run(query, durable=True, now=self._driver.now_us(), **values)
 

@@ -1,7 +1,9 @@
-"""Records the versions of tables. `postgres/additions/0008_versions.sql` has the same rules for a shared store's commits.
+"""Records the versions of tables.
 
-Pushes, trims and older releases record nothing. A write therefore first records the state that it found, if that differs
-from the last version, so version N - 1 is always the table just before N. A listing records that state too.
+`postgres/additions/0008_versions.sql` has the same rules for a shared store's commits.
+
+Pushes, trims and older releases record nothing. A write therefore first records the state that it found, if that
+differs from the last version, so version N - 1 is always the table just before N. A listing records that state too.
 """
 
 from __future__ import annotations
@@ -33,9 +35,9 @@ class VersionState(NamedTuple):
 
     @classmethod
     def of(cls, topic: TopicRow, offsets: Sequence[PartitionOffsets]) -> VersionState:
-        starts = sum(bounds.start for bounds in offsets)
-        ends = [bounds.end for bounds in offsets]
-        return cls(topic.id, topic.schema_version, starts, ends, [bounds.lineage for bounds in offsets])
+        start_sum = sum(bounds.start for bounds in offsets)
+        end_offsets = [bounds.end for bounds in offsets]
+        return cls(topic.id, topic.schema_version, start_sum, end_offsets, [bounds.lineage for bounds in offsets])
 
     @property
     def places(self) -> tuple[tuple[int, int], ...]:
@@ -46,7 +48,10 @@ class VersionState(NamedTuple):
         return sum(self.ends) - max(self.starts, 0)
 
     def includes(self, other: VersionState) -> bool:
-        """Whether `other` has nothing new. A commit's version can have records that readers see only after their sync."""
+        """Whether `other` has nothing new.
+
+        A commit's version can have records that readers see only after their sync.
+        """
         return self == other._replace(ends=self.ends) and all(map(operator.le, other.ends, self.ends))
 
 
@@ -120,7 +125,7 @@ def record_swap(
     change: Change,
     writer: str | None,
 ) -> None:
-    """Unless the change has a count, it removed all rows of the old topic."""
+    """Records the version of a swap. Unless the change has a count, it removed all rows of the old topic."""
     (topic, after) = new
     before = old and old[1]
     summary = VersionSummary(change.operation if old else "create", after.records, None if old else 0, writer)
@@ -131,7 +136,7 @@ def record_swap(
 
 
 def record_rename(tx: Statements, topic: TopicRow, before: VersionState, after: VersionState, lowest: int = 0) -> int:
-    """Returns the number of the new version, which is at least `lowest`."""
+    """Records the version of a rename and returns its number, which is at least `min_number`."""
     last_version = latest(tx, topic.origin)
     return _add_version(tx, topic, last_version, before, after, VersionSummary("rename"), topic.named_at, lowest=lowest)
 
@@ -146,7 +151,7 @@ def record_found(
     for_feed: bool = False,
     time: int | None = None,
 ) -> bool:
-    """Records a state that was read after `last_version`. Returns False, without that, if there is a later version.
+    """Records a state that was read after `last_version`. Returns False, without changes, if there is a later version.
 
     A feed's versions leave the list early, or a polling reader would soon displace all others. `time` is for a
     state that is no longer the current one.

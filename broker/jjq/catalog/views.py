@@ -21,7 +21,10 @@ def is_view(reads: Statements | Driver, name: str) -> bool:
 
 
 def check_no_view(reads: Statements | Driver, name: str) -> None:
-    """The error is not TopicExists, after which clients look for the topic until they find it."""
+    """Raises InvalidName if a view has this name.
+
+    The error is not TopicExists, after which clients look for the topic until they find it.
+    """
     if is_view(reads, name):
         raise InvalidName(f"{name!r} is a view; choose another name for the topic, or run DROP VIEW in Spark SQL")
 

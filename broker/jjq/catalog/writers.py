@@ -29,7 +29,7 @@ class BatchRecord(NamedTuple):
 
     @property
     def targets(self) -> set[str]:
-        """The IDs of the topics that the batch went to, and the origin of a micro-batch's target."""
+        """The IDs of the topics that the batch went to, and the table ID of a micro-batch's target."""
         return {self.run.topic_id, *self.topic_ids.values()} - {""}
 
     @property
@@ -69,7 +69,7 @@ class WriterLookup(NamedTuple):
 
 
 def writer_lookup(reads: Statements | Driver, writer: str, copy_writer: str = "", origin: str = "") -> WriterLookup:
-    """Return the last batches of a writer and its copy, and the last version of the table `origin`, in one statement."""
+    """Return the last batches of a writer and its copy, and the last version of a table, in one statement."""
     records = {}
     rows = reads.rows("last_batches_of_two_writers", first=writer, second=copy_writer, origin=origin)
     for _, name, *fields in rows:
@@ -105,7 +105,7 @@ def _last_batch_record(row: Sequence[Any]) -> BatchRecord:
 
 
 def has_committed(reads: Driver, owner: str, batch: int, origin: str) -> bool:
-    """Return whether the owner of a staged file has committed its batch to the table `origin`.
+    """Return whether the owner of a staged file has committed its batch to this table.
 
     A stream's files have the owner `spark:QUERY` and Spark's number, whichever writer and number the commit then gets.
     """
@@ -195,7 +195,7 @@ def add_batch(
     now: int,
     topic_ids: Mapping[str, str],
 ) -> None:
-    """Records a writer's latest batch and forgets those beyond KEPT_BATCHES."""
+    """Records a writer's latest batch and forgets those beyond REMEMBERED_BATCHES."""
     writer_id, batch_id, query_id = writer
     tx.run("set_writer", id=writer_id, query_id=query_id, last_batch=batch_id, updated_at=now)
     # Older versions read only the first two elements of a range.

@@ -1,4 +1,4 @@
-"""Keeps the spare copy of the catalog, from which repair takes what no other file records, such as consumer positions."""
+"""Keeps the spare copy of the catalog, from which repair takes what no other file records, such as cursors."""
 
 from __future__ import annotations
 

@@ -50,7 +50,10 @@ class CommitVersions:
         base_offsets: _BaseOffsets,
         now: int,
     ) -> None:
-        """Call it in the commit's transaction, before the files are linked and the schemas are saved."""
+        """Records a version for each topic of a commit.
+
+        Call it in the commit's transaction, before the files are linked and the schemas are saved.
+        """
         schemas = {topic.id: topic.schema_version for topic in altered_topics}
         for topic_id, change in batch.changes.items():
             if (row := tx.row("topic_by_id", id=topic_id)) is None or is_hidden(row[1]):
@@ -66,9 +69,9 @@ class CommitVersions:
 
     def _read_state(self, tx: Statements, topic: TopicRow, base_offsets: _BaseOffsets) -> versions.VersionState:
         rows = tx.rows("partitions", topic_id=topic.id)
-        _, _, start_offsets, closed_ends, active_ids, _, lineages, *_ = zip(*rows, strict=True)
+        _, _, start_offsets, closed_end_offsets, active_ids, _, lineages, *_ = zip(*rows, strict=True)
         state = versions.VersionState(
-            topic.id, topic.schema_version, sum(start_offsets), list(closed_ends), list(lineages)
+            topic.id, topic.schema_version, sum(start_offsets), list(closed_end_offsets), list(lineages)
         )
         for row in (PartitionRow(*row) for row, active_id in zip(rows, active_ids, strict=True) if active_id):
             key = topic.id, row.partition

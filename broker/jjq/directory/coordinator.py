@@ -35,7 +35,10 @@ _IDLE_S = 5.0  # the thread of a watch lock ends after this long without a wait
 
 
 class FileLock:
-    """An open lock file. It is released by closing, not unlocking, so a forked child leaves the parent's lock intact."""
+    """An open lock file.
+
+    It is released by closing, not unlocking, so a forked child leaves the parent's lock intact.
+    """
 
     def __init__(self, path: Path) -> None:
         self.fd = -1

@@ -53,16 +53,16 @@ class DirectoryCopier:
         return sealed_path(self._sink.location(file.topic_id, file.partition), file.uuid)
 
     def _link(self, source: Path, file: ReusedFile) -> bool:
-        """Returns False if the source is missing or has the wrong length."""
+        """Links or copies a file. Returns False if the source is missing or has the wrong length."""
         path = self._path(file)
-        note = {"staged": file.uuid, "topic": file.topic_id, "partition": file.partition, "owner": None}
+        marker = {"staged": file.uuid, "topic": file.topic_id, "partition": file.partition, "owner": None}
         with files.translated("stage records in", path.parent):
             try:
                 if source.stat().st_size != file.length:
                     return False
                 fd = files.create(path.with_suffix(layout.NOTE))
                 try:
-                    files.pwrite(fd, json.dumps(note).encode(), 0)
+                    files.pwrite(fd, json.dumps(marker).encode(), 0)
                 finally:
                     files.close(fd)
                 try:
@@ -86,7 +86,7 @@ class DirectoryCopier:
         return [file for file in evicted_files if sizes.get(str(file.key)) == file.length]
 
     def committed(self, copies: Sequence[ReusedFile]) -> None:
-        """An evicted copy gets the two sidecars of an archived segment."""
+        """Gives each evicted copy the two sidecars of an archived segment."""
         from jjq.directory.archive.archiver import bucket_sidecar, stamped  # slow to import
 
         bucket_sidecars = {}
@@ -121,7 +121,7 @@ class DirectoryCopier:
 
 
 def _add_uploads(tx: Statements, copies: Sequence[ReusedFile], state: str, changed_at: int) -> None:
-    """Leaves existing rows unchanged."""
+    """Adds an upload row for each copy that has none."""
     common_fields = {"state": state, "evicted": 1, "now": changed_at}
     tx.run_many(
         "add_upload", [{"key": file.key, "subject": file.uuid, "bytes": file.length} | common_fields for file in copies]

@@ -1,4 +1,4 @@
-"""Takes the ends of several partitions as one state of the store, without locks.
+"""Reads the end offsets of several partitions as one state of the store, without locks.
 
 One read of the catalog gives whole commits. Pushes are only in the indexes, which are read one after another, so that
 pass could see a push and miss an earlier write. If it finds a push that began during the pass, a second pass leaves out
@@ -22,7 +22,7 @@ def consistent_end_offsets(
     read_rows: Callable[[], Sequence[PartitionRow]], last_entry: LastEntry
 ) -> list[tuple[str, PartitionOffsets]]:
     """Returns the topic ID and offsets of each row. `read_rows` must take one snapshot of the catalog."""
-    first_pass_ends: dict[str | None, int] = {}  # the ends of the active files in the first pass
+    first_pass_offsets: dict[str | None, int] = {}  # the ends of the active files in the first pass
     while True:
         started_at = now_us()
         rows = read_rows()
@@ -34,16 +34,16 @@ def consistent_end_offsets(
                 is_stale = True
             elif entry.appended_at <= started_at or len(rows) == 1:
                 end_offsets[row.active] = entry.end
-            elif not first_pass_ends:
+            elif not first_pass_offsets:
                 end_offsets[row.active] = entry.end
                 is_settled = False
             elif earlier_entry := last_entry(row, started_at):
-                end_offsets[row.active] = min(entry.end, max(earlier_entry.end, first_pass_ends.get(row.active, 0)))
+                end_offsets[row.active] = min(entry.end, max(earlier_entry.end, first_pass_offsets.get(row.active, 0)))
             else:
                 is_stale = True
         if is_settled and not is_stale:
             return [(row.topic_id, _offsets(row, end_offsets.get(row.active, row.end_offset))) for row in rows]
-        first_pass_ends = {} if is_stale else end_offsets
+        first_pass_offsets = {} if is_stale else end_offsets
 
 
 def _offsets(row: PartitionRow, end: int) -> PartitionOffsets:

@@ -53,7 +53,7 @@ class DirectoryHousekeeping:
         return 0
 
     def to_roll(self, topics: Sequence[TopicRow]) -> Sequence[TopicRow]:
-        """Only an active file knows its age."""
+        """Returns all topics, because only an active file knows its age."""
         return topics
 
     def expired(self, topics: Sequence[tuple[TopicRow, TopicConfig]]) -> Iterator[Expired]:
@@ -86,7 +86,7 @@ class DirectoryHousekeeping:
             yield "cold store", partial(self._archiver.run, self._now(), self._run.grace_us, thorough)
         yield "catalog backup", partial(self._back_up_catalog, topics)
         if self._grace_us <= 0:
-            yield "catalog log", self._erase_held_records
+            yield "catalog log", self._erase_transaction_records
         if thorough:
             yield from ((topic.name, partial(self._remove_leftovers, topic)) for topic in topics)
             yield "plain lengths", PlainLengths(self._root, self._catalog.driver).update_catalog
@@ -118,8 +118,11 @@ class DirectoryHousekeeping:
                     layout.write_json(path, body | {"deleted": True})
                     self._report.topic_files += 1
 
-    def _erase_held_records(self) -> None:
-        """The catalog's write-ahead log keeps the records of ended transactions until it is overwritten."""
+    def _erase_transaction_records(self) -> None:
+        """Erases the old pages of the catalog if it has been used for Kafka transactions.
+
+        The catalog's write-ahead log keeps the records of ended transactions until it is overwritten.
+        """
         if self._catalog.driver.row("transactional_ids"):
             self._catalog.driver.rows("erase_old_pages")
 
@@ -133,11 +136,11 @@ class DirectoryHousekeeping:
         path = self._root / key
         if path.suffix != layout.SEALED or not os.path.exists(path):
             return False
-        note = layout.read_json(path.with_suffix(layout.NOTE))
-        sidecar = sidecars.read_sidecar(note)
+        body = layout.read_json(path.with_suffix(layout.NOTE))
+        sidecar = sidecars.read_sidecar(body)
         if sidecar is not None:  # archiving gives a committed file one
             return not sidecar.replaces
-        return note is None or sidecars.is_staged(note)
+        return body is None or sidecars.is_staged(body)
 
     def begin_collection(self) -> None:
         self._saved_topics.clear()
@@ -194,7 +197,7 @@ class DirectoryHousekeeping:
                     if not topic.name.startswith(DRAFT):  # a correction may be writing the sidecar of a copy
                         files.unlink(path)  # otherwise only the holder of the maintenance lock writes these
                 elif path.suffix == layout.NOTE:
-                    self._check_note(topic, partition, path)
+                    self._remove_if_leftover(topic, partition, path)
                 elif path.suffix != layout.SEALED and self._is_old(path) and self._is_unused_stream(path):
                     # A writer creates a stream file and makes it active under this lock.
                     with self._logs[topic.id, partition].exclusive():
@@ -209,27 +212,27 @@ class DirectoryHousekeeping:
             and has_no_records(path.parent, path.stem)
         )
 
-    def _check_note(self, topic: TopicRow, partition: int, path: Path) -> None:
-        note = layout.read_json(path)
-        # A power cut can erase a note, because only sidecars are synced. Its file may still be awaiting a commit.
-        is_staged = sidecars.is_staged(note) or (note is None and layout.is_blank(path))
+    def _remove_if_leftover(self, topic: TopicRow, partition: int, path: Path) -> None:
+        body = layout.read_json(path)
+        # A power cut can erase a marker, because only sidecars are synced. Its file may still be awaiting a commit.
+        is_staged = sidecars.is_staged(body) or (body is None and layout.is_blank(path))
         if self._catalog.segment(path.stem) is not None:
             if is_staged:  # the process died after its commit
                 files.unlink(path)
         elif self._is_garbage(path) or self._catalog.snapshots.has(path.stem):
             return
-        elif sidecars.is_rewrite(note):
+        elif sidecars.is_rewrite(body):
             if is_newer(self._root, self._catalog, path) or self._lacks_files(topic, partition, path.parent):
                 raise StoreError(
                     f"{path} was kept, because the catalog may be outdated; run `jjq verify`", path=str(path)
                 )
             self._remove(path.with_suffix(layout.SEALED), path)
             self._report.leftovers += 1
-        elif sidecars.is_torn_note(path, note) and self._is_old(path):
+        elif sidecars.is_torn_note(path, body) and self._is_old(path):
             self._remove(path)
             self._report.leftovers += 1
-        elif is_staged and self._is_abandoned(topic, path, note or {}):
-            if note is None and self._lacks_files(topic, partition, path.parent):
+        elif is_staged and self._is_abandoned(topic, path, body or {}):
+            if body is None and self._lacks_files(topic, partition, path.parent):
                 return  # this may be a damaged sidecar, and the catalog outdated
             with self._logs[topic.id, partition].exclusive():  # excludes a concurrent commit
                 if self._catalog.segment(path.stem) is None:
@@ -243,9 +246,9 @@ class DirectoryHousekeeping:
         names += [row.active + layout.STREAM] if row.active else []
         return not all((directory / name).exists() for name in names)
 
-    def _is_abandoned(self, topic: TopicRow, path: Path, note: dict[str, Any]) -> bool:
+    def _is_abandoned(self, topic: TopicRow, path: Path, marker: dict[str, Any]) -> bool:
         """Whether a staged file has expired, or its writer has already committed that batch."""
-        owner = note.get("owner")
+        owner = marker.get("owner")
         if isinstance(owner, list) and len(owner) == 2:
             writer, batch = owner
             if has_committed(self._catalog.driver, str(writer), int(batch), topic.origin):

@@ -75,13 +75,13 @@ def _is_known(root: Path, catalog: Catalog, key: str) -> bool:
     if in_use(catalog, key) or catalog.is_garbage(key) or catalog.is_garbage(layout.topic_key(match["topic"])):
         return True
     path = root / key
-    note_path = path.with_name(match["uuid"] + layout.NOTE)
-    note = layout.read_json(note_path)
+    json_path = path.with_name(match["uuid"] + layout.NOTE)
+    body = layout.read_json(json_path)
     return (
-        sidecars.is_torn_note(path, note)
-        or (note is None and layout.is_blank(note_path))
-        or sidecars.is_staged(note)
-        or sidecars.is_rewrite(note)
+        sidecars.is_torn_note(path, body)
+        or (body is None and layout.is_blank(json_path))
+        or sidecars.is_staged(body)
+        or sidecars.is_rewrite(body)
         or (match["suffix"] in (layout.STREAM, layout.INDEX) and has_no_records(path.parent, match["uuid"]))
         or in_use(catalog, key)  # it may have been committed or appended to since the first check
     )

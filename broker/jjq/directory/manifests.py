@@ -38,7 +38,10 @@ class ManifestSweep:
         self._last_batch = functools.cache(functools.partial(last_batch, catalog.driver))
 
     def run_if_many(self) -> None:
-        """Frequent commits, such as Kafka's transactions, leave thousands in an hour. Live ones delay the next pass."""
+        """Runs the sweep if many manifests have accumulated.
+
+        Frequent commits, such as Kafka's transactions, leave thousands in an hour. Live ones delay the next pass.
+        """
         count = self._count_manifests()
         if count >= SWEEP_AFTER and count >= SWEEP_AFTER + 2 * int(self._catalog.meta(_REMAINING_COUNT) or 0):
             self.run()

@@ -43,7 +43,7 @@ class ObjectFiles:
 
     @contextlib.contextmanager
     def upload(self) -> Iterator[Upload]:
-        """A new object, which is discarded at the end of the block unless it was kept."""
+        """A new object, which is discarded at the end of the block unless it was stored."""
         path = self._directory / f"{uuid.uuid4().hex}.new"
         with files.translated("create", path):
             files.make_dirs(self._directory, within=self._directory.parent)

@@ -29,17 +29,17 @@ from jjq.system import files, platform
 
 def newer_files(root: Path, catalog: Catalog) -> Iterator[Problem]:
     """Yields a problem for each topic or partition that has records which the catalog lacks."""
-    committed_ends = functools.cache(lambda: _committed_ends(root))
+    committed_end_offsets = functools.cache(lambda: _read_manifest_end_offsets(root))
     for directory, name in uncatalogued_topics(root, catalog):
         message = f"the catalog lacks topic {name!r}, which has records in {directory}"
         yield Problem("catalog", message, RUN_REPAIR, name, path=str(directory))
     for topic in catalog.topics():
         with contextlib.suppress(TopicDeleted):
-            yield from _find_topic_problems(root, catalog, topic, committed_ends)
+            yield from _find_topic_problems(root, catalog, topic, committed_end_offsets)
 
 
 def _find_topic_problems(
-    root: Path, catalog: Catalog, topic: TopicRow, committed_ends: Callable[[], dict[str, int]]
+    root: Path, catalog: Catalog, topic: TopicRow, committed_end_offsets: Callable[[], dict[str, int]]
 ) -> Iterator[Problem]:
     path = topic_file.path_of(root, topic.id)
     newer_row = newer_definition(root, catalog, topic.id)
@@ -55,18 +55,18 @@ def _find_topic_problems(
         message = f"the catalog is outdated: {path} has a later name or schema of topic {topic.name!r}"
         yield Problem("catalog", message, RUN_REPAIR, topic.name, path=str(path))
     for partition in range(topic.partitions):
-        if newer_path := _find_newer_file(root, catalog, topic.id, partition, committed_ends):
+        if newer_path := _find_newer_file(root, catalog, topic.id, partition, committed_end_offsets):
             message = f"the catalog is outdated: it lacks {newer_path}, which has later records of topic {topic.name!r}"
             yield Problem("catalog", message, RUN_REPAIR, topic.name, partition, str(newer_path))
 
 
-def _committed_ends(root: Path) -> dict[str, int]:
+def _read_manifest_end_offsets(root: Path) -> dict[str, int]:
     manifests = sorted((manifest for _, manifest in sidecars.manifests(root)), key=lambda manifest: manifest.at)
     return {file.segment.uuid: file.segment.end for manifest in manifests for file in manifest.segments}
 
 
 def _find_newer_file(
-    root: Path, catalog: Catalog, topic_id: str, partition: int, committed_ends: Callable[[], dict[str, int]]
+    root: Path, catalog: Catalog, topic_id: str, partition: int, committed_end_offsets: Callable[[], dict[str, int]]
 ) -> Path | None:
     """Returns a file of the partition that has records which the catalog lacks.
 
@@ -84,7 +84,7 @@ def _find_newer_file(
         name for name in names if name.partition(".")[0] not in live_ids and f"{key}/{name}" not in garbage
     )
     paths = (root / key / name for name in unknown_names if layout.is_segment_file(name))
-    return next((path for path in paths if is_newer(root, catalog, path, committed_ends)), None)
+    return next((path for path in paths if is_newer(root, catalog, path, committed_end_offsets)), None)
 
 
 class WriteGuard:
@@ -102,7 +102,9 @@ class WriteGuard:
         if topic_id != self._checked_topic and newer_definition(root, catalog, topic_id):
             raise self._outdated_error(topic_file.path_of(root, topic_id))
         self._checked_topic = topic_id
-        if path := _find_newer_file(root, catalog, topic_id, partition, functools.cache(lambda: _committed_ends(root))):
+        if path := _find_newer_file(
+            root, catalog, topic_id, partition, functools.cache(lambda: _read_manifest_end_offsets(root))
+        ):
             raise self._outdated_error(path)
 
     def _outdated_error(self, path: Path) -> StoreFormat:
@@ -128,7 +130,10 @@ def newer_definition(root: Path, catalog: Catalog, topic_id: str) -> TopicRow | 
 
 
 def is_newer(root: Path, catalog: Catalog, path: Path, end_offsets: Callable[[], dict[str, int]] = dict) -> bool:
-    """Whether a file has committed records beyond the end of its partition. `end_offsets` has the manifests' end offsets."""
+    """Whether a file has committed records beyond the end of its partition.
+
+    `end_offsets` returns the end offset of each file in the manifests.
+    """
     key = str(path.relative_to(root))
     end = 0
     replaces = None
@@ -137,14 +142,14 @@ def is_newer(root: Path, catalog: Catalog, path: Path, end_offsets: Callable[[],
     if path.suffix == layout.STREAM:
         index = read_index(path.with_suffix(layout.INDEX))
         end = index.end if any(entry.kind == BATCH for entry in index.entries) else 0
-    elif path.suffix == layout.SEALED and not path.with_suffix(layout.NOTE).exists():  # a commit removes the note
+    elif path.suffix == layout.SEALED and not path.with_suffix(layout.NOTE).exists():  # a commit removes the marker
         end = end_offsets().get(path.stem, 0)
     elif path.suffix == layout.NOTE:
-        note = layout.read_json(path)
-        if sidecar := sidecars.read_sidecar(note):
+        body = layout.read_json(path)
+        if sidecar := sidecars.read_sidecar(body):
             end = sidecar.segment.end
             replaces = sidecar.replaces
-        elif base_snapshot := sidecars.read_base(note):
+        elif base_snapshot := sidecars.read_base(body):
             end = base_snapshot.end
     if not end:
         return False
@@ -156,7 +161,10 @@ def is_newer(root: Path, catalog: Catalog, path: Path, end_offsets: Callable[[],
 
 
 def end_of(root: Path, catalog: Catalog, row: PartitionRow, *, recover: bool = True) -> int:
-    """A partition's end offset, without a damaged active file. `recover` includes records that a reboot left unindexed."""
+    """Returns a partition's end offset, ignoring a damaged active file.
+
+    `recover` includes records that a reboot left unindexed.
+    """
     with contextlib.suppress(DamagedSegment, OSError):
         if row.active is not None:
             index = root / layout.partition_key(row.topic_id, row.partition) / f"{row.active}{layout.INDEX}"

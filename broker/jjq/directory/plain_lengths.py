@@ -1,7 +1,7 @@
 """The lengths that sealed files would have without compression, from memory, the catalog or their footers.
 
-The catalog's copy spares planning from opening many files, and outlasts eviction. Its rows identify a file by length and
-checksum, so they also cover the copies that a correction takes over.
+The catalog's copy spares planning from opening many files, and outlasts eviction. Its rows identify a file by length
+and checksum, so they also cover the copies that a correction takes over.
 """
 
 from __future__ import annotations

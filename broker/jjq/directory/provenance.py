@@ -24,10 +24,12 @@ LOST_TIMES = "lost times"
 
 
 class Event(NamedTuple):
-    """`subject` is the key of the partition that LOST `[start, end)`, or the IDs of the topics in a REBUILT catalog.
+    """A copy, rebuild or loss.
+
+    `subject` is the key of the partition that LOST `[start, end)`, or the IDs of the topics in a REBUILT catalog.
 
     After a rebuild, each partition RESUMED at `start`. LOST_TIMES has the timestamps of records that a correction may
-    have copied, and its subject is the topic's ID, its origin and the partition.
+    have copied, and its subject is the topic's ID, its table's ID and the partition.
     """
 
     kind: str
@@ -44,7 +46,7 @@ def events(catalog: Catalog) -> set[Event]:
 
 
 def record(catalog: Catalog, added_events: Iterable[Event]) -> None:
-    """The caller must be the catalog's only user."""
+    """Adds events to a catalog. The caller must be the catalog's only user."""
     if new_events := set(added_events):
         catalog.set_meta(_EVENTS, json.dumps(sorted(events(catalog) | new_events)))
 
@@ -58,31 +60,36 @@ def record_copy(source: Path, catalog: Catalog) -> None:
 
 
 def record_rebuild(root: Path, catalog: Catalog, older_catalog: Catalog | None, *, is_current: bool) -> None:
-    """Whatever a rebuilt catalog lacks counts as lost, unless the `older_catalog` one shows that it was deleted."""
+    """Records a rebuild. Whatever `catalog` lacks counts as lost, unless `older_catalog` shows that it was deleted."""
     now = catalog.driver.now_us()
     new_events = set[Event]()
-    old_starts = {}
+    old_start_offsets = {}
     if older_catalog is not None:
         new_events = events(older_catalog)
-        old_starts = {(row.topic_id, row.partition): row.start_offset for _, row in older_catalog.partitions_by_topic()}
+        old_start_offsets = {
+            (row.topic_id, row.partition): row.start_offset for _, row in older_catalog.partitions_by_topic()
+        }
     topic_ids = {topic.id for topic in catalog.topics()}
-    if not is_current or any(topic_id not in topic_ids for topic_id, _ in old_starts):
+    if not is_current or any(topic_id not in topic_ids for topic_id, _ in old_start_offsets):
         new_events.add(Event(REBUILT, now, " ".join(sorted(topic_ids))))
-    old_starts |= {
+    old_start_offsets |= {
         (snapshot.topic_id, snapshot.partition): snapshot.start
         for snapshot in (older_catalog.snapshots.bases() if older_catalog else ())
     }
     base_starts = {(snapshot.topic_id, snapshot.partition): snapshot.start for snapshot in catalog.snapshots.bases()}
     for _, row in catalog.partitions_by_topic():
         key = row.topic_id, row.partition
-        if (start := old_starts.get(key, 0)) < (end := base_starts.get(key, row.start_offset)):
+        if (start := old_start_offsets.get(key, 0)) < (end := base_starts.get(key, row.start_offset)):
             new_events.add(Event(LOST, now, layout.partition_key(*key), start, end))
         new_events.add(Event(RESUMED, now, layout.partition_key(*key), end_of(root, catalog, row, recover=False)))
     record(catalog, new_events)
 
 
 def copied_end_offsets(catalog: Catalog) -> dict[str, int]:
-    """By partition key. If they are damaged, all records count as the copy's own."""
+    """Returns the end offsets at the time of the copy, by partition key.
+
+    If they are damaged, all records count as the copy's own.
+    """
     with contextlib.suppress(ValueError, TypeError):
         return dict(json.loads(catalog.meta(ENDS) or "{}"))
     return {}

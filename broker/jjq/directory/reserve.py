@@ -87,7 +87,10 @@ class Reserve:
             return 0
 
     def fill_if_large(self, written_bytes: int) -> None:
-        """Call `fill`, unless the file would be larger than the store. `written_bytes` counts this process's records."""
+        """Call `fill`, unless the file would be larger than the store.
+
+        `written_bytes` counts this process's records.
+        """
         if self._stored_bytes is None:
             self._stored_bytes = _count_bytes(self._root, _RESERVE_BYTES)
         if self._stored_bytes + written_bytes >= measure(self._root).reserve:

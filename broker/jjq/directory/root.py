@@ -127,7 +127,7 @@ def upgrade(path: Path, driver: SqliteDriver, lock_fd: int, alone: bool) -> None
     """Migrates the catalog to the current schema.
 
     An existing catalog is migrated only while no other process has the store open, because older versions of jjq
-    would not notice the change. The caller holds the store lock: exclusively if `alone`, otherwise shared.
+    would not notice the change. The caller holds the store lock: exclusively if `is_exclusive`, otherwise shared.
     """
     latest_version = migrations()[-1][0]
     if alone or not 0 < driver.version() < latest_version:
@@ -254,7 +254,10 @@ def read_identity(path: Path) -> dict[str, Any]:
 
 
 def _can_write(path: Path) -> bool:
-    """Also checks the mount flags, because os.access can succeed for root on a read-only mount."""
+    """Returns whether a directory is writable.
+
+    Also checks the mount flags, because os.access can succeed for root on a read-only mount.
+    """
     try:
         return os.access(path, os.W_OK) and not os.statvfs(path).f_flag & os.ST_RDONLY
     except OSError:

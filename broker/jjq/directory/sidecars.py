@@ -1,7 +1,7 @@
 """Metadata files from which repair can rebuild the catalog, together with `topic.json`.
 
-The `<uuid>.json` beside a sealed file is a staging note (awaiting a commit), a writing note (compaction or repair is
-in progress) or a sidecar (it has finished). A manifest, `links/<transaction>.json`, describes a commit.
+The `<uuid>.json` beside a sealed file is a staging marker (awaiting a commit), a writing marker (compaction or repair
+is in progress) or a sidecar (it has finished). A manifest, `links/<transaction>.json`, describes a commit.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ def is_staged(note: dict[str, Any] | None) -> bool:
 
 
 def is_rewrite(note: dict[str, Any] | None) -> bool:
-    """Whether a note belongs to a finished or unfinished output of maintenance or repair."""
+    """Whether a marker or sidecar belongs to a finished or unfinished output of maintenance or repair."""
     return note is not None and ("writing" in note or (read_sidecar(note) or read_base(note)) is not None)
 
 
 def is_torn_note(path: Path, note: dict[str, Any] | None) -> bool:
-    """Whether a process died while writing this note, before it created the data file."""
+    """Whether a process died while writing this marker, before it created the data file."""
     return note is None and path.suffix == layout.NOTE and not path.with_suffix(layout.SEALED).exists()
 
 
 def write_note(path: Path, topic_id: str, partition: int) -> None:
     """Marks a file that is about to be written, so that it can be removed if its writer dies.
 
-    The note is not synced. Without it the file is merely unknown, and repair quarantines it.
+    The marker is not synced. Without it the file is merely unknown, and repair quarantines it.
     """
     body = {"writing": path.stem, "topic": topic_id, "partition": partition}
     fd = files.create(path)
@@ -55,7 +55,7 @@ def write_note(path: Path, topic_id: str, partition: int) -> None:
 
 
 def persist(notes: Mapping[Path, dict[str, Any] | None]) -> None:
-    """Makes finished files durable, and then replaces the writing note of each with its sidecar, unless that is None."""
+    """Makes finished files durable, then replaces the writing marker of each with its sidecar, unless that is None."""
     bodies = {path: body for path, body in notes.items() if body is not None}
     temporary_paths = {path: path.with_name(path.name + layout.UNFINISHED) for path in bodies}
     try:
@@ -98,7 +98,7 @@ def write_sidecar(
 
 
 def read_sidecar(note: dict[str, Any] | None) -> Sidecar | None:
-    """Parses a sidecar. Returns None for any other note."""
+    """Parses a sidecar. Returns None for any other body."""
     if note is None or "sealed" not in note:
         return None
     try:
@@ -112,7 +112,7 @@ def read_sidecar(note: dict[str, Any] | None) -> Sidecar | None:
 
 
 def base_sidecar(snapshot: TableSnapshot) -> dict[str, Any]:
-    """Older versions leave a file with this note alone."""
+    """Builds the sidecar of a base snapshot. Older versions leave a file with such a sidecar alone."""
     return {"base": asdict(snapshot)}
 
 
@@ -121,7 +121,7 @@ def write_base(directory: Path, snapshot: TableSnapshot) -> None:
 
 
 def read_base(note: dict[str, Any] | None) -> TableSnapshot | None:
-    """Parses the sidecar of a base. Returns None for any other note."""
+    """Parses the sidecar of a base snapshot. Returns None for any other body."""
     try:
         snapshot = TableSnapshot(*((note or {})["base"][field.name] for field in fields(TableSnapshot)))
     except (KeyError, TypeError):
@@ -138,7 +138,7 @@ class CommittedSegment(NamedTuple):
 
 
 class Manifest(NamedTuple):
-    """One commit. `writer` is (writer ID, batch ID, query ID) and `at` is in microseconds.
+    """One commit. `writer` is (writer ID, batch ID, query ID) and `committed_at` is in microseconds.
 
     `positions` holds the assigned offset ranges by topic name and partition. Older versions wrote neither `topic_ids`,
     which is by name too, nor `run_id`.

@@ -1,6 +1,6 @@
 """Staged files and commit manifests in a store directory.
 
-Each staged file has a `.json` note beside it, by which maintenance recognises files that were never committed.
+Each staged file has a `.json` marker beside it, by which maintenance recognises files that were never committed.
 """
 
 from __future__ import annotations
@@ -68,24 +68,24 @@ class DirectorySink:
     ) -> SealedWriter:
         name = uuid.uuid4().hex
         directory = self.location(topic_id, partition)
-        note = {"staged": name, "topic": topic_id, "partition": partition, "owner": owner}
-        note_path = directory / f"{name}{layout.NOTE}"
+        marker = {"staged": name, "topic": topic_id, "partition": partition, "owner": owner}
+        marker_path = directory / f"{name}{layout.NOTE}"
         admit = partial(self._space.disk_of(directory).admit, directory)
         admit(0)
         try:
-            fd = files.create(note_path)
+            fd = files.create(marker_path)
         except FileNotFoundError as error:
             self._catalog.check_not_replaced()
             self._catalog.partition(topic_id, partition)  # raises TopicDeleted
             raise missing_directory(directory) from error
         try:
             try:
-                files.pwrite(fd, json.dumps(note).encode(), 0)
+                files.pwrite(fd, json.dumps(marker).encode(), 0)
             finally:
                 files.close(fd)
             return LocalWriter(directory, name, schema, compression, admit)
         except BaseException:
-            for path in (sealed_path(directory, name), note_path):  # the note last, as it identifies the file
+            for path in (sealed_path(directory, name), marker_path):  # the marker last, as it identifies the file
                 with contextlib.suppress(OSError):
                     files.unlink(path)
             raise
@@ -186,7 +186,7 @@ class DirectorySink:
             locks.check()
             self.write_manifest(transaction, batch, segments, positions, now)
             try:
-                original_positions = linking.link(
+                committed_positions = linking.link(
                     self._catalog,
                     rows,
                     segments,
@@ -204,10 +204,10 @@ class DirectorySink:
                     files.sync_dir(self._root / layout.MANIFESTS)
                 raise
             locks.changed()
-            if original_positions is not None:
-                return Committed(original_positions, None)
+            if committed_positions is not None:
+                return Committed(committed_positions, None)
             self._save_topics(changes.topics)
-        for file in batch.staged:  # after a crash, maintenance removes the notes
+        for file in batch.staged:  # after a crash, maintenance removes the markers
             with contextlib.suppress(OSError):
                 files.unlink(self._path(file).with_suffix(layout.NOTE))
         return Committed(positions, transaction)
@@ -230,7 +230,7 @@ class DirectorySink:
             self._catalog.check_current(topic_id)
 
     def _save_topics(self, topics: Iterable[TopicRow]) -> None:
-        """A failure must not fail the commit, and maintenance tries again."""
+        """Rewrites the topic files. A failure must not fail the commit, and maintenance tries again."""
         for topic in topics:
             try:
                 topic_file.write(self._root, self._catalog, topic)
@@ -268,7 +268,7 @@ class DirectorySink:
             finally:
                 files.close(fd)
 
-    # Rewrites. A note beside each file lets maintenance remove it if this process dies first.
+    # Rewrites. A marker beside each file lets maintenance remove it if this process dies first.
 
     def create_rewrite(self, topic_id: str, partition: int, schema: pa.Schema, compression: str | None) -> SealedWriter:
         name = uuid.uuid4().hex
@@ -282,18 +282,21 @@ class DirectorySink:
             raise
 
     def persist_rewrites(self, rewrites: Sequence[Rewrite]) -> list[list[Segment]]:
-        notes = {}
+        sidecars_by_path = {}
         for topic_id, partition, inputs, outputs in rewrites:
             replaces = [segment.uuid for segment in inputs]
             for segment in outputs:
                 path = self.location(topic_id, partition) / f"{segment.uuid}{layout.NOTE}"
-                notes[path] = sidecars.sidecar(topic_id, partition, segment, outputs, replaces)
-        sidecars.persist(notes)
+                sidecars_by_path[path] = sidecars.sidecar(topic_id, partition, segment, outputs, replaces)
+        sidecars.persist(sidecars_by_path)
         return [list(rewrite.outputs) for rewrite in rewrites]
 
     def persist_snapshots(self, snapshots: Sequence[TableSnapshot]) -> list[TableSnapshot]:
-        """A cache keeps its writing note, so that older versions know the file and may remove it."""
-        notes = {
+        """Makes snapshots durable.
+
+        A cache keeps its writing marker, so that older versions know the file and may remove it.
+        """
+        snapshots_by_path = {
             self.location(snapshot.topic_id, snapshot.partition) / f"{snapshot.uuid}{layout.NOTE}": snapshot
             for snapshot in snapshots
         }
@@ -301,13 +304,13 @@ class DirectorySink:
             sidecars.persist(
                 {
                     path: sidecars.base_sidecar(snapshot) if snapshot.is_base else None
-                    for path, snapshot in notes.items()
+                    for path, snapshot in snapshots_by_path.items()
                 }
             )
         return list(snapshots)
 
     def discard_rewrite(self, topic_id: str, partition: int, uuids: Sequence[str]) -> None:
-        """Each note goes last, so that a crash never leaves an unidentified data file."""
+        """Removes rewritten files. Each marker goes last, so that a crash never leaves an unidentified data file."""
         for name in uuids:
             for suffix in (layout.SEALED, layout.NOTE + layout.UNFINISHED, layout.NOTE):
                 files.unlink(self.location(topic_id, partition) / (name + suffix))

@@ -185,7 +185,10 @@ class DirectorySource:
         return [self._first_with(partition, ts, closed) for partition in partitions]
 
     def _first_with(self, partition: int, ts: int, closed: bool) -> Segment | None:
-        """Timestamps can go backwards, so files are searched by their running maximum."""
+        """Return the first segment that may have a timestamp of at least `ts`.
+
+        Timestamps can go backwards, so files are searched by their running maximum.
+        """
         row, end, _ = (None, 0, False) if closed else self._read_end(partition)
         segment = self._catalog.first_segment_reaching(self.topic_id, partition, ts)
         if segment is not None and segment.max_ts < ts:
@@ -196,7 +199,10 @@ class DirectorySource:
         return active_segment(row, end, 0)
 
     def await_writes(self, partitions: Sequence[int], ts: int) -> None:
-        """Writers read the clock while they hold the partition's lock."""
+        """Wait for the writes that may get a time up to `ts`.
+
+        Writers read the clock while they hold the partition's lock.
+        """
         for partition in partitions if await_instant(ts, now_us()) else ():
             path = self._partition_dir(partition) / "lock"
             with contextlib.suppress(FileNotFoundError), files.reading(path):
@@ -351,6 +357,9 @@ class DirectorySource:
 
 
 def active_segment(row: PartitionRow, end: int, length: int) -> Segment:
-    """The active file has no catalog row, so its checksums and times are left at zero."""
+    """Describe an active file as a segment.
+
+    The active file has no catalog row, so its checksums and times are left at zero.
+    """
     assert row.active is not None
     return Segment(row.active, "arrows", row.end_offset, end, length, 0, 0, row.active_schema, 0, 0, 0, 0)

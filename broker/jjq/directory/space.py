@@ -113,7 +113,10 @@ class DiskSpace:
 
 
 class Disk:
-    """Admits this process's writes to one file system. Its counts are approximate, so threads share it without a lock."""
+    """Admits this process's writes to one file system.
+
+    Its counts are approximate, so threads share it without a lock.
+    """
 
     def __init__(self, space: DiskSpace, directory: Path) -> None:
         self.last_directory = directory

@@ -32,7 +32,7 @@ from jjq.errors import StoreClosed, StoreError, StoreFormat, StoreReadOnly, Topi
 from jjq.system import files
 
 MIN_SQLITE = (3, 24, 0)  # for INSERT ... ON CONFLICT
-# Statistics and held records have values that may be erased later. A transaction is useless without its records.
+# Statistics and pending records have values that may be erased later. A transaction is useless without its records.
 NOT_BACKED_UP = ("file_statistics", "held_chunks", "held_offsets", "held_topics", "transactional_ids")
 _BUSY_S = 30.0
 _LOG_PAGES = 1000  # the write-ahead log is reused from this size on
@@ -68,21 +68,21 @@ _ADDITIONS = re.sub(r"--[^\n]*", "", "\n".join([*additions().values(), _PLAIN_LE
 # Refuses writes to a replaced topic, also those of older versions, which report any such error as damage. A swap closes
 # the active files, so every later write has to start a file or move a partition's end.
 _REPLACED = "the topic was replaced, so nothing was written; open it again by its name"
-_TRIGGER = f"""
+_REPLACED_TRIGGER = f"""
 CREATE TRIGGER IF NOT EXISTS replaced_topics_are_closed BEFORE UPDATE ON partitions
 WHEN OLD.active IS NULL AND (NEW.active IS NOT NULL OR NEW.end_offset > OLD.end_offset)
 AND (SELECT name FROM topics WHERE id = NEW.topic_id) LIKE '#replaced%'
 BEGIN SELECT RAISE(ABORT, '{_REPLACED}. No repair is needed'); END"""  # noqa: S608 - a constant
 # SQLite enforces foreign keys only for connections that ask. A trigger also covers the deletes of older versions.
-_CASCADE = """
+_STATISTICS_TRIGGER = """
 CREATE TRIGGER IF NOT EXISTS statistics_end_with_their_file AFTER DELETE ON segments
 BEGIN DELETE FROM file_statistics WHERE uuid = OLD.uuid; END"""
-_FEED_VERSIONS = """
+_FEED_VERSIONS_TRIGGER = """
 CREATE TRIGGER IF NOT EXISTS feeds_keep_their_versions AFTER DELETE ON versions
 WHEN EXISTS (SELECT 1 FROM topics WHERE id = OLD.topic_id)
 BEGIN INSERT OR IGNORE INTO feed_versions
 VALUES (OLD.topic_id, OLD.number, OLD.recorded_at, OLD.operation, OLD.ends, OLD.lineages, 0); END"""
-_TRIGGERS = (_TRIGGER, _CASCADE, _FEED_VERSIONS)
+_TRIGGERS = (_REPLACED_TRIGGER, _STATISTICS_TRIGGER, _FEED_VERSIONS_TRIGGER)
 
 
 def _missing_additions(connection: sqlite3.Connection) -> list[str]:
@@ -93,7 +93,7 @@ def _missing_additions(connection: sqlite3.Connection) -> list[str]:
 
 
 def _run_script(connection: sqlite3.Connection, sql: str) -> None:
-    """Unlike `executescript`, this stays inside the open transaction."""
+    """Runs a script. Unlike `executescript`, this stays inside the open transaction."""
     for statement in re.sub(r"--[^\n]*", "", sql).split(";"):
         if statement.strip():
             connection.execute(statement)

@@ -164,9 +164,9 @@ class DirectoryStorage:
             directory, topic_id, name, self.catalog, metadata, self.boot_id, recover, self.cold.objects
         )
 
-    def _watch(self, followers: Followers) -> DirectoryWatch:
+    def _watch(self, tail_caches: Followers) -> DirectoryWatch:
         components = self.catalog, self.metadata, self.source, self.boot_id, self.appender.observers
-        return DirectoryWatch(followers, *components, read_only=self.lifecycle.read_only)
+        return DirectoryWatch(tail_caches, *components, read_only=self.lifecycle.read_only)
 
     def segments(self, topic: TopicRow, partition: int) -> PartitionFiles:
         directory = self.partition_dir(topic.id, partition)
@@ -193,7 +193,7 @@ class DirectoryStorage:
         """Rolled files can wait for maintenance indefinitely."""
 
     def failovers(self) -> list[Failover]:
-        return []  # a restore notes its period in each topic
+        return []  # a restore records its period in each topic
 
     def is_unwritten_copy(self) -> bool:
         return provenance.is_unwritten_copy(self.path, self.catalog)

@@ -21,14 +21,14 @@ MOVING = "moving"  # an entry beside the settings of a hidden topic, while a tra
 
 @dataclass(frozen=True, slots=True)
 class TopicFile:
-    """A parsed topic file. By partition, `spans` has (start, end) and `lineages` has (number, start offset)."""
+    """A parsed topic file. By partition, `offset_ranges` has (start, end) and `lineages` has (number, start offset)."""
 
     row: TopicRow
     deleted: bool
     schemas: dict[int, pa.Schema | None]
     spans: dict[int, tuple[int, int]]
     lineages: dict[int, list[tuple[int, int]]]
-    is_marked: bool = False  # see `continuations.mark_key`
+    is_marked: bool = False  # see `continuations.stable_offsets_key`
 
 
 def path_of(store: Path, topic_id: str) -> Path:
@@ -48,7 +48,10 @@ def differs(store: Path, catalog: Catalog, row: TopicRow) -> bool:
 
 
 def for_archive(catalog: Catalog, row: TopicRow, extra_fields: dict[str, Any]) -> bytes:
-    """The file's copy for the cold store. It claims no records, because restore finds the ends from the objects."""
+    """Returns the file's copy for the cold store.
+
+    It claims no records, because a restore finds the end offsets from the objects.
+    """
     body = _build_body(catalog, row, False) | extra_fields
     return layout.to_json(body | {"offsets": {key: [start, start] for key, (start, _) in body["offsets"].items()}})
 
@@ -90,7 +93,7 @@ def _build_body(catalog: Catalog, row: TopicRow, deleted: bool) -> dict[str, Any
 
 
 def read(store: Path, topic_id: str) -> TopicFile | None:
-    """Returns None if the file is missing or damaged."""
+    """Parses a topic's file. Returns None if the file is missing or damaged."""
     body = layout.read_json(path_of(store, topic_id))
     try:
         if body is None or body["id"] != topic_id:

@@ -50,7 +50,7 @@ class DirectoryTopics:
         self._source = source
 
     def create(self, row: TopicRow) -> bool:
-        """The files come first, so that a topic in the catalog always has them."""
+        """Creates a topic. The files come first, so that a topic in the catalog always has them."""
         try:
             _add_partitions(self._root, self._catalog, row.id, range(row.partitions))
             with files.translated("create", self._topics_dir / row.id):
@@ -180,7 +180,10 @@ class _TopicLock:
 
     @contextlib.contextmanager
     def renaming(self) -> Iterator[None]:
-        """A hidden topic may be visible after a crash, so its file first tells repair not to let it expire."""
+        """Surrounds a transaction that renames the topic, and then updates its file.
+
+        A hidden topic may be visible after a crash, so its file first tells repair not to let it expire.
+        """
         row = self._row
         try:
             if is_hidden(row.name):

@@ -75,7 +75,7 @@ class DiskUsage:
         return self._last_usage
 
     def _visit(self, key: str, listings: dict[str, _Listing]) -> Iterator[tuple[str, dict[str, _File]]]:
-        """Yield the key and the files of a directory and of each one below it. Their listings are added to `listings`."""
+        """Yield the key and files of a directory and of each one below it, and add their listings to `listings`."""
         path = f"{self._root}/{key}"
         listing = self._listings.get(key) or _Listing()
         try:
@@ -155,9 +155,9 @@ def _list_directory(path: str, key: str, modified_ns: int, old_listing: _Listing
 def _is_finished(key: str, entry: os.DirEntry[str], siblings: dict[str, os.DirEntry[str]]) -> bool:
     """Whether a file can no longer grow."""
     if key.endswith(layout.SEALED):
-        # Its note is written first. Once the file is complete, the note is removed or replaced.
-        note = siblings.get(entry.name.removesuffix(layout.SEALED) + layout.NOTE)
-        return note is None or note.stat().st_mtime_ns > entry.stat().st_mtime_ns
+        # Its marker is written first. Once the file is complete, the marker is removed or replaced.
+        json_file = siblings.get(entry.name.removesuffix(layout.SEALED) + layout.NOTE)
+        return json_file is None or json_file.stat().st_mtime_ns > entry.stat().st_mtime_ns
     if key.endswith(layout.NOTE):
         return entry.stat().st_size > 0
     return layout.OBJECT_PATH.fullmatch(key) is not None

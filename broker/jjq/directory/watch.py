@@ -1,4 +1,4 @@
-"""Follows the partitions of a directory through file notifications.
+"""Tails the partitions of a directory through file notifications.
 
 Appends write the active file's index. Every other change closes that file or writes the partition's `lock` file. The
 kernel queues a notification before the write returns, so a check reads only the indexes that have one.
@@ -31,7 +31,7 @@ _CATALOG_S = 1.0  # how long a partition's row is reused while its active file s
 
 
 class _WatchedPartition:
-    """The watched files of one follower. Implements `AppendObserver`."""
+    """The watched files of one tail cache. Implements `AppendObserver`."""
 
     def __init__(
         self,
@@ -97,7 +97,7 @@ class _WatchedPartition:
 
 
 class DirectoryWatch:
-    """Implements `LogWatch`. `observers` is where this process's writers find the followers, by active file."""
+    """Implements `LogWatch`. `observers` is where this process's writers find the tail caches, by active file."""
 
     is_remote = False
 
@@ -158,12 +158,12 @@ class DirectoryWatch:
         is_recent = now < partition.listed_at + _CATALOG_S
         return is_recent and tail is not None and tail.active is not None and partition.follower not in self._unwatched
 
-    def _watch_partition(self, follower: Follower) -> _WatchedPartition:
-        if (partition := self._partitions.get(follower)) is None:
-            metadata = self._metadata.of(follower.key[0])
-            source = self._open_source(follower.key[0], "")
-            partition = _WatchedPartition(self._followers, follower, metadata, source, self._unwatched)
-            self._partitions[follower] = partition
+    def _watch_partition(self, cache: Follower) -> _WatchedPartition:
+        if (partition := self._partitions.get(cache)) is None:
+            metadata = self._metadata.of(cache.key[0])
+            source = self._open_source(cache.key[0], "")
+            partition = _WatchedPartition(self._followers, cache, metadata, source, self._unwatched)
+            self._partitions[cache] = partition
         if not partition.lock.path:  # before the catalog is read, so that no later change is missed
             lock = partition.directory / "lock"
             with contextlib.suppress(OSError):
@@ -180,30 +180,30 @@ class DirectoryWatch:
         catalog_rows = self._catalog.driver.rows("followed_partitions", topic_ids=" ".join(ids), **bounds)
         rows = {row[2:4]: row for row in catalog_rows}
         for partition in partitions:
-            follower = partition.follower
+            cache = partition.follower
             partition.listed_at = now
-            if (columns := rows.get(follower.key)) == partition.listed and follower not in self._polled:
+            if (columns := rows.get(cache.key)) == partition.listed and cache not in self._polled:
                 continue
             self._stop_observing(partition)
             row = partition.row = PartitionRow(*columns[2:]) if columns else None
             partition.name, partition.partitions = columns[:2] if columns else ("", 0)
             index = partition.directory / f"{row.active}{layout.INDEX}" if row and row.active else None
             if partition.watch_index(index) and partition.lock.path:
-                self._polled.discard(follower)
+                self._polled.discard(cache)
                 if row is not None and row.active is not None:
                     self._observers[row.active] = partition
             else:
-                self._polled.add(follower)
+                self._polled.add(cache)
             partition.read_at = float("-inf")
             partition.listed = columns
 
     def _tail(self, partition: _WatchedPartition, now: float) -> Tail | None:
-        follower = partition.follower
+        cache = partition.follower
         row = partition.row
-        if row is None or follower in self._polled or (row.active is not None and row.boot_id != self._boot_id):
+        if row is None or cache in self._polled or (row.active is not None and row.boot_id != self._boot_id):
             return None
-        if follower.tail is not None and follower.notice == follower.seen and now < partition.read_at + self.poll_s:
-            return follower.tail
+        if cache.tail is not None and cache.notice == cache.seen and now < partition.read_at + self.poll_s:
+            return cache.tail
         active = None
         partition.read_at = now
         if row.active is not None:
@@ -222,15 +222,15 @@ class DirectoryWatch:
         return Tail(offsets, partition.name, partition.partitions, (row.active, partition.name), active)
 
     def load(self, wanted: Sequence[tuple[Follower, Segment, int]]) -> list[RecentBatch | None]:
-        partitions = [partition for follower, _, _ in wanted if (partition := self._partitions.get(follower))]
+        partitions = [partition for cache, _, _ in wanted if (partition := self._partitions.get(cache))]
         try:
             return [self._load(*request) for request in wanted]
         finally:
             self._release_ended(partitions)
 
-    def _load(self, follower: Follower, active: Segment, start: int) -> RecentBatch | None:
+    def _load(self, cache: Follower, active: Segment, start: int) -> RecentBatch | None:
         """Reads the active segment's records from `start` on. Returns None if they are unavailable or too large."""
-        partition = self._partitions.get(follower)
+        partition = self._partitions.get(cache)
         version = active.schema_version
         count = active.end - start
         if partition is None:
@@ -254,16 +254,19 @@ class DirectoryWatch:
             self._release_ended([partition])
 
     def _release_ended(self, partitions: Sequence[_WatchedPartition]) -> None:
-        """A check or load calls this too, because it may have reopened the files of a follower that ended meanwhile."""
+        """Releases the files of the tail caches that have no listeners.
+
+        A check or load calls this too, because it may have reopened the files of a cache that ended meanwhile.
+        """
         for partition in partitions:
-            if not (follower := partition.follower).listeners:
-                self._partitions.pop(follower, None)
+            if not (cache := partition.follower).listeners:
+                self._partitions.pop(cache, None)
                 self._stop_observing(partition)
                 partition.lock.move(None)
                 partition.index.move(None)
-                partition.files.release_files(follower.key[1])
-                self._unwatched.discard(follower)
-                self._polled.discard(follower)
+                partition.files.release_files(cache.key[1])
+                self._unwatched.discard(cache)
+                self._polled.discard(cache)
 
     def _stop_observing(self, partition: _WatchedPartition) -> None:
         if (row := partition.row) and row.active and self._observers.get(row.active) is partition:

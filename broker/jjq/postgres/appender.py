@@ -124,7 +124,7 @@ class PostgresAppender:
     def append(self, topic_id: str, requests: Sequence[tuple[int, Request]], partition_count: int) -> None:
         self._lifecycle.check_open(write=True)
         while requests:
-            # Each statement takes the requests of one kind that no earlier one of their partition holds back.
+            # Each statement takes only small or only large requests, and keeps the order within each partition.
             small_requests, large_requests, later_requests = self._split_by_size(topic_id, requests)
             attempted_requests: Sequence[tuple[int, Request]] = small_requests or large_requests
             try:
@@ -183,7 +183,7 @@ class PostgresAppender:
         mutex_and_group[1].submit(push, lambda pushes: self._write(topic_id, pushes))
 
     def _write(self, topic_id: str, pushes: list[_Push]) -> None:
-        """Sets the result of each push. The caller holds the topic's mutex."""
+        """Writes the pushes and sets the result of each. The caller holds the topic's mutex."""
         may_roll = False
         try:
             while pending_pushes := [push for push in pushes if push.offset < 0 and push.error is None]:
@@ -202,7 +202,7 @@ class PostgresAppender:
                 push.error = push.error or error
 
     def _writable_definition(self, topic_id: str) -> Definition:
-        """Raises TopicDeleted if the topic was replaced or renamed."""
+        """Returns a topic's definition. Raises TopicDeleted if the topic was replaced or renamed."""
         definition = self._definitions.of(topic_id)
         metadata = self._metadata.of(topic_id)
         if definition.row.name != metadata.written_as or is_replaced(definition.row.name):
@@ -276,10 +276,10 @@ class PostgresAppender:
             self._notifications.announce_to_others(topic.id, appended_partitions)
 
     def _hand_over(self, definition: Definition, batch: _Batch, sent_at: float) -> bool:
-        """Gives a committed batch to its partition's follower. Returns False if readers must get it from the store."""
+        """Adds a committed batch to its partition's tail cache. Returns False if readers must get it from the store."""
         topic = definition.row
         request = batch.requests[0]
-        if (follower := self._followers.get(topic.id, batch.partition)) is None:
+        if (cache := self._followers.get(topic.id, batch.partition)) is None:
             return False
         message = batch.message.stamped(request.timestamp) if request.stamps is None else batch.message
         if len(message_bytes := b"".join((message.head, *message.body))) > MAX_BYTES:
@@ -292,7 +292,7 @@ class PostgresAppender:
             )
         except JjqError:  # a failover drops the cached schemas, but a committed append must not fail
             return False
-        self._followers.add(follower, (topic.name, definition.fields["tag"]), [recent_batch], sent_at)
+        self._followers.add(cache, (topic.name, definition.fields["tag"]), [recent_batch], sent_at)
         return True
 
     # Large appends

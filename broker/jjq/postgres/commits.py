@@ -1,4 +1,4 @@
-"""Commits staged files and rows to a shared store, in one statement unless the commit checks or changes something else."""
+"""Commits staged files and rows to a shared store, in one statement unless it checks or changes something else."""
 
 from __future__ import annotations
 
@@ -161,7 +161,10 @@ class Commits:
         return [base_offsets[name] for name in names] if base_offsets.keys() == set(names) else None
 
     def are_committed(self, staged: Sequence[StagedFile]) -> bool:
-        """Receipts expire, and compaction replaces segments, so either counts."""
+        """Returns whether all the files have receipts, or all are live segments.
+
+        Receipts expire, and compaction replaces segments, so either counts.
+        """
         uuids = {file.uuid for file in staged}
         return self.committed_at(staged) is not None or len(
             self._driver.rows("live_segments", uuids=list(uuids))

@@ -38,7 +38,10 @@ class Connection(psycopg.Connection[tuple[Any, ...]]):
         self.add_notice_handler(on_notice)
 
     def wait(self, gen: Any, *arguments: Any, **options: Any) -> Any:
-        """psycopg runs every exchange with the server through this method."""
+        """Runs an exchange, and raises NoReply or Unconfirmed if necessary.
+
+        psycopg runs every exchange with the server through this method.
+        """
         self._cancelled_waits.clear()
         try:
             result = super().wait(_limit_silence(gen, self.reply_s), *arguments, **options)
@@ -50,7 +53,10 @@ class Connection(psycopg.Connection[tuple[Any, ...]]):
         return result
 
     def _abandon(self) -> None:
-        """A session that waits for a lock or a standby would not notice the disconnection, so it is also cancelled."""
+        """Closes the connection.
+
+        A session that waits for a lock or a standby would not notice the disconnection, so it is also cancelled.
+        """
         try:
             if psycopg.capabilities.has_cancel_safe():  # older versions of libpq could block
                 with contextlib.suppress(psycopg.Error):

@@ -109,7 +109,10 @@ class _Connector:
         return connection
 
     def _keepalive_columns(self, connection: Connection) -> str:
-        """SELECT expressions that set the server's keepalives. They do nothing behind a pooler, which shares sessions."""
+        """Returns SELECT expressions that set the server's keepalives.
+
+        They do nothing behind a pooler, which shares sessions.
+        """
         options = {name: str(value) for name, value in self._url.parameters.items()}
         is_direct = f"pg_backend_pid() = {connection.info.backend_pid}"
         return "".join(
@@ -215,7 +218,7 @@ class Database:
                 loan.write_off()
 
     def _distrust_connections(self, error: psycopg.Error) -> bool:
-        """Replaces all connections if the error suggests that they lead to a former primary. Returns whether it did."""
+        """Replaces all connections if the error suggests that they lead to a former primary. Returns True if so."""
         if is_suspect := isinstance(error, NoReply | psycopg.errors.ReadOnlySqlTransaction):
             self._distrusted_at = time.monotonic()
         return is_suspect
@@ -231,8 +234,8 @@ class Database:
     ) -> Result:
         """Runs idempotent work, and repeats it for up to `retry_s` while the server is unavailable.
 
-        With `keep`, the caller releases the connection after a success. With `writes`, an error has the outcome
-        "unknown" if an attempt may have taken effect. `reserved` uses a connection outside the pool.
+        With `keep_connection`, the caller releases the connection after a success. With `writes`, an error has the
+        outcome "unknown" if an attempt may have taken effect. `reserved` uses a connection outside the pool.
         """
         backoff = None
         deadline = 0.0

@@ -39,7 +39,7 @@ class Definitions:
         self._cache: dict[str, Definition] = {}
 
     def of(self, topic_id: str) -> Definition:
-        """Raises TopicDeleted."""
+        """Returns a topic's definition. Raises TopicDeleted."""
         if (definition := self._cache.get(topic_id)) is not None:
             return definition
         columns = self._driver.row("definition", topic_id=topic_id)
@@ -79,7 +79,10 @@ class Backlog:
         return int(self._driver.rows("backlog_bytes")[0][0])
 
     def make_room(self) -> None:
-        """Runs before a write. Raises ObjectStoreUnavailable if the backlog stays above its limit."""
+        """Runs maintenance before a write if the backlog is large.
+
+        Raises ObjectStoreUnavailable if the backlog stays above its limit.
+        """
         if self.may_have_grown and self.size() > (self.limit if self.is_scheduled() else self.limit * URGENT_BACKLOG):
             errors = self.maintain()
             if (backlog := self.size()) > self.limit:

@@ -92,7 +92,7 @@ class Transaction:
         return self._execute(name, values).rowcount
 
     def run_many(self, name: str, values: Iterable[dict[str, Any]], /) -> None:
-        """It is one statement if the query has a form that takes an array for each parameter."""
+        """Runs a query for each set of values, in one statement if it has a form that takes arrays."""
         if not sql.has_query(array_query := f"{name}_together"):
             self.run_each(name, values)
         elif rows := list(values):

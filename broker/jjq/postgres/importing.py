@@ -76,7 +76,7 @@ class Import:
         self._catalog.uploads.begin(key, subject, size, evicted=True)
 
     def finish_upload(self, key: str) -> None:
-        """The row becomes live before its subject exists, which is how a later run knows of it."""
+        """Completes an upload. The row becomes live before its subject exists, which is how a later run knows of it."""
         with self._driver.write() as tx:
             self._execute(tx, "UPDATE uploads SET state = 'live' WHERE key = %s AND state = 'pending'", key)
 

@@ -20,7 +20,10 @@ class LockQueue:
         self._failure: JjqError | None = None
 
     def wait(self, take_lock: Callable[[], Result]) -> Result:
-        """If `take_lock` fails, so do the calls that queued behind it, or each would wait out an outage in turn."""
+        """Calls `take_lock` once the earlier waiters have finished.
+
+        If it fails, so do the calls that queued behind it. Otherwise each would wait out an outage in turn.
+        """
         earlier_failure = self._failure
         with self._mutex:
             if self._failure is not None and self._failure is not earlier_failure:
@@ -36,5 +39,5 @@ _queues: weakref.WeakValueDictionary[tuple[int, Hashable], LockQueue] = weakref.
 
 
 def queue_for(lock: Hashable) -> LockQueue:
-    """The queue ends with its last waiter. A forked child gets a new one."""
+    """Returns the queue for a lock. The queue ends with its last waiter. A forked child gets a new one."""
     return _queues.setdefault((os.getpid(), lock), LockQueue())

@@ -1,7 +1,7 @@
 """Wakes waiting readers through LISTEN and NOTIFY. Readers also poll, so a lost notification only delays them.
 
-A payload is `ORIGIN SUBJECT`, or `ORIGIN:PARTITIONS TOPIC_ID` after appends. Releases before 0.8.0 take the partitions
-for a part of the origin, and so check the whole topic.
+A payload is `SENDER SUBJECT`, or `SENDER:PARTITIONS TOPIC_ID` after appends. Releases before 0.8.0 take the partitions
+for a part of the sender's ID, and so check the whole topic.
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ class DatabaseListener(Listener):
         self.is_notified = True  # callers need not poll, because `sleep` returns early
 
     def arm(self) -> int:
-        armed = self._wakes
+        wake_token = self._wakes
         if not self._closed:
             self._follow()
             self._notifications.add(self)
-        return armed
+        return wake_token
 
     def sleep(self, armed: int, seconds: float) -> bool:
         self.wait(lambda: self.woken(armed), min(seconds, self._notifications.poll_s))
@@ -85,7 +85,10 @@ class Notifications:
         self.poll_s = _POLL_S
 
     def announce(self, subject: str, partitions: Collection[int] | None = None) -> None:
-        """Call this after the commit. Inside a transaction, NOTIFY holds a server-wide lock through the disk flush."""
+        """Wakes a subject's listeners in all processes.
+
+        Call this after the commit. Inside a transaction, NOTIFY holds a server-wide lock through the disk flush.
+        """
         self._wake(subject, partitions)
         self.announce_to_others(subject, partitions)
 
@@ -139,7 +142,10 @@ class Notifications:
                 self._is_receiving = self._is_receiving or _start_thread(self._receive, "jjq-listen")
 
     def watch_lock(self, subject: str, wake: Callable[[], None]) -> QueuedWatchLock | None:
-        """A process with many channels gets few locks, because those channels share their other statements."""
+        """Returns a new watch lock, or None behind a pooler or at the limit.
+
+        A process with many channels gets few locks, because those channels share their other statements.
+        """
         if self._database.connector.behind_pooler or len(self._open_locks()) >= _MAX_WATCH_LOCKS:
             return None
         self._locks.add(lock := QueuedWatchLock(subject, wake, self._lock_changed))
@@ -162,7 +168,10 @@ class Notifications:
         return bool(self._listeners) and not self._database.closed
 
     def _must_listen(self) -> bool:
-        """Whether any listener has a use for notifications. That of a channel has none while another process is first."""
+        """Whether any listener needs notifications.
+
+        A channel's does not while another process is first in its queue.
+        """
         muted_subjects = self._muted_subjects = {lock.subject for lock in self._open_locks() if not lock.is_first}
         return not muted_subjects or any(
             not listener.is_closed and muted_subjects.isdisjoint(listener.subjects)

@@ -30,8 +30,8 @@ from jjq.storage.bucket.object_store import ObjectStore
 NONCE = "nonce"  # key in the bucket
 RENEW_US = 600_000_000  # far below the time for which objects outlive their records
 _RECORD = Meta.OWNERSHIP.key()
-_KEPT_NONCES = 16
-_KEPT_ADDRESSES = 64
+_MAX_NONCES = 16
+_MAX_ADDRESSES = 64
 _STATE = f"SELECT (SELECT value FROM meta WHERE key = '{_RECORD}'), now_us(), "  # noqa: S608 - a constant
 _STARTED = "extract(epoch FROM pg_postmaster_start_time())::text"
 
@@ -65,11 +65,11 @@ class _OwnershipRecord(NamedTuple):
     def renewed(self, server: _Server, bucket_nonce: str | None) -> _OwnershipRecord:
         addresses = [*(address for address in self.addresses if address != server.address), server.address]
         # The nonce in the bucket stays known, however often replacing it fails.
-        nonces = [nonce for nonce in self.nonces if nonce == bucket_nonce or nonce in self.nonces[-_KEPT_NONCES:]]
+        nonces = [nonce for nonce in self.nonces if nonce == bucket_nonce or nonce in self.nonces[-_MAX_NONCES:]]
         return _OwnershipRecord(
             self.token,
             server.started,
-            addresses[-_KEPT_ADDRESSES:],
+            addresses[-_MAX_ADDRESSES:],
             [*nonces, uuid.uuid4().hex],
             server.now_us,
             self.is_contested(bucket_nonce),
@@ -117,7 +117,10 @@ class CloneDetector:
 
 
 def _parse_record(text: str | None, token: str, server: _Server) -> _OwnershipRecord:
-    """A store that is new, was just adopted or comes from version 0.2.0 starts with the caller's address."""
+    """Parses the stored ownership record.
+
+    A store that is new, was just adopted or comes from version 0.2.0 starts with the caller's address.
+    """
     if text is not None and (fields := json.loads(text))["token"] == token:
         return _OwnershipRecord(*(fields[name] for name in _OwnershipRecord._fields))
     return _OwnershipRecord(token, server.started, [server.address], [])
@@ -131,6 +134,9 @@ def _read_nonce(objects: ObjectStore, token: str) -> str | None:
 
 
 def _address(info: psycopg.ConnectionInfo) -> str:
-    """A loopback address or a Unix socket is another server on each machine."""
+    """Returns the address of a connection's database.
+
+    A loopback address or a Unix socket is another server on each machine.
+    """
     is_local = info.host.startswith(("/", "@")) or info.hostaddr.startswith("127.") or info.hostaddr == "::1"
     return f"{info.host}:{info.port}/{info.dbname}" + (f" on {socket.gethostname()}" if is_local else "")

@@ -20,7 +20,7 @@ from jjq.storage.snapshot_writer import replace_base
 
 
 def repair(url: str, progress: Progress | None) -> RepairReport:
-    """An outage raises StoreError and is never taken for damage."""
+    """Repairs the store at a URL. An outage raises StoreError and is never taken for damage."""
     with contextlib.closing(PostgresStorage(url, None, create=False, read_only=False)) as storage:
         return _repair(storage, progress)
 
@@ -59,14 +59,14 @@ def _repair_partition(
     snapshots = catalog.snapshots.current(key[0], [key[1]])
     base_snapshot = next((snapshot for snapshot in snapshots if snapshot.is_base), None)
     if base_snapshot is not None:
-        _repair_base(storage, files, base_snapshot, report)
+        _repair_base_snapshot(storage, files, base_snapshot, report)
     # Leading losses are treated as expired, so that the earliest offset is readable. That is not done if
     # the partition has a base, which must end where the log starts.
     elif leading_gaps := list(itertools.takewhile(lambda segment: segment.kind == LOST, catalog.segments(*key)[1])):
         catalog.advance_start(*key, leading_gaps[-1].end, [], 0)
 
 
-def _repair_base(
+def _repair_base_snapshot(
     storage: PostgresStorage, files: PostgresSegments, snapshot: TableSnapshot, report: RepairReport
 ) -> None:
     report.bytes += snapshot.length

@@ -1,8 +1,8 @@
 """Lets the concurrent appends to different topics share a statement.
 
 An append that finds no statement in flight is sent at once. The others wait briefly for that statement, and are then
-sent together. The database skips a topic that fails or is locked. That topic's thread sends it again alone, and so waits
-for the lock or gets the error by itself. Receipts make this repetition safe.
+sent together. The database skips a topic that fails or is locked. That topic's thread sends it again alone, and so
+waits for the lock or gets the error by itself. Receipts make this repetition safe.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class _ExpiringLock:
 
 
 class SharedAppends:
-    """Thread-safe. To keep their order, callers send one append at a time for each topic."""
+    """Sends appends. Thread-safe. To keep their order, callers send one append at a time for each topic."""
 
     def __init__(self, driver: PostgresDriver) -> None:
         self._driver = driver

@@ -64,7 +64,10 @@ class Bucket:
             self.remove_scratch(name)
 
     def upload_packed(self, staged: Sequence[StagedFile]) -> dict[str, StagedFile]:
-        """Like `upload`, but small files share packs if the store's format allows. Returns those by their former IDs."""
+        """Like `upload`, but small files share packs if the store's format allows.
+
+        Returns the pack members by their former IDs.
+        """
         groups = packs.groups(staged)
         members = {
             file.uuid: member for group in groups for file, member in zip(group, packs.as_members(group), strict=True)
@@ -167,7 +170,7 @@ class PostgresSink:
         return self._commits.commit(batch)
 
     def check(self, staged: Sequence[StagedFile]) -> None:
-        """Compares the lengths. The commit itself checks that each upload is still pending."""
+        """Checks that the uploads have the right lengths. The commit itself checks that each is still pending."""
         if not (staged := [file for file in staged if not isinstance(file, StagedRows)]):
             return
         objects = self._bucket.objects()

@@ -13,14 +13,20 @@ from jjq.storage.statistics import RATE_S, ChannelFigures, Figures, TopicFigures
 
 
 def survey(driver: PostgresDriver, queries: Mapping[str, Mapping[str, object]]) -> dict[str, list[Row]]:
-    """Runs statements that visit many partitions, in one snapshot. Compiling them would take longer than that."""
+    """Runs statements that visit many partitions, in one snapshot.
+
+    The JIT compiler is off, because compiling them would take longer than running them.
+    """
     with driver.snapshot() as tx:
         tx.rows("disable_jit")
         return {name: tx.rows(name, **values) for name, values in queries.items()}
 
 
 def figures(driver: PostgresDriver, topic_id: str | None) -> Figures | None:
-    """See `Storage.figures`. A reader may have opened a store of version 0.2.0, or lack the right to its totals."""
+    """Implements `Storage.figures`. Returns None if the segment totals cannot be read.
+
+    A reader may have opened a store of version 0.2.0, or lack the right to its totals.
+    """
     if not driver.rows("has_segment_totals"):
         return None
     now = driver.now_us()

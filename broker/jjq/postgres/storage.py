@@ -76,7 +76,7 @@ class PostgresStorage:
         self._bulk = PostgresBulkReads(driver, self._tails, metadata)
         notifications = self.coordinator.notifications
         self.followers = Followers(
-            lambda followers: PostgresWatch(followers, self._tails, self._bulk, metadata, notifications)
+            lambda tail_caches: PostgresWatch(tail_caches, self._tails, self._bulk, metadata, notifications)
         )
         definitions = Definitions(driver, catalog, self._tails)
         commits = Commits(driver, catalog, metadata, definitions, self._backlog, notify)

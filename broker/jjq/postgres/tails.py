@@ -26,7 +26,7 @@ class End(NamedTuple):
 
 
 class Tails:
-    """The methods for one topic raise TopicDeleted."""
+    """Reads the ends and segments of partitions. The methods for one topic raise TopicDeleted."""
 
     def __init__(self, driver: PostgresDriver, catalog: Catalog, metadata: TopicCache) -> None:
         self._driver = driver
@@ -80,7 +80,7 @@ class Tails:
         return [coverages.get(number) for number in range(1, len(ranges) + 1)]
 
     def followed(self, keys: Sequence[Key]) -> list[Tail | None]:
-        """See `LogWatch.check`. The tag is the topic's name with the tag of its `Definition`."""
+        """See `LogWatch.check`. The tag is the topic's name with the tag of its `TopicDefinition`."""
         (topic_ids, partitions) = map(array, zip(*keys, strict=True))
         tails = {}
         for row in self._driver.rows("followed_partitions", topic_ids=topic_ids, partitions=partitions):

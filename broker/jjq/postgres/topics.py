@@ -41,7 +41,10 @@ class PostgresTopics:
 
     @contextlib.contextmanager
     def lock_all(self, topic_ids: Iterable[str]) -> Iterator[dict[str, _TopicLock]]:
-        """The block is one transaction with the exclusive writer lock, so no segment can start until it ends."""
+        """Locks topics.
+
+        The block is one transaction with the exclusive writer lock, so no segment can start until it ends.
+        """
         locks = {topic_id: _TopicLock(self._driver, self._catalog, topic_id) for topic_id in topic_ids}
         with self._driver.enclose():
             yield locks

@@ -1,4 +1,4 @@
-"""Moves the last live parts out of packs, so that one long-lived part cannot keep deleted records in the bucket."""
+"""Moves the last live members out of packs, so that a long-lived member cannot keep deleted records in the bucket."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from jjq.storage.bucket.cold import ColdStore, segment_key
 from jjq.storage.bucket.object_store import ObjectStore
 from jjq.storage.upkeep import MaintenanceRun
 
-WAIT_US = 3_600_000_000  # by then, compaction has usually replaced a part anyway
-_MOVES_AT_ONCE = 16  # parts in memory
+WAIT_US = 3_600_000_000  # by then, compaction has usually replaced a member anyway
+_MOVES_AT_ONCE = 16  # members in memory
 
 
 class _Move(NamedTuple):
@@ -31,7 +31,10 @@ class _Move(NamedTuple):
 
 
 def _wait_us(topic: TopicRow, grace_us: int | None) -> int:
-    """No record leaves a topic before its history or retention has passed, so this wait delays no deletion."""
+    """Returns how long a topic's members may wait to be unpacked.
+
+    No record leaves a topic before its history or retention has passed, so this wait delays no deletion.
+    """
     try:
         config = TopicConfig.from_dict(topic.config)
     except JjqError:  # maintenance has reported it
@@ -48,7 +51,7 @@ class Unpacker:
         self._run = run
 
     def unpack(self, topics: Sequence[TopicRow]) -> None:
-        """Copies each part that is due to an object of its own, and swaps the copy in as compaction would."""
+        """Copies each member that is due to an object of its own, and swaps the copy in as compaction would."""
         now = self._run.now()
         limits = {topic.id: now - _wait_us(topic, self._run.grace_us) for topic in topics}
         moves = []

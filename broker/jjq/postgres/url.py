@@ -32,7 +32,10 @@ class DatabaseUrl:
 
     @classmethod
     def parse(cls, url: str) -> DatabaseUrl:
-        """Raises InvalidArgument. The URL is never repeated, because a password cannot be located in an invalid one."""
+        """Parses a URL.
+
+        Raises InvalidArgument. The URL is never repeated, because a password cannot be located in an invalid one.
+        """
         if re.search("[/@?]", url.partition("://")[2].rpartition("@")[0]) or not url.isprintable():
             raise InvalidArgument(
                 "invalid database URL: percent-encode special characters in names and passwords "

@@ -1,4 +1,4 @@
-"""Follows the partitions of a shared store. One statement checks any number of them, and another loads their records."""
+"""Tails the partitions of a shared store. One statement checks any number of them, and another loads their records."""
 
 from __future__ import annotations
 
@@ -40,23 +40,23 @@ class PostgresWatch:
 
     def _on_change(self, topic_id: str | None, partitions: Collection[int] | None) -> None:
         if topic_id is None or partitions is None:
-            for follower in self._followers.all(topic_id):
-                follower.notify(is_append=False)
+            for cache in self._followers.all(topic_id):
+                cache.notify(is_append=False)
             return
         for partition in partitions:
-            if (partition_follower := self._followers.get(topic_id, partition)) is not None:
-                partition_follower.notify(is_append=True)
+            if (partition_cache := self._followers.get(topic_id, partition)) is not None:
+                partition_cache.notify(is_append=True)
                 continue
-            first_follower = self._followers.get(topic_id, 0)
-            if first_follower and not (first_follower.tail and partition < first_follower.tail.partitions):
-                first_follower.notify(is_append=False)  # the topic's readers may not know of this partition yet
+            first_cache = self._followers.get(topic_id, 0)
+            if first_cache and not (first_cache.tail and partition < first_cache.tail.partitions):
+                first_cache.notify(is_append=False)  # the topic's readers may not know of this partition yet
 
     @property
     def poll_s(self) -> float:
         return self._notifications.poll_s
 
     def receive(self) -> None:
-        """A thread receives them."""
+        """Does nothing, because a thread receives the notifications."""
 
     def unwatched(self) -> Sequence[Follower]:
         return ()
@@ -65,10 +65,10 @@ class PostgresWatch:
         return True
 
     def check(self, followers: Sequence[Follower], *, with_starts: bool) -> list[Tail | None]:
-        return self._tails.followed([follower.key for follower in followers])
+        return self._tails.followed([cache.key for cache in followers])
 
     def load(self, wanted: Sequence[tuple[Follower, Segment, int]]) -> list[RecentBatch | None]:
-        ranges = [(follower.key[0], StreamRange(active, start, active.end)) for follower, active, start in wanted]
+        ranges = [(cache.key[0], StreamRange(active, start, active.end)) for cache, active, start in wanted]
         return list(map(self._build_batch, ranges, self._bulk.scan(ranges)))
 
     def _build_batch(self, topic_range: tuple[str, StreamRange], scan: Batches) -> RecentBatch | None:

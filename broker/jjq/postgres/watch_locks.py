@@ -24,7 +24,7 @@ from jjq.postgres.connection import Connection
 STANDBY_S = 0.9  # between the checks of a process, for each process ahead of it
 RENEW_S = 2.0  # between the renewals of the first row
 GRACE_S = 1.5  # a row expires if its renewal is this late
-_MOST_AHEAD = 10
+_MAX_AHEAD = 10
 
 
 class WatchSession:
@@ -38,9 +38,12 @@ class WatchSession:
         self._cursor.execute(f"{sql.query(schema, 'begin_watching')}; LISTEN {self.channel}", {"holder": self._holder})
 
     def move(self, subject: str, former_member: str, member: str, is_new: bool) -> Any:
-        """Removes the row `former_member`, and adds or renews `member`. Returns its position and the queue's length."""
+        """Removes the row `former_member`, and adds or renews `member`.
+
+        Returns the member's position and the queue's length.
+        """
         values = {"scope": f"watchers of {subject}", "former": former_member, "member": member, "is_new": is_new}
-        lifetimes = {"first_lifetime": RENEW_S, "lifetime": _MOST_AHEAD * STANDBY_S}
+        lifetimes = {"first_lifetime": RENEW_S, "lifetime": _MAX_AHEAD * STANDBY_S}
         values |= {name: int((seconds + GRACE_S) * 1e6) for name, seconds in lifetimes.items()}
         self._cursor.execute(
             sql.query(self._schema, "queue_to_watch"), values | {"holder": self._holder, "schema": self._schema}
@@ -64,7 +67,10 @@ class QueuedWatchLock:
         self._reset(is_granted=True)
 
     def _reset(self, *, is_granted: bool) -> None:
-        """Until a process knows of another, and whenever it has no connection, it watches."""
+        """Forgets this process's row.
+
+        A process watches until it knows of another, and whenever it has no connection.
+        """
         self._member = ""  # empty while this process has no row
         self._position = 0
         self._renew_at = math.inf
@@ -91,7 +97,10 @@ class QueuedWatchLock:
             return self.is_held
 
     def release(self) -> None:
-        """A process that is alone keeps its row until another arrives, so a single worker sends no statement."""
+        """Gives up the lock.
+
+        A process that is alone keeps its row until another arrives, so a single worker sends no statement.
+        """
         with self._mutex:
             if self._is_wanted:
                 self._is_wanted = False
@@ -140,10 +149,10 @@ class QueuedWatchLock:
             self._is_granted = self._is_granted and position == 0
 
     def _next_renewal(self) -> float:
-        return monotonic() + (min(self._position, _MOST_AHEAD) * STANDBY_S or RENEW_S)
+        return monotonic() + (min(self._position, _MAX_AHEAD) * STANDBY_S or RENEW_S)
 
     def wake(self) -> None:
-        """Grants the lock to the first process, which is listening by now. Has any other check the channel."""
+        """Wakes this process to check the channel. If it is first, it is listening by now and gets the lock."""
         with self._mutex:
             self._is_granted = self.is_first and not self._must_leave
         self._wake()

@@ -3,8 +3,8 @@
 The caller holds the maintenance lock. No partition lock or transaction is held during a request, so pushes never wait
 for the bucket. Each step is taken for a batch of files at once, and the process may die anywhere:
 
-- Upload: check the file, add a pending row, put the object and its sidecar, make the row live, note the key locally.
-- Eviction: read the object back and check it, note the key locally, remove the file, mark the row.
+- Upload: check the file, add a pending row, put the object and its sidecar, make the row live, save the key locally.
+- Eviction: read the object back and check it, save the key locally, remove the file, mark the row.
 """
 
 from __future__ import annotations
@@ -78,7 +78,10 @@ Job = TypeVar("Job", _ArchiveJob, _EvictionJob)
 
 
 class Archiver:
-    """Counts its work in `report`. `stop` is given in background runs; other runs finish everything that is due."""
+    """Archives and evicts files, and counts its work in the run's report.
+
+    Only background runs have a `stop` event; other runs finish everything that is due.
+    """
 
     def __init__(
         self, root: Path, catalog: Catalog, cold_store: cold.ColdStore, large_objects: ObjectFiles, run: MaintenanceRun
@@ -94,7 +97,7 @@ class Archiver:
         self._stop = run.stop
 
     def run(self, now: int, grace_us: int | None, thorough: bool) -> None:
-        """Does nothing without a cold store. The first failure is also saved for health reports."""
+        """Runs all phases if there is a cold store. The first failure is also saved for health reports."""
         settings = self._cold.settings()
         if settings is None:
             return
@@ -137,7 +140,9 @@ class Archiver:
             self._report.cold_deleted += deleted_count
 
     def _abort_interrupted_uploads(self) -> None:
-        """Uploads hold the maintenance lock, so pending ones were interrupted. A draft's copies are dated ahead.
+        """Aborts the pending uploads, unless the catalog is outdated.
+
+        Uploads hold the maintenance lock, so pending ones were interrupted. A draft's copies are dated ahead.
 
         An outdated catalog may list copies as pending that have since become the only files of a corrected topic.
         """
@@ -192,7 +197,7 @@ class Archiver:
 
     @contextlib.contextmanager
     def _report_errors(self, label: str) -> Iterator[None]:
-        """A failure of the bucket ends the run. A failure of one file does not."""
+        """Adds the failure of one file to the report. A failure of the bucket is raised, and ends the run."""
         try:
             with contextlib.suppress(TopicDeleted):
                 yield
@@ -240,7 +245,10 @@ class Archiver:
     def _segment_jobs(
         self, topic: TopicRow, segments: Sequence[tuple[int, Segment]], *, may_copy: bool
     ) -> list[_ArchiveJob]:
-        """Only a first upload may be a copy. A later one replaces a damaged object, whose duplicates may be damaged too."""
+        """Returns the jobs that archive these segments.
+
+        Only a first upload may be a copy. A later one replaces a damaged object, whose duplicates may be damaged too.
+        """
         duplicates = archived_duplicates(
             self._catalog, self._objects, topic.id, [segment for _, segment in segments if may_copy]
         )
@@ -258,7 +266,7 @@ class Archiver:
             _ArchiveJob(
                 self._catalog.name_of(snapshot.topic_id) or snapshot.topic_id,
                 snapshot.length,
-                partial(self._prepare_base, snapshot),
+                partial(self._prepare_base_snapshot, snapshot),
             )
             for snapshot in base_snapshots
         ]
@@ -295,7 +303,7 @@ class Archiver:
         return set((layout.read_json(self._large_objects.sidecar(file.digest)) or {}).get("topics", ()))
 
     def _object_sidecar(self, file: LocalObject) -> dict[str, Any]:
-        """A topic stays listed for as long as a restore could bring it back."""
+        """Builds a large object's sidecar. A topic stays listed for as long as a restore could bring it back."""
         topics = sorted(
             {*self._catalog.objects.topic_ids(file.digest), *self._read_sidecar_topics(file) & self._archived_topic_ids}
         )
@@ -331,7 +339,7 @@ class Archiver:
         _check_file(path, segment)
         return upload
 
-    def _prepare_base(self, snapshot: TableSnapshot) -> _Upload:
+    def _prepare_base_snapshot(self, snapshot: TableSnapshot) -> _Upload:
         snapshot = replace(snapshot, key=cold.segment_key(snapshot.topic_id, snapshot.partition, uuid.uuid4().hex))
         path = self._segment_path(snapshot.topic_id, snapshot.partition, snapshot.file)
         if file_crc(path) != (snapshot.length, snapshot.crc):
@@ -455,7 +463,7 @@ def _find_object_fault(job: _EvictionJob) -> Exception | None:
 
 
 def bucket_sidecar(catalog: Catalog, topic_id: str, partition: int, segment: Segment) -> dict[str, Any]:
-    """Describes an archived segment for a restore. Upload it as `stamped`."""
+    """Describes an archived segment for a restore. Upload it through `encode_with_time`."""
     lineage = catalog.partition(topic_id, partition).lineage
     return {"topic": topic_id, "partition": partition, "lineage": lineage, "segment": segment_to_json(segment)}
 

@@ -1,4 +1,7 @@
-"""Finds the object of a segment that a correction has kept. Until it is archived, only a replaced topic has that."""
+"""Finds the object of a segment that a correction has reused.
+
+Until the segment is archived again, only a replaced topic has that object.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""What a restored or rebuilt store needs in order to be as safe as the original: its awaited consumers and its authentication.
+"""Makes a restored or rebuilt store as safe as the original, through its awaited consumers and its authentication.
 
-Both are noted in the archived topic files. Positions are not, because they change constantly. Tokens are not, because
-a restore from an older copy would bring back revoked ones.
+Both are recorded in the archived topic files. Positions are not, because they change constantly. Tokens are not,
+because a restore from an older copy would bring back revoked ones.
 """
 
 from __future__ import annotations

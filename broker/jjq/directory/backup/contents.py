@@ -28,7 +28,10 @@ from jjq.system import files
 
 
 class DataFile(NamedTuple):
-    """The first `length` bytes of `source`, which never change. `checksum` is a CRC or SHA-256, or None for an index."""
+    """The first `length` bytes of `source`, which never change.
+
+    `checksum` is a CRC or SHA-256, or None for an index.
+    """
 
     source: Path | bytes
     length: int
@@ -98,7 +101,7 @@ def _file_key(row: PartitionRow, name: str, suffix: str) -> str:
 class Contents:
     """The files of a backup, by key. Adapts the captured `catalog` to them.
 
-    No data file of the `previous` backup may change, so a stream file that has grown gets a new ID. Raises
+    No data file of the previous backup may change, so a stream file that has grown gets a new ID. Raises
     FileNotFoundError if maintenance has removed a file since the capture.
     """
 
@@ -133,7 +136,7 @@ class Contents:
                 self._add_metadata(path)
 
     def _drop_caches(self) -> dict[tuple[str, int], list[Segment]]:
-        """Maintenance rebuilds the other snapshots, so only the bases are kept. Returns their files."""
+        """Drops the cache snapshots, which maintenance rebuilds. Returns the files of the base snapshots."""
         base_snapshots = set(self._catalog.snapshots.bases())
         if caches := [snapshot for snapshot, _ in self._catalog.snapshots.all() if snapshot not in base_snapshots]:
             with self._catalog.driver.write(durable=False) as tx:
@@ -197,10 +200,10 @@ class Contents:
         return None
 
     def _start_lineages(self, end_offsets: list[tuple[PartitionRow, int]]) -> None:
-        """A restored store reuses the later offsets. The new lineages tell that to checkpoints which are further ahead.
+        """Starts a lineage at each end, which tells checkpoints beyond it that a restored store reuses their offsets.
 
-        Their number is the time in seconds, as in a shared store. A counted number would be the same in every store
-        that is restored from one backup, so a checkpoint of the first would skip records of the second.
+        The lineage is the time in seconds, as in a shared store, so that separate restores of one backup get different
+        lineages. With a counter, a checkpoint of the first restore would skip records of the second.
         """
         now_s = self._catalog.driver.now_us() // 1_000_000
         with self._catalog.driver.write(durable=False) as tx:

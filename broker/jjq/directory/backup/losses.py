@@ -22,7 +22,7 @@ _OffsetRange = tuple[int, int]
 
 
 def refuse_losses(path: Path, backup: Catalog, catalog: Catalog, end_offsets: dict[str, int]) -> None:
-    """Raises DataLoss if the new `catalog`, whose partitions have these `end_offsets`, must not replace the backup at `path`."""
+    """Raises DataLoss if the new `catalog`, which ends at `end_offsets`, must not replace the backup at `path`."""
     if losses := [*_find_losses(backup, catalog, end_offsets), *_find_correction_losses(path, backup, catalog)]:
         topic, partition, start, end = losses[0]
         names = sorted({name for name, *_ in losses})
@@ -87,7 +87,10 @@ def _find_losses(backup: Catalog, catalog: Catalog, end_offsets: dict[str, int])
 
 
 def _find_correction_losses(path: Path, backup: Catalog, catalog: Catalog) -> Iterator[tuple[str, int, int, int]]:
-    """Finds the losses of a topic that is newer than the backup in the topics that it replaced, by their timestamps."""
+    """Finds the backup's copies of records that a newer, corrected topic has lost.
+
+    They are in the topics that it replaced, and are matched by their timestamps.
+    """
     topics = {topic.id: topic for topic in backup.topics() if not topic.name.startswith(DRAFT)}
     for event in sorted(provenance.events(catalog) - provenance.events(backup)):
         if event.kind != provenance.LOST_TIMES:

@@ -1,4 +1,4 @@
-"""Notes in a restored store which period of its history is lost."""
+"""Records in a restored store which period of its history is lost."""
 
 from __future__ import annotations
 

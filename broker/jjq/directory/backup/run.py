@@ -23,7 +23,7 @@ _PreparedBackup = tuple[Contents, list[str]]  # the new backup's contents, and t
 
 
 def restore(backup: Path, path: Path, progress: Progress | None) -> BackupReport:
-    """A restore is a backup that never replaces a store."""
+    """Copies a backup to `path`. It works like `back_up`, but never replaces a store."""
     if (path / layout.IDENTITY).exists():
         raise InvalidArgument(
             f"{path} already has a store or a backup, so nothing was restored; restore to a new or empty directory, "
@@ -64,7 +64,10 @@ def back_up(
 
 
 def _copy_with_retries(root: Path, copy: Callable[[], _PreparedBackup]) -> _PreparedBackup:
-    """If maintenance removes a file before it is copied, captures the store again with maintenance paused."""
+    """Calls `copy` up to three times.
+
+    If maintenance removes a file before it is copied, captures the store again with maintenance paused.
+    """
     with contextlib.suppress(FileNotFoundError):
         return copy()
     with locked(root / layout.MAINTENANCE_LOCK):

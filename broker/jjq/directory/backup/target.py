@@ -114,7 +114,10 @@ class Target:
         return False
 
     def _use_spare_catalog(self) -> None:
-        """Without a catalog, nothing would tell whether the backup has records that the store lacks."""
+        """Replaces the backup's catalog with its spare copy.
+
+        Without a catalog, nothing would tell whether the backup has records that the store lacks.
+        """
         if not self._is_usable_catalog(layout.BACKUP):
             raise StoreFormat(f"both catalogs of the backup {self.path} are damaged or outdated; {_ADVICE}")
         with self.catalog(layout.BACKUP) as spare_catalog:
@@ -140,7 +143,10 @@ class Target:
                 objects.remove(digest)
 
     def has(self, key: str, file: DataFile) -> bool:
-        """A file gets its name only when it is complete and verified, so it is read only if a check was asked for."""
+        """Returns whether the backup has an intact copy of a file.
+
+        A file gets its name only when it is complete and verified, so it is read only if a check was asked for.
+        """
         path = self.path / key
         if not path.is_file():
             return False
@@ -206,7 +212,10 @@ class Target:
         self._mirror_file(layout.IDENTITY)  # a first backup becomes a store here
 
     def _replace_catalog(self, replacement: str) -> None:
-        """Both catalogs must be closed. SQLite would apply a remaining write-ahead log to the new one."""
+        """Moves a new catalog into place.
+
+        Both catalogs must be closed. SQLite would apply a remaining write-ahead log to the new one.
+        """
         self._check_closed(replacement)
         layout.sync_file(self.path / replacement)
         for name in layout.CATALOG_FILES[1:]:
@@ -263,7 +272,7 @@ class Target:
 
 
 def fingerprints(catalog: Catalog) -> dict[str, Fingerprint]:
-    """The contents of each sealed segment by key, so that the files which corrections have kept can be shared."""
+    """Returns each sealed segment's fingerprint by key, so that files which corrections have reused can be shared."""
     return {
         f"{layout.partition_key(row.topic_id, row.partition)}/{layout.data_name(segment)}": fingerprint(segment)
         for _, row in catalog.partitions_by_topic()
@@ -290,7 +299,10 @@ def _is_obsolete(catalog: Catalog, key: str) -> bool:
 
 
 def _verified_chunks(file: DataFile) -> Iterator[bytes]:
-    """Raises DamagedSegment, so that a damaged file never replaces intact records in the backup."""
+    """Yields a file's bytes.
+
+    Raises DamagedSegment, so that a damaged file never replaces intact records in the backup.
+    """
     crc = 0
     digest = hashlib.sha256()
     with (

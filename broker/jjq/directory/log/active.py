@@ -1,7 +1,4 @@
-"""One process's view of the file that a partition appends to.
-
-Written bytes become visible only when their index entry is written.
-"""
+"""One process's view of a partition's active file. Written bytes become visible only with their index entry."""
 
 from __future__ import annotations
 
@@ -439,7 +436,7 @@ class ActiveFile:
         return offset, ts
 
     def _write_entries(self, entries: bytes, messages: Sequence[Any] | None) -> None:
-        """Extend the index, and hand the messages to any observer. With None, it reads the change from the file."""
+        """Extend the index, and hand `messages` to any observer. If that is None, the observer reads the file."""
         position = self._entry_count * ENTRY_SIZE
         if (observer := self._observers.get(self.uuid)) is None:
             files.pwrite(self._index_fd, entries, position)

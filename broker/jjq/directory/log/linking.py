@@ -96,9 +96,9 @@ def link(
     """
     with _link_transaction(catalog, idempotent=writer is not None or also is not None) as tx:
         if writer is not None:
-            original_positions = known_batch(tx, *writer)
-            if original_positions is not None:
-                return original_positions
+            committed_positions = known_batch(tx, *writer)
+            if committed_positions is not None:
+                return committed_positions
             add_batch(tx, writer, positions, run_id, now, topic_ids or {})
         if alter is not None:
             alter(tx)

@@ -9,7 +9,7 @@ class AppendObserver(Protocol):
     """Takes this process's appends to its live consumers. Writers call it under the partition lock."""
 
     def expect(self, uuid: str, end: int, index_size: int) -> bool:
-        """The index, which ends at offset `end`, is about to grow to this size. Returns whether to call `appended`."""
+        """Announce that the index, which ends at offset `end`, will grow. Returns whether to call `on_append`."""
 
     def appended(self, uuid: str, entries: bytes, data: bytes) -> None:
         """These index entries have made the messages in `data` visible."""

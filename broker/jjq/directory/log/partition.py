@@ -257,7 +257,10 @@ class PartitionLog(Partition):
         )
 
     def encode(self, requests: list[Request]) -> Encoding:
-        """Encoding needs only the schema, so it happens before locking. Timestamps are assigned under the lock."""
+        """Encode requests as messages.
+
+        Encoding needs only the schema, so it happens before locking. Timestamps are assigned under the lock.
+        """
         version = (self._settings or self._metadata.settings()).schema_version
         return Encoding(version, len(requests), *encode_all(requests, self._metadata, version))
 

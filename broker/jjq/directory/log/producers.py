@@ -102,7 +102,7 @@ class Producers:
             self._scanned_to = end
 
     def save_steps(self, closed_file: ActiveFile) -> Steps[None]:
-        """Call before the catalog learns that the file is closed."""
+        """Save the batches of a closed file's producers. Call this before the catalog learns that it is closed."""
         if self._file_id == closed_file.uuid or self._is_enrolled():
             with contextlib.suppress(DamagedSegment):  # a damaged file must still be closed
                 self._catch_up(closed_file)

@@ -199,7 +199,7 @@ def lacks_entries(path: Path, position: int) -> bool:
     """Whether an index that covers the data up to `position` has been truncated.
 
     A writer that dies leaves at most one unindexed group of messages. A second group, or one that reports the first as
-    synced, is written only after the first was indexed. For a single group, only the note in `last_write.py` can tell.
+    synced, is written only after the first was indexed. For a single group, only `last_write.py` can tell.
     """
     append_times: set[int] = set()
     for field, end_position in _messages_from(path, position):

@@ -95,7 +95,7 @@ class Partition:
         if settings is not None and settings.sync != "always":
             fcntl.flock(self._lock_fd, fcntl.LOCK_EX)
             return
-        # Each holder syncs, so being overtaken is expensive: use the fair lock.
+        # Each holder syncs, so losing the lock to a later writer is expensive: use the fair lock.
         if not files.try_fair_lock(self._lock_fd):
             files.lock_fairly(self._lock_fd)
             if settings is not None:
@@ -175,7 +175,7 @@ class Partition:
 
     @contextlib.contextmanager
     def exclusive_in(self, locks: LockSet) -> Iterator[None]:
-        """Like `exclusive`, but `locks` holds the file lock and this object keeps no descriptor for it."""
+        """Like `exclusive_lock`, but `locks` holds the file lock and this object keeps no descriptor for it."""
         with self._mutex:
             self._suspend()
             with self._opening_lock() as path:
@@ -235,7 +235,7 @@ class Partition:
             files.close(fd)
 
     def _ready_locked(self, now: int) -> ActiveFile:
-        """`ready_steps`, with a shortcut for unsynced appends."""
+        """`writable_file_steps`, with a shortcut for unsynced appends."""
         active = self._active
         if (
             active is not None

@@ -25,7 +25,7 @@ _MAX_METADATA_BYTES = 64 << 20
 
 @dataclass(frozen=True, slots=True)
 class IntactMessage:
-    """An intact message with offsets `[base, base + rows)` at bytes `[position, position + length)`."""
+    """An intact message with offsets `[base_offset, end)` at bytes `[position, position + length)`."""
 
     base: int
     rows: int

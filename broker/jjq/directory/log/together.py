@@ -68,7 +68,7 @@ class _Push:
     error: BaseException | None = None
 
     def fail(self, error: BaseException) -> None:
-        """An unknown outcome takes precedence, because the caller must not repeat that part."""
+        """Set the push's error. An unknown outcome takes precedence, because the caller must not repeat that write."""
         if self.error is None or getattr(error, "outcome", None) == "unknown":
             self.error = error
 
@@ -95,7 +95,7 @@ class WideAppends:
         try:
             self._groups.submit(push, _write)
         except JjqError as error:
-            if error is not push.error:  # the writing thread was interrupted, so any part may have been written
+            if error is not push.error:  # the writing thread was interrupted, so any request may have been written
                 for request in requests:
                     request.error = error if request.offset < 0 else None
             raise

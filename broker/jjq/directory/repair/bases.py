@@ -27,7 +27,10 @@ def find_base(
     *,
     exact: bool,
 ) -> TableSnapshot | None:
-    """The base that ends at `start` or, unless `exact`, the latest one from there on, since `start` may be outdated."""
+    """Returns the base snapshot that ends at `start`.
+
+    Without `exact`, it returns the latest one that ends there or later, since `start` may be outdated.
+    """
     sidecar_bodies = (layout.read_json(path) for path in layout.segment_files(directory) if path.suffix == layout.NOTE)
     snapshots = list(filter(None, map(sidecars.read_base, sidecar_bodies)))
     for catalog in older_catalogs:  # in case its sidecar is damaged

@@ -28,8 +28,8 @@ from jjq.storage.reader import LOST
 class Candidate:
     """A segment that may belong to a partition.
 
-    `source` is `stream`, `manifest`, `sidecar`, `catalog` (an older one) or `lost`. `clean` means that the checks
-    made so far found no damage. `open` marks an intact stream file that was never closed.
+    `source` is `stream`, `manifest`, `sidecar`, `catalog` (an older one) or `lost`. `is_clean` means that the checks
+    made so far found no damage. `is_open` marks an intact stream file that was never closed.
     """
 
     segment: Segment
@@ -48,8 +48,8 @@ class RecoveredTopic:
     schemas: dict[int, pa.Schema | None]
     spans: dict[int, tuple[int, int]] = field(default_factory=dict)
     lineages: dict[int, list[tuple[int, int]]] = field(default_factory=dict)
-    learned: bool = False  # the schemas were inferred from data files, so their version numbers are new
-    is_marked: bool = False  # see `continuations.mark_key`
+    learned: bool = False  # they come from data files, so their version numbers are new
+    is_marked: bool = False  # see `continuations.stable_offsets_key`
 
 
 def build_chain(candidates: Sequence[Candidate], start: int, exists: Callable[[Candidate], bool]) -> list[Candidate]:

@@ -1,4 +1,4 @@
-"""Restores subscribers, channels, groups and pipes from an older catalog, whose topics may have been corrected since."""
+"""Restores subscribers, channels, groups and pipes from an older catalog, whose topics may have been corrected."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from jjq.model import LogPosition, TopicRow, is_hidden
 
 
 def restore_consumers(older_catalog: Catalog, catalog: Catalog) -> list[str]:
-    """Returns a note for each consumer that cannot be restored, because its topic is gone or has other offsets."""
+    """Restores the consumers.
+
+    Returns a warning for each consumer that cannot be restored, because its topic is gone or has other offsets.
+    """
     topics = _TopicSuccessors(older_catalog, catalog)
     lost_consumers = list[tuple[str, str]]()
     for row in older_catalog.subscribers():
@@ -88,7 +91,10 @@ def _resume_offset(topic: TopicRow, old_id: str, partition: int, offset: int) ->
 
 
 def _move_to_successor(tx: Statements, old_id: str, topic: TopicRow, pipes: Sequence[PipeRow]) -> None:
-    """Moves the carried rows. The backup may have positions before removed rows, which a correction would not."""
+    """Moves the rows that `carry_over` has copied to a corrected topic's successor.
+
+    Unlike the catalog during a correction, the backup may have positions before removed rows.
+    """
     ids = {"old": old_id, "new": topic.id}
     tx.run("copy_topic_meta", **ids)
     tx.run("refer_from_successor", **ids)

@@ -104,7 +104,7 @@ class DirectoryRepair:
             catalog.close()
 
     def _rebuild(self, readable_catalogs: list[Catalog], topics_lost: bool) -> None:
-        """Builds a new catalog beside the old one and swaps it in. `readable_catalogs` has the old one if it is usable."""
+        """Builds a new catalog beside the old one and swaps it in. `readable_catalogs` has the old one, if usable."""
         rebuilt_path = self.root / layout.REBUILT
         self._remove_temporary_catalogs()
         backup = open_backup(self.root)
@@ -123,7 +123,7 @@ class DirectoryRepair:
                 self.root, Catalog(driver), next(iter(older_catalogs), None), is_current=bool(readable_catalogs)
             )
             if not readable_catalogs:
-                self.report.notes.append(self._consumer_note(backup))
+                self.report.notes.append(self._consumer_warning(backup))
                 if not self._is_restore:
                     self._recreate_awaited_consumers(Catalog(driver))
         finally:
@@ -140,7 +140,10 @@ class DirectoryRepair:
         self._remove_temporary_catalogs()
 
     def _recreate_awaited_consumers(self, catalog: Catalog) -> None:
-        """Retention ignores consumers that do not exist, and would drop the records that the lost ones held."""
+        """Recreates the consumers that retention waits for.
+
+        Retention ignores consumers that do not exist, and would drop the records that the lost ones held.
+        """
         for topic in catalog.topics():
             self.report.notes += [
                 f"{consumer} was created at the oldest records, because retention waits for it; move it, or delete it "
@@ -171,7 +174,7 @@ class DirectoryRepair:
         for path in sorted(self.root.glob(f"{layout.REBUILT}*")):
             files.unlink(path)
 
-    def _consumer_note(self, backup: Catalog | None) -> str:
+    def _consumer_warning(self, backup: Catalog | None) -> str:
         if backup is None:
             return "no backup of the catalog was found, so subscribers, channels and views must be recreated"
         modified = iso(layout.modified_us(self.root / layout.BACKUP))

@@ -12,12 +12,12 @@ from jjq.model import SWAP, is_hidden, is_replaced, replaced_name, visible_name
 
 
 def assign_names(topics: Collection[RecoveredTopic], has_records: Callable[[RecoveredTopic], bool]) -> list[str]:
-    """Makes the names unique, and keeps every topic visible that may have been. Returns notes for the report."""
-    notes = []
+    """Makes the names unique, and keeps every topic visible that may have been. Returns the report's warnings."""
+    warnings = []
 
     def set_aside(topic: RecoveredTopic, reason: str) -> None:
         name = f"recovered-{topic.row.id[:8]}"
-        notes.append(f"topic {visible_name(topic.row.name)!r} {reason}; {topic.row.id} is now {name}")
+        warnings.append(f"topic {visible_name(topic.row.name)!r} {reason}; {topic.row.id} is now {name}")
         topic.row = replace(topic.row, name=name)
 
     _finish_swaps({topic.row.id: topic for topic in topics})
@@ -31,11 +31,14 @@ def assign_names(topics: Collection[RecoveredTopic], has_records: Callable[[Reco
         elif topic.row.name in used_names:
             set_aside(topic, "exists twice")
         used_names.add(topic.row.name)
-    return notes
+    return warnings
 
 
 def _finish_swaps(topics_by_id: dict[str, RecoveredTopic]) -> None:
-    """Each topic records all the names that its last swap gave out, so one saved file proves the whole swap."""
+    """Renames the topics whose files missed a swap.
+
+    Each topic records all the names that its last swap gave out, so one saved file proves the whole swap.
+    """
     for swap in sorted((topic.row.swap for topic in topics_by_id.values()), key=lambda swap: swap.at):
         for topic_id, name in swap.names.items():
             if (topic := topics_by_id.get(topic_id)) is not None and topic.row.swap.at < swap.at:

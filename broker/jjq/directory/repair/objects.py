@@ -13,7 +13,10 @@ from jjq.errors import ObjectStoreUnavailable
 def restore_objects(
     store: DirectoryStorage, repair: DirectoryRepair, find: Callable[[set[str]], list[dict[str, Any]]]
 ) -> None:
-    """`find` searches the records for references to the given hashes. Maintenance erases objects that have none."""
+    """Adds the missing objects and their references.
+
+    `find` searches the records for references to the given hashes. Maintenance erases objects that have none.
+    """
     rows = store.catalog.objects
     report = repair.report
     unlisted_paths = {path.name: path for path in store.objects.unlisted(store.catalog)}

@@ -57,8 +57,7 @@ from jjq.scans.history import emptied_at
 from jjq.storage.reader import LOST
 from jjq.system import files
 
-# The lost catalog may have started one lineage per reboot since the topic file was written. This gap keeps new
-# lineage numbers clear of those.
+# Skips the lineages that the lost catalog may have started, one per reboot, since the topic file was written.
 LINEAGE_STEP = REPAIR_LINEAGES
 PartitionId = tuple[str, int]  # topic id, partition
 
@@ -142,8 +141,8 @@ class Rebuild:
             partition_count = max(partition_count, row.partitions)
             if topic is None:
                 topic = RecoveredTopic(row, catalog.schemas(row.id))
-                for partition_row in catalog.partitions(row.id):
-                    topic.spans[partition_row.partition] = (partition_row.start_offset, partition_row.end_offset)
+                for old_row in catalog.partitions(row.id):
+                    topic.spans[old_row.partition] = (old_row.start_offset, old_row.end_offset)
             elif (row.schema_version, row.named_at) > (topic.row.schema_version, topic.row.named_at):
                 topic.row = row
             topic.schemas = catalog.schemas(row.id) | topic.schemas
@@ -174,7 +173,7 @@ class Rebuild:
                     continue
                 schema = schema_of(path)
                 if schema is not None and stream_head(physical(schema)) not in heads:
-                    (staged_counts if _has_staged_sidecar(path) else schema_counts)[schema] += 1
+                    (staged_counts if _has_staging_marker(path) else schema_counts)[schema] += 1
         if not topic.schemas and not schema_counts:
             schema_counts = staged_counts
         # Schemas only grow, so a header that is neither an earlier nor a later form may be damaged.
@@ -384,7 +383,7 @@ class Rebuild:
         lineages = sorted(topic.lineages.get(partition, []))
         last_lineage = max((number for number, _ in lineages), default=0)
         new_lineage = last_lineage + LINEAGE_STEP
-        if self._is_restore:  # a counted number would be the same in every store that is restored from one bucket
+        if self._is_restore:  # use the clock, so that separate restores from one bucket get different lineages
             new_lineage = max(epoch_s(topic.row.created_at, last_lineage), now_us() // 1_000_000)
         lineages.append((new_lineage, end if active is None else active.segment.end))
         row = PartitionRow(
@@ -514,7 +513,7 @@ class Rebuild:
                 catalog.set_meta(mark_key(topic.row), "1")
 
 
-def _has_staged_sidecar(path: Path) -> bool:
+def _has_staging_marker(path: Path) -> bool:
     """Whether a file may never have been committed. Its schema counts only if a manifest names it."""
     return "staged" in (layout.read_json(path.with_suffix(layout.NOTE)) or ())
 
@@ -570,10 +569,10 @@ class _OffsetClaims:
         for file in linked_files:
             partition_id = (file.topic_id, file.partition)
             segment = file.segment
-            starts = self._stream_starts.get(partition_id, [])
+            stream_starts = self._stream_starts.get(partition_id, [])
             ranges = self._commit_ranges.get(partition_id, [])
-            index = bisect.bisect_left(starts, segment.base)
-            if segment.uuid in self._file_ids or (index < len(starts) and starts[index] < segment.end):
+            index = bisect.bisect_left(stream_starts, segment.base)
+            if segment.uuid in self._file_ids or (index < len(stream_starts) and stream_starts[index] < segment.end):
                 return True
             index = bisect.bisect_left(ranges, (segment.end, 0))
             if index and ranges[index - 1][1] > segment.base:

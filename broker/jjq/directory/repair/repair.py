@@ -73,7 +73,7 @@ class Repair:
         for gap in (segment for segment in segments if segment.kind == LOST):
             self._record_loss(files, gap.base, gap.end, gap.appended_at)
         if base_snapshot is not None:
-            self._repair_base(files, base_snapshot)
+            self._repair_base_snapshot(files, base_snapshot)
         # Leading losses are treated as expired, so that the earliest offset is readable. That is not done if
         # the partition has a base, which must end where the log starts.
         elif leading_gaps := list(takewhile(lambda segment: segment.kind == LOST, segments)):
@@ -84,7 +84,10 @@ class Repair:
         provenance.record(self._catalog, [provenance.Event(provenance.LOST, written_at, key, start, end)])
 
     def _record_lost_times(self, files: PartitionFiles, gap: Segment, min_ts: int, max_ts: int) -> None:
-        """A backup may have the records in a topic that this one has replaced, at other offsets."""
+        """Records the timestamps of a corrected topic's lost records.
+
+        A backup may have the records in a topic that this one has replaced, at other offsets.
+        """
         topic = files.topic
         key = partition_key(files.topic.id, files.partition)
         loss = provenance.Event(provenance.LOST, gap.appended_at, key, gap.base, gap.end)
@@ -94,7 +97,7 @@ class Repair:
                 self._catalog, [provenance.Event(provenance.LOST_TIMES, loss.at, subject, min_ts, max_ts)]
             )
 
-    def _repair_base(self, files: PartitionFiles, snapshot: TableSnapshot) -> None:
+    def _repair_base_snapshot(self, files: PartitionFiles, snapshot: TableSnapshot) -> None:
         self._report.bytes += snapshot.length
         try:
             if snapshot.key is None:
@@ -140,7 +143,10 @@ class Repair:
         return updated_segment.prefix_max_ts
 
     def _check_unarchived(self, files: PartitionFiles, segment: Segment) -> None:
-        """Replaces a damaged file if it was archived before a correction kept it. Raises otherwise."""
+        """Checks a file that has no object, and raises if it is damaged.
+
+        If it was archived before a correction reused it, it is replaced with that copy instead.
+        """
         try:
             files.check(segment, self._meter.advance)
         except (DamagedSegment, OSError) as error:
@@ -228,6 +234,9 @@ class Repair:
                     )
 
     def _rewind_target(self, topic_id: str, partition: int, offset: int, lineage: int) -> LogPosition | None:
-        """Positions in an older lineage stay as they are, so that their consumers are told about the loss."""
+        """Returns the partition's end if a position must be rewound to it.
+
+        Positions in an older lineage stay as they are, so that their consumers are told about the loss.
+        """
         end = self._end_positions.get((topic_id, partition))
         return end if end is not None and offset > end.offset and lineage >= end.lineage else None

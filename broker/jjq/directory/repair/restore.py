@@ -80,7 +80,10 @@ def restore(url: object, root: Path, progress: Progress | None, adopt: bool) -> 
 
 
 def _find_store(url: str) -> cold.Settings:
-    """Accepts the URL of a cold store, with or without a store's ID. The settings do not make the caller the owner."""
+    """Returns the settings of the archived store at a URL.
+
+    Accepts the URL of a cold store, with or without a store's ID. The settings do not make the caller the owner.
+    """
     objects = ObjectStore(url)
     location, separator, options = url.partition("?")
     parent, _, name = location.rpartition("/")
@@ -108,7 +111,10 @@ def _find_store(url: str) -> cold.Settings:
 
 
 def _is_shared_store(objects: ObjectStore) -> bool:
-    """A directory's home is a hash, and a database's is not. Without a readable `owner`, the topic files decide."""
+    """Returns whether a bucket holds a shared store's data.
+
+    A directory's home is a hash, and a database's is not. Without a readable `owner`, the topic files decide.
+    """
     home = (layout.from_json(objects.get(OWNER)) or {}).get("home")
     return not is_id(home) if isinstance(home, str) else not objects.list(cold.TOPICS)
 

@@ -1,4 +1,4 @@
-"""Flags the writers whose targets may have been restored, because a rebuild can lose the versions that would show it."""
+"""Flags the writers whose targets may have been restored, because a rebuild can lose the versions that show it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class RebuiltTable(NamedTuple):
 
 
 def flag_changed_target(batch: KnownBatch, committed_at: int, tables: Mapping[str, RebuiltTable]) -> KnownBatch:
-    """Return a writer's last batch, with `changed_target` set if it has such a target. `tables` are by origin."""
+    """Return a writer's last batch, with `changed_target` set if it has such a target. `tables` are by table ID."""
     run = RunId.parse(batch.run_id)
     if run.query is None or not run.query.is_sink:
         return batch
@@ -31,7 +31,10 @@ def flag_changed_target(batch: KnownBatch, committed_at: int, tables: Mapping[st
 
 
 def _may_have_been_restored(target: WrittenTopic, table: RebuiltTable, committed_at: int) -> bool:
-    """A restore replaces the topic, or appends to it if it has a key."""
+    """Return whether the target may have been restored since the commit.
+
+    A restore replaces the topic, or appends to it if it has a key.
+    """
     if table.topic.id != target.id and table.topic.named_at > committed_at:
         return True
     return bool(table.topic.config.get("key")) and table.appended_at > committed_at

@@ -142,7 +142,7 @@ def _seal(source: Context) -> None:
 
 def _list_files(source: Context) -> Iterator[_FileToCopy]:
     for topic in source.catalog.topics():
-        base_snapshots = source.catalog.snapshots.bases(topic.id)
+        base_snapshots = source.catalog.snapshots.base_snapshots(topic.id)
         for partition in range(topic.partitions):
             base_files = [snapshot.file for snapshot in base_snapshots if snapshot.partition == partition]
             for segment in base_files + source.catalog.segments(topic.id, partition)[1]:

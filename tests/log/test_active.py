@@ -74,7 +74,7 @@ def test_appends_by_the_other_process_are_picked_up(
     append(other, 3000)
     assert one.ready_locked()
     assert known(one) == known(other)
-    assert (one.end, one.base, one.opened_at) == (records + 2, 0, 1000)
+    assert (one.end, one.base_offset, one.opened_at) == (records + 2, 0, 1000)
     assert one.head_length == len(fmt.stream_head(physical(None)))
     assert (one.min_ts, one.run_max_ts) == (1000, 3000)
 

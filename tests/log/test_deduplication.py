@@ -104,6 +104,10 @@ def test_sequences_survive_the_file_copy_after_a_power_cut(store: jjq.Store, top
     assert len((directory / f"{copy.uuid}.arrows").read_bytes()) <= len(original)
     again = survey(directory, dataclasses.replace(row, active=copy.uuid), physical(None), topic_bytes, 0)
     with StreamReader(directory, copy.uuid, physical(None)) as stream:
-        assert [(each.base, each.sequence) for each in fields_of(stream, again.entries)] == [(0, 7), (2, 0), (3, 8)]
+        assert [(each.base_offset, each.sequence) for each in fields_of(stream, again.entries)] == [
+            (0, 7),
+            (2, 0),
+            (3, 8),
+        ]
     for suffix in ("arrows", "index"):
         (directory / f"{copy.uuid}.{suffix}").unlink()

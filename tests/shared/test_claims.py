@@ -131,7 +131,7 @@ def test_dropping_a_base_that_was_just_replaced_keeps_the_large_objects(shared):
     for number in range(2):
         topic.push_file(io.BytesIO(b"%d" % number), {"id": number})
         pass_history(store)
-        bases += store.context.catalog.snapshots.bases()
+        bases += store.context.catalog.snapshots.base_snapshots()
     assert [base.end for base in bases] == [1, 2]
     store.context.catalog.snapshots.drop(bases[:1], 0)
     assert (store.maintain(grace_us=0).objects, len(store.list_objects())) == (0, 2)
@@ -238,7 +238,7 @@ def test_services_keep_tables_intact_beside_a_producer_and_after_a_kill(shared):
                 } == expected
             if step == 90:
                 services[0].kill()
-        wait_until(lambda: not any(map(rolled, topics)) and store.context.catalog.snapshots.bases())
+        wait_until(lambda: not any(map(rolled, topics)) and store.context.catalog.snapshots.base_snapshots())
         services[1].terminate()
         assert [service.communicate()[1] for service in services] == [b"", b""]
     for topic in topics:

@@ -90,7 +90,7 @@ def test_followers_give_batches_only_to_a_reader_that_knows_the_topic(store, lis
 
     def ranges(row=row, offset=1, lineage=lineage, **options):
         (unread,) = followers.unread([(row, 0, offset, lineage)], Wait(time.monotonic(), True), **options)
-        return unread and [(batch.base, batch.end) for batch in unread.batches]
+        return unread and [(batch.base_offset, batch.end) for batch in unread.batches]
 
     assert ranges() == ranges(lineage=None) == ranges(replace(row, partitions=2)) == [(1, 2)]
     assert ranges(offset=2) == []

@@ -218,8 +218,8 @@ def _finish_records(tx: Statements, requests: Sequence[FinishRequest]) -> None:
             "id": bitmap.lease,
             "channel_id": request.channel.id,
             "attempts": bitmap.attempts,
-            "start_offset": bitmap.base,
-            "end_offset": bitmap.base + bitmap.bits.bit_length(),
+            "start_offset": bitmap.base_offset,
+            "end_offset": bitmap.base_offset + bitmap.bits.bit_length(),
             "pending": bitmap.bits.bit_length(),
         }
         for request, bitmap in whole_leases
@@ -235,7 +235,9 @@ def _finish_records(tx: Statements, requests: Sequence[FinishRequest]) -> None:
         changes[request].count(bitmap.partition, request.counter, done_bits.bit_count())
         if done_bits != bitmap.bits:
             request.late.append(
-                LeaseBitmap(bitmap.lease, bitmap.attempts, bitmap.partition, bitmap.base, bitmap.bits & ~done_bits)
+                LeaseBitmap(
+                    bitmap.lease, bitmap.attempts, bitmap.partition, bitmap.base_offset, bitmap.bits & ~done_bits
+                )
             )
     flush_all(tx, changes.values())
     for request in requests:

@@ -286,7 +286,11 @@ class ChannelState:
                 if moved_bits != bitmap.bits:
                     late_bitmaps.append(
                         LeaseBitmap(
-                            bitmap.lease, bitmap.attempts, bitmap.partition, bitmap.base, bitmap.bits & ~moved_bits
+                            bitmap.lease,
+                            bitmap.attempts,
+                            bitmap.partition,
+                            bitmap.base_offset,
+                            bitmap.bits & ~moved_bits,
                         )
                     )
             changes.flush()
@@ -312,7 +316,7 @@ class ChannelState:
         if lease is None or (is_touch and lease.consumer is None):
             return
         bits = bitmap.within(lease)
-        shift = lease.start - bitmap.base
+        shift = lease.start - bitmap.base_offset
         consumer = lease.consumer if is_touch else None
         if bits and bits == lease.undone and not is_returned:
             lease.consumer = consumer

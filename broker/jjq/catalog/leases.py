@@ -102,15 +102,15 @@ class LeaseBitmap:
     lease: int
     attempts: int
     partition: int
-    base: int
+    base_offset: int
     bits: int
 
     def offsets(self) -> list[int]:
-        return [self.base + n for n in range(self.bits.bit_length()) if self.bits >> n & 1]
+        return [self.base_offset + n for n in range(self.bits.bit_length()) if self.bits >> n & 1]
 
     def within(self, lease: Lease) -> int:
         """Returns the unfinished bits relative to the lease, whose start may have advanced since delivery."""
-        shift = lease.start - self.base
+        shift = lease.start - self.base_offset
         return (self.bits >> shift if shift >= 0 else self.bits << -shift) & lease.undone
 
 
@@ -481,7 +481,7 @@ class LeaseChanges:
     def finish(self, lease: Lease, mark: LeaseBitmap, now: int) -> int:
         """Finishes records of a lease. Returns the bits of `bitmap` that were unfinished."""
         bits = mark.within(lease)
-        finished_bits = subset_of(mark, bits, lease.start - mark.base).bits
+        finished_bits = subset_of(mark, bits, lease.start - mark.base_offset).bits
         lease.done |= bits
         lease.pending -= bits.bit_count()
         self.save(lease)
@@ -570,7 +570,7 @@ def runs(bits: int) -> Iterator[tuple[int, int]]:
 def subset_of(mark: LeaseBitmap, bits: int, shift: int) -> LeaseBitmap:
     """Returns the subset of `bitmap` selected by `bits`, which are relative to its lease."""
     shifted_bits = bits << shift if shift >= 0 else bits >> -shift
-    return LeaseBitmap(mark.lease, mark.attempts, mark.partition, mark.base, shifted_bits)
+    return LeaseBitmap(mark.lease, mark.attempts, mark.partition, mark.base_offset, shifted_bits)
 
 
 def lease_of(row: tuple[Any, ...]) -> Lease:

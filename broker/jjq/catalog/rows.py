@@ -258,13 +258,13 @@ def unpack_positions(text: str) -> Positions:
     return {t: {int(p): (s[0], s[1]) for p, s in ranges.items()} for t, ranges in json.loads(text).items()}
 
 
-def staged_segment(file: StagedFile, base: int, prefix_max_ts: int, appended_at: int) -> Segment:
+def staged_segment(file: StagedFile, base_offset: int, prefix_max_ts: int, appended_at: int) -> Segment:
     """Returns the segment that a staged file becomes when it is committed at `base_offset`."""
     return Segment(
         file.uuid,
         "arrow",
-        base,
-        base + file.rows,
+        base_offset,
+        base_offset + file.rows,
         file.length,
         file.crc,
         file.meta_crc,

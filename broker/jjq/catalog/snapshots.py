@@ -33,7 +33,7 @@ class SnapshotCatalog:
         """Like `list_current`, with the earlier caches too. A partition's snapshots are in order of end offset."""
         return [snapshot for snapshot, is_current in snapshot_rows(self._driver, topic_id, partitions) if is_current]
 
-    def bases(self, topic_id: str | None = None) -> list[TableSnapshot]:
+    def base_snapshots(self, topic_id: str | None = None) -> list[TableSnapshot]:
         return [snapshot for snapshot in self.current(topic_id) if snapshot.is_base]
 
     def all(self) -> list[tuple[TableSnapshot, bool]]:
@@ -62,9 +62,9 @@ class SnapshotCatalog:
             return True
 
     @transaction
-    def add_bases(
+    def add_base_snapshots(
         self,
-        bases: Sequence[TableSnapshot],
+        base_snapshots: Sequence[TableSnapshot],
         starts: dict[int, int],
         references: dict[str, bool],
         waits: Waits,
@@ -77,15 +77,15 @@ class SnapshotCatalog:
         needs those segments, or `is_due` fails. `references` says which references to large objects the bases keep.
         The files of the segments and of the replaced snapshots stay until `due_at`.
         """
-        topic_id = bases[0].topic_id
-        end_offsets = {snapshot.partition: snapshot.end for snapshot in bases}
+        topic_id = base_snapshots[0].topic_id
+        end_offsets = {snapshot.partition: snapshot.end for snapshot in base_snapshots}
         with contextlib.suppress(_LogChanged), self._write(topic_id) as tx:
             if not is_due(tx):
                 return None
             _check_starts(tx, topic_id, {partition: starts[partition] for partition in end_offsets})
             dropped_segments = expire_in(tx, topic_id, end_offsets, waits, due_at, self._driver.now_us())
             _check_starts(tx, topic_id, end_offsets)
-            self._replace_snapshots(tx, bases, due_at)
+            self._replace_snapshots(tx, base_snapshots, due_at)
             tx.run_many("keep_reference", [{"id": name, "kept": KEPT} for name, stays in references.items() if stays])
             tx.run_many("drop_object_reference", [{"id": name} for name, stays in references.items() if not stays])
             return dropped_segments

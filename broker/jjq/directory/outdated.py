@@ -149,7 +149,7 @@ def is_newer(root: Path, catalog: Catalog, path: Path, end_offsets: Callable[[],
         if sidecar := sidecars.read_sidecar(body):
             end = sidecar.segment.end
             replaces = sidecar.replaces
-        elif base_snapshot := sidecars.read_base(body):
+        elif base_snapshot := sidecars.read_base_sidecar(body):
             end = base_snapshot.end
     if not end:
         return False

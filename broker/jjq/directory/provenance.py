@@ -74,9 +74,11 @@ def record_rebuild(root: Path, catalog: Catalog, older_catalog: Catalog | None, 
         new_events.add(Event(REBUILT, now, " ".join(sorted(topic_ids))))
     old_start_offsets |= {
         (snapshot.topic_id, snapshot.partition): snapshot.start
-        for snapshot in (older_catalog.snapshots.bases() if older_catalog else ())
+        for snapshot in (older_catalog.snapshots.base_snapshots() if older_catalog else ())
     }
-    base_starts = {(snapshot.topic_id, snapshot.partition): snapshot.start for snapshot in catalog.snapshots.bases()}
+    base_starts = {
+        (snapshot.topic_id, snapshot.partition): snapshot.start for snapshot in catalog.snapshots.base_snapshots()
+    }
     for _, row in catalog.partitions_by_topic():
         key = row.topic_id, row.partition
         if (start := old_start_offsets.get(key, 0)) < (end := base_starts.get(key, row.start_offset)):

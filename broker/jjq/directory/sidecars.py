@@ -33,7 +33,7 @@ def is_staged(note: dict[str, Any] | None) -> bool:
 
 def is_rewrite(note: dict[str, Any] | None) -> bool:
     """Whether a marker or sidecar belongs to a finished or unfinished output of maintenance or repair."""
-    return note is not None and ("writing" in note or (read_sidecar(note) or read_base(note)) is not None)
+    return note is not None and ("writing" in note or (read_sidecar(note) or read_base_sidecar(note)) is not None)
 
 
 def is_torn_note(path: Path, note: dict[str, Any] | None) -> bool:
@@ -116,11 +116,11 @@ def base_sidecar(snapshot: TableSnapshot) -> dict[str, Any]:
     return {"base": asdict(snapshot)}
 
 
-def write_base(directory: Path, snapshot: TableSnapshot) -> None:
+def write_base_sidecar(directory: Path, snapshot: TableSnapshot) -> None:
     files.write_small(directory / f"{snapshot.uuid}{layout.NOTE}", layout.to_json(base_sidecar(snapshot)))
 
 
-def read_base(note: dict[str, Any] | None) -> TableSnapshot | None:
+def read_base_sidecar(note: dict[str, Any] | None) -> TableSnapshot | None:
     """Parses the sidecar of a base snapshot. Returns None for any other body."""
     try:
         snapshot = TableSnapshot(*((note or {})["base"][field.name] for field in fields(TableSnapshot)))

@@ -350,7 +350,7 @@ class DirectorySource:
                     entries = stream.batches_from(max(since, segment.base))
                     for entry, field in zip(entries, fields_of(stream, entries), strict=True):
                         if (field.producer, field.sequence) == (producer, sequence):
-                            return entry.base, entry.min_ts
+                            return entry.base_offset, entry.min_ts
             except (FileNotFoundError, NotAMessage) as error:
                 raise InconclusiveSearch from error
         return None

@@ -88,7 +88,7 @@ class _WatchedPartition:
         for entry in iter_entries(entries):
             message = data[position : position + entry.length]
             position = position + entry.length
-            batches.append(RecentBatch(entry.base, entry.rows, message, entry.length, self.metadata, version))
+            batches.append(RecentBatch(entry.base_offset, entry.rows, message, entry.length, self.metadata, version))
         return self._followers.add(self.follower, (uuid, self.name), batches, time.monotonic())
 
     def watch_index(self, path: Path | None) -> bool:

@@ -32,9 +32,9 @@ class BaseReplaced(Exception):
     """The base's file was removed before or during a read. Look for the base again."""
 
 
-def bases_of(topic: Topic) -> dict[int, TableSnapshot]:
+def base_snapshots_of(topic: Topic) -> dict[int, TableSnapshot]:
     """Returns the base snapshot of each partition that has one. Refreshes the handle if one has a newer schema."""
-    base_snapshots = context_of(topic).catalog.snapshots.bases(topic.id)
+    base_snapshots = context_of(topic).catalog.snapshots.base_snapshots(topic.id)
     if any(snapshot.schema_version > topic.schema_version for snapshot in base_snapshots):
         topic.refresh()
     return {snapshot.partition: snapshot for snapshot in base_snapshots}
@@ -59,12 +59,14 @@ def _open_base(topic: Topic, base_snapshot: TableSnapshot) -> Iterator[SnapshotF
 
 
 def rows_of(
-    topic: Topic, base: TableSnapshot, offset: int, user: pa.Schema, metadata: Sequence[str]
+    topic: Topic, base_snapshot: TableSnapshot, offset: int, user: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[pa.RecordBatch]:
     """The rows from an offset on. `_offset` is added to `metadata`. Raises BaseReplaced or DamagedSegment."""
-    with _open_base(topic, base) as file:
+    with _open_base(topic, base_snapshot) as file:
         metadata = tuple(dict.fromkeys((*metadata, "_offset")))
-        yield from _drop_hashed_deletes(topic, file.rows([(offset, base.end)], user, metadata, is_consumer=True))
+        yield from _drop_hashed_deletes(
+            topic, file.rows([(offset, base_snapshot.end)], user, metadata, is_consumer=True)
+        )
 
 
 def _drop_hashed_deletes(topic: Topic, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
@@ -80,7 +82,7 @@ def _query_bases(topic: Topic, partitions: Sequence[int], query: Callable[[Snaps
             return base_snapshot.partition, query(file)
 
     while partitions and may_have_bases(topic):
-        base_snapshots = list(filter(None, map(bases_of(topic).get, partitions)))
+        base_snapshots = list(filter(None, map(base_snapshots_of(topic).get, partitions)))
         with contextlib.suppress(BaseReplaced):
             return dict(
                 overlapped(query_base, base_snapshots)

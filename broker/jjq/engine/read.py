@@ -25,7 +25,7 @@ from jjq.api.topic import Topic
 from jjq.base.background import overlapped
 from jjq.base.checks import MAX_INT
 from jjq.columns.records import METADATA
-from jjq.engine.bases import BaseReplaced, bases_of, rows_of
+from jjq.engine.bases import BaseReplaced, base_snapshots_of, rows_of
 from jjq.engine.topic_log import context_of, log_reader
 from jjq.errors import DamagedSegment, DataLoss, JjqError, TopicDeleted
 from jjq.format.sealed import BATCH_BYTES, rebatch
@@ -73,7 +73,7 @@ class Loss(NamedTuple):
 class PartitionRead:
     """The result for one position. Its members raise TopicDeleted, DamagedSegment or StoreError for it alone."""
 
-    __slots__ = ("_bases", "_name", "_offsets", "_slices", "max_bytes", "position", "reader", "wanted")
+    __slots__ = ("_base_snapshots", "_name", "_offsets", "_slices", "max_bytes", "position", "reader", "wanted")
     is_live = False
 
     def __init__(self, wanted: PartitionRequest, pinned: LogReader | None = None) -> None:
@@ -84,7 +84,7 @@ class PartitionRead:
         self._slices: list[Slice] | None = None
         self._name = self.reader.pinned_name
         # By topic ID and partition. All results of one `read` share it.
-        self._bases: dict[str, dict[int, TableSnapshot]] = {}
+        self._base_snapshots: dict[str, dict[int, TableSnapshot]] = {}
         self.position = wanted.offset  # after the batches that have been taken
 
     @property
@@ -99,16 +99,16 @@ class PartitionRead:
         return self._offsets
 
     @property
-    def base(self) -> TableSnapshot | None:
+    def base_snapshot(self) -> TableSnapshot | None:
         """The partition's base snapshot, if the request allows it and the position is in it."""
         topic, partition, offset, *_ = self.wanted
         if not self.wanted.with_base or offset >= self.offsets.start:
             return None
-        snapshot = self._bases.get(topic.id, {}).get(partition)
+        snapshot = self._base_snapshots.get(topic.id, {}).get(partition)
         # A directory's offsets may have been read after another partition's read looked up the bases.
-        if topic.id not in self._bases or not (self.reader.is_remote or (snapshot and offset < snapshot.end)):
-            self._bases[topic.id] = bases_of(topic)
-            snapshot = self._bases[topic.id].get(partition)
+        if topic.id not in self._base_snapshots or not (self.reader.is_remote or (snapshot and offset < snapshot.end)):
+            self._base_snapshots[topic.id] = base_snapshots_of(topic)
+            snapshot = self._base_snapshots[topic.id].get(partition)
         return snapshot if snapshot is not None and snapshot.start <= offset < snapshot.end else None
 
     @property
@@ -161,7 +161,7 @@ class PartitionRead:
                 )
         if resume_offset is not None or offset > bounds.end:
             return rewound(topic, partition, offset, bounds.end if resume_offset is None else resume_offset)
-        if offset < bounds.start and self.base is None:
+        if offset < bounds.start and self.base_snapshot is None:
             return Loss("expired", self.reader.lost(partition, offset, bounds.start, bounds.end))
         return None
 
@@ -169,7 +169,7 @@ class PartitionRead:
         self.reader = self.reader.origin
         self._offsets = None
         self._slices = None
-        self._bases = {}
+        self._base_snapshots = {}
         self._name = None
 
     @property
@@ -212,7 +212,7 @@ class PartitionRead:
         """
 
         def start(slices: list[Slice]) -> Iterator[pa.RecordBatch]:
-            if (base_snapshot := self.base) is not None:
+            if (base_snapshot := self.base_snapshot) is not None:
                 batches = self._base_rows(base_snapshot, self.schema((), columns), metadata)
             elif not slices:
                 return iter(())
@@ -256,12 +256,12 @@ class PartitionRead:
             self.check_name()
             lineage = self.offsets.lineage
             try:
-                return read([] if self.base else self.slices)
+                return read([] if self.base_snapshot else self.slices)
             except BaseReplaced:
                 self._drop_cached_state()
             except DataLoss as error:  # a gap, unless the log has changed since the check
                 self._drop_cached_state()
-                if self.offsets.lineage == lineage and self.check() is None and self.base is None:
+                if self.offsets.lineage == lineage and self.check() is None and self.base_snapshot is None:
                     gap = self.reader.lost(error.partition, error.asked, error.earliest, error.earliest)
                     return Loss("missing", gap)
         return loss
@@ -299,10 +299,10 @@ class LivePartitionRead(PartitionRead):
         stop = offset + rows
         batches = (
             batch.columns(self.reader.topic, partition, user_schema, metadata)[
-                max(0, offset - batch.base) : stop - batch.base
+                max(0, offset - batch.base_offset) : stop - batch.base_offset
             ]
             for batch in self.recent
-            if batch.base < stop and rows
+            if batch.base_offset < stop and rows
         )
         return self._advance_through(None, rebatch(batches, self.max_bytes), None)
 
@@ -343,7 +343,7 @@ def read(
             checked_handles.add(id(topic))
             with contextlib.suppress(TopicDeleted):  # it is raised when the read is used
                 partition_read._switch()  # even without news, which a corrected topic never has again
-        partition_read._bases = reads[0]._bases
+        partition_read._base_snapshots = reads[0]._base_snapshots
         if partition_read.known_rows and max_rows > 0:
             due_reads.append(partition_read)
             max_rows -= partition_read.known_rows
@@ -394,7 +394,7 @@ def batches_of(
         with contextlib.suppress(JjqError):
             archived_count += (
                 bool(snapshot.key)
-                if (snapshot := partition_read.base)
+                if (snapshot := partition_read.base_snapshot)
                 else any(log_slice.cold_url for log_slice in partition_read.slices)
             )
     return overlapped(start, parts) if archived_count > 1 else map(start, parts)

@@ -164,7 +164,7 @@ class Verifier:
         self._check_objects(partitions)
         for files in partitions:
             self._check_partition(files)
-        for base_snapshot in self._catalog.snapshots.bases(topic.id) if has_bases(topic.config) else ():
+        for base_snapshot in self._catalog.snapshots.base_snapshots(topic.id) if has_bases(topic.config) else ():
             self._check_base(partitions[base_snapshot.partition], base_snapshot)
 
     def _check_base(self, files: PartitionSegments, snapshot: TableSnapshot) -> None:
@@ -177,7 +177,7 @@ class Verifier:
             self._report_outage(outage)
             return
         self._report.bytes += snapshot.length
-        if error is not None and snapshot in self._catalog.snapshots.bases(snapshot.topic_id):
+        if error is not None and snapshot in self._catalog.snapshots.base_snapshots(snapshot.topic_id):
             path = error.path if isinstance(error, DamagedSegment) else files.location(snapshot.file)
             code, advice = (
                 ("missing", RESTORE_OR_REPAIR) if isinstance(error, FileNotFoundError) else ("damaged", RUN_REPAIR)

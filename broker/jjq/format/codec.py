@@ -73,7 +73,7 @@ class ActiveField(NamedTuple):
 
     topic: bytes
     partition: int
-    base: int
+    base_offset: int
     rows: int
     synced_to: int
     appended_at: int
@@ -202,7 +202,7 @@ class IndexEntry(NamedTuple):
     flags: int
     reserved: int
     layout: int
-    base: int
+    base_offset: int
     rows: int
     position: int
     length: int
@@ -215,7 +215,7 @@ class IndexEntry(NamedTuple):
     @property
     def end(self) -> int:
         """The offset after this entry's records."""
-        return self.base + self.rows if self.kind == BATCH else self.base
+        return self.base_offset + self.rows if self.kind == BATCH else self.base_offset
 
     @property
     def end_position(self) -> int:

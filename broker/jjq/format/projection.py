@@ -38,7 +38,7 @@ def columns_of(physical: pa.Schema, user: pa.Schema, metadata: Sequence[str]) ->
 def project(
     batch: pa.RecordBatch,
     physical: pa.Schema,
-    base: int,
+    base_offset: int,
     part: Slice,
     user: pa.Schema,
     metadata: Sequence[str],
@@ -55,7 +55,7 @@ def project(
     ]
     for name in metadata:
         if name == "_offset" and name not in indexes:  # a snapshot stores it
-            columns.append(pc.arange(base, base + rows))
+            columns.append(pc.arange(base_offset, base_offset + rows))
         elif name == "_partition":
             columns.append(_repeat_value(part.partition, pa.int32(), rows))
         elif name == "_topic":

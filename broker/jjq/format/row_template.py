@@ -68,7 +68,7 @@ class SingleRowTemplate:
         value: HeadersAndRow,
         topic: bytes,
         partition: int,
-        base: int,
+        base_offset: int,
         synced_to: int,
         appended_at: int,
         key: bytes | None,
@@ -97,7 +97,7 @@ class SingleRowTemplate:
         key = key or b""
         suffix = pack(head_suffix, ts, len(key), key, header_buffers, contents, *arguments)
         field = ACTIVE.pack(
-            MAGIC_ACTIVE, FORMAT_VERSION, partition, 0, topic, base, 1, synced_to, appended_at, *push_id
+            MAGIC_ACTIVE, FORMAT_VERSION, partition, 0, topic, base_offset, 1, synced_to, appended_at, *push_id
         )
         prefix += b2a_base64(field, newline=False)
         crc = b2a_base64(ACTIVE_CRC.pack(crc32c(prefix + NO_CRC + suffix)), newline=False)

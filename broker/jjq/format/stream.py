@@ -61,10 +61,13 @@ def refuse_shifted(batches: Batches, path: Path | str) -> Batches:
         yield base_offset, batch
 
 
-def missing_active(path: Path, base: int) -> DamagedSegment:
+def missing_active(path: Path, base_offset: int) -> DamagedSegment:
     """The error for a missing active file that starts at `base_offset`."""
     return DamagedSegment(
-        f"{path}: the active file is missing; run `jjq repair`", path=str(path), position=0, lost=(base, base)
+        f"{path}: the active file is missing; run `jjq repair`",
+        path=str(path),
+        position=0,
+        lost=(base_offset, base_offset),
     )
 
 
@@ -207,9 +210,9 @@ class StreamReader:
             raise files.translate(error, "read", self.index_path) from error
 
     @cached_property
-    def base(self) -> int:
+    def base_offset(self) -> int:
         """The offset of the file's first record."""
-        return self.entries(0, 1)[0].base
+        return self.entries(0, 1)[0].base_offset
 
     def last(self) -> IndexEntry:
         count = self.count()
@@ -274,7 +277,9 @@ class StreamReader:
         next_offset: int | None = None
         step = min(_FIRST_ENTRIES, _ENTRIES_AT_ONCE)
         for final_entry in self._entries_before_damage(count - 1, count)[0] if entry_number + step < count else ():
-            end = min(end, final_entry.base) if final_entry.kind == CLOSE else end  # closing may have discarded records
+            end = (
+                min(end, final_entry.base_offset) if final_entry.kind == CLOSE else end
+            )  # closing may have discarded records
         while entry_number < count:
             # Include the preceding entry, whose checksum seeds this run's.
             entries, damage = self._entries_before_damage(entry_number - 1, min(entry_number + step, count))
@@ -283,13 +288,13 @@ class StreamReader:
                 raise damage
             previous_entry = entries[0]
             new_entries = entries[1:]
-            limit = new_entries[-1].base if new_entries[-1].kind == CLOSE else end
-            run = [e for e in new_entries if e.kind == BATCH and e.base < min(end, limit)]
+            limit = new_entries[-1].base_offset if new_entries[-1].kind == CLOSE else end
+            run = [e for e in new_entries if e.kind == BATCH and e.base_offset < min(end, limit)]
             if not run:
-                if damage is not None and new_entries[-1].base < end:
+                if damage is not None and new_entries[-1].base_offset < end:
                     raise damage
                 return
-            if next_offset is not None and run[0].base != next_offset:
+            if next_offset is not None and run[0].base_offset != next_offset:
                 raise self._damage_error(run[0], "the index skips offsets")
             yield from self._read_runs(previous_entry, run, start)
             next_offset = run[-1].end
@@ -320,7 +325,7 @@ class StreamReader:
         read_count = 0
         for number, entry in enumerate(new_entries, 1):
             if entry.kind == BATCH:
-                if entry.rows != 1 or entry.layout != self._template.layout or entry.base != start + len(run):
+                if entry.rows != 1 or entry.layout != self._template.layout or entry.base_offset != start + len(run):
                     break
                 run.append(entry)
                 read_count = number
@@ -360,7 +365,7 @@ class StreamReader:
     def _verify(self, previous_entry: IndexEntry, final_entry: IndexEntry, data: pa.Buffer, start: int) -> bool:
         """Whether a run matches its checksum. A read that resumes inside a large message reuses a recent result."""
         is_large = final_entry.length > RUN_BYTES  # such a message is a run of its own
-        if is_large and start > final_entry.base and verified.is_recent(self.path, final_entry):
+        if is_large and start > final_entry.base_offset and verified.is_recent(self.path, final_entry):
             return True
         if fmt.crc32c(data, previous_entry.file_crc) != final_entry.file_crc:
             verified.forget(self.path, final_entry)
@@ -372,7 +377,7 @@ class StreamReader:
     def _decode_joined(self, run: list[IndexEntry], data: pa.Buffer) -> pa.RecordBatch | None:
         """A run of small messages with several rows each, as one batch. Returns None for any other run, or damage."""
         size = run[-1].end_position - run[0].position
-        rows = run[-1].end - run[0].base
+        rows = run[-1].end - run[0].base_offset
         if len(run) < 4 or rows <= 2 * len(run) or size > len(run) * _JOINED_BYTES:
             return None
         try:
@@ -390,7 +395,7 @@ class StreamReader:
         if not run:
             return
         if (joined_batch := self._decode_joined(run, data)) is not None:
-            yield run[0].base, joined_batch
+            yield run[0].base_offset, joined_batch
             return
         template = self._template
         index = 0
@@ -411,7 +416,7 @@ class StreamReader:
                     null_headers(len(one_row_entries)),
                     binaries(values),
                 ]
-                yield entry.base, pa.RecordBatch.from_arrays(columns, schema=self.schema)
+                yield entry.base_offset, pa.RecordBatch.from_arrays(columns, schema=self.schema)
                 index = stop
                 continue
             message = data.slice(entry.position - run_start, entry.length)
@@ -422,7 +427,7 @@ class StreamReader:
                 raise self._damage_error(entry, str(error)) from error
             if batch.num_rows != entry.rows:
                 raise self._damage_error(entry, f"{counted(batch.num_rows, 'row')}, but the index says {entry.rows:,}")
-            yield entry.base, batch
+            yield entry.base_offset, batch
             index += 1
 
     def bytes_of(self, entry: IndexEntry) -> pa.Buffer:
@@ -444,8 +449,8 @@ class StreamReader:
         entry_number = self._find_entry(start + 1, count, lambda entry: entry.end)
         entries = self.entries(entry_number, count) if entry_number < count else []
         if entries and entries[-1].kind == CLOSE:
-            closed_at = entries[-1].base
-            return [entry for entry in entries if entry.kind == BATCH and entry.base < closed_at]
+            closed_at = entries[-1].base_offset
+            return [entry for entry in entries if entry.kind == BATCH and entry.base_offset < closed_at]
         return [entry for entry in entries if entry.kind == BATCH]
 
     def _read_region(self, position: int, length: int) -> pa.Buffer:
@@ -461,7 +466,7 @@ class StreamReader:
         return data.slice(start, min(length, data.size - start))
 
     def _damage_error(self, entry: IndexEntry, reason: str, end: int | None = None) -> DamagedSegment:
-        return damaged(self.path, entry.position, (entry.base, entry.end if end is None else end), reason)
+        return damaged(self.path, entry.position, (entry.base_offset, entry.end if end is None else end), reason)
 
     def seek_time(self, ts: int) -> int | None:
         """The first offset of the file whose timestamp is at least `ts` microseconds, None if there is none."""
@@ -472,9 +477,9 @@ class StreamReader:
         entry = self.entries(entry_number, entry_number + 1)[0]
         final_entry = self.last()
         # A failed sync may have discarded the batch.
-        if entry.kind != BATCH or (final_entry.kind == CLOSE and entry.base >= final_entry.base):
+        if entry.kind != BATCH or (final_entry.kind == CLOSE and entry.base_offset >= final_entry.base_offset):
             return None
-        for base_offset, batch in self.scan(entry.base, entry.end):
+        for base_offset, batch in self.scan(entry.base_offset, entry.end):
             if (row := first_at_least(batch, ts)) is not None:
                 return base_offset + row
         return None
@@ -493,10 +498,10 @@ class StreamReader:
             if damage is not None:  # the read will report it
                 return [(start, end)]
             for entry in entries:
-                if entry.base >= end:
+                if entry.base_offset >= end:
                     return ranges
                 if entry.kind == BATCH and entry.max_ts >= since and entry.min_ts < until:
-                    add_offset_range(ranges, max(start, entry.base), min(end, entry.end))
+                    add_offset_range(ranges, max(start, entry.base_offset), min(end, entry.end))
         return ranges
 
 
@@ -523,7 +528,7 @@ def _damage_end(run: list[IndexEntry], damaged_index: int, data: pa.Buffer) -> i
         start = min(entry.position - run_start, data.size)
         message = data.slice(start, min(entry.length, data.size - start))
         if fmt.crc32c(message, previous_entry.file_crc) == entry.file_crc:
-            return entry.base
+            return entry.base_offset
     return run[-1].end
 
 

@@ -282,7 +282,7 @@ class RowsTemplate:
         value: bytes,
         topic: bytes,
         partition: int,
-        base: int,
+        base_offset: int,
         synced_to: int,
         appended_at: int,
         key: bytes | None = None,
@@ -290,7 +290,17 @@ class RowsTemplate:
     ) -> bytearray:
         """Build a complete one-row message, three times as fast as `encode` followed by `fill_field`."""
         field_bytes = ACTIVE.pack(
-            MAGIC_ACTIVE, FORMAT_VERSION, partition, 0, topic, base, 1, synced_to, appended_at, push_id[0], push_id[1]
+            MAGIC_ACTIVE,
+            FORMAT_VERSION,
+            partition,
+            0,
+            topic,
+            base_offset,
+            1,
+            synced_to,
+            appended_at,
+            push_id[0],
+            push_id[1],
         )
         field = b2a_base64(field_bytes, newline=False)
         length = len(value)

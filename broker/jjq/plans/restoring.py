@@ -83,7 +83,7 @@ class Restore:
 
         Their keys are erased, so they cannot be copied.
         """
-        if not self.source.config.sequence_by or not (snapshots := self.source._bases()):
+        if not self.source.config.sequence_by or not (snapshots := self.source._base_snapshots()):
             return 0
         end_positions = {
             partition: LogPosition(snapshots[partition].end if partition in snapshots else 0, lineage)
@@ -95,7 +95,7 @@ class Restore:
     @functools.cached_property
     def _reverts_incomplete_base(self) -> bool:
         """Whether a revert copies a base that lacks lost records. The copy has no way to report those."""
-        snapshots = self.source._bases().values() if self._operation == "revert" else ()
+        snapshots = self.source._base_snapshots().values() if self._operation == "revert" else ()
         return any(snapshot.intact_from > snapshot.start for snapshot in snapshots)
 
     @functools.cached_property
@@ -111,7 +111,7 @@ class Restore:
                 "a lower sequence can bring such a key back"
             )
         if self.replaces_topic and (source.key or source.config.cleanup_policy == "compact"):
-            start_offsets = table_starts(source.offsets(), source._bases().values())
+            start_offsets = table_starts(source.offsets(), source._base_snapshots().values())
             if any(start > emptied_at(source.row, partition) for partition, start in start_offsets.items()):
                 return (
                     f"{subject} that its oldest records were removed, so reads no longer report that keys are missing"
@@ -285,7 +285,7 @@ def _parse_target(topic: Topic, time: Any, version: Any) -> At | ReadPoint | Map
 
 def _has_later_records(topic: Topic, time_us: int) -> bool:
     """Whether a record was written after a time, or has a timestamp that a read at that time leaves out."""
-    return any(snapshot.max_ts >= time_us for snapshot in topic._bases().values()) or any(
+    return any(snapshot.max_ts >= time_us for snapshot in topic._base_snapshots().values()) or any(
         segment.appended_at > time_us or (segment.max_timestamp or 0) >= time_us for segment in topic.segments()
     )
 

@@ -60,7 +60,7 @@ class Tally:
         if self._draft.row.swap.mode != CORRECT:
             return
         summaries = []
-        base_snapshots = records.topic._bases()
+        base_snapshots = records.topic._base_snapshots()
         for summary, offsets in zip(self._summaries, records.topic.offsets(), strict=False):
             count = rows[offsets.partition]
             # The copy closes the gaps between the rows of a base, and retention may have passed the read point.

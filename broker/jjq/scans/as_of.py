@@ -21,10 +21,10 @@ def ends_as_of(topic: TableSource, time_us: int, *, with_base: bool = False, ski
     """
     state = topic.past_state(time_us + 1)
     history.check_replaced(topic, [At(time_us + 1)])
-    base_snapshots = topic._bases() if with_base else {}
+    base_snapshots = topic._base_snapshots() if with_base else {}
     for snapshot in base_snapshots.values():
         if time_us < snapshot.max_ts:
-            raise history.before_base(topic, snapshot, snapshot.start)
+            raise history.before_base_error(topic, snapshot, snapshot.start)
     if not base_snapshots and state.removed_at is not None and time_us < state.removed_at:
         loss = _records_removed_error(topic, time_us, state.removed_at)
         if not skip:

@@ -71,7 +71,7 @@ def check_bases(topic: TopicState, snapshots: Sequence[TableSnapshot], start: An
         ):
             for base_snapshot in base_snapshots:
                 if isinstance(time := positions.get(base_snapshot.partition), At) and time.us <= base_snapshot.max_ts:
-                    raise before_base(topic, base_snapshot, base_snapshot.start)
+                    raise before_base_error(topic, base_snapshot, base_snapshot.start)
 
 
 def _check_copied_base(topic: TopicState, start: Any, end: Any) -> None:
@@ -302,13 +302,13 @@ def missing_keys(topic: TopicState, partition: int, first: int, intact_from: int
     )
 
 
-def before_base(topic: TopicState, base: TableSnapshot, asked: int) -> DataLoss:
+def before_base_error(topic: TopicState, base_snapshot: TableSnapshot, asked: int) -> DataLoss:
     return DataLoss(
-        f"the history of topic {topic.name!r} does not reach back that far: partition {base.partition} has no earlier "
-        f"state than that at offset {base.end}, after {iso(base.max_ts)}; use a later time or offset",
+        f"the history of topic {topic.name!r} does not reach back that far: partition {base_snapshot.partition} has no earlier "
+        f"state than that at offset {base_snapshot.end}, after {iso(base_snapshot.max_ts)}; use a later time or offset",
         topic=topic.name,
-        partition=base.partition,
+        partition=base_snapshot.partition,
         asked=asked,
-        earliest=base.end,
-        lost=max(0, base.end - asked),
+        earliest=base_snapshot.end,
+        lost=max(0, base_snapshot.end - asked),
     )

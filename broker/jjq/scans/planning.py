@@ -115,7 +115,9 @@ def _resolve_ranges(
         offsets = [PartitionOffsets(p, earliest_offsets[p], latest_offsets[p], 0) for p in needed_partitions]
         lineages = {}
     topic.refresh()  # its columns now hold every record before the ends
-    bases = topic._bases() if (scan.current or scan.with_base) and any(bounds.start for bounds in offsets) else {}
+    bases = (
+        topic._base_snapshots() if (scan.current or scan.with_base) and any(bounds.start for bounds in offsets) else {}
+    )
     table_starts = history.table_starts(offsets, bases.values())
     log_ends = {bounds.partition: bounds.end for bounds in offsets}
     if scan.current:
@@ -288,7 +290,7 @@ def refuse_omitted_base(topic: TableSource, start: Any, partitions: Iterable[int
 
 def stream_starts(log: LogAccess, start: Any, partitions: Iterable[int]) -> dict[int, int]:
     """The first offset of the table, in the partitions where a stream begins with the rows of a base."""
-    bases_by_partition = log.topic._bases()
+    bases_by_partition = log.topic._base_snapshots()
     is_earliest = history.is_earliest(log.topic, start)
     bases = [bases_by_partition[p] for p in partitions if p in bases_by_partition]
     try:
@@ -304,7 +306,7 @@ def plan_first_batch(log: LogAccess, ranges: Sequence[TablePart], *, current: bo
     A stream that is further on would miss the deletes in a base, so planning its log reports the loss.
     """
     topic = log.topic
-    bases = log.topic._bases()
+    bases = log.topic._base_snapshots()
     ranges = [rows for rows in ranges if _base_end(topic, rows, bases) is not None]
     if not current:
         return _with_first_deletes(log, _plan_record_parts(log, ranges, bases))
@@ -351,7 +353,7 @@ def retry_for_new_bases(topic: TableSource, call: Callable[[], Result]) -> Resul
         try:
             return call()
         except DataLoss:
-            if (bases := topic._bases()) == previous_bases:
+            if (bases := topic._base_snapshots()) == previous_bases:
                 raise
             previous_bases = bases
 

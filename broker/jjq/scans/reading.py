@@ -126,7 +126,9 @@ def _read_records(log: LogAccess, parts: Sequence[Part], request: TableRead) -> 
 def base_snapshot_end_offsets(topic: TableSource, parts: Sequence[Part]) -> dict[int, int]:
     """Where the parts' bases end now, unless that is beyond their ranges."""
     limits = {part.rows.partition: part.rows.end for part in parts if part.base_end is not None}
-    return {p: base.end for p, base in topic._bases().items() if base.end <= limits.get(p, -1)} if limits else {}
+    return (
+        {p: base.end for p, base in topic._base_snapshots().items() if base.end <= limits.get(p, -1)} if limits else {}
+    )
 
 
 def check_base_stays(log: LogAccess, part: Part, end: int) -> None:

@@ -224,7 +224,7 @@ class TableSource(TopicState):
     def visible_ends(self, ts_us: int) -> tuple[list[int], bool]:
         return self._log.visible_ends(ts_us)
 
-    def _bases(self) -> dict[int, TableSnapshot]:
+    def _base_snapshots(self) -> dict[int, TableSnapshot]:
         snapshots = self.table_snapshots() if has_bases(self.row.config) else []
         return {snapshot.partition: snapshot for snapshot in snapshots if snapshot.is_base}
 

@@ -45,21 +45,23 @@ def write(
 def replace_base(
     storage: Storage,
     segments: PartitionSegments,
-    base: TableSnapshot,
+    old_base: TableSnapshot,
     intact: Iterable[pa.RecordBatch],
     report: RepairReport,
 ) -> None:
     """Replaces a damaged base with its intact batches. If any is missing, reads of the table report the loss."""
-    new_base = write(storage, TopicConfig.from_dict(segments.topic.config), replace(base, key=None), intact)
-    if new_base.rows < base.rows:
-        new_base = replace(new_base, intact_from=base.end)
-    new_base = replace(new_base, created_at=max(storage.now_us(), base.created_at + 1))
-    if storage.catalog.snapshots.replace(storage.sink.persist_snapshots([new_base]), storage.now_us(), instead_of=base):
+    new_base = write(storage, TopicConfig.from_dict(segments.topic.config), replace(old_base, key=None), intact)
+    if new_base.rows < old_base.rows:
+        new_base = replace(new_base, intact_from=old_base.end)
+    new_base = replace(new_base, created_at=max(storage.now_us(), old_base.created_at + 1))
+    if storage.catalog.snapshots.replace(
+        storage.sink.persist_snapshots([new_base]), storage.now_us(), instead_of=old_base
+    ):
         report.saved += new_base.rows
-        if new_base.rows < base.rows:
+        if new_base.rows < old_base.rows:
             report.gone.append(
-                f"{counted(base.rows - new_base.rows, 'row')} of the table in partition {base.partition} of topic "
-                f"{segments.topic.name!r}, set before offset {base.end}, could not be read from {segments.location(base.file)}"
+                f"{counted(old_base.rows - new_base.rows, 'row')} of the table in partition {old_base.partition} of topic "
+                f"{segments.topic.name!r}, set before offset {old_base.end}, could not be read from {segments.location(old_base.file)}"
             )
     else:
         discard(storage, [new_base])

@@ -63,7 +63,7 @@ def position(options: SourceOptions, boundary: Boundary, view: TopicView) -> obj
     return {p: words.get(offset, offset) for p, offset in topic_offsets.items()}
 
 
-def before_bases(
+def include_base_snapshots(
     options: SourceOptions, view: TopicView, start: TopicPositions, boundary: Boundary, policy: ranges.LossPolicy
 ) -> TopicPositions:
     """Move a stream's start to the beginning of the table, in the partitions where it asks for the earliest record."""

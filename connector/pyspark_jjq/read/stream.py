@@ -136,7 +136,7 @@ class BaseStreamReader(DataSourceStreamReader):
         for name, positions in by_topic.items():
             backdated.check_stream_start(self.options, views[name], boundary, positions)
         start_positions = {
-            name: scans.before_bases(self.options, views[name], positions, boundary, self.policy)
+            name: scans.include_base_snapshots(self.options, views[name], positions, boundary, self.policy)
             for name, positions in by_topic.items()
         }
         return self._corrections.with_versions(Offsets(start_positions))
@@ -396,7 +396,7 @@ class BaseStreamReader(DataSourceStreamReader):
             or saved_topic.id != view.id
             or first_positions.partitions.keys() - saved_topic.partitions.keys()
         ):
-            first_positions = scans.before_bases(self.options, view, first_positions, EARLIEST, self.policy)
+            first_positions = scans.include_base_snapshots(self.options, view, first_positions, EARLIEST, self.policy)
         earliest_positions = first_positions.partitions
         if saved_topic is None:
             return dict(earliest_positions)

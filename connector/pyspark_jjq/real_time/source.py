@@ -67,7 +67,7 @@ class RealTimeSource(BaseStreamReader):
         self._has_read = False
         self._at: dict[int, Position] = {}  # before the sweep
         self._ends: dict[int, Position] = {}  # of the sweep, in the order of reading
-        self._base_ends: dict[int, int] = {}
+        self._base_end_offsets: dict[int, int] = {}
         self._sweep: Iterator[pa.RecordBatch] = iter(())
         self._stored: pa.RecordBatch | None = None  # the sweep's last batch
         self._sent: pa.RecordBatch | None = None  # its rows that passed `where`, until Spark has taken them all
@@ -138,7 +138,7 @@ class RealTimeSource(BaseStreamReader):
             batch, row = (self._stored, -1) if self._sent is None else (self._sent, taken - 1)
             prefix = "_" if "_offset" in batch.schema.names else ""
             partition, offset = (batch[prefix + name][row].as_py() for name in ("partition", "offset"))
-            if offset + 1 < self._base_ends.get(partition, 0):
+            if offset + 1 < self._base_end_offsets.get(partition, 0):
                 return {
                     "error": f"a stream must read the base of topic {self._name!r} in one batch, but the batch ended "
                     "first; catch up with .trigger(availableNow=True), and then start real-time mode"
@@ -231,7 +231,7 @@ class RealTimeSource(BaseStreamReader):
             else []
         )
         self._ends = {scan.rows.partition: sweep_ranges[scan.rows.partition][1] for scan in base_scans}
-        self._base_ends = {scan.rows.partition: scan.base_end or 0 for scan in base_scans}
+        self._base_end_offsets = {scan.rows.partition: scan.base_end or 0 for scan in base_scans}
         log_ranges = {p: offset_range for p, offset_range in sweep_ranges.items() if p not in self._ends}
         self._ends |= {p: end for p, (_, end) in log_ranges.items()}
         slice_groups = list(with_retries(lambda: ranges.plan_all(view, log_ranges, self.policy)).values())

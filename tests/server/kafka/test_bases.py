@@ -76,10 +76,10 @@ def test_a_read_continues_in_the_base_that_replaces_its_own(broker):
     topic.push_many([b"1", b"2"], keys=["a", "b"])
     pass_history(broker.store)
     (part,) = read([PartitionRequest(topic, 0, 0, with_base=True)])
-    assert part.base.end == 2
+    assert part.base_snapshot.end == 2
     topic.push_many([b"3", None], keys=["c", "a"])
     pass_history(broker.store)
-    broker.store.context.hot.release_files(part.base.uuid)  # an open file outlives its removal
+    broker.store.context.hot.release_files(part.base_snapshot.uuid)  # an open file outlives its removal
     assert ([each["_offset"].to_pylist() for each in part.batches()], part.position) == ([[1, 2]], 4)
 
 

@@ -178,7 +178,10 @@ class Archiver:
         for file in objects:
             if not self._uploads.live(file.digest) or file.topic_id not in self._read_sidecar_topics(file):
                 return False
-        if any(snapshot.key is None and snapshot.topic_id in topic_ids for snapshot in self._catalog.snapshots.bases()):
+        if any(
+            snapshot.key is None and snapshot.topic_id in topic_ids
+            for snapshot in self._catalog.snapshots.base_snapshots()
+        ):
             return False
         return topic_ids <= self._load_topics().keys()  # a topic that was deleted meanwhile only seems complete
 
@@ -261,7 +264,7 @@ class Archiver:
         ]
 
     def _plan_base_uploads(self) -> list[_ArchiveJob]:
-        base_snapshots = (snapshot for snapshot in self._catalog.snapshots.bases() if snapshot.key is None)
+        base_snapshots = (snapshot for snapshot in self._catalog.snapshots.base_snapshots() if snapshot.key is None)
         return [
             _ArchiveJob(
                 self._catalog.name_of(snapshot.topic_id) or snapshot.topic_id,
@@ -351,7 +354,7 @@ class Archiver:
             snapshot.uuid,
             path,
             {"base": asdict(snapshot)},
-            partial(sidecars.write_base, path.parent, snapshot),
+            partial(sidecars.write_base_sidecar, path.parent, snapshot),
         )
 
     def _prepare_object(self, file: LocalObject) -> _Upload | None:

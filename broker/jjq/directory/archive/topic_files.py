@@ -56,7 +56,9 @@ class TopicFiles:
             for topic_id, topic in topics.items()
         }
         current_crcs = {topic_id: crc32c(text, self._seed) for topic_id, text in texts.items()}
-        deferred_ids = {snapshot.topic_id for snapshot in self._catalog.snapshots.bases() if snapshot.key is None}
+        deferred_ids = {
+            snapshot.topic_id for snapshot in self._catalog.snapshots.base_snapshots() if snapshot.key is None
+        }
         if not with_swaps:
             deferred_ids |= self._renamed_ids | (saved_crcs.keys() - topics.keys())
             reserved_names = {self._saved_names.get(topic_id) for topic_id in deferred_ids}

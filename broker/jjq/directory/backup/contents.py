@@ -137,7 +137,7 @@ class Contents:
 
     def _drop_caches(self) -> dict[tuple[str, int], list[Segment]]:
         """Drops the cache snapshots, which maintenance rebuilds. Returns the files of the base snapshots."""
-        base_snapshots = set(self._catalog.snapshots.bases())
+        base_snapshots = set(self._catalog.snapshots.base_snapshots())
         if caches := [snapshot for snapshot, _ in self._catalog.snapshots.all() if snapshot not in base_snapshots]:
             with self._catalog.driver.write(durable=False) as tx:
                 drop_some(tx, caches, None, self._catalog.driver.now_us())

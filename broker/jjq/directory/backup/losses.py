@@ -106,7 +106,9 @@ def _find_correction_losses(path: Path, backup: Catalog, catalog: Catalog) -> It
 def _time_ranges(path: Path, backup: Catalog, topic_id: str, partition: int) -> Iterator[tuple[int, int, int, int]]:
     """The offsets of each file of a partition in the backup, and bounds for its timestamps."""
     row, segments = backup.segments(topic_id, partition)
-    base_snapshots = (snapshot for snapshot in backup.snapshots.bases(topic_id) if snapshot.partition == partition)
+    base_snapshots = (
+        snapshot for snapshot in backup.snapshots.base_snapshots(topic_id) if snapshot.partition == partition
+    )
     yield from ((snapshot.start, snapshot.end, NO_TS, snapshot.max_ts) for snapshot in base_snapshots)
     yield from ((file.base, file.end, file.min_ts, file.max_ts) for file in segments if file.kind != LOST)
     if row.active is not None:
@@ -117,7 +119,9 @@ def _time_ranges(path: Path, backup: Catalog, topic_id: str, partition: int) -> 
 def _records_without_objects(backup: Catalog, catalog: Catalog) -> Iterator[tuple[str, int]]:
     """The partition keys and offsets of the store's records whose large objects only the backup has."""
     start_offsets = {(row.topic_id, row.partition): row.start_offset for _, row in catalog.partitions_by_topic()}
-    start_offsets |= {(snapshot.topic_id, snapshot.partition): snapshot.start for snapshot in catalog.snapshots.bases()}
+    start_offsets |= {
+        (snapshot.topic_id, snapshot.partition): snapshot.start for snapshot in catalog.snapshots.base_snapshots()
+    }
     for digest, *_ in backup.objects.all():
         if not catalog.objects.has(digest):
             for topic_id, partition, offset in backup.driver.rows("records_of_object", hash=digest):
@@ -151,7 +155,9 @@ def _missing_ranges(backup: Catalog, catalog: Catalog, row: PartitionRow, new_en
 def _backed_up_ranges(backup: Catalog, row: PartitionRow, end: int) -> Iterator[_OffsetRange]:
     """The offsets that a backup has, as records or in a base."""
     base_starts = (
-        snapshot.start for snapshot in backup.snapshots.bases(row.topic_id) if snapshot.partition == row.partition
+        snapshot.start
+        for snapshot in backup.snapshots.base_snapshots(row.topic_id)
+        if snapshot.partition == row.partition
     )
     start = next(base_starts, row.start_offset)
     for segment in backup.segments(row.topic_id, row.partition)[1]:

@@ -70,7 +70,7 @@ class ActiveFile:
         self._resolved_paths: tuple[str, ...] | None = None  # the last resolved paths that a stat has confirmed
         self._entry_count = 0  # entries read so far
         self._index_size = 0  # bytes at the last refresh
-        self.base = 0
+        self.base_offset = 0
         self.head_length = 0
         # The state after the last index entry.
         self.end = 0  # the visible end offset
@@ -170,7 +170,7 @@ class ActiveFile:
 
     @property
     def rows(self) -> int:
-        return self.end - self.base
+        return self.end - self.base_offset
 
     @property
     def last_ts(self) -> int:
@@ -243,7 +243,7 @@ class ActiveFile:
     def _apply_entries(self, entries: Sequence[IndexEntry]) -> None:
         for entry in entries:
             if entry.kind == OPEN:
-                self.base = entry.base
+                self.base_offset = entry.base_offset
                 self.head_length = entry.length
                 self.floor_ts = entry.max_ts
                 self.opened_at = entry.appended_at
@@ -583,7 +583,7 @@ class ActiveFile:
         return Segment(
             self.uuid,
             "arrows",
-            self.base,
+            self.base_offset,
             self.end,
             self.length,
             self.crc,

@@ -116,7 +116,7 @@ class StreamTotals:
 
     def __init__(self, head: IndexEntry) -> None:
         self.head = head
-        self.end = head.base
+        self.end = head.base_offset
         self.position = head.length
         self.min_ts = 1 << 62
         self.max_ts = NO_TS
@@ -135,19 +135,19 @@ def check_stream(
     """Check the first `count` index entries against their messages."""
     head = reader.entries(0, 1)[0]
     stream = mapped(reader.path)
-    if head.kind != OPEN or head.base != base_offset:
+    if head.kind != OPEN or head.base_offset != base_offset:
         raise damaged(
             reader.index_path,
             0,
             (base_offset, base_offset),
-            f"the index begins at offset {head.base}, not {base_offset}",
+            f"the index begins at offset {head.base_offset}, not {base_offset}",
         )
     if bytes(stream[: head.length]) != fmt.stream_head(schema) or fmt.crc32c(stream[: head.length]) != head.file_crc:
         raise damaged(reader.path, 0, (base_offset, base_offset), "the file header does not match the topic's schema")
     totals = StreamTotals(head)
     last_entry = reader.entries(count - 1, count)[0]
     # A failed sync discards the records of the last entries, and their data may not be on disk.
-    visible_end = last_entry.base if last_entry.kind == CLOSE else last_entry.end
+    visible_end = last_entry.base_offset if last_entry.kind == CLOSE else last_entry.end
     for first_index in range(1, count, _ENTRIES_PER_READ):
         start_position = totals.position
         for entry in reader.entries(first_index, min(first_index + _ENTRIES_PER_READ, count)):
@@ -174,7 +174,7 @@ def _check_entry(
     try:
         message, field = message_at(stream, entry.position)
     except flatbuffers.NotAMessage as error:
-        raise damaged(reader.path, entry.position, (entry.base, entry.end), str(error)) from error
+        raise damaged(reader.path, entry.position, (entry.base_offset, entry.end), str(error)) from error
     head_length = flatbuffers.PREFIX + flatbuffers.metadata_length(bytes(message[: flatbuffers.PREFIX]))
     # The body starts with the timestamps, eight bytes per row.
     if entry.rows == 1:
@@ -184,25 +184,27 @@ def _check_entry(
         min_ts, max_ts = time_range(pa.Array.from_buffers(pa.int64(), len(timestamps) // 8, [None, timestamps]))
     totals.max_ts = max(totals.max_ts, max_ts)
     totals.min_ts = min(totals.min_ts, min_ts)
-    declared_fields = (field.topic, field.partition, field.base, field.rows, field.appended_at)
-    if declared_fields != (topic, partition, entry.base, entry.rows, entry.appended_at):
+    declared_fields = (field.topic, field.partition, field.base_offset, field.rows, field.appended_at)
+    if declared_fields != (topic, partition, entry.base_offset, entry.rows, entry.appended_at):
         raise damaged(
             reader.path,
             entry.position,
-            (entry.base, entry.end),
+            (entry.base_offset, entry.end),
             "the message belongs to another topic, partition or offset",
         )
     actual_fields = (totals.end, totals.position, len(message), min_ts, max_ts, totals.max_ts)
-    if actual_fields != (entry.base, entry.position, entry.length, entry.min_ts, entry.max_ts, entry.run_max_ts):
+    if actual_fields != (entry.base_offset, entry.position, entry.length, entry.min_ts, entry.max_ts, entry.run_max_ts):
         raise damaged(
-            reader.index_path, entry.position, (entry.base, entry.end), "the index and the messages do not agree"
+            reader.index_path, entry.position, (entry.base_offset, entry.end), "the index and the messages do not agree"
         )
     if entry.appended_at < totals.appended_at:
-        raise damaged(reader.index_path, entry.position, (entry.base, entry.end), "append times are out of order")
+        raise damaged(
+            reader.index_path, entry.position, (entry.base_offset, entry.end), "append times are out of order"
+        )
     if not entry.layout:  # otherwise a template wrote it, not pyarrow
         with contextlib.suppress(pa.ArrowInvalid, OSError):  # the scan reports these
             if reason := find_damage(pa.ipc.read_record_batch(message, reader.schema)):
-                raise damaged(reader.path, entry.position, (entry.base, entry.end), reason)
+                raise damaged(reader.path, entry.position, (entry.base_offset, entry.end), reason)
     totals.end, totals.position, totals.appended_at = entry.end, entry.end_position, entry.appended_at
 
 

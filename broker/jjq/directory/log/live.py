@@ -95,7 +95,7 @@ class LiveFiles:
             reader = self._readers.get(partition)
             if reader is None:
                 return []
-            base_offset = reader.base
+            base_offset = reader.base_offset
         return [Segment(reader.path.stem, "arrows", base_offset, base_offset, 0, 0, 0, 0, 0, 0, 0, 0)]
 
     def tail(
@@ -108,7 +108,7 @@ class LiveFiles:
         with self._mutex:
             reader = self._readers.get(partition)
             # If the caller's schema differs from the file's, a planned read handles it.
-            if reader is None or offset < reader.base or reader.schema.types[SYSTEM_COLUMNS:] != user.types:
+            if reader is None or offset < reader.base_offset or reader.schema.types[SYSTEM_COLUMNS:] != user.types:
                 return None
             end, is_closed = reader.end()
             if is_closed or end <= offset:

@@ -127,7 +127,12 @@ class Producers:
                     (field,) = fields_of(reader, [entry])
                     if (sequenced := from_producer_fields(field.producer, field.sequence)) is not None:
                         batch = ProducerBatch(
-                            sequenced.epoch, sequenced.sequence, entry.rows, entry.base, entry.min_ts, entry.appended_at
+                            sequenced.epoch,
+                            sequenced.sequence,
+                            entry.rows,
+                            entry.base_offset,
+                            entry.min_ts,
+                            entry.appended_at,
                         )
                         self._add_batch(sequenced.producer, batch)
         self._scanned_to = active.end
@@ -161,7 +166,7 @@ class Producers:
             }
         run(self._save_steps(active.appended_at))
         self._recent_batches = {}
-        self._file_id, self._lineage, self._scanned_to = active.uuid, lineage, active.base
+        self._file_id, self._lineage, self._scanned_to = active.uuid, lineage, active.base_offset
 
     def _save_steps(self, now: int) -> Steps[None]:
         if not self._unsaved_producers:

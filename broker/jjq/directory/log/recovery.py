@@ -57,14 +57,14 @@ def survey(directory: Path, row: PartitionRow, schema: pa.Schema, topic: bytes, 
     close_entry = next((entry for entry in index if entry.kind == fmt.CLOSE), None)
     synced_end = max((entry.end for entry in index if entry.flags & fmt.SYNCED), default=row.end_offset)
     if close_entry is not None:
-        synced_end = close_entry.base
-        if end > close_entry.base:
-            entries = [entry for entry in entries if entry.end <= close_entry.base]
+        synced_end = close_entry.base_offset
+        if end > close_entry.base_offset:
+            entries = [entry for entry in entries if entry.end <= close_entry.base_offset]
             end = entries[-1].end
             position = entries[-1].end_position
     sync_proof = proof_of_sync(path, position) if stop_reason else None
-    if entries[0].base != row.end_offset or end < synced_end or (sync_proof is not None and close_entry is None):
-        lost = (end, max(synced_end, sync_proof.base if sync_proof else end))
+    if entries[0].base_offset != row.end_offset or end < synced_end or (sync_proof is not None and close_entry is None):
+        lost = (end, max(synced_end, sync_proof.base_offset if sync_proof else end))
         raise DamagedSegment(
             f"{path}: damaged at byte {position} ({stop_reason or 'records are missing'}): offsets {lost[0]} to {lost[1] - 1} were "
             f"synced but cannot be read. Run `jjq repair` to recover the intact records",
@@ -74,14 +74,14 @@ def survey(directory: Path, row: PartitionRow, schema: pa.Schema, topic: bytes, 
         )
     index_end = max((entry.end for entry in index if entry.kind == fmt.BATCH), default=row.end_offset)
     if close_entry is not None:
-        index_end = min(index_end, close_entry.base)
+        index_end = min(index_end, close_entry.base_offset)
     is_clean = (
         len(index) * fmt.ENTRY_SIZE == len(index_bytes)
         and bool(index)
         and index[-1].end == end
         and (not stop_reason or close_entry is not None)
-        and [(entry.base, entry.position, entry.file_crc) for entry in index if entry.kind == fmt.BATCH]
-        == [(entry.base, entry.position, entry.file_crc) for entry in entries if entry.kind == fmt.BATCH]
+        and [(entry.base_offset, entry.position, entry.file_crc) for entry in index if entry.kind == fmt.BATCH]
+        == [(entry.base_offset, entry.position, entry.file_crc) for entry in entries if entry.kind == fmt.BATCH]
     )
     return FileSurvey(entries, end, index_end, is_clean, close_entry is not None)
 
@@ -138,11 +138,13 @@ def scan_messages(path: Path, schema: pa.Schema, topic: bytes, partition: int) -
         except flatbuffers.NotAMessage as error:
             trailing_bytes = stream.slice(position).to_pybytes()
             return entries, "" if trailing_bytes.count(0) == len(trailing_bytes) else str(error)
-        if field.topic != topic or field.partition != partition or (entries and field.base != entries[-1].end):
+        if field.topic != topic or field.partition != partition or (entries and field.base_offset != entries[-1].end):
             return entries, "the message belongs to another topic, partition or offset"
         if not entries:
             entries.append(
-                IndexEntry(OPEN, 0, 0, 0, field.base, 0, 0, len(head), NO_TS, NO_TS, NO_TS, field.appended_at, crc)
+                IndexEntry(
+                    OPEN, 0, 0, 0, field.base_offset, 0, 0, len(head), NO_TS, NO_TS, NO_TS, field.appended_at, crc
+                )
             )
         batch = pa.ipc.read_record_batch(message, schema)
         timestamps = batch.column(0).cast(pa.int64())
@@ -155,7 +157,7 @@ def scan_messages(path: Path, schema: pa.Schema, topic: bytes, partition: int) -
                 0,
                 0,
                 0,
-                field.base,
+                field.base_offset,
                 field.rows,
                 position,
                 len(message),
@@ -218,7 +220,7 @@ def unindexed_write(path: Path, position: int) -> str | None:
         return None
     records = counted(sum(field.rows for field in fields), "intact record")
     return (
-        f"{path} has {records} from offset {fields[0].base} without an index entry, written at "
+        f"{path} has {records} from offset {fields[0].base_offset} without an index entry, written at "
         f"{iso(fields[0].appended_at)}. That is harmless if the push has not succeeded. If it has, the index was "
         "truncated, and the push must be repeated"
     )

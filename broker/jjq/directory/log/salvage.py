@@ -27,7 +27,7 @@ _MAX_METADATA_BYTES = 64 << 20
 class IntactMessage:
     """An intact message with offsets `[base_offset, end)` at bytes `[position, position + length)`."""
 
-    base: int
+    base_offset: int
     rows: int
     position: int
     length: int
@@ -35,7 +35,7 @@ class IntactMessage:
 
     @property
     def end(self) -> int:
-        return self.base + self.rows
+        return self.base_offset + self.rows
 
 
 class DamagedFile:
@@ -90,8 +90,8 @@ class DamagedFile:
             with contextlib.suppress(flatbuffers.NotAMessage):
                 buffer, field = message_at(self.data, position)
                 step = len(buffer)
-                message = IntactMessage(field.base, field.rows, position, step, field.appended_at)
-                fits = next_offset <= message.base < message.end <= high and position + step <= stop
+                message = IntactMessage(field.base_offset, field.rows, position, step, field.appended_at)
+                fits = next_offset <= message.base_offset < message.end <= high and position + step <= stop
                 if fits and (field.topic, field.partition) == (topic, partition) and self._can_decode(message, schema):
                     messages.append(message)
                     next_offset = message.end
@@ -111,7 +111,7 @@ class DamagedFile:
                 # The head is intact, so skip its body even if that is damaged: user data may look like a message.
                 step = len(head) + flatbuffers.body_length(head)
                 message = IntactMessage(base_offset + field.first_row, field.rows, position, step, appended_at)
-                fits = next_offset <= message.base < message.end <= base_offset + rows
+                fits = next_offset <= message.base_offset < message.end <= base_offset + rows
                 if fits and self._columns_valid(head, field, position, schema) and self._can_decode(message, schema):
                     messages.append(message)
                     next_offset = message.end
@@ -158,7 +158,7 @@ def runs(messages: Sequence[IntactMessage]) -> Iterator[list[IntactMessage]]:
     """Group messages with consecutive offsets."""
     run: list[IntactMessage] = []
     for message in messages:
-        if run and run[-1].end != message.base:
+        if run and run[-1].end != message.base_offset:
             yield run
             run = []
         run.append(message)
@@ -186,7 +186,7 @@ class Index:
         """The end offset according to the valid entries, or -1 if there are none."""
         close_entry = self.closing
         if close_entry is not None:
-            return close_entry.base
+            return close_entry.base_offset
         return max((entry.end for entry in self.entries), default=-1)
 
 

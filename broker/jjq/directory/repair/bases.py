@@ -18,7 +18,7 @@ from jjq.model import TableSnapshot
 from jjq.scans.history import emptied_at
 
 
-def find_base(
+def find_base_snapshot(
     directory: Path,
     topic: RecoveredTopic,
     partition: int,
@@ -32,10 +32,10 @@ def find_base(
     Without `exact`, it returns the latest one that ends there or later, since `start` may be outdated.
     """
     sidecar_bodies = (layout.read_json(path) for path in layout.segment_files(directory) if path.suffix == layout.NOTE)
-    snapshots = list(filter(None, map(sidecars.read_base, sidecar_bodies)))
+    snapshots = list(filter(None, map(sidecars.read_base_sidecar, sidecar_bodies)))
     for catalog in older_catalogs:  # in case its sidecar is damaged
         catalog_snapshots = (
-            snapshot for snapshot in catalog.snapshots.bases(topic.row.id) if snapshot.partition == partition
+            snapshot for snapshot in catalog.snapshots.base_snapshots(topic.row.id) if snapshot.partition == partition
         )
         snapshots += [
             snapshot for snapshot in catalog_snapshots if (directory / layout.data_name(snapshot.file)).exists()
@@ -50,7 +50,7 @@ def find_base(
     return max(usable_snapshots, key=lambda snapshot: (snapshot.end, snapshot.created_at), default=None)
 
 
-def restore_base(catalog: Catalog, snapshot: TableSnapshot) -> None:
+def restore_base_snapshot(catalog: Catalog, snapshot: TableSnapshot) -> None:
     with catalog.driver.write(durable=True) as tx:
         if snapshot.key is not None:
             upload = {"key": snapshot.key, "subject": snapshot.uuid, "bytes": snapshot.length}

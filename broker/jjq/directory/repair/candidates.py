@@ -107,14 +107,14 @@ def stream_candidate(directory: Path, uuid: str, topic: RecoveredTopic, partitio
     floor_ts = open_entry.max_ts if open_entry is not None else NO_TS
     close_entry = index.closing
     if index.whole and open_entry is not None and close_entry is not None:
-        if index.end <= open_entry.base:
+        if index.end <= open_entry.base_offset:
             return None
         min_ts = min(entry.min_ts for entry in batches)
         segment = Segment(
             uuid,
             "arrows",
-            open_entry.base,
-            close_entry.base,
+            open_entry.base_offset,
+            close_entry.base_offset,
             close_entry.position,
             close_entry.file_crc,
             0,
@@ -126,8 +126,8 @@ def stream_candidate(directory: Path, uuid: str, topic: RecoveredTopic, partitio
         )
         return Candidate(segment, "stream", len(file) >= segment.length, floor=floor_ts)
     messages = file.stream_messages(physical(topic.schemas[version]), bytes.fromhex(topic.row.id), partition)
-    base_offsets = [open_entry.base] if open_entry is not None else []
-    base_offsets += [entry.base for entry in batches] + [message.base for message in messages]
+    base_offsets = [open_entry.base_offset] if open_entry is not None else []
+    base_offsets += [entry.base_offset for entry in batches] + [message.base_offset for message in messages]
     end = max([index.end, *(message.end for message in messages)]) if close_entry is None else index.end
     if not base_offsets or end <= min(base_offsets):
         return None
@@ -154,14 +154,14 @@ def stream_candidate(directory: Path, uuid: str, topic: RecoveredTopic, partitio
     first_run = next(runs(messages), [])
     head_length = len(stream_head(physical(topic.schemas[version])))
     full_extent = (segment.base, head_length, end)
-    is_intact = bool(first_run) and (first_run[0].base, first_run[0].position, first_run[-1].end) == full_extent
+    is_intact = bool(first_run) and (first_run[0].base_offset, first_run[0].position, first_run[-1].end) == full_extent
     return Candidate(segment, "stream", index.whole, close_entry is None and is_intact, floor_ts)
 
 
 def index_candidate(path: Path, topic: RecoveredTopic) -> Candidate | None:
     """Describes a missing stream file from its index, so that readers learn that its offsets are lost."""
     index = read_index(path)
-    base_offsets = [entry.base for entry in index.entries if entry.kind in (OPEN, BATCH)]
+    base_offsets = [entry.base_offset for entry in index.entries if entry.kind in (OPEN, BATCH)]
     if not base_offsets or index.end <= min(base_offsets):
         return None
     max_ts = max(entry.run_max_ts for entry in index.entries)

@@ -25,7 +25,7 @@ from jjq.columns.schema import RAW, physical
 from jjq.config import MAX_PARTITIONS, TopicConfig
 from jjq.directory import layout, sidecars, topic_file
 from jjq.directory.log.salvage import DamagedFile
-from jjq.directory.repair.bases import find_base, restore_base
+from jjq.directory.repair.bases import find_base_snapshot, restore_base_snapshot
 from jjq.directory.repair.candidates import (
     Candidate,
     RecoveredTopic,
@@ -98,7 +98,7 @@ class Rebuild:
             partitions = [self._rebuild_partition(topic, partition) for partition in range(topic.row.partitions)]
             restore_topic(catalog, topic.row, topic.schemas, partitions)
         for snapshot in self._base_snapshots:
-            restore_base(catalog, snapshot)
+            restore_base_snapshot(catalog, snapshot)
         self._restore_writers(catalog, manifests)
         self._restore_consumers(catalog)
         restore_garbage(catalog, self._garbage, now_us())
@@ -351,7 +351,7 @@ class Rebuild:
         has_start = any(
             candidate.segment.base == start and self._exists(directory, candidate.segment) for candidate in candidates
         )
-        snapshot = find_base(directory, topic, partition, self._older_catalogs, start, exact=has_start)
+        snapshot = find_base_snapshot(directory, topic, partition, self._older_catalogs, start, exact=has_start)
         if snapshot is not None:
             self._base_snapshots.append(snapshot)
             start = snapshot.end

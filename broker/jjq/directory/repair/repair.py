@@ -49,7 +49,9 @@ class Repair:
         topics = self._catalog.topics()
         for topic in topics:
             self._meter.label = topic.name
-            base_snapshots = {snapshot.partition: snapshot for snapshot in self._catalog.snapshots.bases(topic.id)}
+            base_snapshots = {
+                snapshot.partition: snapshot for snapshot in self._catalog.snapshots.base_snapshots(topic.id)
+            }
             for partition in range(topic.partitions):
                 self._directory.restore_partition(topic, partition)
                 self._repair_partition(self._store.segments(topic, partition), base_snapshots.get(partition))

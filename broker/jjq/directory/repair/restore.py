@@ -46,9 +46,9 @@ def restore(url: object, root: Path, progress: Progress | None, adopt: bool) -> 
     report.needs_tokens = safeguards.require_tokens(root, topics.values())
     for topic_id, body in topics.items():
         _write_topic(root, body, segments.get(topic_id, []))
-    for snapshot in filter(None, map(sidecars.read_base, metadata[cold.DATA])):
+    for snapshot in filter(None, map(sidecars.read_base_sidecar, metadata[cold.DATA])):
         if topics.get(snapshot.topic_id, {}).get("offsets", {}).get(str(snapshot.partition), [None])[0] == snapshot.end:
-            sidecars.write_base(root / layout.partition_key(snapshot.topic_id, snapshot.partition), snapshot)
+            sidecars.write_base_sidecar(root / layout.partition_key(snapshot.topic_id, snapshot.partition), snapshot)
     for body in metadata[cold.OBJECTS]:
         path = ObjectFiles(root).sidecar(body["object"])
         if path.is_relative_to(root) and layout.is_store_file(str(path.relative_to(root))):

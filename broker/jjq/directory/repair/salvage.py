@@ -45,7 +45,9 @@ def salvage_active(files: PartitionFiles, row: PartitionRow, uuid: str) -> tuple
     file = DamagedFile(path) if path.exists() else None
     messages: list[IntactMessage] = []
     if file is not None:
-        high, stop = (MAX_OFFSET, None) if index.closing is None else (index.closing.base, index.closing.position)
+        high, stop = (
+            (MAX_OFFSET, None) if index.closing is None else (index.closing.base_offset, index.closing.position)
+        )
         schema = files.metadata.physical(row.active_schema)
         messages = file.stream_messages(schema, bytes.fromhex(row.topic_id), row.partition, row.end_offset, high, stop)
     end = max([row.end_offset, index.end, *(message.end for message in messages)])
@@ -81,13 +83,14 @@ def _copy_messages(
     def scan(run: Sequence[IntactMessage], run_segment: Segment) -> Batches:
         assert file is not None
         return (
-            (message.base, file.read(message, files.metadata.physical(run_segment.schema_version))) for message in run
+            (message.base_offset, file.read(message, files.metadata.physical(run_segment.schema_version)))
+            for message in run
         )
 
     try:
         for run in runs(messages):
-            lose_until(run[0].base)
-            run_segment = replace(segment, base=max(next_offset, run[0].base), end=run[-1].end)
+            lose_until(run[0].base_offset)
+            run_segment = replace(segment, base=max(next_offset, run[0].base_offset), end=run[-1].end)
             outputs.append(files.writer(run_segment, prefix_max_ts, segment.level))
             outputs[-1].write([run_segment], partial(scan, run))
             replacements += outputs[-1].segments

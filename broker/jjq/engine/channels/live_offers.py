@@ -37,10 +37,10 @@ def live_offer(topic: Topic, unread: Unread, start: int, want: int, *, shared: b
     for batch in unread.batches:
         if len(records) >= want:
             break
-        if batch.end - batch.base > want + _SURPLUS_ROWS:
+        if batch.end - batch.base_offset > want + _SURPLUS_ROWS:
             return None
         batch_records = live_records(topic, partition, batch, None, shared=shared)
-        records += batch_records[max(0, start - batch.base) :]
+        records += batch_records[max(0, start - batch.base_offset) :]
         size += batch_records.size
     offer = Offer(
         partition,

@@ -10,7 +10,7 @@ import pyarrow as pa
 
 from jjq.api.topic import Topic
 from jjq.catalog.rows import MAX_OFFSET
-from jjq.engine.bases import bases_of, seek_in_bases
+from jjq.engine.bases import base_snapshots_of, seek_in_bases
 from jjq.engine.topic_log import log_reader
 from jjq.errors import DamagedSegment, DataLoss
 from jjq.model import LogPosition, PartitionLag, PartitionOffsets, Slice
@@ -31,7 +31,7 @@ def resolve_positions(
     bounds = {offsets.partition: offsets for offsets in topic.offsets()}
     offsets = topic.resolve(start, partitions=list(bounds))
     # Fetch these last, so that they have any records that the log has just dropped.
-    base_snapshots = bases_of(topic) if with_base else {}
+    base_snapshots = base_snapshots_of(topic) if with_base else {}
     if base_snapshots:
         bounds |= {p: replace(bounds[p], start=snapshot.start) for p, snapshot in base_snapshots.items()}
         requested_starts = parse_for(start, topic.partitions, now=topic._log.now_us())

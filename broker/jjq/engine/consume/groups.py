@@ -106,7 +106,8 @@ def _add_bases(context: Context, groups: list[GroupInfo], topic_offsets: dict[st
     topic_ids = {topic_id for _, _, topic_id in lags_before_start}
     only_topic = topic_ids.pop() if len(topic_ids) == 1 else None
     base_snapshots = {
-        (snapshot.topic_id, snapshot.partition): snapshot for snapshot in context.catalog.snapshots.bases(only_topic)
+        (snapshot.topic_id, snapshot.partition): snapshot
+        for snapshot in context.catalog.snapshots.base_snapshots(only_topic)
     }
     lags_with_base = []
     positions = []

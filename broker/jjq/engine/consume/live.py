@@ -35,7 +35,9 @@ def live_records(
                 if is_raw
                 else map(dict, map(zip, repeat(batch.codec.types), zip(*user_columns, strict=True)))
             )
-            return LiveRecords(plain_records(topic.name, partition, batch.base, timestamps, keys, values, headers))
+            return LiveRecords(
+                plain_records(topic.name, partition, batch.base_offset, timestamps, keys, values, headers)
+            )
         user_schema = topic.select(topic._with_deleted(columns))
         return LiveRecords(to_records(topic.name, batch.columns(topic.name, partition, user_schema, METADATA), is_raw))
 

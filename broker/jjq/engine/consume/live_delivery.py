@@ -43,7 +43,9 @@ def take_live(followers: Followers, topic: Topic, listener: Listener, credit: Cr
                 raise _LiveDeliveryEnded
             for batch in unread.batches:
                 records = live_records(topic, partition, batch, None, shared=True)
-                batches.append(records if offset <= batch.base else LiveRecords(records[offset - batch.base :]))
+                batches.append(
+                    records if offset <= batch.base_offset else LiveRecords(records[offset - batch.base_offset :])
+                )
                 if (remaining_bytes := remaining_bytes - batches[-1].size) < 0:
                     raise _LiveDeliveryEnded
         return batches

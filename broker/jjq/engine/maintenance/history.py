@@ -85,7 +85,7 @@ class History:
                     expired_range.end if floor is None else min(expired_range.end, floor.offset),
                 )
             )
-        base_snapshots = {snapshot.partition: snapshot for snapshot in self._catalog.snapshots.bases(topic.id)}
+        base_snapshots = {snapshot.partition: snapshot for snapshot in self._catalog.snapshots.base_snapshots(topic.id)}
         parts = []
         start_offsets = {}
         for drop_range, (offsets, segments) in zip(
@@ -161,7 +161,7 @@ class History:
                 bases_by_topic.setdefault(base_snapshot.topic_id, []).append(base_snapshot)
         return [(topics_by_id[topic_id], snapshots) for topic_id, snapshots in bases_by_topic.items()]
 
-    def drop_deletes(self, topic: TopicRow, bases: Sequence[TableSnapshot]) -> None:
+    def drop_deletes(self, topic: TopicRow, base_snapshots: Sequence[TableSnapshot]) -> None:
         """Rewrites those of the bases that have expired deletes, without moving them."""
 
         def commit(new_bases: list[TableSnapshot]) -> None:
@@ -169,8 +169,12 @@ class History:
             self._tombstones.record_tombstone_removal(new_bases)
 
         with contextlib.suppress(BaseReplaced):  # the topic has just been emptied
-            due_bases = list(filter(partial(self._tombstones.has_expired, open_topic(self._context, topic)), bases))
-            self._tombstones.record_tombstone_removal([snapshot for snapshot in bases if snapshot not in due_bases])
+            due_bases = list(
+                filter(partial(self._tombstones.has_expired, open_topic(self._context, topic)), base_snapshots)
+            )
+            self._tombstones.record_tombstone_removal(
+                [snapshot for snapshot in base_snapshots if snapshot not in due_bases]
+            )
             if parts := [TablePart(b.partition, b.start, b.end, b.lineage, ((b.start, b.end),)) for b in due_bases]:
                 self._build_bases(topic, parts, commit, has_deletes=True)
 
@@ -219,7 +223,9 @@ class History:
         is_due = partial(retention.has_same_limits, topic)
         due_at = self._snapshots.dropped_due_at()
         snapshots = self._catalog.snapshots
-        dropped_segments = snapshots.add_bases(base_snapshots, start_offsets, references, waits, due_at, is_due) or []
+        dropped_segments = (
+            snapshots.add_base_snapshots(base_snapshots, start_offsets, references, waits, due_at, is_due) or []
+        )
         self._report.expired += len(dropped_segments)
         self._report.expired_records += sum(segment.rows for _, segment in dropped_segments if segment.kind != LOST)
         self._report.expired_bytes += sum(segment.length for _, segment in dropped_segments)

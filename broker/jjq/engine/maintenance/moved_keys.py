@@ -44,7 +44,7 @@ def _find_keys_with_rows(locator: Locator, keys: pa.ChunkedArray) -> pa.ChunkedA
     if not len(keys):
         return keys
     offsets = locator.topic.offsets()
-    start_offsets = table_starts(offsets, locator.context.catalog.snapshots.bases(locator.topic.id))
+    start_offsets = table_starts(offsets, locator.context.catalog.snapshots.base_snapshots(locator.topic.id))
     offset_ranges = ((bounds, (start_offsets[bounds.partition], bounds.end)) for bounds in offsets)
     parts = [
         TablePart(bounds.partition, *offset_range, bounds.lineage, (offset_range,))

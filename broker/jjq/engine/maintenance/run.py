@@ -343,7 +343,7 @@ class Maintenance:
             self._run_build_step(self._drop_deletes, topic, base_snapshots)
 
     def _drop_deletes(self, topic: TopicRow, base_snapshots: list[TableSnapshot]) -> None:
-        current_ids = {snapshot.uuid for snapshot in self._catalog.snapshots.bases(topic.id)}
+        current_ids = {snapshot.uuid for snapshot in self._catalog.snapshots.base_snapshots(topic.id)}
         self._history.drop_deletes(topic, [snapshot for snapshot in base_snapshots if snapshot.uuid in current_ids])
 
     def _build_snapshots(self, topics: list[TopicRow], thorough: bool) -> None:

@@ -37,10 +37,10 @@ class _DeleteAges(NamedTuple):
     end: int = 0
     since: int = 0
 
-    def at(self, now: int, retention_us: int, base: TableSnapshot) -> _DeleteAges:
+    def at(self, now: int, retention_us: int, base_snapshot: TableSnapshot) -> _DeleteAges:
         expired_end = self.end if self.since + retention_us <= now else self.expired
-        if expired_end == self.end < base.end:
-            return _DeleteAges(self.removed, expired_end, base.end, now)
+        if expired_end == self.end < base_snapshot.end:
+            return _DeleteAges(self.removed, expired_end, base_snapshot.end, now)
         return self._replace(expired=expired_end)
 
 
@@ -71,7 +71,7 @@ class Tombstones:
             return []
         stored_ages = self._ages
         retentions = {topic_id: config.delete_retention_us for topic_id, config in configs.items()}
-        base_snapshots = self._catalog.snapshots.bases() if stored_ages or any(retentions.values()) else []
+        base_snapshots = self._catalog.snapshots.base_snapshots() if stored_ages or any(retentions.values()) else []
         self._ages, due_bases, now_us = {}, [], now()
         for snapshot in base_snapshots:
             key = (snapshot.topic_id, snapshot.partition)
@@ -89,10 +89,10 @@ class Tombstones:
             return None
         return {p: self._ages.get((topic.id, p), _DeleteAges()).expired for p in range(topic.partitions)}
 
-    def has_expired(self, topic: Topic, base: TableSnapshot) -> bool:
+    def has_expired(self, topic: Topic, base_snapshot: TableSnapshot) -> bool:
         """Whether a base has expired deletes. It reads only the offsets that have expired since the last removal."""
-        ages = self._ages[base.topic_id, base.partition]
-        for rows in rows_of(topic, base, ages.removed, latest.with_marker(topic, pa.schema([])), ()):
+        ages = self._ages[base_snapshot.topic_id, base_snapshot.partition]
+        for rows in rows_of(topic, base_snapshot, ages.removed, latest.with_marker(topic, pa.schema([])), ()):
             expired_rows, later_rows = _split_at_offset(rows, ages.expired)
             if len(latest.without_deletes(topic, expired_rows)) < len(expired_rows):
                 return True
@@ -100,9 +100,10 @@ class Tombstones:
                 break
         return False
 
-    def record_tombstone_removal(self, bases: Sequence[TableSnapshot]) -> None:
+    def record_tombstone_removal(self, base_snapshots: Sequence[TableSnapshot]) -> None:
         removed_end_offsets = {
-            key: self._ages[key].expired for key in ((snapshot.topic_id, snapshot.partition) for snapshot in bases)
+            key: self._ages[key].expired
+            for key in ((snapshot.topic_id, snapshot.partition) for snapshot in base_snapshots)
         }
         stored_ages = self._load()  # other processes may have saved during the build
         for key in removed_end_offsets.keys() & stored_ages.keys():

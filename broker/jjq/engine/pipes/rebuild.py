@@ -380,7 +380,7 @@ def _move_past_used_offsets(context: Context, draft: TopicRow, gap: int, cleanup
     copy = start_at(context, copy, [end + gap for end in end_offsets])
     records = Records(source, ReadPoint.of(source)._end_positions())
     files = list[StagedFile]()
-    if source._bases():  # a base is no segment that the copy could take over, so the records are written again
+    if source._base_snapshots():  # a base is no segment that the copy could take over, so the records are written again
         stage_records(lambda: EngineStage(context), open_topic(context, copy), records.read_whole(), files)
     slices = [log_slice for part in records.plan() for log_slice in part.pieces]
     if slices:

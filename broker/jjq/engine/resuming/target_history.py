@@ -93,7 +93,7 @@ class TargetHistory:
     def has_records(self) -> bool:
         if any(offsets.end > offsets.start for offsets in self._offsets()):
             return True
-        base_snapshots = self._context.catalog.snapshots.bases()
+        base_snapshots = self._context.catalog.snapshots.base_snapshots()
         return any(snapshot.topic_id == self._target.id and snapshot.rows for snapshot in base_snapshots)
 
     def writers_lost_at(self) -> int:

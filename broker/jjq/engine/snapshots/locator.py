@@ -67,7 +67,7 @@ class Locator(LogAccess):
             is_too_new = snapshot.end > part.end or (part.before is not None and snapshot.max_ts >= part.before)
             if is_too_new:
                 if snapshot.is_base:
-                    raise history.before_base(self.topic, snapshot, part.end)
+                    raise history.before_base_error(self.topic, snapshot, part.end)
             elif part.start < snapshot.end and (self.skip or snapshot.start <= part.start):
                 best_snapshot = snapshot
         if best_snapshot is not None and best_snapshot.intact_from > part.start and not self._with_gaps:

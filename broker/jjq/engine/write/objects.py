@@ -187,7 +187,7 @@ def _find_records(
     references = pa.array([f"sha256:{digest}".encode() for digest in digests], pa.binary())
     # This closes torn active files. Otherwise recovery after a reboot could still find a record in their tails.
     context.storage.appender.roll(topic, context.now_us())
-    base_files = {snapshot.partition: snapshot.file for snapshot in context.catalog.snapshots.bases(topic_id)}
+    base_files = {snapshot.partition: snapshot.file for snapshot in context.catalog.snapshots.base_snapshots(topic_id)}
     for partition in range(topic.partitions):
         offsets = reader.offsets(partition)
         start = start_offsets[partition] if start_offsets else offsets.start

@@ -73,7 +73,7 @@ _HEADERS = [
     (b"content-security-policy", b"default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'"),
 ]
 
-_OMITTED_BASE = b"jjq-omitted-base-rows"
+_OMITTED_ROWS_HEADER = b"jjq-omitted-base-rows"
 
 _WORK: dict[str | None, Work] = {
     **dict.fromkeys(("push", "commit"), Work.WRITE),
@@ -130,7 +130,10 @@ class App:
             with request.memory:
                 response = await self._run_handler(request, path_values)
             if rows := request.omitted_base_rows:
-                extra_headers += [(_OMITTED_BASE, b"%d" % rows), (b"access-control-expose-headers", _OMITTED_BASE)]
+                extra_headers += [
+                    (_OMITTED_ROWS_HEADER, b"%d" % rows),
+                    (b"access-control-expose-headers", _OMITTED_ROWS_HEADER),
+                ]
             await response(scope, receive, send_response)
         except ClientGone:
             pass

@@ -251,7 +251,7 @@ class _Fetch:
             "log_start_offset": offsets.start,
         }
         loss = read.check()
-        if read.base is not None or topic.config.history_us:
+        if read.base_snapshot is not None or topic.config.history_us:
             cursor.reply["log_start_offset"] = emptied_at(topic.row, cursor.partition)
         if loss is not None or (last_fetch is not None and last_fetch.topic_id != topic.id):
             if not cursor.chunks:
@@ -348,7 +348,9 @@ def _is_local(read: PartitionRead) -> bool:
     if read.is_live or read.reader.is_remote:
         return read.is_live
     try:
-        return not (snapshot.key if (snapshot := read.base) else any(log_slice.cold_url for log_slice in read.slices))
+        return not (
+            snapshot.key if (snapshot := read.base_snapshot) else any(log_slice.cold_url for log_slice in read.slices)
+        )
     except JjqError:  # the read reports it
         return True
 

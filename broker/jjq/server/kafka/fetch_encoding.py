@@ -20,12 +20,14 @@ def encode_recent(topic: Topic, partition: int, recent: RecentBatch, epoch: int)
         timestamps, keys, headers, *data_columns = value_lists
         values = data_columns[0] if topic.schema is None else few_to_values(topic, recent.codec.types, data_columns)
         records = zip([stamp // 1000 for stamp in timestamps], keys, values, headers, strict=True)
-        return encode_batches(recent.base, epoch, records, topic.config.timestamps == "broker", MAX_INT).data
+        return encode_batches(recent.base_offset, epoch, records, topic.config.timestamps == "broker", MAX_INT).data
     batch = recent.columns(topic.name, partition, topic.select(None), METADATA)
     all_chunks = []
     encoded_rows = 0
     while encoded_rows < len(batch):
-        chunks, count, _ = encode_stored(topic, batch.slice(encoded_rows), recent.base + encoded_rows, epoch, 1 << 30)
+        chunks, count, _ = encode_stored(
+            topic, batch.slice(encoded_rows), recent.base_offset + encoded_rows, epoch, 1 << 30
+        )
         all_chunks += chunks
         encoded_rows += count
     return b"".join(all_chunks)

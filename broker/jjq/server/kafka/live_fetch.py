@@ -180,7 +180,7 @@ class _LiveFetch:
             raise _NotLive
         chunks = []
         for batch in tail.batches:
-            if batch.base < position.offset:
+            if batch.base_offset < position.offset:
                 raise _NotLive
             cache_key = "kafka", epoch, topic.schema_version, topic.config.timestamps
             if (data := batch.forms.get(cache_key)) is None:

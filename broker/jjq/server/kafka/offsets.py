@@ -17,7 +17,7 @@ from jjq.server.kafka.messages import Reply, Request
 from jjq.server.kafka.records import NO_TIMESTAMP
 from jjq.server.kafka.state import Client, check_partition
 from jjq.server.operations.internals import (
-    bases_of,
+    base_snapshots_of,
     first_records,
     highest_times,
     lineage_numbers,
@@ -109,7 +109,7 @@ def _list_offsets(client: Client, request: Request) -> tuple[Reply, float]:
             return {}
 
     highest_times_of = functools.cache(highest_times)
-    snapshots_of = functools.cache(lambda topic: bases_of(topic) if may_have_bases(topic) else {})
+    snapshots_of = functools.cache(lambda topic: base_snapshots_of(topic) if may_have_bases(topic) else {})
 
     def offset_at(topic: Topic, offsets: PartitionOffsets, milliseconds: int) -> tuple[int, int]:
         if milliseconds == _EARLIEST and offsets.start and (snapshot := snapshots_of(topic).get(offsets.partition)):

@@ -23,7 +23,7 @@ from jjq.catalog.groups import GroupCatalog, GroupState, Membership, SavedMember
 from jjq.catalog.meta_keys import Meta
 from jjq.catalog.transactions import Phase, TransactionConflict, TransactionRow
 from jjq.engine.background import BackgroundWork
-from jjq.engine.bases import bases_of, first_records, highest_times, may_have_bases
+from jjq.engine.bases import base_snapshots_of, first_records, highest_times, may_have_bases
 from jjq.engine.channels import dead_letter_topics
 from jjq.engine.channels.admin import ACK_TIMEOUT_US
 from jjq.engine.channels.channel import EngineChannel
@@ -99,7 +99,7 @@ __all__ = [
     "Waiting",
     "WaitingRead",
     "background_work",
-    "bases_of",
+    "base_snapshots_of",
     "batches_of",
     "cluster_of",
     "dead_letter_use",

@@ -60,10 +60,10 @@ class Tail(NamedTuple):
             return ()
         if not batches or batches[-1].end != offsets.end:
             return None
-        if not max(offsets.start, batches[0].base) <= offset < offsets.end:
+        if not max(offsets.start, batches[0].base_offset) <= offset < offsets.end:
             return None
         index = len(batches) - 1
-        while batches[index].base > offset:
+        while batches[index].base_offset > offset:
             index -= 1
         return batches[index:]
 
@@ -71,7 +71,7 @@ class Tail(NamedTuple):
         """Where to start reading the active segment for a consumer at `offset`, or None if it lags too far."""
         batches = self.batches
         active = self.active
-        start = batches[-1].end if batches and batches[0].base <= offset <= batches[-1].end else offset
+        start = batches[-1].end if batches and batches[0].base_offset <= offset <= batches[-1].end else offset
         if active is None or not max(active.base, active.end - _LIVE_ROWS) <= start < active.end:
             return None
         return start if estimate_bytes(active, start, active.end) <= MAX_BYTES else None

@@ -281,7 +281,7 @@ class Followers:
         """
         with self._mutex:
             tail = follower.tail
-            if continues_tail := tail is not None and tail.tag == tag and tail.offsets.end == batches[0].base:
+            if continues_tail := tail is not None and tail.tag == tag and tail.offsets.end == batches[0].base_offset:
                 assert tail is not None
                 for batch in batches:
                     batch.valid_at = valid_at
@@ -322,7 +322,7 @@ class Followers:
 
 def _estimate_memory(batches: Sequence[RecentBatch]) -> int:
     """Estimate the batches' memory, including Python objects and the converted copies kept for consumers."""
-    return 4 * sum([batch.size for batch in batches]) + 300 * (batches[-1].end - batches[0].base)
+    return 4 * sum([batch.size for batch in batches]) + 300 * (batches[-1].end - batches[0].base_offset)
 
 
 def _lags(tail: Tail | None, offset: int) -> bool:
@@ -354,10 +354,10 @@ def _merge_tails(cached_tail: Tail | None, new_tail: Tail | None, initial_tail: 
 
 def _splice_batch(batches: tuple[RecentBatch, ...], loaded: RecentBatch) -> tuple[RecentBatch, ...]:
     """Return the loaded batch, together with the cached batches that adjoin it on either side."""
-    earlier_batches = [batch for batch in batches if batch.end <= loaded.base]
-    later_batches = [batch for batch in batches if batch.base >= loaded.end]
+    earlier_batches = [batch for batch in batches if batch.end <= loaded.base_offset]
+    later_batches = [batch for batch in batches if batch.base_offset >= loaded.end]
     return (
-        *(earlier_batches if earlier_batches and earlier_batches[-1].end == loaded.base else ()),
+        *(earlier_batches if earlier_batches and earlier_batches[-1].end == loaded.base_offset else ()),
         loaded,
-        *(later_batches if later_batches and later_batches[0].base == loaded.end else ()),
+        *(later_batches if later_batches and later_batches[0].base_offset == loaded.end else ()),
     )

@@ -25,19 +25,19 @@ class RecentBatch:
     `valid_at` is a `time.monotonic` at which the store was known to still have these records, unchanged.
     """
 
-    __slots__ = ("_data", "base", "codec", "end", "forms", "schema", "size", "valid_at", "version")
+    __slots__ = ("_data", "base_offset", "codec", "end", "forms", "schema", "size", "valid_at", "version")
 
     def __init__(
         self,
-        base: int,
+        base_offset: int,
         rows: int,
         data: bytes | pa.RecordBatch | Values,
         size: int,
         metadata: TopicMetadataSource,
         version: int,
     ) -> None:
-        self.base = base
-        self.end = base + rows
+        self.base_offset = base_offset
+        self.end = base_offset + rows
         self.size = size
         self._data = data
         self.version = version
@@ -61,15 +61,17 @@ class RecentBatch:
         if isinstance(data, list):
             return data
         try:
-            return self.codec.decode(data) if self.end - self.base <= _DECODED_ROWS else None
+            return self.codec.decode(data) if self.end - self.base_offset <= _DECODED_ROWS else None
         except OverflowError:
             return None
 
     def columns(self, topic: str, partition: int, user: pa.Schema, metadata: Sequence[str]) -> pa.RecordBatch:
         """The records as `LogReader.read` gives them."""
-        log_slice = Slice("", topic, partition, self.base, self.end, 0, 0)
+        log_slice = Slice("", topic, partition, self.base_offset, self.end, 0, 0)
         output = output_schema(user, metadata)
-        return project(self.form("physical", self._physical), self.schema, self.base, log_slice, user, metadata, output)
+        return project(
+            self.form("physical", self._physical), self.schema, self.base_offset, log_slice, user, metadata, output
+        )
 
     def _physical(self) -> pa.RecordBatch:
         data = self._data

@@ -96,7 +96,9 @@ def appended_ranges(table: ExportTable, source: ExportSource) -> Ranges:
         if number == 0:
             start_offsets = _locate_saved_position(table, source, start_offsets)
         for partition, (start, end) in enumerate(zip(start_offsets, end_offsets, strict=True)):
-            first_offset = start.offset if source.has_base else max(start.offset, source_position.starts[partition])
+            first_offset = (
+                start.offset if source.has_base_snapshots else max(start.offset, source_position.starts[partition])
+            )
             if offset_range := range(first_offset, min(end.end, source_position.ends[partition])):
                 ranges.setdefault(partition, []).append(offset_range)
                 is_exact = is_exact and start.is_exact and end.is_exact

@@ -55,7 +55,7 @@ class ExportSource:
         self.layout = ExportLayout(topic, partition_by, metadata)
         self.schema = self.layout.schema
         self.key = list(topic.key or ())
-        self.has_base = has_bases(topic.row.config)
+        self.has_base_snapshots = has_bases(topic.row.config)
         self.has_feed = CHANGE_TYPE not in map(str.lower, self.schema.names)
         self.has_omitted_keys = False
         self._omits_keys = not self.key and "_key" not in self.schema.names
@@ -78,7 +78,7 @@ class ExportSource:
         assert self.layout.partition is not None
         if not values:
             return
-        filter_omits_base = self.has_base and not self.key
+        filter_omits_base = self.has_base_snapshots and not self.key
         where = None if filter_omits_base else self.layout.condition(values)
         for records in self._scan_topic(self.schema, where=where):
             rows = self.convert(_exclude_ranges(records, excluded), self.schema)

@@ -71,7 +71,7 @@ class Update:
             self._reconcile()
         elif self._source.key:
             self._apply_feed()
-        elif self._source.has_base and self._new_position.starts != self._old_position.starts:
+        elif self._source.has_base_snapshots and self._new_position.starts != self._old_position.starts:
             self._reconcile()  # a base snapshot retains some of the records
         elif self._new_position.expired_since(self._old_position):
             self._remove_expired_rows()

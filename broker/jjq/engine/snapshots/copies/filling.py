@@ -120,7 +120,7 @@ def _check_continuity(context: Context, topic: Topic, copy: TableCopy, targets: 
     if moved_start_offsets:
         intact_bases = {
             snapshot.partition: snapshot.end
-            for snapshot in context.catalog.snapshots.bases(topic.id)
+            for snapshot in context.catalog.snapshots.base_snapshots(topic.id)
             if max(snapshot.start, snapshot.intact_from) <= history.emptied_at(topic.row, snapshot.partition)
         }
         if not moved_start_offsets.items() <= intact_bases.items():

@@ -119,11 +119,11 @@ async def _to_json(request: Request, records: Sequence[Record]) -> list[dict[str
 def _resolve_start(request: Request, topic: Topic, start: str, partition: int | None = None) -> Places:
     positions = places_of(topic, start, partition)
     if any(offsets_of(positions).values()):
-        _count_omitted_base(request, topic, start, partition)
+        _count_omitted_base_rows(request, topic, start, partition)
     return positions
 
 
-def _count_omitted_base(request: Request, topic: Topic, start: str, partition: int | None) -> None:
+def _count_omitted_base_rows(request: Request, topic: Topic, start: str, partition: int | None) -> None:
     if parse_cursor(start) is None:
         request.omitted_base_rows = omitted_base_rows(
             topic, start_of(start), None if partition is None else [partition]
@@ -282,7 +282,7 @@ def _open_rows(request: Request, topic: Topic) -> pa.RecordBatchReader:
     partitions = None if arguments["partition"] is None else [arguments["partition"]]
     policy = arguments["on_data_loss"] or "error"
     if not (arguments["latest_by_key"] or arguments["change_feed"]):
-        _count_omitted_base(request, topic, arguments["start"] or "earliest", arguments["partition"])
+        _count_omitted_base_rows(request, topic, arguments["start"] or "earliest", arguments["partition"])
     if not arguments["latest_by_key"]:
         read: Callable[..., pa.RecordBatchReader] = topic.change_feed if arguments["change_feed"] else topic.read
         return read(

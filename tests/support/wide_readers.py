@@ -81,7 +81,7 @@ def polls(store, topic):
     """Read as HTTP's pages do, with nothing but a cursor between them."""
     places = {offsets.partition: (0, offsets.lineage) for offsets in topic.offsets()}
     while count := len((fetcher := Fetcher(topic, places)).take_many(10_000)):
-        places = fetcher.places()
+        places = fetcher.positions()
         yield count
 
 

@@ -61,19 +61,19 @@ def in_successor(
 def across_corrections(
     backend: Backend,
     topic: Topic,
-    places: Mapping[int, LogPosition],
+    positions: Mapping[int, LogPosition],
     columns: Sequence[str] | None,
     new_partitions: bool,
 ) -> Iterator[list[Record]]:
     """Tails the topic, and then each successor. No push may move the handle `topic`."""
-    places = {
+    positions = {
         partition: LogPosition(resume_at(topic.row, None, partition, offset), lineage)
-        for partition, (offset, lineage) in places.items()
+        for partition, (offset, lineage) in positions.items()
     }
     while True:
-        offsets = {partition: offset for partition, (offset, _) in places.items()}
+        offsets = {partition: offset for partition, (offset, _) in positions.items()}
         try:
-            for records in backend.follow(topic, places, columns, new_partitions):
+            for records in backend.follow(topic, positions, columns, new_partitions):
                 offsets |= {record.partition: record.offset + 1 for record in records}
                 yield records
             return
@@ -81,4 +81,4 @@ def across_corrections(
             successor = in_successor(topic, offsets, new_partitions=new_partitions)
             if successor is None:
                 raise
-            topic, places = successor
+            topic, positions = successor

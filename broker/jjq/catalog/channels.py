@@ -141,7 +141,7 @@ class ChannelState:
             raise self.gone(self._driver)
         return state_of(row)
 
-    def places(self) -> dict[int, LogPosition]:
+    def fetch_positions(self) -> dict[int, LogPosition]:
         """Returns the fetch positions by partition."""
         positions = self._read_positions(self._driver)
         if not positions:
@@ -198,7 +198,7 @@ class ChannelState:
     # Delivering
 
     @transaction
-    def place(self, partition: int, expected: LogPosition, target: LogPosition, lost: int) -> bool:
+    def skip_lost(self, partition: int, expected: LogPosition, target: LogPosition, lost: int) -> bool:
         """Advances a fetch position past missing records. Returns False if it was not at `expected`."""
         with self._driver.write(durable=False) as tx:
             return self._set_position(tx, partition, expected, target, lost)

@@ -127,9 +127,9 @@ class Offer:
     size: Callable[[int], int]  # of the record at an offset
     max_bytes: int  # upper bound on the sum of all sizes
 
-    def covers(self, places: Mapping[int, LogPosition]) -> bool:
+    def covers(self, positions: Mapping[int, LogPosition]) -> bool:
         """Whether it contains its partition's fetch position."""
-        fetch_offset, lineage = places[self.partition]
+        fetch_offset, lineage = positions[self.partition]
         return lineage == self.lineage and self.start <= fetch_offset < self.end
 
 
@@ -144,7 +144,7 @@ class LeaseState:
     in_flight: int
     ready: bool
     next_due: int
-    places: dict[int, LogPosition]
+    positions: dict[int, LogPosition]
 
 
 @dataclass(slots=True)
@@ -350,8 +350,8 @@ class Leasing:
         return self._budget is None or self._budget.admit(offer.size(offset))
 
     def _lease_offer(self, offer: Offer, offers: Sequence[Offer], next_index: int) -> None:
-        fetch_offset, lineage = self._grant.state.places[offer.partition]
-        if not offer.covers(self._grant.state.places):
+        fetch_offset, lineage = self._grant.state.positions[offer.partition]
+        if not offer.covers(self._grant.state.positions):
             self._grant.again = True
             return
         limit = min(offer.end, fetch_offset + MAX_SCAN)
@@ -362,7 +362,7 @@ class Leasing:
             end = self._lease_one_by_one(offer, fetch_offset, limit, offers[next_index:])
         if end > fetch_offset:
             self._grant.again = True
-            self._grant.state.places[offer.partition] = LogPosition(end, lineage)
+            self._grant.state.positions[offer.partition] = LogPosition(end, lineage)
             self._changes.fetch_to(offer.partition, end)
 
     def _lease_range(self, partition: int, start: int, end: int, done_bits: int, pending_count: int) -> None:
@@ -437,7 +437,7 @@ class Leasing:
             scan_starts = [
                 (offer, offset),
                 *(
-                    (later_offer, self._grant.state.places[later_offer.partition].offset)
+                    (later_offer, self._grant.state.positions[later_offer.partition].offset)
                     for later_offer in later_offers
                 ),
             ]

@@ -40,7 +40,7 @@ class VersionState(NamedTuple):
         return cls(topic.id, topic.schema_version, start_sum, end_offsets, [bounds.lineage for bounds in offsets])
 
     @property
-    def places(self) -> tuple[tuple[int, int], ...]:
+    def end_positions(self) -> tuple[tuple[int, int], ...]:
         return tuple(zip(self.ends, self.lineages, strict=True))
 
     @property

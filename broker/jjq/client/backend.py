@@ -227,10 +227,14 @@ class Client(Backend):
         )
 
     def follow(
-        self, topic: Topic, places: Mapping[int, LogPosition], columns: Sequence[str] | None, new_partitions: bool
+        self,
+        topic: Topic,
+        start_positions: Mapping[int, LogPosition],
+        columns: Sequence[str] | None,
+        new_partitions: bool,
     ) -> Iterator[list[Record]]:
         handle = next(self._session.handle_numbers)
-        positions = [[partition, *position] for partition, position in places.items()]
+        positions = [[partition, *position] for partition, position in start_positions.items()]
         column_names = None if columns is None else list(columns)
         try:
             while True:

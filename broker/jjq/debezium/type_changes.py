@@ -40,7 +40,7 @@ def types_from_json(saved: Mapping[str, Any]) -> dict[str, Types]:
 
 class _Capacity(NamedTuple):
     family: str
-    places: float = 0  # after the decimal point
+    scale: float = 0  # after the decimal point
     digits: float = 0  # before it
 
 
@@ -72,8 +72,8 @@ def _may_change_values(old_type: str, new_type: str) -> bool:
     if new_type in (old_type, "string"):
         return False
     if (source.family, target.family) == ("number", "float"):
-        return source.places > 0 or source.digits > target.digits
-    return source.family != target.family or source.places > target.places or new_type == "boolean"
+        return source.scale > 0 or source.digits > target.digits
+    return source.family != target.family or source.scale > target.scale or new_type == "boolean"
 
 
 class TypeChanges:

@@ -205,9 +205,13 @@ class Engine(Backend):
         return self._awaited_ends.wait(ends, seconds)
 
     def follow(
-        self, topic: Topic, places: Mapping[int, LogPosition], columns: Sequence[str] | None, new_partitions: bool
+        self,
+        topic: Topic,
+        start_positions: Mapping[int, LogPosition],
+        columns: Sequence[str] | None,
+        new_partitions: bool,
     ) -> Iterator[list[Record]]:
-        return fetcher.follow(self.context, topic, places, columns, new_partitions=new_partitions)
+        return fetcher.follow(self.context, topic, start_positions, columns, new_partitions=new_partitions)
 
     def stage(self, default_partition: int, owner: tuple[str, int] | None, inline_bytes: int) -> Stage:
         return staging.EngineStage(self.context, default_partition, owner, inline_bytes=inline_bytes)

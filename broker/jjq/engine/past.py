@@ -84,7 +84,7 @@ def list_versions(context: Context, topic: TopicRow, count: int | None, newest: 
         return bool(states) and all(completeness(own_state.topic_id)(own_state, recorded_at) for own_state in states)
 
     return [
-        Version(number, recorded_at, *summary, is_readable(state, recorded_at), state.topic_id, state.places)
+        Version(number, recorded_at, *summary, is_readable(state, recorded_at), state.topic_id, state.end_positions)
         for number, recorded_at, summary, state, _ in rows
     ]
 
@@ -96,7 +96,7 @@ def _state_in(topic: TopicRow, state: versions.VersionState, recorded_at: int) -
     reverted_topic = topic.swap.original(state.topic_id)
     if reverted_topic is None or recorded_at < reverted_topic.emptied_at:
         return None
-    positions = reverted_topic.places_in_copy(state.places, state.starts)
+    positions = reverted_topic.positions_in_copy(state.end_positions, state.starts)
     if positions is None:
         return None
     end_offsets = [end for end, _ in positions]
@@ -178,6 +178,6 @@ def _completeness_test(context: Context, topic: TopicRow) -> Callable[[versions.
     def is_complete(state: versions.VersionState, recorded_at: int) -> bool:
         if recorded_at < last_emptied(topic) and any(state.ends):  # no offset moves if all rows were in the base
             return False
-        return find_gap(topic, intact_offsets, state.places, state.starts, find_reused_offset)[1] is None
+        return find_gap(topic, intact_offsets, state.end_positions, state.starts, find_reused_offset)[1] is None
 
     return is_complete

@@ -29,7 +29,9 @@ class Original(NamedTuple):
         """Converts an offset. One from before the start of the log counts as that start."""
         return max(offset, self.starts[partition]) + self.shifts[partition]
 
-    def places_in_copy(self, positions: Sequence[tuple[int, int]], removed: int | None) -> list[tuple[int, int]] | None:
+    def positions_in_copy(
+        self, positions: Sequence[tuple[int, int]], removed: int | None
+    ) -> list[tuple[int, int]] | None:
         """Converts the end offsets and lineages of a state, or returns None if the copy may lack some of its records.
 
         `removed` is the sum of that state's first offsets, if it matters.

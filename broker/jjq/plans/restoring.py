@@ -57,7 +57,7 @@ class Restore:
         past_state = self._locate_target()
         self.source = past_state.topic
         self.ends = past_state.ends
-        self._end_positions = past_state.places
+        self._end_positions = past_state.end_positions
         self._config = self._earlier_config()
         if isinstance(self._target, At):
             _check_time(self._topic, past_state, self._target.us)

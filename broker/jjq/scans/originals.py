@@ -16,7 +16,7 @@ def point_in_copy(copy: TopicRow, point: ReadPoint, *, needs_all_records: bool) 
     if reverted_topic is None or point.emptied_at != reverted_topic.emptied_at:
         return point
     removed = point.removed if needs_all_records else None
-    end_positions = reverted_topic.places_in_copy(point.places, removed)
+    end_positions = reverted_topic.positions_in_copy(point.places, removed)
     if end_positions is None:
         return point
     if removed is not None:
@@ -27,4 +27,4 @@ def point_in_copy(copy: TopicRow, point: ReadPoint, *, needs_all_records: bool) 
 def version_in_copy(copy: TopicRow, version: Version) -> list[tuple[int, int]] | None:
     """Returns the ends of a readable version in `copy`, or None unless that is a copy of the version's topic."""
     reverted_topic = copy.swap.original(version.topic_id)
-    return None if reverted_topic is None else reverted_topic.places_in_copy(version.places, None)
+    return None if reverted_topic is None else reverted_topic.positions_in_copy(version.places, None)

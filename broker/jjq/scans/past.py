@@ -67,7 +67,7 @@ class Past(Generic[Source]):
         return {bounds.partition: bounds.end for bounds in self.offsets}
 
     @property
-    def places(self) -> dict[int, LogPosition]:
+    def end_positions(self) -> dict[int, LogPosition]:
         return {bounds.partition: LogPosition(bounds.end, bounds.lineage) for bounds in self.offsets}
 
     def start_of(self, start: Any) -> Any:
@@ -195,7 +195,7 @@ def _resolve_topic_and_end(scan: Scan) -> Scan:
 def find_gap(
     row: TopicRow,
     now: Sequence[PartitionOffsets],
-    places: Sequence[tuple[int, int]],
+    end_positions: Sequence[tuple[int, int]],
     removed: int | None,
     reused: Reused,
     gaps: Collection[Gap] = INCOMPLETE,
@@ -213,7 +213,7 @@ def find_gap(
     if removed is not None and removed < sum(start_offsets):
         gap_partitions[Gap.TRIMMED] = 0
     for bounds in now:
-        end, lineage = places[bounds.partition] if bounds.partition < len(places) else (0, bounds.lineage)
+        end, lineage = end_positions[bounds.partition] if bounds.partition < len(end_positions) else (0, bounds.lineage)
         reused_from = (
             None if lineage == bounds.lineage or Gap.LOST not in gaps else reused(bounds.partition, end, lineage)
         )
@@ -221,7 +221,7 @@ def find_gap(
         if intact_end < end or end < bounds.start:
             gap_partitions.setdefault(Gap.LOST if intact_end < end else Gap.EXPIRED, bounds.partition)
         offsets.append(PartitionOffsets(bounds.partition, bounds.start, intact_end, bounds.lineage))
-    if any(end for end, _ in places[len(now) :]):
+    if any(end for end, _ in end_positions[len(now) :]):
         gap_partitions.setdefault(Gap.LOST, len(now))
     return next(
         ((offsets, gap, partition) for gap, partition in gap_partitions.items() if gap in gaps), (offsets, None, 0)

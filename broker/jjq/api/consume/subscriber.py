@@ -33,7 +33,7 @@ class Credit(NamedTuple):
     most: int
     most_bytes: int
     seconds: float  # until the credit expires
-    places: Sequence[LogPosition]
+    positions: Sequence[LogPosition]
 
 
 class Subscriber(HidesInternals, Handle):

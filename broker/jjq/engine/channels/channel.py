@@ -358,7 +358,7 @@ class EngineChannel(Channel):
 
     def fetch_lag(self) -> list[dict[str, int]]:
         self._check_open()
-        return self._lag_from({partition: offset for partition, (offset, _) in self._state.places().items()})
+        return self._lag_from({partition: offset for partition, (offset, _) in self._state.fetch_positions().items()})
 
     def oldest_seconds(self) -> float | None:
         self._check_open()

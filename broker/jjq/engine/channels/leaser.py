@@ -126,7 +126,7 @@ class ChannelLeaser:
     def admit(self, topic: Topic, row: ChannelRow) -> None:
         """Prepares for a new consumer, which must get no record or schema that was buffered before it was opened."""
         reader = ChannelReader(topic, row, self._state, self._shared.requests)
-        reader.learn(self._state.places())
+        reader.learn(self._state.fetch_positions())
         self.reader = reader
         self._topics[0] = topic
         self._cached_state = None
@@ -179,7 +179,7 @@ class ChannelLeaser:
         if cached_state is not None and surveyed_at > cached_state.at:
             if summary is None or (summary.paused, summary.partitions) != (
                 cached_state.state.paused,
-                len(cached_state.state.places),
+                len(cached_state.state.positions),
             ):
                 self._cached_state = None
             else:
@@ -211,7 +211,7 @@ class ChannelLeaser:
         is_stable = dispatch.wait is not None and (state.paused or not state.ready)
         self._cached_state = _CachedState(state, *self._before_request) if is_stable else None
         self.next_due = state.next_due
-        return self.reader.learn(state.places)
+        return self.reader.learn(state.positions)
 
     def _reach_end(self, dispatch: Dispatch, state: LeaseState) -> None:
         for receive in dispatch.receives:

@@ -206,9 +206,9 @@ class ChannelReader:
                 )
 
     def _move_position(self, partition: int, position: LogPosition, new_position: LogPosition, lost_count: int) -> None:
-        if self._state.place(partition, position, new_position, lost_count) and lost_count:
+        if self._state.skip_lost(partition, position, new_position, lost_count) and lost_count:
             self._warn_of_loss(partition, lost_count)
-        self.learn(self._state.places())
+        self.learn(self._state.fetch_positions())
 
     def _move_back(self, partition: int, position: LogPosition, new_position: LogPosition) -> None:
         lost_count = self._state.rewind_position(partition, position, new_position)
@@ -222,7 +222,7 @@ class ChannelReader:
                 partition,
                 counted(lost_count, "record beyond it was", "records beyond it were"),
             )
-        self.learn(self._state.places())
+        self.learn(self._state.fetch_positions())
 
     def _warn_of_loss(self, partition: int, lost_count: int) -> None:
         _log.warning(

@@ -90,7 +90,7 @@ class Fetcher:
     def __init__(
         self,
         topic: Topic,
-        places: Mapping[int, LogPosition],
+        positions: Mapping[int, LogPosition],
         columns: Sequence[str] | None = None,
         *,
         new_partitions: bool = True,
@@ -108,7 +108,7 @@ class Fetcher:
         self._new_partitions = new_partitions
         self._new_positions = new_positions
         self.recheck_s = self._reader.read_ahead.recheck_s
-        self._windows = {partition: Window(partition, *position) for partition, position in sorted(places.items())}
+        self._windows = {partition: Window(partition, *position) for partition, position in sorted(positions.items())}
         self._order = list(self._windows)
         self._index = {partition: index for index, partition in enumerate(self._order)}
         # The partition to try first, which rotates with each take. It is derived from the positions, so that consumers
@@ -122,7 +122,7 @@ class Fetcher:
         self._raised_error: JjqError | None = None
 
     def __repr__(self) -> str:
-        positions = {partition: tuple(position) for partition, position in self.places().items()}
+        positions = {partition: tuple(position) for partition, position in self.positions().items()}
         return f"<Fetcher of {self._topic.name!r} at {positions}>"
 
     def _add_new_partitions(self) -> bool:
@@ -151,10 +151,10 @@ class Fetcher:
     def partitions(self) -> list[int]:
         return list(self._windows)
 
-    def places(self) -> dict[int, LogPosition]:
+    def positions(self) -> dict[int, LogPosition]:
         return {window.partition: LogPosition(window.offset, window.lineage) for window in self._windows.values()}
 
-    def place(self, partition: int) -> LogPosition:
+    def position(self, partition: int) -> LogPosition:
         window = self._windows[partition]
         return LogPosition(window.offset, window.lineage)
 
@@ -516,13 +516,13 @@ class Fetcher:
 def follow(
     context: Context,
     topic: Topic,
-    places: Mapping[int, LogPosition],
+    positions: Mapping[int, LogPosition],
     columns: Sequence[str] | None = None,
     *,
     new_partitions: bool = True,
 ) -> Iterator[list[Record]]:
     """See `Store.follow`. With `new_partitions`, added partitions are read from their start."""
-    fetcher = Fetcher(topic, places, columns, new_partitions=new_partitions)
+    fetcher = Fetcher(topic, positions, columns, new_partitions=new_partitions)
     listener = context.listen(lambda: [topic])
     try:
         while True:

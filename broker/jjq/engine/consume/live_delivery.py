@@ -26,7 +26,7 @@ def take_live(followers: Followers, topic: Topic, listener: Listener, credit: Cr
     An empty list means that nothing was pushed before the call. Raises StoreError.
     """
     row = topic.row
-    positions = [(row, partition, offset, lineage) for partition, (offset, lineage) in enumerate(credit.places)]
+    positions = [(row, partition, offset, lineage) for partition, (offset, lineage) in enumerate(credit.positions)]
     if len(positions) != row.partitions:
         return None
 

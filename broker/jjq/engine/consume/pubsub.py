@@ -139,7 +139,7 @@ class EnginePubSub(PubSub):
 
     def _leave_topic(self, topic_id: str) -> None:
         reading = self._readings.pop(topic_id)
-        self._departures[reading.topic.name] = reading.topic.row, reading.fetcher.places()
+        self._departures[reading.topic.name] = reading.topic.row, reading.fetcher.positions()
         if reading.holder is not None:
             reading.holder.release()
 
@@ -219,7 +219,7 @@ class EnginePubSub(PubSub):
             except DataLoss as loss:
                 self.dropped += loss.lost
                 reading.fetcher.move(
-                    loss.partition, LogPosition(loss.earliest, reading.fetcher.place(loss.partition).lineage)
+                    loss.partition, LogPosition(loss.earliest, reading.fetcher.position(loss.partition).lineage)
                 )
 
     def close(self) -> None:

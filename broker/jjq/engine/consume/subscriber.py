@@ -78,7 +78,7 @@ class EngineSubscriber(Subscriber):
         with self._mutex:
             fetcher = self._ensure_pop_fetcher()
             while (partition := self._next_partition(fetcher, wait)) is not None:
-                offset, lineage = fetcher.place(partition)
+                offset, lineage = fetcher.position(partition)
                 if self._context.catalog.move_cursor(self.id, partition, offset, offset + 1, lineage):
                     self._peeked_partition = None
                     # This handle must not also poll the record.
@@ -123,7 +123,7 @@ class EngineSubscriber(Subscriber):
 
         A fetcher that has checked the cursor's offset against a later lineage, as after a restore, stays in that lineage.
         """
-        positions = fetcher.places()
+        positions = fetcher.positions()
         has_moved = False
         for partition, cursor in self.cursors().items():
             position = positions.get(partition)
@@ -235,7 +235,7 @@ class EngineSubscriber(Subscriber):
         """Drops read-ahead that the cursor has passed, as after `Topic.empty`. A drained fetcher finds out by reading."""
         if not fetcher.is_drained():
             with contextlib.suppress(StoreError):  # an outage does not withhold buffered records
-                positions = fetcher.places()
+                positions = fetcher.positions()
                 for partition, cursor in self.cursors().items():
                     if partition in positions and cursor.lineage == positions[partition].lineage:
                         fetcher.skip_to(partition, cursor)
@@ -248,7 +248,7 @@ class EngineSubscriber(Subscriber):
 
     def _commit(self) -> bool:
         if self._polling is not None:
-            self._commit_locked(self._polling.places())
+            self._commit_locked(self._polling.positions())
         return bool(self._committed_positions) or self._popping is not None
 
     def _commit_locked(self, positions: Mapping[int, LogPosition]) -> None:
@@ -276,7 +276,7 @@ class EngineSubscriber(Subscriber):
     def polled(self) -> dict[int, LogPosition]:
         with self._mutex:
             self._check_open()  # a closed handle has lost its positions
-            return {} if self._polling is None else self._polling.places()
+            return {} if self._polling is None else self._polling.positions()
 
     def poll_from(self, places: Mapping[int, LogPosition], seeks: int | None = None) -> None:
         """Polls from these positions on, and from the cursors in the other partitions.
@@ -313,19 +313,19 @@ class EngineSubscriber(Subscriber):
             self.cursors()  # raises when the subscriber is gone
         return batches
 
-    def skip_delivered(self, places: Mapping[int, LogPosition], seeks: int | None) -> None:
+    def skip_delivered(self, positions: Mapping[int, LogPosition], seeks: int | None) -> None:
         """Advances the polling position past the records that a client got live, unless a seek has followed them."""
         with self._mutex:
             if (fetcher := self._polling) is not None and seeks == self.seeks:
-                for partition, (_, lineage) in fetcher.places().items():
-                    if partition in places and places[partition].lineage == lineage:
-                        fetcher.skip_to(partition, places[partition])
+                for partition, (_, lineage) in fetcher.positions().items():
+                    if partition in positions and positions[partition].lineage == lineage:
+                        fetcher.skip_to(partition, positions[partition])
 
     def commit_to(self, places: Mapping[int, LogPosition]) -> None:
         with self._mutex:
             self._check_open()  # under the mutex, so that a concurrent close cannot look like a successful commit
             if self._polling is not None:
-                polled_positions = self._polling.places()
+                polled_positions = self._polling.positions()
                 self._commit_locked(
                     {p: min(position, polled_positions[p]) for p, position in places.items() if p in polled_positions}
                 )
@@ -409,7 +409,7 @@ class EngineSubscriber(Subscriber):
         """
         partition = loss.partition
         cursor = self.cursors()[partition]
-        position = fetcher.place(partition)
+        position = fetcher.position(partition)
         if (cursor.lineage, cursor.offset) > (position.lineage, position.offset) or (durable and cursor != position):
             fetcher.move(partition, cursor)
             return

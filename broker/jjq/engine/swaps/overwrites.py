@@ -86,5 +86,7 @@ def last_load(context: Context, topic: TopicRow, since: int) -> LastLoad | None:
         return legacy_load
     load, previous_version = versions.find(driver, topic.origin, 2, version_number)
     is_gone = previous_version.state.starts < sum(emptied_at(topic, partition) for partition in range(topic.partitions))
-    point = ReadPoint(topic.id, topic.name, previous_version.state.places, -1 if is_gone else last_emptied(topic))
+    point = ReadPoint(
+        topic.id, topic.name, previous_version.state.end_positions, -1 if is_gone else last_emptied(topic)
+    )
     return LastLoad(point, load.summary.added)

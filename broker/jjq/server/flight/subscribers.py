@@ -259,9 +259,9 @@ def wakeup(call: Call, handle: int, subscriber: Any, places: Sequence[Any] = ())
 class FollowHandle:
     """A client's position in a topic that it follows without a subscriber."""
 
-    def __init__(self, call: Call, topic: Topic, places: Any, columns: Any, new_partitions: bool) -> None:
+    def __init__(self, call: Call, topic: Topic, positions: Any, columns: Any, new_partitions: bool) -> None:
         self.topic = topic
-        self.feed = Fetcher(topic, places, columns, new_partitions=new_partitions, shared=True)
+        self.feed = Fetcher(topic, positions, columns, new_partitions=new_partitions, shared=True)
         self.listener = internals(call.store).listen(lambda: [topic])
         self.closed = False
 
@@ -298,7 +298,7 @@ def follow(
         records = wait_for_records(follower.take, seconds, follower.listener) or []
     return {
         "records": wire.pack_records(records),
-        "places": [[partition, *position] for partition, position in follower.feed.places().items()],
+        "places": [[partition, *position] for partition, position in follower.feed.positions().items()],
     }
 
 

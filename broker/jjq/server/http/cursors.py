@@ -23,7 +23,7 @@ from jjq.server.http.errors import RequestError
 from jjq.server.http.records import start_in, start_of
 from jjq.server.operations.internals import PartitionRequest, read, rewound
 
-Places = dict[int, LogPosition]  # the next offset and its lineage by partition
+LogPositions = dict[int, LogPosition]  # the next offset and its lineage by partition
 
 NO_TOPICS = "none"
 _ID_CHARACTERS = 12
@@ -81,12 +81,12 @@ def offsets_of(positions: Mapping[int, LogPosition]) -> dict[int, int]:
     return {partition: offset for partition, (offset, _) in positions.items()}
 
 
-def moved(positions: Mapping[int, LogPosition], offsets: Mapping[int, int]) -> Places:
+def moved(positions: Mapping[int, LogPosition], offsets: Mapping[int, int]) -> LogPositions:
     """Return positions that have these offsets, and the lineages of `positions`."""
     return {partition: LogPosition(offset, positions[partition].lineage) for partition, offset in offsets.items()}
 
 
-def resolve(topic: Topic, start: Any, partitions: Sequence[int] | None = None) -> Places:
+def resolve(topic: Topic, start: Any, partitions: Sequence[int] | None = None) -> LogPositions:
     """Like `Topic.resolve`, with lineages. They are read first, so a failover in between is not overlooked."""
     if partitions is None:
         topic.catch_up()
@@ -100,7 +100,7 @@ class Resumption:
     """Checks the topics of a cursor one by one, and then reports any loss with a cursor that skips nothing."""
 
     def __init__(self) -> None:
-        self._positions: dict[str, Places] = {}
+        self._positions: dict[str, LogPositions] = {}
         self._loss: DataLoss | None = None
 
     def add(
@@ -115,13 +115,13 @@ class Resumption:
             offset = cursor.offsets.get(bounds.partition, bounds.start)
             lineage = cursor.lineages.get(bounds.partition, bounds.lineage)
             if lineage != bounds.lineage or offset > bounds.end:
-                bounds, loss = check_place(topic(), bounds.partition, LogPosition(offset, lineage))
+                bounds, loss = check_position(topic(), bounds.partition, LogPosition(offset, lineage))
                 if loss is not None:
                     offset = max(loss.earliest, bounds.start)
                     self._loss = self._loss or loss
             positions[bounds.partition] = LogPosition(offset, bounds.lineage)
 
-    def places(self) -> dict[str, Places]:
+    def checked_positions(self) -> dict[str, LogPositions]:
         """Return the positions by topic ID. Raises DataLoss if the cursor has passed records that no longer exist."""
         if self._loss is not None:
             raise DataLoss(
@@ -132,7 +132,7 @@ class Resumption:
         return self._positions
 
 
-def check_place(topic: Topic, partition: int, position: LogPosition) -> tuple[PartitionOffsets, DataLoss | None]:
+def check_position(topic: Topic, partition: int, position: LogPosition) -> tuple[PartitionOffsets, DataLoss | None]:
     """Return a partition's current offsets, and a DataLoss error if the log was rewound to before the position."""
     (partition_read,) = read([PartitionRequest(topic, partition, *position, rows=0)])
     loss = partition_read.check()
@@ -169,7 +169,7 @@ def _translate_cursor(row: TopicRow, topic_id: str | None, cursor: TopicCursor) 
     return cursor._replace(offsets=offsets)
 
 
-def resumed(topic: Topic, text: str, partitions: Sequence[int] | None = None) -> Places | None:
+def resumed(topic: Topic, text: str, partitions: Sequence[int] | None = None) -> LogPositions | None:
     """Check a cursor for one topic. Returns the positions of the partitions that it names, or None for other text."""
     topics = parse_cursor(text)
     if not topics:
@@ -188,10 +188,10 @@ def resumed(topic: Topic, text: str, partitions: Sequence[int] | None = None) ->
     selection = partitions or [topic.check_partition(partition) for partition in sorted(cursor.offsets)]
     resumption = Resumption()
     resumption.add(topic.id, [topic.reader.offsets(partition) for partition in selection], cursor, lambda: topic)
-    return resumption.places()[topic.id]
+    return resumption.checked_positions()[topic.id]
 
 
-def places_of(topic: Topic, start: str, partition: int | None = None) -> Places:
+def positions_of(topic: Topic, start: str, partition: int | None = None) -> LogPositions:
     """Resolve a cursor or any other start, in one partition or all."""
     topic.catch_up()
     partitions = range(topic.partitions) if partition is None else [topic.check_partition(partition)]

@@ -267,7 +267,7 @@ class TopicFeed:
         except DataLoss as loss:
             if loss.earliest < loss.asked:  # the log was truncated, so clients may hold records that no longer exist
                 raise
-            lineage = self._fetcher.place(loss.partition).lineage
+            lineage = self._fetcher.position(loss.partition).lineage
             self._fetcher.move(loss.partition, LogPosition(loss.earliest, lineage))
             self._polled_chunks += self._encode_runs(records)
             self._polled_chunks.append(
@@ -286,7 +286,7 @@ class TopicFeed:
         chunks = []
         for partition, group in itertools.groupby(records, lambda record: record.partition):
             run = list(group)
-            lineage = self._fetcher.place(partition).lineage
+            lineage = self._fetcher.position(partition).lineage
             chunks.append(self._encode_chunk(partition, run[0].offset, run[-1].offset + 1, run, 0, lineage))
         return chunks
 

@@ -18,7 +18,7 @@ from jjq.api.topic import Topic
 from jjq.base.checks import counted
 from jjq.errors import JjqError, TopicDeleted
 from jjq.model import LogPosition
-from jjq.server.http.cursors import around_offsets, check_place, offsets_of
+from jjq.server.http.cursors import around_offsets, check_position, offsets_of
 from jjq.server.http.errors import body_of
 from jjq.server.http.feeds import Chunk, Encoding, RecordFilter, TopicFeed
 from jjq.server.http.outbox import Outbox
@@ -305,7 +305,7 @@ class TopicSource:
         partition = chunk.partition
         if chunk.lineage != self.lineages.get(partition):
             position = LogPosition(self.positions.get(partition, 0), self.lineages.get(partition, 0))
-            _, loss = await asyncio.to_thread(check_place, self._topic, partition, position)
+            _, loss = await asyncio.to_thread(check_position, self._topic, partition, position)
             if loss is not None:
                 raise loss
             self.lineages[partition] = chunk.lineage

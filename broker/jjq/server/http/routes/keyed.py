@@ -19,7 +19,15 @@ from jjq.scans.past import replaced_ids, resolve_scan
 from jjq.scans.reading import open_scan
 from jjq.scans.scan import Part, Scan
 from jjq.server.http.bodies import Body, check, parse_json
-from jjq.server.http.cursors import checked_start, format_cursor, moved, offsets_of, parse_cursor, places_of, topic_key
+from jjq.server.http.cursors import (
+    checked_start,
+    format_cursor,
+    moved,
+    offsets_of,
+    parse_cursor,
+    positions_of,
+    topic_key,
+)
 from jjq.server.http.errors import RequestError
 from jjq.server.http.parameters import PARTITION_FILTER, TOPIC, max_records
 from jjq.server.http.records import plain_bytes, record_json
@@ -125,7 +133,7 @@ def _read_page(request: Request, topic: Topic) -> dict[str, Any]:
     scan = Scan(
         topic,
         start=start_time or checked_start(start, lambda: topic),
-        starts=offsets_of(places_of(topic, start)) if start_time else {},
+        starts=offsets_of(positions_of(topic, start)) if start_time else {},
         end=end_time or checked_start(end_cursor or arguments["end"] or "latest", lambda: topic),
         columns=names_in(arguments["columns"]),
         metadata=METADATA,
@@ -133,7 +141,7 @@ def _read_page(request: Request, topic: Topic) -> dict[str, Any]:
         where=arguments["where"],
         current=not arguments["all_records"],
         skip=arguments["on_data_loss"] == "skip",
-        ends=places_of(topic, end_cursor) if end_time else {},
+        ends=positions_of(topic, end_cursor) if end_time else {},
         version=None if end_cursor else arguments["version"],
         as_of=True,
         exact=bool(arguments["exact"]),

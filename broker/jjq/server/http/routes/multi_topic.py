@@ -20,7 +20,7 @@ from jjq.errors import DataLoss, JjqError, OffsetOutOfRange, TopicDeleted
 from jjq.model import LogPosition, Record, TopicOffsets, TopicRow, check_name
 from jjq.scans.planning import omitted_base_rows
 from jjq.server.http import cursors
-from jjq.server.http.cursors import Places, format_cursor
+from jjq.server.http.cursors import LogPositions, format_cursor
 from jjq.server.http.errors import RequestError
 from jjq.server.http.feeds import Chunk, TopicFeed
 from jjq.server.http.long_poll import poll_listener
@@ -92,7 +92,7 @@ class TopicSelection:
             )
         return {topic.id: topic for topic in topics.values()}
 
-    def places(self, request: Request, start: str) -> dict[str, Places]:
+    def start_positions(self, request: Request, start: str) -> dict[str, LogPositions]:
         """Resolve `start` for each matching topic."""
         self.check(request)
         client_cursors = cursors.parse_cursor(start)
@@ -101,9 +101,11 @@ class TopicSelection:
         position = start_of(start)
         if isinstance(position, dict) or (isinstance(position, int) and position >= 0):
             raise RequestError(f"start {start!r} applies to a single topic; use {_STARTS}")
-        starts_by_id: dict[str, Places] = {}  # kept between attempts, so that a repeat resolves only the new topics
+        starts_by_id: dict[
+            str, LogPositions
+        ] = {}  # kept between attempts, so that a repeat resolves only the new topics
 
-        def resolve_all() -> dict[str, Places]:
+        def resolve_all() -> dict[str, LogPositions]:
             topics = self.held(request)
             for topic_id, offsets in topics.items():
                 if topic_id not in starts_by_id:
@@ -112,7 +114,9 @@ class TopicSelection:
 
         return across_replacements(resolve_all)
 
-    def _resume_cursor(self, request: Request, client_cursors: Mapping[str, cursors.TopicCursor]) -> dict[str, Places]:
+    def _resume_cursor(
+        self, request: Request, client_cursors: Mapping[str, cursors.TopicCursor]
+    ) -> dict[str, LogPositions]:
         """Return the positions at which a client's cursor continues in each matching topic."""
         topics = self.held(request)
         resumption = cursors.Resumption()
@@ -128,10 +132,10 @@ class TopicSelection:
             if not cursor.lineages:
                 _check_range(offsets, cursor.offsets)
             resumption.add(topic_id, offsets.partitions, cursor, opener)
-        return resumption.places()
+        return resumption.checked_positions()
 
 
-def _resolve_start(request: Request, topic_offsets: TopicOffsets, start: Any) -> Places:
+def _resolve_start(request: Request, topic_offsets: TopicOffsets, start: Any) -> LogPositions:
     """Return the positions of a start such as `latest` in one topic, and count the base rows that it omits."""
     topic = request.store.topic_by_id(topic_offsets.id)
     first_positions = _first_positions(topic_offsets)
@@ -152,7 +156,7 @@ def _translate_cursor(
     return None
 
 
-def _first_positions(topic: TopicOffsets) -> Places:
+def _first_positions(topic: TopicOffsets) -> LogPositions:
     return {bounds.partition: LogPosition(bounds.start, bounds.lineage) for bounds in topic.partitions}
 
 
@@ -169,7 +173,7 @@ def _check_range(topic: TopicOffsets, offsets: Mapping[int, int]) -> None:
 class _Member(TopicSource):
     """One topic of a multi-topic stream. Its event IDs include the positions of all topics."""
 
-    def __init__(self, parent: _MultiTopicSource, topic: Topic, positions: Places) -> None:
+    def __init__(self, parent: _MultiTopicSource, topic: Topic, positions: LogPositions) -> None:
         super().__init__(topic, RecordEncoding(), positions)
         self.topic = topic
         self._parent = parent
@@ -214,11 +218,13 @@ class _MultiTopicSource:
     from its current positions.
     """
 
-    def __init__(self, request: Request, selection: TopicSelection, positions: dict[str, Places]) -> None:
+    def __init__(self, request: Request, selection: TopicSelection, positions: dict[str, LogPositions]) -> None:
         self._request = request
         self._selection = selection
         self._begins_at = positions
-        self._former_topics: dict[str, tuple[TopicRow, Places]] = {}  # by name, the topics that may have a successor
+        self._former_topics: dict[
+            str, tuple[TopicRow, LogPositions]
+        ] = {}  # by name, the topics that may have a successor
         self._subscription = internals(request.store).subscription()
         self._members: dict[str, _Member] = {}  # by topic id
         self._cursors: dict[str, str] = {}  # rendered positions, in event ID order
@@ -271,7 +277,7 @@ class _MultiTopicSource:
         self._members = dict(sorted(self._members.items()))
         self._cursors = {topic_id: member.cursor() for topic_id, member in self._members.items()}
 
-    async def _opened(self, stream: Stream, topic_id: str, positions: Places) -> _Member:
+    async def _opened(self, stream: Stream, topic_id: str, positions: LogPositions) -> _Member:
         store = self._request.store
         member = _Member(self, await self._request.run(lambda: store.topic_by_id(topic_id)), positions)
         try:
@@ -341,9 +347,9 @@ class _MultiTopicSource:
 def _begin(
     request: Request,
     topic: TopicOffsets,
-    old_positions: Mapping[str, Places],
-    predecessor: tuple[TopicRow, Places] | None = None,
-) -> Places:
+    old_positions: Mapping[str, LogPositions],
+    predecessor: tuple[TopicRow, LogPositions] | None = None,
+) -> LogPositions:
     """Return the positions at which the client starts reading a topic.
 
     These are normally the first offsets. If the client read the topic before a correction, it resumes where it stopped.
@@ -380,7 +386,7 @@ async def follow_several(request: Request) -> Stream:
     arguments = request.arguments
     selection = TopicSelection(arguments["topics"])
     start = arguments["last_event_id"] or arguments["start"] or "latest"
-    positions = await request.run(selection.places, request, start)
+    positions = await request.run(selection.start_positions, request, start)
     source = _MultiTopicSource(request, selection, positions)
     return Stream(request, source, source.check, format_cursor(positions))
 
@@ -392,7 +398,7 @@ class _Page:
         self._request = request
         self._selection = selection
         self._limit = limit
-        self.places = selection.places(request, start)
+        self.positions = selection.start_positions(request, start)
         self._topics: dict[str, Topic] = {}
         self._fetchers: dict[str, Fetcher] = {}
         self.records: list[Record] = []
@@ -405,14 +411,14 @@ class _Page:
             topic_id
             for topic_id, topic in sorted(topics.items())
             if any(
-                self.places[topic_id].get(bounds.partition, LogPosition(0, 0)).offset < bounds.end
+                self.positions[topic_id].get(bounds.partition, LogPosition(0, 0)).offset < bounds.end
                 for bounds in topic.partitions
             )
         ]
         if not ready_ids:
             return False
         # Rotate the first topic with the position, so that single-record requests starve no topic.
-        first_index = sum(offset for positions in self.places.values() for offset, _ in positions.values()) % len(
+        first_index = sum(offset for positions in self.positions.values() for offset, _ in positions.values()) % len(
             ready_ids
         )
         self._fetch_shares(ready_ids[first_index:] + ready_ids[:first_index], topics)
@@ -424,8 +430,8 @@ class _Page:
     def _update_positions(self) -> dict[str, TopicOffsets]:
         """Give each matching topic its positions, and return the topics' offsets. Raises TopicDeleted."""
         topics = self._selection.held(self._request)
-        self.places = {
-            topic_id: self.places.get(topic_id) or _begin(self._request, offsets, self.places)
+        self.positions = {
+            topic_id: self.positions.get(topic_id) or _begin(self._request, offsets, self.positions)
             for topic_id, offsets in topics.items()
         }
         return topics
@@ -462,18 +468,18 @@ class _Page:
             except DataLoss as loss:
                 if loss.earliest < loss.asked:  # the log was truncated
                     raise
-                fetcher.move(loss.partition, LogPosition(loss.earliest, fetcher.place(loss.partition).lineage))
+                fetcher.move(loss.partition, LogPosition(loss.earliest, fetcher.position(loss.partition).lineage))
                 self.lost.append(
                     {"topic": topic.name, "partition": loss.partition, "lost": loss.lost, "earliest": loss.earliest}
                 )
             finally:
-                self.places[topic.id] = fetcher.places()
+                self.positions[topic.id] = fetcher.positions()
 
     def _fetcher_for(self, topic_offsets: TopicOffsets) -> Fetcher:
         fetcher = self._fetchers.get(topic_offsets.id)
         if fetcher is None:
             topic = self._topic(topic_offsets.id)
-            positions = _first_positions(topic_offsets) | self.places[topic_offsets.id]
+            positions = _first_positions(topic_offsets) | self.positions[topic_offsets.id]
             fetcher = self._fetchers[topic_offsets.id] = Fetcher(topic, positions)
         return fetcher
 
@@ -523,5 +529,5 @@ async def read_several(request: Request) -> Any:
     )
     if not await request.run(page.poll) and arguments["timeout"]:
         await page.wait(arguments["timeout"])
-    body = {"records": list(map(record_json, page.records)), "next": format_cursor(page.places), "lost": page.lost}
+    body = {"records": list(map(record_json, page.records)), "next": format_cursor(page.positions), "lost": page.lost}
     return await request.answer(body)

@@ -22,7 +22,15 @@ from jjq.scans.past import resolve_scan
 from jjq.scans.planning import omitted_base_rows
 from jjq.scans.reading import open_scan
 from jjq.scans.scan import Scan
-from jjq.server.http.cursors import Places, checked_start, format_cursor, moved, offsets_of, parse_cursor, places_of
+from jjq.server.http.cursors import (
+    LogPositions,
+    checked_start,
+    format_cursor,
+    moved,
+    offsets_of,
+    parse_cursor,
+    positions_of,
+)
 from jjq.server.http.errors import RequestError
 from jjq.server.http.long_poll import long_poll
 from jjq.server.http.parameters import LAST_EVENT_ID, OFFSET, PARTITION, PARTITION_FILTER, TICKET, TOPIC, max_records
@@ -99,11 +107,11 @@ async def _next_page(request: Request) -> tuple[list[Record], str]:
         poll = functools.partial(fetcher.take_many, arguments["max"] or 100, RESPONSE_BYTES)
         try:
             records = await long_poll(request, topic, poll, deadline - time.monotonic())
-            return records, format_cursor({topic.id: fetcher.places()})
+            return records, format_cursor({topic.id: fetcher.positions()})
         except TopicDeleted:
             successor = await request.run(topic.successor_row)
             if successor is not None and successor.keeps_offsets_of(topic.id):
-                start = format_cursor({topic.id: fetcher.places()})
+                start = format_cursor({topic.id: fetcher.positions()})
             elif successor is None or start != "earliest":
                 raise
 
@@ -116,8 +124,8 @@ async def _to_json(request: Request, records: Sequence[Record]) -> list[dict[str
     return documents
 
 
-def _resolve_start(request: Request, topic: Topic, start: str, partition: int | None = None) -> Places:
-    positions = places_of(topic, start, partition)
+def _resolve_start(request: Request, topic: Topic, start: str, partition: int | None = None) -> LogPositions:
+    positions = positions_of(topic, start, partition)
     if any(offsets_of(positions).values()):
         _count_omitted_base_rows(request, topic, start, partition)
     return positions

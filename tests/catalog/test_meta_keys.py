@@ -66,7 +66,7 @@ def test_deletion_removes_only_the_entries_of_its_owners(store, method, argument
 
 
 def test_correction_passes_on_the_declared_kinds(store):
-    kinds = set(OWNED) - {Meta.FOLLOWS}  # such a subscriber is created anew
+    kinds = set(OWNED) - {Meta.SWITCHES}  # such a subscriber is created anew
     fill(store, kinds)
     store.delete_rows("t", "n = 1")
     assert present(store, keys(store, kinds)) == {kind for kind in kinds if kind.correction is KEEP}

@@ -96,10 +96,10 @@ def test_source_pauses_although_other_sources_take_time_to_poll(store, monkeypat
 def test_partitions_stay_followed_between_waits_until_they_are_unused(store, monkeypatch):
     topic = store.create_topic("t", partitions=3)
     assert not store.await_records([(topic.id, partition, 0) for partition in range(3)], 0.01)
-    assert len(store.context.followers.all()) == 3
+    assert len(store.context.tail_caches.all()) == 3
     monkeypatch.setattr("jjq.engine.awaited_ends._LINGER_S", 0)
     store.topic("t")
-    assert store.context.followers.all() == []
+    assert store.context.tail_caches.all() == []
 
 
 def test_streams_of_one_process_poll_a_shared_store_without_probing_it(shared, monkeypatch):

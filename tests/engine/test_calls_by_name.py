@@ -155,7 +155,7 @@ def test_recreated_topic_is_used_only_on_request(store):
     with pytest.raises(jjq.TopicDeleted):
         by_name(store.topic, recreate_once)
     old_id = store.topic("t").id
-    assert by_name(store.topic, recreate_once, follows_replacements=True) == store.topic("t").id
+    assert by_name(store.topic, recreate_once, retries_replacements=True) == store.topic("t").id
 
 
 def test_call_that_keeps_its_old_handle_fails(store):

@@ -238,8 +238,8 @@ def test_an_evicted_copy_is_released(store):
 
 def test_a_copy_that_is_far_behind_catches_up_in_steps_and_then_follows(store, monkeypatch):
     monkeypatch.setattr(filling, "STEP_BYTES", 1)
-    monkeypatch.setattr(keeper, "_FOLLOW_S", 600)
-    monkeypatch.setattr(keeper, "_FOLLOW_SHARE", 1000)
+    monkeypatch.setattr(keeper, "_TAILING_S", 600)
+    monkeypatch.setattr(keeper, "_TAILING_SHARE", 1000)
     monkeypatch.setattr("jjq.scans.source.SEALED_BATCH_BYTES", 1)
     topic = create(store, partitions=2)
     earn_copy(topic)
@@ -302,7 +302,7 @@ def test_a_feed_that_keeps_up_takes_earlier_rows_from_a_copy(store, eager_snapsh
 
 @pytest.mark.slow
 def test_threads_see_whole_commits_and_every_acknowledged_one(store, monkeypatch):
-    monkeypatch.setattr(keeper, "FOLLOW_RECORDS", 1)
+    monkeypatch.setattr(keeper, "TAILING_RECORDS", 1)
     monkeypatch.setattr(keeper, "_MAX_DISK_RUNS", 2)
     monkeypatch.setattr(copy_set, "MEMORY_BYTES", 3000)
     topic = create(store, partitions=4)

@@ -165,7 +165,7 @@ def test_two_runners_finish_a_rebuild_at_once(store, location, monkeypatch):
 def running(context):
     """Run all pipes in a thread until the block ends."""
     runner = Runner(context, lambda _: True)
-    thread = threading.Thread(target=runner.follow)
+    thread = threading.Thread(target=runner.run_until_stopped)
     thread.start()
     try:
         yield

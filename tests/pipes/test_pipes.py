@@ -387,7 +387,7 @@ def test_silent_registry_holds_up_no_other_pipe(store, registry):
     store.create_pipe("clicks", "b")
     registry.answering.clear()
     runner = Runner(store.context, lambda *_: True)
-    thread = threading.Thread(target=runner.follow)
+    thread = threading.Thread(target=runner.run_until_stopped)
     thread.start()
     try:
         wait_until(lambda: store.pipe("b").rows)

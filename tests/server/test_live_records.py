@@ -112,7 +112,7 @@ def test_live_and_replayed_records_are_equal_on_every_protocol(tmp_path, schema,
                 for rows in (1, 3):
                     topic.push(row(size), key=b"k") if rows == 1 else topic.push_many([row(size) for _ in range(rows)])
                     take(receivers, live, count := count + rows)
-        until(lambda: not broker._store.context.followers.all())
+        until(lambda: not broker._store.context.tail_caches.all())
         take(connect(running, "replay"), replayed, count)
     assert [protocol for protocol in live if live[protocol] != replayed[protocol]] == []
     assert {len(records) for records in replayed.values()} == {count}

@@ -139,7 +139,7 @@ def test_a_resent_batch_is_not_handed_to_followers(store, monkeypatch, identity)
 def test_a_committed_push_succeeds_if_its_schema_cannot_be_read_for_followers(store, monkeypatch):
     (topic,), context = warm_topics(store, 1), store.context
     subscriber = store.create_subscriber(name="live", topic=topic.name, start="latest")
-    wait_until(lambda: not subscriber.poll(timeout=0.05) and context.followers.get(topic.id, 0))
+    wait_until(lambda: not subscriber.poll(timeout=0.05) and context.tail_caches.get(topic.id, 0))
 
     def unreachable(_):
         raise jjq.StoreError("the database is unreachable")

@@ -177,6 +177,6 @@ def test_other_readers_of_a_queued_process_are_notified(shared, topic):
         subscriber = store.create_subscriber("news")
         for value in b"a", b"b":
             popped = pool.submit(subscriber.pop, timeout=60)
-            wait_until(lambda: store.context.followers.get(news.id, 0))
+            wait_until(lambda: store.context.tail_caches.get(news.id, 0))
             news.push(value)
             assert popped.result(30).value == value

@@ -65,7 +65,7 @@ def test_a_read_listens_to_the_partitions_of_its_latest_poll(store):
 
     def attempt(wait):
         reading.poll([PartitionRequest(new, 0, 0)], 1, wait)
-        return [follower.key for follower in store.context.followers.all()]
+        return [follower.key for follower in store.context.tail_caches.all()]
 
     with WaitingRead(store.context, 3600) as reading:
         reading.poll([PartitionRequest(old, 0, 0)], 1, reading.next_attempt())
@@ -84,7 +84,7 @@ def test_without_notifications_a_wait_keeps_its_interval():
 
 
 def test_followers_give_batches_only_to_a_reader_that_knows_the_topic(store, listener):
-    topic, followers = store.topic("t"), store.context.followers
+    topic, followers = store.topic("t"), store.context.tail_caches
     topic.push({"a": 1})
     row, lineage = topic.row, topic.offsets()[0].lineage
 

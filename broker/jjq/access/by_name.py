@@ -25,7 +25,7 @@ def by_name(
     call: Callable[[Callable[[str], Handle]], Result],
     *,
     also_uses: Sequence[TopicState] = (),
-    follows_replacements: bool = False,
+    retries_replacements: bool = False,
 ) -> Result:
     """Runs `call`, and repeats it whenever it fails because one of its topics has just been corrected.
 
@@ -49,7 +49,7 @@ def by_name(
     def causes(error: TopicDeleted) -> Collection[str | None]:
         failed_name = error.details.get("topic")
         failed_id = error.details.get("topic_id")
-        if follows_replacements:
+        if retries_replacements:
             return [failed_id, *used_ids.values()]
         if failed_name and failed_id:
             used_ids[failed_name] = failed_id

@@ -46,7 +46,7 @@ class Meta(enum.Enum):
     CHANNEL_LETTERS = "channel letters {}", TOPIC, KEEP, KEEP, KEEP
     LETTERS = "letters {} {}", TOPIC, KEEP, KEEP, KEEP  # a redaction needs it even after the source is gone
     APPEND_ONLY = "append only {}", CHANNEL, KEEP, KEEP, KEEP
-    FOLLOWS = "follows {}", SUBSCRIBER, KEEP, KEEP, KEEP
+    SWITCHES = "follows {}", SUBSCRIBER, KEEP, KEEP, KEEP
     SEEKS = "seeks {}", SUBSCRIBER, DROP, DROP, KEEP  # it fences only open handles
     # These hold offsets, which a repair may reuse.
     ASLEEP = "asleep:{}", SUBSCRIBER, KEEP, DROP, KEEP

@@ -224,10 +224,10 @@ class LocalCoordinator:
         self._check_store = check_store
         self._joins_until_sweep: dict[int, int] = {}  # by channel ID
 
-    def listener(self, follow: Callable[[], bool], channel: int | None, topic_list: bool) -> Listener:
+    def listener(self, on_arm: Callable[[], bool], channel: int | None, topic_list: bool) -> Listener:
         paths = [self._root / "catalog.lock"] if topic_list else []
         paths += [] if channel is None else [self._channel_dir(channel) / "ring"]
-        return Listener(lambda: paths if follow() else None)
+        return Listener(lambda: paths if on_arm() else None)
 
     def notify_topic(self, topic_id: str) -> None:
         files.wake_watchers(self._root / f"topics/{topic_id}/0/lock")

@@ -32,7 +32,7 @@ from jjq.model import Segment, TopicRow
 from jjq.reports import VerifyReport
 from jjq.storage.bucket import object_url
 from jjq.storage.bucket.cold import ColdStore
-from jjq.storage.following.followers import Followers
+from jjq.storage.following.followers import TailCaches
 from jjq.storage.lifecycle import Lifecycle
 from jjq.storage.space import StoreUsage, bucket_usage
 from jjq.storage.topic_cache import TopicCache
@@ -77,7 +77,7 @@ class DirectoryStorage:
         self.copier = DirectoryCopier(self.path, self.catalog, self.sink, self.cold)
         self.objects = ObjectFiles(self.path, self.space)
         self.coordinator = LocalCoordinator(self.path, self.catalog.check_not_replaced)
-        self.followers = Followers(self._watch)
+        self.tail_caches = TailCaches(self._watch)
 
     def _open(self, create: bool, read_only: bool | None, lock_fd: int | None) -> None:
         self._lock_fd = -1 if lock_fd is None else lock_fd
@@ -164,7 +164,7 @@ class DirectoryStorage:
             directory, topic_id, name, self.catalog, metadata, self.boot_id, recover, self.cold.objects
         )
 
-    def _watch(self, tail_caches: Followers) -> DirectoryWatch:
+    def _watch(self, tail_caches: TailCaches) -> DirectoryWatch:
         components = self.catalog, self.metadata, self.source, self.boot_id, self.appender.observers
         return DirectoryWatch(tail_caches, *components, read_only=self.lifecycle.read_only)
 

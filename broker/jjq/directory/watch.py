@@ -20,8 +20,8 @@ from jjq.directory.source import DirectorySource, active_segment
 from jjq.errors import JjqError
 from jjq.format.codec import CLOSE, iter_entries
 from jjq.model import PartitionOffsets, Segment
-from jjq.storage.following.follower import Follower, Tail
-from jjq.storage.following.followers import Followers
+from jjq.storage.following.follower import Tail, TailCache
+from jjq.storage.following.followers import TailCaches
 from jjq.storage.following.recent import MAX_BYTES, RecentBatch, from_scan
 from jjq.storage.topic_cache import TopicCache, TopicMetadata
 from jjq.system import notification
@@ -35,18 +35,18 @@ class _WatchedPartition:
 
     def __init__(
         self,
-        followers: Followers,
-        follower: Follower,
+        tail_caches: TailCaches,
+        cache: TailCache,
         metadata: TopicMetadata,
         source: DirectorySource,
-        unwatched: set[Follower],
+        unwatched: set[TailCache],
     ) -> None:
-        self._followers = followers
-        self.follower = follower
+        self._tail_caches = tail_caches
+        self.cache = cache
         self.metadata = metadata
         self._unwatched = unwatched
         self.files = source.live
-        self.directory = source.directory / str(follower.key[1])
+        self.directory = source.directory / str(cache.key[1])
         self.lock = FileWatch(self._on_lock_written)
         self.index = FileWatch(self._on_index_written)
         self.listed: tuple[object, ...] | None = None  # the catalog's last answer
@@ -57,10 +57,10 @@ class _WatchedPartition:
         self._own_size = 0  # of the index after this process's last write, or 0
 
     def _on_lock_written(self) -> None:
-        self._unwatched.add(self.follower)
-        if not self.follower.listeners:  # it has ended, so no check would remove it
-            self._unwatched.discard(self.follower)
-        self.follower.notify(is_append=False)
+        self._unwatched.add(self.cache)
+        if not self.cache.listeners:  # it has ended, so no check would remove it
+            self._unwatched.discard(self.cache)
+        self.cache.notify(is_append=False)
 
     def _on_index_written(self) -> None:
         if self._own_size:
@@ -71,10 +71,10 @@ class _WatchedPartition:
 
     def missed(self) -> None:
         self._own_size = 0
-        self.follower.notify(is_append=True)
+        self.cache.notify(is_append=True)
 
     def expect(self, uuid: str, end: int, index_size: int) -> bool:
-        tail = self.follower.tail
+        tail = self.cache.tail
         is_current = tail is not None and tail.offsets.end == end and tail.tag == (uuid, tail.name)
         self._own_size = index_size if is_current else 0
         return is_current
@@ -89,7 +89,7 @@ class _WatchedPartition:
             message = data[position : position + entry.length]
             position = position + entry.length
             batches.append(RecentBatch(entry.base_offset, entry.rows, message, entry.length, self.metadata, version))
-        return self._followers.add(self.follower, (uuid, self.name), batches, time.monotonic())
+        return self._tail_caches.add(self.cache, (uuid, self.name), batches, time.monotonic())
 
     def watch_index(self, path: Path | None) -> bool:
         self._own_size = 0
@@ -103,7 +103,7 @@ class DirectoryWatch:
 
     def __init__(
         self,
-        followers: Followers,
+        tail_caches: TailCaches,
         catalog: Catalog,
         metadata: TopicCache,
         source: Callable[[str, str], DirectorySource],
@@ -112,16 +112,16 @@ class DirectoryWatch:
         *,
         read_only: bool,
     ) -> None:
-        self._followers = followers
+        self._tail_caches = tail_caches
         self._catalog = catalog
         self._metadata = metadata
         self._open_source = source
         self._boot_id = boot_id
         self._observers = observers
         self._read_only = read_only
-        self._partitions: dict[Follower, _WatchedPartition] = {}
-        self._unwatched: set[Follower] = set()
-        self._polled: set[Follower] = set()  # their files could not be watched
+        self._partitions: dict[TailCache, _WatchedPartition] = {}
+        self._unwatched: set[TailCache] = set()
+        self._polled: set[TailCache] = set()  # their files could not be watched
         observers.clear()
 
     @property
@@ -131,38 +131,38 @@ class DirectoryWatch:
     def receive(self) -> None:
         notification.dispatch_all()
 
-    def unwatched(self) -> list[Follower]:
+    def unwatched(self) -> list[TailCache]:
         return list(self._unwatched)
 
-    def notifies(self, followers: set[Follower]) -> bool:
-        return not self._read_only and self._polled.isdisjoint(followers)
+    def notifies(self, caches: set[TailCache]) -> bool:
+        return not self._read_only and self._polled.isdisjoint(caches)
 
-    def check(self, followers: Sequence[Follower], *, with_starts: bool) -> list[Tail | None]:
+    def check(self, caches: Sequence[TailCache], *, with_starts: bool) -> list[Tail | None]:
         if self._read_only:  # another machine may be writing
-            return [None] * len(followers)
+            return [None] * len(caches)
         now = time.monotonic()
-        partitions = list(map(self._watch_partition, followers))
+        partitions = list(map(self._watch_partition, caches))
         try:
             if with_starts or not all(self._has_fresh_row(partition, now) for partition in partitions):
-                self._unwatched.difference_update(followers)
+                self._unwatched.difference_update(caches)
                 self._list(partitions, now)
             return [self._tail(partition, now) for partition in partitions]
         except BaseException:
-            self._unwatched.update(followers)
+            self._unwatched.update(caches)
             raise
         finally:
             self._release_ended(partitions)
 
     def _has_fresh_row(self, partition: _WatchedPartition, now: float) -> bool:
-        tail = partition.follower.tail
+        tail = partition.cache.tail
         is_recent = now < partition.listed_at + _CATALOG_S
-        return is_recent and tail is not None and tail.active is not None and partition.follower not in self._unwatched
+        return is_recent and tail is not None and tail.active is not None and partition.cache not in self._unwatched
 
-    def _watch_partition(self, cache: Follower) -> _WatchedPartition:
+    def _watch_partition(self, cache: TailCache) -> _WatchedPartition:
         if (partition := self._partitions.get(cache)) is None:
             metadata = self._metadata.of(cache.key[0])
             source = self._open_source(cache.key[0], "")
-            partition = _WatchedPartition(self._followers, cache, metadata, source, self._unwatched)
+            partition = _WatchedPartition(self._tail_caches, cache, metadata, source, self._unwatched)
             self._partitions[cache] = partition
         if not partition.lock.path:  # before the catalog is read, so that no later change is missed
             lock = partition.directory / "lock"
@@ -174,13 +174,13 @@ class DirectoryWatch:
 
     def _list(self, partitions: Sequence[_WatchedPartition], now: float) -> None:
         """Reads the partitions' rows, and watches their active files."""
-        keys = [partition.follower.key for partition in partitions]
+        keys = [partition.cache.key for partition in partitions]
         ids, numbers = (sorted(set(column)) for column in zip(*keys, strict=True))
         bounds = {"low_id": ids[0], "high_id": ids[-1], "low": numbers[0], "high": numbers[-1]}
         catalog_rows = self._catalog.driver.rows("followed_partitions", topic_ids=" ".join(ids), **bounds)
         rows = {row[2:4]: row for row in catalog_rows}
         for partition in partitions:
-            cache = partition.follower
+            cache = partition.cache
             partition.listed_at = now
             if (columns := rows.get(cache.key)) == partition.listed and cache not in self._polled:
                 continue
@@ -198,7 +198,7 @@ class DirectoryWatch:
             partition.listed = columns
 
     def _tail(self, partition: _WatchedPartition, now: float) -> Tail | None:
-        cache = partition.follower
+        cache = partition.cache
         row = partition.row
         if row is None or cache in self._polled or (row.active is not None and row.boot_id != self._boot_id):
             return None
@@ -221,14 +221,14 @@ class DirectoryWatch:
         )
         return Tail(offsets, partition.name, partition.partitions, (row.active, partition.name), active)
 
-    def load(self, wanted: Sequence[tuple[Follower, Segment, int]]) -> list[RecentBatch | None]:
+    def load(self, wanted: Sequence[tuple[TailCache, Segment, int]]) -> list[RecentBatch | None]:
         partitions = [partition for cache, _, _ in wanted if (partition := self._partitions.get(cache))]
         try:
             return [self._load(*request) for request in wanted]
         finally:
             self._release_ended(partitions)
 
-    def _load(self, cache: Follower, active: Segment, start: int) -> RecentBatch | None:
+    def _load(self, cache: TailCache, active: Segment, start: int) -> RecentBatch | None:
         """Reads the active segment's records from `start` on. Returns None if they are unavailable or too large."""
         partition = self._partitions.get(cache)
         version = active.schema_version
@@ -249,8 +249,8 @@ class DirectoryWatch:
                 return RecentBatch(start, count, [timestamps, keys, headers, values], size, partition.metadata, version)
         return None
 
-    def forget(self, follower: Follower) -> None:
-        if (partition := self._partitions.get(follower)) is not None:
+    def forget(self, cache: TailCache) -> None:
+        if (partition := self._partitions.get(cache)) is not None:
             self._release_ended([partition])
 
     def _release_ended(self, partitions: Sequence[_WatchedPartition]) -> None:
@@ -259,7 +259,7 @@ class DirectoryWatch:
         A check or load calls this too, because it may have reopened the files of a cache that ended meanwhile.
         """
         for partition in partitions:
-            if not (cache := partition.follower).listeners:
+            if not (cache := partition.cache).listeners:
                 self._partitions.pop(cache, None)
                 self._stop_observing(partition)
                 partition.lock.move(None)

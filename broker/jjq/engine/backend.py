@@ -315,7 +315,7 @@ class Engine(Backend):
         def open_or_create(name: str) -> Topic:  # an ephemeral topic is deleted when its last holder leaves
             return self.topic_on_first_use(name, lambda dry_run: dry_run.push(data), ephemeral=True)
 
-        by_name(open_or_create, lambda find: find(name).push(data), follows_replacements=True)
+        by_name(open_or_create, lambda find: find(name).push(data), retries_replacements=True)
         return count
 
     def pubsub_channels(self, pattern: str) -> list[str]:

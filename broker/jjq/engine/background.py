@@ -61,7 +61,7 @@ class BackgroundWork:
         if self._runs_pipes:
             self._runner = Runner(self._context, self._owns)
             self._runner.measured = lambda pipe: self._measure_duty(_duty_of(pipe), time.thread_time)
-            self._thread = threading.Thread(target=self._runner.follow, name="jjq-pipes", daemon=True)
+            self._thread = threading.Thread(target=self._runner.run_until_stopped, name="jjq-pipes", daemon=True)
             self._thread.start()
         return self
 

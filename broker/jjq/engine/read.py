@@ -365,7 +365,7 @@ def read(
 
 def _live_parts(wanted: Sequence[PartitionRequest], wait: Wait) -> dict[int, PartitionRead]:
     positions = [(request.topic.row, request.partition, request.offset, request.lineage) for request in wanted]
-    unread_tails = context_of(wanted[0].topic).followers.unread(positions, wait) if wanted else ()
+    unread_tails = context_of(wanted[0].topic).tail_caches.unread(positions, wait) if wanted else ()
     return {
         number: LivePartitionRead(wanted[number], unread)
         for number, unread in enumerate(unread_tails)

@@ -238,7 +238,7 @@ class EngineTopicLog(TopicLog):
 
     def set_following(self, subscriber: str, follows: bool) -> None:
         self._context.check_open(write=True)
-        subscriber_moves.set_following(self._context.catalog, self._id, subscriber, follows)
+        subscriber_moves.set_switching(self._context.catalog, self._id, subscriber, follows)
 
     def plan_intact(self, ranges: Mapping[int, tuple[int, int]]) -> dict[int, list[Slice]]:
         return self.reader.plan_intact(OffsetRange(partition, *bounds) for partition, bounds in ranges.items())

@@ -26,7 +26,7 @@ class Sequenced(NamedTuple):
     sequence: int
     resumes: bool = False
 
-    def follows(self, other: Sequenced) -> bool:
+    def is_after(self, other: Sequenced) -> bool:
         """Whether this batch has a later number than another of its producer, in the same epoch."""
         return (
             self.epoch == other.epoch

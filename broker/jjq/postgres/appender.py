@@ -32,7 +32,7 @@ from jjq.postgres.shared_appends import SharedAppends
 from jjq.postgres.tails import Tails
 from jjq.storage.bucket.cold import staged_key
 from jjq.storage.contracts import SegmentSink
-from jjq.storage.following.followers import Followers
+from jjq.storage.following.followers import TailCaches
 from jjq.storage.following.recent import MAX_BYTES, RecentBatch
 from jjq.storage.group_commit import GroupCommit
 from jjq.storage.lifecycle import Lifecycle, OnFirstUse
@@ -80,7 +80,7 @@ class PostgresAppender:
         metadata: TopicCache,
         sink: SegmentSink,
         notifications: Notifications,
-        followers: Followers,
+        tail_caches: TailCaches,
         lifecycle: Lifecycle,
     ) -> None:
         self._driver = driver
@@ -91,7 +91,7 @@ class PostgresAppender:
         self._sink = sink
         self._lifecycle = lifecycle
         self._notifications = notifications
-        self._followers = followers
+        self._tail_caches = tail_caches
         self.partitions: OnFirstUse[tuple[str, int], _PartitionAppender] = OnFirstUse(self._open_partition)
         self.after_fork()
 
@@ -279,7 +279,7 @@ class PostgresAppender:
         """Adds a committed batch to its partition's tail cache. Returns False if readers must get it from the store."""
         topic = definition.row
         request = batch.requests[0]
-        if (cache := self._followers.get(topic.id, batch.partition)) is None:
+        if (cache := self._tail_caches.get(topic.id, batch.partition)) is None:
             return False
         message = batch.message.stamped(request.timestamp) if request.stamps is None else batch.message
         if len(message_bytes := b"".join((message.head, *message.body))) > MAX_BYTES:
@@ -292,7 +292,7 @@ class PostgresAppender:
             )
         except JjqError:  # a failover drops the cached schemas, but a committed append must not fail
             return False
-        self._followers.add(cache, (topic.name, definition.fields["tag"]), [recent_batch], sent_at)
+        self._tail_caches.add(cache, (topic.name, definition.fields["tag"]), [recent_batch], sent_at)
         return True
 
     # Large appends

@@ -67,8 +67,8 @@ class PostgresCoordinator:
         self.heartbeats = Heartbeats(driver)
         self.notifications = Notifications(driver)
 
-    def listener(self, follow: Callable[[], bool], channel: int | None, topic_list: bool) -> DatabaseListener:
-        return DatabaseListener(self.notifications, follow, [f"channel {channel}", *["topics"] * topic_list])
+    def listener(self, on_arm: Callable[[], bool], channel: int | None, topic_list: bool) -> DatabaseListener:
+        return DatabaseListener(self.notifications, on_arm, [f"channel {channel}", *["topics"] * topic_list])
 
     def notify_topic(self, topic_id: str) -> None:
         self.notifications.announce(topic_id)

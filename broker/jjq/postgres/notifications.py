@@ -37,17 +37,19 @@ _MAX_WATCH_LOCKS = 8
 class DatabaseListener(Listener):
     """Sleeps until one of its subjects is announced or it is time to poll."""
 
-    def __init__(self, notifications: Notifications, follow: Callable[[], object], subjects: Iterable[str]) -> None:
+    def __init__(
+        self, notifications: Notifications, start_tailing: Callable[[], object], subjects: Iterable[str]
+    ) -> None:
         super().__init__(lambda: None)
         self._notifications = notifications
-        self._follow = follow
+        self._start_tailing = start_tailing
         self.subjects = frozenset(subjects)
         self.is_notified = True  # callers need not poll, because `sleep` returns early
 
     def arm(self) -> int:
         wake_token = self._wakes
         if not self._closed:
-            self._follow()
+            self._start_tailing()
             self._notifications.add(self)
         return wake_token
 

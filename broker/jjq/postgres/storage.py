@@ -38,7 +38,7 @@ from jjq.reports import VerifyReport
 from jjq.storage.bucket.cold import ColdStore
 from jjq.storage.bucket.object_url import check_url
 from jjq.storage.cluster import Cluster
-from jjq.storage.following.followers import Followers
+from jjq.storage.following.followers import TailCaches
 from jjq.storage.lifecycle import Lifecycle
 from jjq.storage.space import StoreUsage, bucket_usage
 from jjq.storage.statistics import Figures
@@ -75,7 +75,7 @@ class PostgresStorage:
         self._backlog = Backlog(driver)
         self._bulk = PostgresBulkReads(driver, self._tails, metadata)
         notifications = self.coordinator.notifications
-        self.followers = Followers(
+        self.tail_caches = TailCaches(
             lambda tail_caches: PostgresWatch(tail_caches, self._tails, self._bulk, metadata, notifications)
         )
         definitions = Definitions(driver, catalog, self._tails)
@@ -94,7 +94,7 @@ class PostgresStorage:
             metadata,
             self.sink,
             notifications,
-            self.followers,
+            self.tail_caches,
             self.lifecycle,
         )
         self.database.retries = True

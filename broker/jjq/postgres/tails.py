@@ -79,7 +79,7 @@ class Tails:
                 coverages[number][1].append(Segment(*segment))
         return [coverages.get(number) for number in range(1, len(ranges) + 1)]
 
-    def followed(self, keys: Sequence[Key]) -> list[Tail | None]:
+    def read_tails(self, keys: Sequence[Key]) -> list[Tail | None]:
         """See `LogWatch.check`. The tag is the topic's name with the tag of its `TopicDefinition`."""
         (topic_ids, partitions) = map(array, zip(*keys, strict=True))
         tails = {}

@@ -11,8 +11,8 @@ from jjq.postgres.bulk_reads import PostgresBulkReads
 from jjq.postgres.notifications import Notifications
 from jjq.postgres.tails import Tails
 from jjq.storage.contracts import StreamRange
-from jjq.storage.following.follower import Follower, Tail
-from jjq.storage.following.followers import Followers
+from jjq.storage.following.follower import Tail, TailCache
+from jjq.storage.following.followers import TailCaches
 from jjq.storage.following.recent import RecentBatch, from_scan
 from jjq.storage.topic_cache import TopicCache
 from jjq.storage.upkeep import Batches
@@ -25,13 +25,13 @@ class PostgresWatch:
 
     def __init__(
         self,
-        followers: Followers,
+        tail_caches: TailCaches,
         tails: Tails,
         bulk: PostgresBulkReads,
         metadata: TopicCache,
         notifications: Notifications,
     ) -> None:
-        self._followers = followers
+        self._tail_caches = tail_caches
         self._tails = tails
         self._bulk = bulk
         self._metadata = metadata
@@ -40,14 +40,14 @@ class PostgresWatch:
 
     def _on_change(self, topic_id: str | None, partitions: Collection[int] | None) -> None:
         if topic_id is None or partitions is None:
-            for cache in self._followers.all(topic_id):
+            for cache in self._tail_caches.all(topic_id):
                 cache.notify(is_append=False)
             return
         for partition in partitions:
-            if (partition_cache := self._followers.get(topic_id, partition)) is not None:
+            if (partition_cache := self._tail_caches.get(topic_id, partition)) is not None:
                 partition_cache.notify(is_append=True)
                 continue
-            first_cache = self._followers.get(topic_id, 0)
+            first_cache = self._tail_caches.get(topic_id, 0)
             if first_cache and not (first_cache.tail and partition < first_cache.tail.partitions):
                 first_cache.notify(is_append=False)  # the topic's readers may not know of this partition yet
 
@@ -58,16 +58,16 @@ class PostgresWatch:
     def receive(self) -> None:
         """Does nothing, because a thread receives the notifications."""
 
-    def unwatched(self) -> Sequence[Follower]:
+    def unwatched(self) -> Sequence[TailCache]:
         return ()
 
-    def notifies(self, followers: set[Follower]) -> bool:
+    def notifies(self, caches: set[TailCache]) -> bool:
         return True
 
-    def check(self, followers: Sequence[Follower], *, with_starts: bool) -> list[Tail | None]:
-        return self._tails.followed([cache.key for cache in followers])
+    def check(self, caches: Sequence[TailCache], *, with_starts: bool) -> list[Tail | None]:
+        return self._tails.read_tails([cache.key for cache in caches])
 
-    def load(self, wanted: Sequence[tuple[Follower, Segment, int]]) -> list[RecentBatch | None]:
+    def load(self, wanted: Sequence[tuple[TailCache, Segment, int]]) -> list[RecentBatch | None]:
         ranges = [(cache.key[0], StreamRange(active, start, active.end)) for cache, active, start in wanted]
         return list(map(self._build_batch, ranges, self._bulk.scan(ranges)))
 
@@ -77,5 +77,5 @@ class PostgresWatch:
             return from_scan(scan, start, end, self._metadata.of(topic_id), active.schema_version)
         return None
 
-    def forget(self, follower: Follower) -> None:
+    def forget(self, cache: TailCache) -> None:
         """Nothing is held for a partition."""

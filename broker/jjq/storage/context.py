@@ -52,7 +52,7 @@ class Context:
         self.logs = storage.appender.partitions
         self.metadata = storage.metadata.of
         self.now_us = storage.now_us
-        self.followers = storage.followers
+        self.tail_caches = storage.tail_caches
         self.handles: weakref.WeakSet[Handle] = weakref.WeakSet()
         self.scheduler: Worker | None = None
         self.is_live = False  # known to be served, written to, or not a backup
@@ -82,7 +82,7 @@ class Context:
             for reader in list(self._readers.values()):
                 stack.callback(reader.close)
             stack.callback(self.hot.close)
-            stack.callback(self.followers.close)
+            stack.callback(self.tail_caches.close)
             if self.scheduler is not None:
                 stack.callback(self.scheduler.stop)
             for handle in live_members(self.handles):
@@ -108,7 +108,7 @@ class Context:
         self._mutex = threading.RLock()
         self.scheduler = None  # its thread stayed with the parent
         self.storage.after_fork()
-        self.followers.after_fork()
+        self.tail_caches.after_fork()
         for reader in self._readers.values():
             reader.after_fork()
         self.hot.after_fork()
@@ -149,7 +149,7 @@ class Context:
 
         It can also watch a channel and the list of topics. From its first `arm` on, the topics have tail caches.
         """
-        tail_caches = self.followers
+        tail_caches = self.tail_caches
 
         def keys_of(row: TopicRow) -> tuple[Key, ...]:
             cache = tail_caches.get(row.id, 0)  # it may know of new partitions before the handle does
@@ -169,12 +169,12 @@ class Context:
             own_listener = reference()
             keys = partitions()
             assert own_listener is not None
-            is_notified = self.followers.follow(own_listener, keys)
+            is_notified = self.tail_caches.start_tailing(own_listener, keys)
             return is_notified if partitions() == keys else start_tailing()
 
         listener = self.coordinator.listener(start_tailing, channel, topic_list)
         reference = weakref.ref(listener)
-        listener.on_close = self.followers.leave
+        listener.on_close = self.tail_caches.leave
         self._listeners.add(listener)
         return listener
 

@@ -28,7 +28,7 @@ from jjq.reports import VerifyReport
 from jjq.storage.bucket.cold import ColdStore
 from jjq.storage.cluster import Cluster
 from jjq.storage.coordinator import Coordinator
-from jjq.storage.following.followers import Followers
+from jjq.storage.following.followers import TailCaches
 from jjq.storage.lifecycle import Lifecycle
 from jjq.storage.objects import Upload
 from jjq.storage.reused_files import SegmentCopier
@@ -425,7 +425,7 @@ class Storage(Protocol):
     catalog: Catalog
     metadata: TopicCache
     cold: ColdStore
-    followers: Followers
+    tail_caches: TailCaches
 
     @property
     def coordinator(self) -> Coordinator: ...

@@ -93,7 +93,7 @@ class Coordinator(Protocol):
 
     shares_maintenance: bool  # whether several processes maintain the store at once; see `claim`
 
-    def listener(self, follow: Callable[[], bool], channel: int | None, topic_list: bool) -> Listener:
+    def listener(self, on_arm: Callable[[], bool], channel: int | None, topic_list: bool) -> Listener:
         """A listener that is woken by its tail caches and, optionally, by changes to a channel or the list of topics.
 
         It calls `on_arm` whenever it is armed, and polls if that returns False.

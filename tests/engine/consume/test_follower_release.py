@@ -54,7 +54,7 @@ def test_a_reader_that_leaves_during_a_check_leaves_nothing_open(listener, monke
 
 def test_a_late_notification_does_not_keep_an_ended_follower(store, listener):
     listener.arm()
-    watch = store.context.followers.watch
+    watch = store.context.tail_caches.watch
     wake = next(iter(watch._partitions.values())).lock.wake
     listener.close()
     wake()
@@ -62,7 +62,7 @@ def test_a_late_notification_does_not_keep_an_ended_follower(store, listener):
 
 
 def test_a_reader_that_adds_a_partition_keeps_following_the_others(store, monkeypatch):
-    followers, topic_id = store.context.followers, store.topic("t").id
+    followers, topic_id = store.context.tail_caches, store.topic("t").id
     keys = [(topic_id, 0)]
     listener = store.context.listen_to(keys.copy)
     listener.arm()

@@ -216,7 +216,7 @@ def test_a_slow_consumer_catches_up_and_becomes_live_again(local, topic, subscri
     push(topic, 0)
     assert poll(subscriber) == [0]
     push(topic, *range(1, 150))
-    assert len(local.context.followers.get(topic.id, 0).tail.batches) <= 64
+    assert len(local.context.tail_caches.get(topic.id, 0).tail.batches) <= 64
     assert poll(subscriber, 100) + poll(subscriber) == list(range(1, 150))
     live(subscriber)
     push(topic, 150)

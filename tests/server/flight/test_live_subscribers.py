@@ -35,7 +35,7 @@ class Crowd:
 
     def wait(self, call=lambda subscriber: subscriber.poll(timeout=None)):
         futures = [self.pool.submit(call, each) for each in self.subscribers]
-        until(lambda: sum(map(self.store.context.followers.has_reader, self.sleeping.copy())) == COUNT)
+        until(lambda: sum(map(self.store.context.tail_caches.has_reader, self.sleeping.copy())) == COUNT)
         return futures
 
 
@@ -64,7 +64,7 @@ def crowd(request, tmp_path, monkeypatch):
         try:
             with jjq.connect(f"jjq://127.0.0.1:{server.start()}", retry_s=0) as client:
                 yield Crowd(store, client, sleeping, pool)
-            until(lambda: not store.context.followers.all())
+            until(lambda: not store.context.tail_caches.all())
         finally:
             server.stop(30)
 

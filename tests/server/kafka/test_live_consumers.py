@@ -88,7 +88,7 @@ def polled(subscriber, timeout=0.005):
 
 def wait_asleep(store, count):
     def sleeping():
-        return {each() for follower in store.context.followers.all() for each in follower.listeners.copy()}
+        return {each() for follower in store.context.tail_caches.all() for each in follower.listeners.copy()}
 
     until(lambda: sum(bool(listener and listener._bells) for listener in sleeping()) == count)
 
@@ -142,8 +142,8 @@ def test_a_record_costs_the_same_with_many_partitions_and_consumers(each_broker,
             costs.append(+work)
         for consumer in consumers:
             consumer.wire.close()
-        until(lambda: not own.context.followers.all())
-        assert own.context.followers.size == 0
+        until(lambda: not own.context.tail_caches.all())
+        assert own.context.tail_caches.size == 0
         own.delete_topic("t")
         return min(costs, key=Counter.total)  # the first record also opens files and connections
 
@@ -241,7 +241,7 @@ def test_a_change_takes_effect_on_records_in_memory(each_broker, own, elsewhere,
     topic = create(own)
     consumer = Consumer(each_broker)
     topic.push(b"secret")
-    assert own.context.followers.size
+    assert own.context.tail_caches.size
     following = own.engine.follow(topic, {0: (1, 0)}, None, True)
     elsewhere(statement)
     if (kind, change, request.node.callspec.params["process"]) == ("kafka", "swap", "current"):
@@ -293,7 +293,7 @@ def test_a_slow_consumer_reads_from_storage_and_returns(each_broker, own, monkey
     for value in values:
         topic.push(value)
         assert quick.fetch(LONG_MS) == [value]
-        assert 0 < own.context.followers.size <= 40_000
+        assert 0 < own.context.tail_caches.size <= 40_000
     assert slow.fetch() + slow.fetch() == polled(subscriber) == values
     with counting_work() as work:
         topic.push(b"x")

@@ -120,7 +120,7 @@ class ChannelLeaser:
         """How long the next dispatch can wait for a notification."""
         check_in_s = self._check_at - monotonic() + _LATE_S
         due_in_s = max(0.001, (self.next_due - self._clock()) / 1_000_000)
-        poll_s = self._context.followers.watch.poll_s if is_notified else _POLL_S
+        poll_s = self._context.tail_caches.watch.poll_s if is_notified else _POLL_S
         return min(due_in_s, check_in_s if check_in_s > 0 else CHECK_S, poll_s)
 
     def admit(self, topic: Topic, row: ChannelRow) -> None:

@@ -76,7 +76,7 @@ class ChannelOwner:
         sole_receive = receive if in_main_thread() else None
         try:
             if not (directly or self.leaser.is_behind):
-                self._context.followers.watch.receive()  # or the first dispatch could return only some of the records
+                self._context.tail_caches.watch.receive()  # or the first dispatch could return only some of the records
             with self._mutex:
                 if receive.is_done:
                     return
@@ -277,7 +277,7 @@ class ChannelOwner:
         leaser = self.leaser
         is_standby = self._watch_lock is not None and not self._watch_lock.is_held
         if leaser.is_outdated or is_standby:  # this process may not have read its notifications for a while
-            self._context.followers.watch.receive()
+            self._context.tail_caches.watch.receive()
         with self._mutex:
             ready_receives = self._dispatch_state.ready
             receives = (

@@ -43,7 +43,7 @@ class ChannelReader:
         self._positions: dict[int, LogPosition] = {}  # as last read from the catalog
         self._first_partition = 0  # the partition to try first; rotates for fairness
         self._redactions = RedactionWatch(topic)
-        self._followers = context_of(topic).followers
+        self._tail_caches = context_of(topic).tail_caches
         self._cache = context_of(topic).hot.decoded
         self._offered_lookaheads: list[Lookahead] = []  # in the current dispatch
         self._live_offers: dict[int, LiveOffer] = {}  # by partition, if the last offers came from the tail cache
@@ -106,7 +106,7 @@ class ChannelReader:
         row = self._topic.row
         positions = self._positions
         order = [*range(self._first_partition, len(positions)), *range(self._first_partition)]
-        tails = self._followers.unread([(row, partition, *positions[partition]) for partition in order], wait)
+        tails = self._tail_caches.unread([(row, partition, *positions[partition]) for partition in order], wait)
         wanted_rows = max(wanted_rows, _ORDERED_ROWS) if self._channel.ordered else wanted_rows
         offers = {}
         end_positions = {}

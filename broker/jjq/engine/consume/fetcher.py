@@ -189,7 +189,7 @@ class Fetcher:
         """Whether the fetcher holds no read-ahead and no postponed error."""
         return not self._postponed_errors and not any(window.has_records() for window in self._windows.values())
 
-    def _fill_from_followers(self, wait: Wait) -> bool:
+    def _fill_from_tail_caches(self, wait: Wait) -> bool:
         """Fills the empty windows from the tail cache. Returns whether the fetcher is known to have nothing."""
         self._context.check_open()
         self._drop_redacted()
@@ -205,7 +205,7 @@ class Fetcher:
             dispatch_all()  # a busy consumer never sleeps, which is when notifications are read
         positions = [(row, window.partition, window.offset, window.lineage) for window in empty_windows]
         for window, unread in zip(
-            empty_windows, self._context.followers.unread(positions, wait, whole_topic=True), strict=True
+            empty_windows, self._context.tail_caches.unread(positions, wait, whole_topic=True), strict=True
         ):
             if unread is None:
                 is_quiet = False
@@ -248,7 +248,7 @@ class Fetcher:
         try:
             return (
                 None
-                if wait and not self._has_next() and self._fill_from_followers(wait)
+                if wait and not self._has_next() and self._fill_from_tail_caches(wait)
                 else self._find_waiting_partition()
             )
         finally:
@@ -404,7 +404,7 @@ class Fetcher:
         start_offsets: dict[int, int] = {}
         try:
             try:
-                if wait and not (most == 1 and self._has_next()) and self._fill_from_followers(wait):
+                if wait and not (most == 1 and self._has_next()) and self._fill_from_tail_caches(wait):
                     return []
                 records = self._take_many(most, most_bytes, start_offsets)
                 newest_batch = self._newest_batch

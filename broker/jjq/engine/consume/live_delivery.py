@@ -10,7 +10,7 @@ from jjq.api.consume.subscriber import Credit
 from jjq.api.topic import Topic
 from jjq.engine.consume.live import LiveRecords, live_records
 from jjq.storage.following.follower import Wait
-from jjq.storage.following.followers import Followers
+from jjq.storage.following.followers import TailCaches
 from jjq.storage.following.waiting import Waiting
 from jjq.system.notification import Listener
 
@@ -19,7 +19,7 @@ class _LiveDeliveryEnded(Exception):
     """The consumer needs an ordinary read."""
 
 
-def take_live(followers: Followers, topic: Topic, listener: Listener, credit: Credit) -> list[LiveRecords] | None:
+def take_live(tail_caches: TailCaches, topic: Topic, listener: Listener, credit: Credit) -> list[LiveRecords] | None:
     """Waits for batches, and returns all that have queued. Returns None if live delivery has ended.
 
     The caller has armed the listener and called `read_in_background`.
@@ -34,7 +34,7 @@ def take_live(followers: Followers, topic: Topic, listener: Listener, credit: Cr
         batches = []
         remaining_records = credit.most
         remaining_bytes = credit.most_bytes
-        tails = followers.unread(positions, wait, whole_topic=True)
+        tails = tail_caches.unread(positions, wait, whole_topic=True)
         if listener.changes != credit.epoch or listener.is_closed or not listener.is_notified:
             raise _LiveDeliveryEnded
         for unread, (_, partition, offset, _) in zip(tails, positions, strict=True):
@@ -51,6 +51,6 @@ def take_live(followers: Followers, topic: Topic, listener: Listener, credit: Cr
         return batches
 
     try:
-        return Waiting(listener, credit.seconds).until(attempt, lambda: followers.watch.poll_s, is_armed=True)
+        return Waiting(listener, credit.seconds).until(attempt, lambda: tail_caches.watch.poll_s, is_armed=True)
     except _LiveDeliveryEnded:
         return None

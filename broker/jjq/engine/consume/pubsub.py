@@ -171,7 +171,7 @@ class EnginePubSub(PubSub):
         A waiting call relies on notifications until its last attempt, so a live message costs no query.
         """
         listener = self._listener
-        tail_cache = self._context.followers
+        tail_cache = self._context.tail_caches
         wakes = listener.other_wakes
         now = time.monotonic()
         if wait is not None and not wait.is_last and wakes == self._last_listing[0] and now < self._last_listing[1]:

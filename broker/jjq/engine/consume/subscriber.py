@@ -70,7 +70,7 @@ class EngineSubscriber(Subscriber):
         seen_changes, due_at = self._cursor_checks.get(pops, (-1, 0.0))
         if wait is not None and not wait.is_last and seen_changes == changes and now < due_at:
             return False
-        if self._listener.is_notified and self._context.followers.has_reader(self._listener):
+        if self._listener.is_notified and self._context.tail_caches.has_reader(self._listener):
             self._cursor_checks[pops] = changes, now + safety_s()
         return True
 
@@ -306,9 +306,9 @@ class EngineSubscriber(Subscriber):
 
     def poll_live(self, credit: Credit) -> list[LiveRecords] | None:
         """See `take_live`. The polling position stays behind until `skip_delivered`."""
-        if self._polling is None or self._lacks_lock() or not self._context.followers.has_reader(self._listener):
+        if self._polling is None or self._lacks_lock() or not self._context.tail_caches.has_reader(self._listener):
             return None
-        batches = take_live(self._context.followers, self._topic, self._listener, credit)
+        batches = take_live(self._context.tail_caches, self._topic, self._listener, credit)
         if batches == []:
             self.cursors()  # raises when the subscriber is gone
         return batches

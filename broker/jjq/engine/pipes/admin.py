@@ -286,7 +286,7 @@ class EnginePipes:
 
         runner = Runner(self._context, lambda pipe: names is None or pipe.visible_name in names, patient=not follow)
         if follow:
-            runner.follow()
+            runner.run_until_stopped()
         else:
             runner.catch_up()
 

@@ -21,7 +21,9 @@ from jjq.engine.pipes.target import with_source_columns
 from jjq.storage.context import Context
 
 _FORGOTTEN = "the table's history no longer shows whether a later record deleted this key"
-_FOLLOWS = "the delete found no row, but it may belong to an earlier dead letter, and is kept for the retry of that"
+_UNMATCHED_DELETE_REASON = (
+    "the delete found no row, but it may belong to an earlier dead letter, and is kept for the retry of that"
+)
 
 
 def without_superseded(
@@ -153,5 +155,5 @@ class DeadLetterKeys:
             has_dead_letter = key in rejected_keys or key in stored_keys
             has_keyless_dead_letter = None in rejected_keys or None in stored_keys  # which could be for any row
             if has_dead_letter or has_keyless_dead_letter:
-                reasons[index] = _FOLLOWS
+                reasons[index] = _UNMATCHED_DELETE_REASON
         return reasons

@@ -122,7 +122,7 @@ class Runner:
                 self._refresh()
             lagging_pipes = list(filter(is_behind, self._active.values()))
 
-    def follow(self) -> None:
+    def run_until_stopped(self) -> None:
         """Runs until `stop` is called or the store closes."""
         backoff = Backoff(0.2, 5.0)
         while not (self._stopping.is_set() or self._context.closed):

@@ -14,12 +14,12 @@ from jjq.errors import SubscriberNotFound
 from jjq.model import PartitionOffsets, SubscriberRow, TopicRow
 
 
-def set_following(catalog: Catalog, topic_id: str, name: str, follows: bool) -> None:
+def set_switching(catalog: Catalog, topic_id: str, name: str, switches: bool) -> None:
     row = catalog.subscriber(name)
     if row is None or row.topic_id != topic_id:
         raise SubscriberNotFound(f"the topic has no subscriber {name!r}")
-    if follows != bool(catalog.meta(key := Meta.FOLLOWS.key(row.id))):
-        catalog.driver.run("set_meta" if follows else "drop_meta", durable=True, key=key, value="1")
+    if switches != bool(catalog.meta(key := Meta.SWITCHES.key(row.id))):
+        catalog.driver.run("set_meta" if switches else "drop_meta", durable=True, key=key, value="1")
 
 
 def move(tx: Statements, name: str, old_topic: TopicRow, topic: TopicRow, offsets: Sequence[PartitionOffsets]) -> str:
@@ -35,7 +35,7 @@ def move(tx: Statements, name: str, old_topic: TopicRow, topic: TopicRow, offset
             positions[partition] = translate(topic, old_topic.id, partition, offset).offset, lineage
     drop_subscriber(tx, old_row.id)
     tx.run("add_subscriber", **dataclasses.asdict(new_row))
-    tx.run("set_meta", key=Meta.FOLLOWS.key(new_row.id), value="1")
+    tx.run("set_meta", key=Meta.SWITCHES.key(new_row.id), value="1")
     cursors = (
         {"partition": p, "next_offset": offset, "lineage": lineage} for p, (offset, lineage) in positions.items()
     )

@@ -20,12 +20,12 @@ from jjq.server.kafka.fetch_encoding import encode_recent
 from jjq.server.kafka.messages import Reply, Request, encode_partition
 from jjq.server.kafka.state import Client, Quiet, Served
 from jjq.server.memory import SMALL_BYTES
-from jjq.server.operations.internals import ReaderPosition, Unread, Wait, Waiting, followers_of, listen_to
+from jjq.server.operations.internals import ReaderPosition, Unread, Wait, Waiting, listen_to, tail_caches_of
 from jjq.system.notification import Listener
 
 _LOOP_BYTES = 32 << 10  # more than this is encoded in a thread
 _RESPONSE_BYTES = 1 << 20
-_FOLLOW_S = 10.0  # Java's client omits partitions from some fetches, so they are tailed for this long
+_KEEP_TAILING_S = 10.0  # Java's client omits partitions from some fetches, so they are tailed for this long
 
 
 class _NotLive(Exception):
@@ -48,7 +48,7 @@ class _LiveFetch:
     def __init__(self, client: Client, request: Request) -> None:
         self._client = client
         self._request = request
-        self._followers = followers_of(client.state.store)
+        self._tail_caches = tail_caches_of(client.state.store)
         self._has_waited = False
         self._encodable_bytes = 0  # the bytes that the running attempt may still encode
         self._partition_keys: set[tuple[str, int]] = set()
@@ -65,7 +65,9 @@ class _LiveFetch:
         client = self._client
         keys = self._partition_keys
         listener = client.listener
-        if listener is None or (keys != client.followed and (now > client.followed_until or keys - client.followed)):
+        if listener is None or (
+            keys != client.tailed_partitions and (now > client.tail_until or keys - client.tailed_partitions)
+        ):
             listener = await self._tail_partitions(keys, now)
         if not listener.is_notified:
             raise _NotLive
@@ -73,16 +75,16 @@ class _LiveFetch:
 
     async def _tail_partitions(self, keys: set[tuple[str, int]], now: float) -> Listener:
         client = self._client
-        tailed_keys = frozenset(keys | client.followed if now < client.followed_until else keys)
+        tailed_keys = frozenset(keys | client.tailed_partitions if now < client.tail_until else keys)
         listener = listen_to(client.state.store, lambda: tailed_keys)
         with contextlib.ExitStack() as on_failure:
             on_failure.callback(listener.close)
             await asyncio.to_thread(listener.arm)
             on_failure.pop_all()
-        client.stop_following()
+        client.stop_tailing()
         client.listener = listener
-        client.followed = tailed_keys
-        client.followed_until = now + _FOLLOW_S
+        client.tailed_partitions = tailed_keys
+        client.tail_until = now + _KEEP_TAILING_S
         return listener
 
     async def _try_on_loop_or_thread(self, wait: Wait) -> Reply | None:
@@ -166,7 +168,7 @@ class _LiveFetch:
                     raise _NotLive
                 positions.append((row, query.partition, position.offset, position.lineage))
         try:
-            return self._followers.unread(positions, wait, may_block=may_block)
+            return self._tail_caches.unread(positions, wait, may_block=may_block)
         except WouldBlock:
             self._stale_positions = positions
             raise

@@ -411,7 +411,7 @@ class ProduceGroup:
             for _, reply in write.replies:
                 self._refuse_batch(write.topic.name, reply, sequenced, refusal)
             return
-        if sequenced and failures and not failures.first.follows(sequenced):
+        if sequenced and failures and not failures.first.is_after(sequenced):
             del self._client.failed_batches[write.key]
         append_time = request.timestamp // 1000 if request.stamps is None else NO_TIMESTAMP
         offset = request.offset
@@ -431,7 +431,7 @@ class ProduceGroup:
             return
         failures = client.failed_batches
         key = (name, partition, batch.producer)
-        continues = key in failures and batch.follows(failures[key].last)
+        continues = key in failures and batch.is_after(failures[key].last)
         failures[key] = Failed(failures[key].first if continues else batch._replace(resumes=False), batch)
         if len(failures) > _MAX_FAILED_BATCHES:
             raise ProtocolError("too many batches have failed on this connection")

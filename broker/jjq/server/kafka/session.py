@@ -111,7 +111,7 @@ class Session:
 
     def close(self) -> None:
         self.responses.close()
-        self._client.stop_following()
+        self._client.stop_tailing()
 
     def frame_limit(self, start: bytes) -> int:
         """The largest frame that begins with these two bytes."""

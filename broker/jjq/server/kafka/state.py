@@ -242,8 +242,8 @@ class Client:
     # The IDs and creation times of the topics whose `new_topic_delay_s` has passed.
     settled: set[tuple[str, int]] = field(default_factory=set)
     listener: Listener | None = None  # keeps `tailed_partitions` in the tail cache between fetches
-    followed: frozenset[tuple[str, int]] = frozenset()
-    followed_until: float = 0.0
+    tailed_partitions: frozenset[tuple[str, int]] = frozenset()
+    tail_until: float = 0.0
     # The topic, partition and offset of a record that waits for memory.
     withheld: tuple[str, int, int] | None = None
     # The start of the current hour of each group's audited commits, and their number.
@@ -256,7 +256,7 @@ class Client:
             self._caller = self.state.guard.caller(None)
         return self._caller
 
-    def stop_following(self) -> None:
+    def stop_tailing(self) -> None:
         if self.listener is not None:
             self.listener.close()
 

@@ -55,7 +55,7 @@ from jjq.storage.cluster import Cluster, PipeShare, owner_of
 from jjq.storage.contracts import InconclusiveSearch
 from jjq.storage.coordinator import Lock, Registration
 from jjq.storage.following.follower import Key, ReaderPosition, Unread, Wait
-from jjq.storage.following.followers import Followers
+from jjq.storage.following.followers import TailCaches
 from jjq.storage.following.recent import RecentBatch
 from jjq.storage.following.waiting import Waiting, wait_for_records
 from jjq.storage.objects import Upload
@@ -106,7 +106,6 @@ __all__ = [
     "describe_existing",
     "find_resent",
     "first_records",
-    "followers_of",
     "highest_times",
     "internals",
     "keep_offsets",
@@ -120,6 +119,7 @@ __all__ = [
     "rewound",
     "store_failovers",
     "store_time_us",
+    "tail_caches_of",
     "wait_for_records",
 ]
 
@@ -283,8 +283,8 @@ def transactions_of(store: Store) -> HeldTransactions:
     return HeldTransactions(store.context)
 
 
-def followers_of(store: Store) -> Followers:
-    return store.context.followers
+def tail_caches_of(store: Store) -> TailCaches:
+    return store.context.tail_caches
 
 
 def listen_to(store: Store, partitions: Callable[[], Collection[Key]]) -> Listener:

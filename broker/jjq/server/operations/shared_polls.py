@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import Iterable
 
 from jjq.errors import JjqError
-from jjq.server.operations.internals import ReaderPosition, Wait, followers_of
+from jjq.server.operations.internals import ReaderPosition, Wait, tail_caches_of
 from jjq.store import Store
 
 _PATIENCE_S = 1.0  # after this, consumers stop waiting for an update that hangs
@@ -17,7 +17,7 @@ class SharedPolls:
     """The consumers that arrive during an update share the next one. Only for its event loop's thread."""
 
     def __init__(self, store: Store) -> None:
-        self._followers = followers_of(store)
+        self._tail_caches = tail_caches_of(store)
         self._positions: list[ReaderPosition] = []
         self._waits: list[Wait] = []
         self._done = asyncio.Event()
@@ -44,6 +44,6 @@ class SharedPolls:
             try:
                 with contextlib.suppress(JjqError, TimeoutError):
                     async with asyncio.timeout(_PATIENCE_S):
-                        await asyncio.to_thread(self._followers.unread, positions, strictest_wait)
+                        await asyncio.to_thread(self._tail_caches.unread, positions, strictest_wait)
             finally:
                 update_done.set()

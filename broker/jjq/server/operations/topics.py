@@ -98,4 +98,4 @@ class TopicHandles:
         def reopen(name: str) -> Topic:
             return self.add(self._open(name, push))
 
-        return by_name(reopen, lambda find: push(find(name)), follows_replacements=True)
+        return by_name(reopen, lambda find: push(find(name)), retries_replacements=True)

@@ -77,7 +77,7 @@ class Tail(NamedTuple):
         return start if estimate_bytes(active, start, active.end) <= MAX_BYTES else None
 
 
-class Follower:
+class TailCache:
     """The cached end of one partition. `tail` is None if readers must ask the store, as after deletion or damage."""
 
     __slots__ = ("checked_at", "key", "listeners", "notice", "seen", "tail")
@@ -132,20 +132,20 @@ class LogWatch(Protocol):
     def receive(self) -> None:
         """Delivers the notifications that have reached this process."""
 
-    def unwatched(self) -> Sequence[Follower]:
+    def unwatched(self) -> Sequence[TailCache]:
         """Return the caches that get no notifications until their next check."""
 
-    def notifies(self, followers: set[Follower]) -> bool:
+    def notifies(self, caches: set[TailCache]) -> bool:
         """Whether all these caches, which have been checked, get notifications. If not, their readers must poll."""
 
-    def check(self, followers: Sequence[Follower], *, with_starts: bool) -> list[Tail | None]:
+    def check(self, caches: Sequence[TailCache], *, with_starts: bool) -> list[Tail | None]:
         """Return the current tails with one statement. Without `with_starts`, start offsets may be a second old."""
 
-    def load(self, wanted: Sequence[tuple[Follower, Segment, int]]) -> list[RecentBatch | None]:
+    def load(self, wanted: Sequence[tuple[TailCache, Segment, int]]) -> list[RecentBatch | None]:
         """Read each active segment from the given offset.
 
         Returns None for a segment that it cannot load. The reader then plans an ordinary read, which reports any error.
         """
 
-    def forget(self, follower: Follower) -> None:
+    def forget(self, cache: TailCache) -> None:
         """Release the resources of a cache that has no readers left."""

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 
 from jjq.base.blocking import WouldBlock
 from jjq.model import PartitionOffsets
-from jjq.storage.following.follower import Follower, Key, LogWatch, ReaderPosition, Tail, Unread, Wait
+from jjq.storage.following.follower import Key, LogWatch, ReaderPosition, Tail, TailCache, Unread, Wait
 from jjq.storage.following.recent import RecentBatch
 from jjq.system.notification import Listener, dispatch_unread
 
@@ -18,43 +18,43 @@ MEMORY_BYTES = 32 << 20
 _MAX_BATCHES = 64  # for each partition; more are faster to read from storage, which joins them before decoding
 _PATIENCE_S = 1.0  # a reader waits this long for another reader's check, and then asks the store itself
 _SWEEP_SHARE = 20  # checks of all partitions use at most 1/20 (5%) of a core
-_NO_PARTITIONS: dict[int, Follower] = {}
+_NO_PARTITIONS: dict[int, TailCache] = {}
 
-_ReadPositions = list[tuple[Follower, int]]
-_Reader = tuple[Collection[Key], set[Follower], weakref.ref[Listener]]
+_ReadPositions = list[tuple[TailCache, int]]
+_Reader = tuple[Collection[Key], set[TailCache], weakref.ref[Listener]]
 
 
-class Followers:
+class TailCaches:
     """Caches the end of each partition of a store for as long as any listener waits for it. Thread-safe."""
 
-    def __init__(self, watch: Callable[[Followers], LogWatch]) -> None:
+    def __init__(self, watch: Callable[[TailCaches], LogWatch]) -> None:
         self._new_watch = watch
         self.after_fork()
 
     def after_fork(self) -> None:
         self._mutex = threading.RLock()  # never held during I/O
         self._check_lock = threading.Lock()
-        self._topics: dict[str, dict[int, Follower]] = {}
+        self._topics: dict[str, dict[int, TailCache]] = {}
         self._readers: dict[weakref.ref[Listener], _Reader] = {}
         # Listeners that were garbage-collected while open.
         self._collected_listeners: deque[weakref.ref[Listener]] = deque()
-        self._sizes: OrderedDict[Follower, int] = OrderedDict()  # the least recently written first
+        self._sizes: OrderedDict[TailCache, int] = OrderedDict()  # the least recently written first
         self._sweep_at = 0.0
         self.size = 0
         self.watch = self._new_watch(self)
 
-    def get(self, topic_id: str, partition: int) -> Follower | None:
+    def get(self, topic_id: str, partition: int) -> TailCache | None:
         return None if (topic := self._topics.get(topic_id)) is None else topic.get(partition)
 
-    def all(self, topic_id: str | None = None) -> list[Follower]:
+    def all(self, topic_id: str | None = None) -> list[TailCache]:
         topics = self._topics.copy().values() if topic_id is None else [self._topics.get(topic_id, {})]
         return [cache for topic in topics for cache in topic.copy().values()]
 
     # Readers
 
-    def follow(self, listener: Listener, keys: Collection[Key]) -> bool:
+    def start_tailing(self, listener: Listener, keys: Collection[Key]) -> bool:
         """Makes changes to exactly these partitions wake a listener. Returns False if it must also poll."""
-        known_keys, caches, _ = self._readers.get(weakref.ref(listener), (None, set[Follower](), None))
+        known_keys, caches, _ = self._readers.get(weakref.ref(listener), (None, set[TailCache](), None))
         caches_to_check = self.watch.unwatched()
         if known_keys != keys:
             reference = weakref.ref(listener, self._collected_listeners.append)
@@ -92,14 +92,14 @@ class Followers:
             if reference is not None:
                 self._assign(reference, ())
 
-    def _assign(self, reference: weakref.ref[Listener], keys: Collection[Key]) -> set[Follower]:
+    def _assign(self, reference: weakref.ref[Listener], keys: Collection[Key]) -> set[TailCache]:
         caches = set()
         ended_caches = []
         with self._mutex:
             # Reuse the listener's first weak reference. Once the listener is collected, no other one compares equal.
-            _, old_caches, reference = self._readers.pop(reference, ((), set[Follower](), reference))
+            _, old_caches, reference = self._readers.pop(reference, ((), set[TailCache](), reference))
             for key in keys:
-                cache = self.get(*key) or self._topics.setdefault(key[0], {}).setdefault(key[1], Follower(key))
+                cache = self.get(*key) or self._topics.setdefault(key[0], {}).setdefault(key[1], TailCache(key))
                 cache.listeners.add(reference)
                 caches.add(cache)
             # Remove only after adding, because other threads treat a cache without listeners as ended.
@@ -225,12 +225,12 @@ class Followers:
         else:
             self._check([cache for cache, _ in reads] if self.watch.is_remote else due_caches, now, with_starts=is_idle)
 
-    def _check(self, followers: Iterable[Follower], started_at: float | None = None, *, with_starts: bool) -> None:
+    def _check(self, caches: Iterable[TailCache], started_at: float | None = None, *, with_starts: bool) -> None:
         """Refresh the caches' tails. Pass `started_at` only if pending notifications were received after that time."""
         if started_at is None:
             started_at = time.monotonic()
             self.watch.receive()
-        old_states = {cache: (cache.notice, cache.tail) for cache in followers if cache.listeners}
+        old_states = {cache: (cache.notice, cache.tail) for cache in caches if cache.listeners}
         try:
             tails = self.watch.check(list(old_states), with_starts=with_starts) if old_states else []
             for (cache, (notice, initial_tail)), checked_tail in zip(old_states.items(), tails, strict=True):
@@ -274,13 +274,13 @@ class Followers:
 
     # Writing
 
-    def add(self, follower: Follower, tag: Hashable, batches: Sequence[RecentBatch], valid_at: float) -> None:
+    def add(self, cache: TailCache, tag: Hashable, batches: Sequence[RecentBatch], valid_at: float) -> None:
         """Cache consecutive batches that this process has written. Call it only once they are visible in the store.
 
         If they do not continue the known tail, readers get them from the store instead.
         """
         with self._mutex:
-            tail = follower.tail
+            tail = cache.tail
             if continues_tail := tail is not None and tail.tag == tag and tail.offsets.end == batches[0].base_offset:
                 assert tail is not None
                 for batch in batches:
@@ -295,25 +295,25 @@ class Followers:
                 offsets = PartitionOffsets(
                     old_offsets.partition, old_offsets.start, batches[-1].end, old_offsets.lineage
                 )
-                self._set_locked(follower, Tail(offsets, tail.name, tail.partitions, tag, tail.active, cached_batches))
+                self._set_locked(cache, Tail(offsets, tail.name, tail.partitions, tag, tail.active, cached_batches))
         if continues_tail:
-            follower.wake(is_append=True)
+            cache.wake(is_append=True)
         else:
-            follower.notify(is_append=True)
+            cache.notify(is_append=True)
         self._drop_collected()
 
-    def _set_locked(self, follower: Follower, tail: Tail | None) -> None:
+    def _set_locked(self, cache: TailCache, tail: Tail | None) -> None:
         """Replaces a tail, and keeps the batches of all caches within the budget."""
-        self.size -= self._sizes.pop(follower, 0)
+        self.size -= self._sizes.pop(cache, 0)
         if tail is not None and (batches := tail.batches):
             size = _estimate_memory(batches)
             while len(batches) > 1 and (len(batches) > _MAX_BATCHES or size > MEMORY_BYTES // 8):
                 batches = batches[len(batches) // 2 :]
                 tail = tail._replace(batches=batches)
                 size = _estimate_memory(batches)
-            self._sizes[follower] = size
+            self._sizes[cache] = size
             self.size += size
-        follower.tail = tail
+        cache.tail = tail
         while self.size > MEMORY_BYTES and self._sizes:
             victim, size = self._sizes.popitem(last=False)
             self.size -= size

@@ -37,15 +37,15 @@ from jjq.storage.disk_cache import DISK
 
 MIN_KEYS = 64  # fewer keys never earn a copy, and a lookup of fewer never waits for one
 GROUP_BYTES = 512 << 20  # partitions are copied in groups of about this size, so that a part of a table can fit
-FOLLOW_RECORDS = 2000  # if a lookup has to add this many records, the thread starts to tail the log
+TAILING_RECORDS = 2000  # if a lookup has to add this many records, the thread starts to tail the log
 _TAIL_ROW_BYTES = 100  # an estimate, for grouping
 _COLUMN_SHARE = 0.1  # a column is copied if lookups asked for it with this share of their keys
 _MAX_DISK_RUNS = 16
 _MAX_TABLES = 1024  # beyond this, the counts of tables without copies are forgotten
 _WAIT_S = 30.0
 _POLL_S = 0.1
-_FOLLOW_S = 5.0  # tailing ends this long after the last lookup or the last new record
-_FOLLOW_SHARE = 0.25  # of a core
+_TAILING_S = 5.0  # tailing ends this long after the last lookup or the last new record
+_TAILING_SHARE = 0.25  # of a core
 _log = logging.getLogger("jjq.topic")
 
 
@@ -135,7 +135,7 @@ class Keeper:
         return is_large and self._thread is not None and self._settled.wait(_WAIT_S)
 
     def catch_up(
-        self, context: Context, topic: Topic, copy: TableCopy, targets: Sequence[PartitionOffsets], *, may_follow: bool
+        self, context: Context, topic: Topic, copy: TableCopy, targets: Sequence[PartitionOffsets], *, may_tail: bool
     ) -> TableCopy | None:
         """Returns the copy as of `targets`, or None if it is unusable or too far behind."""
         new_records = sum(bounds.end - copy.offsets[bounds.partition].end for bounds in targets)
@@ -147,7 +147,7 @@ class Keeper:
         is_complete = all(extended_copy.offsets[bounds.partition] == bounds for bounds in targets)
         if extended_copy.may_have_erased_rows(extended_copy.offsets) and not copy.may_have_erased_rows(copy.offsets):
             self._base_moved_at = time.monotonic()
-        should_tail = may_follow and (new_records >= FOLLOW_RECORDS or not is_complete)
+        should_tail = may_tail and (new_records >= TAILING_RECORDS or not is_complete)
         if should_tail:
             self._changed_at = time.monotonic()
         needs_thread = should_tail and (self._thread is None or not is_complete)
@@ -214,14 +214,14 @@ class Keeper:
                     if not self._has_request:
                         self._settled.set()
                 cpu_s = 0 if has_built else time.thread_time() - began_s
-                self._pause(max(_POLL_S, cpu_s / _FOLLOW_SHARE))
+                self._pause(max(_POLL_S, cpu_s / _TAILING_SHARE))
         finally:
             with self._mutex:
                 self._end_thread_locked()
 
     def _begin_pass(self) -> bool:
         with self._mutex:
-            has_work = not self.is_closed and (self._has_request or self._is_following())
+            has_work = not self.is_closed and (self._has_request or self._is_tailing())
             self._has_request = False
             if not has_work:
                 self._end_thread_locked()
@@ -233,12 +233,12 @@ class Keeper:
             self._settled.set()
             atexit.unregister(self.drop)
 
-    def _is_following(self) -> bool:
-        return time.monotonic() - min(self.used_at, self._changed_at) < _FOLLOW_S
+    def _is_tailing(self) -> bool:
+        return time.monotonic() - min(self.used_at, self._changed_at) < _TAILING_S
 
     def _pause(self, seconds: float) -> None:
         deadline = time.monotonic() + seconds
-        while time.monotonic() < deadline and self._is_following() and not (self._has_request or self.is_closed):
+        while time.monotonic() < deadline and self._is_tailing() and not (self._has_request or self.is_closed):
             time.sleep(_POLL_S)
 
     def _check_running(self) -> None:
@@ -263,8 +263,8 @@ class Keeper:
                 elif copy is not None and _needs_rebuild(copy):
                     has_built = True
                     self._rebuild(context, topic, copy)
-                elif copy is not None and self._is_following():
-                    self._follow(context, topic, copy)
+                elif copy is not None and self._is_tailing():
+                    self._tail_log(context, topic, copy)
             except (filling.Outdated, NoRoom, JjqError, MemoryError, _Stopped) as error:
                 _log.debug("lookups in topic %r continue without a copy: %r", topic.name, error)
                 has_failed = True
@@ -320,7 +320,7 @@ class Keeper:
         _charge_memory(context, copy)
         lookups.release(context, topic.id, partitions)
 
-    def _follow(self, context: Context, topic: Topic, copy: TableCopy) -> None:
+    def _tail_log(self, context: Context, topic: Topic, copy: TableCopy) -> None:
         targets = _current_offsets(context, copy)
         while due_targets := [bounds for bounds in targets.values() if bounds.end > copy.offsets[bounds.partition].end]:
             self._check_running()

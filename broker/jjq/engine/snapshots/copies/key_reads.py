@@ -50,7 +50,7 @@ def read_keys(
         due_targets = [
             state.offsets[number] for number in own_partitions if state.offsets[number] != copy.offsets[number]
         ]
-        current_copy = keeper.catch_up(context, topic, copy, due_targets, may_follow=True) if due_targets else copy
+        current_copy = keeper.catch_up(context, topic, copy, due_targets, may_tail=True) if due_targets else copy
         if current_copy is not None:
             own_keys = keys if own_partitions == partitions else keys.within(own_partitions, definition.partitions)
             winners = current_copy.find(own_keys, names)
@@ -160,7 +160,7 @@ def find_in_copies(
             needed_bounds = replace(bounds, end=max(bounds.end, copied_bounds.end))
             if needed_bounds != copied_bounds:
                 due_targets.append(needed_bounds)
-        current_copy = keeper.catch_up(context, topic, copy, due_targets, may_follow=False) if due_targets else copy
+        current_copy = keeper.catch_up(context, topic, copy, due_targets, may_tail=False) if due_targets else copy
         if current_copy is None or len(keys) * current_copy.row_bytes > max_bytes:
             return None
         for records in current_copy.find_with_erased(hashed_keys.within(own_targets, topic.partitions), names):

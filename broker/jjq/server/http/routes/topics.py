@@ -242,7 +242,7 @@ async def list_segments(request: Request) -> dict[str, Any]:
 
 
 def _segments(store: Store, name: str) -> list[dict[str, Any]]:
-    segments = by_name(store.topic, lambda find: find(name).segments(), follows_replacements=True)
+    segments = by_name(store.topic, lambda find: find(name).segments(), retries_replacements=True)
     hot_ids = {str(segment["id"]) for segment in store.hot.stats().get("segments", ())}
     return [_segment_json(segment, hot_ids) for segment in segments]
 

@@ -79,7 +79,7 @@ from jjq.plans.preconditions import APPEND_ONLY, Precondition, check_may_change
 from jjq.plans.provenance import Provenance
 from jjq.plans.rebasing import rebase
 from jjq.plans.target import DATABASE_BYTES, Owner
-from jjq.scans.as_of import ends_as_of
+from jjq.scans.as_of import end_offsets_as_of
 from jjq.scans.backdated import OffsetInterval, count_older_rows, spans_by_time
 from jjq.scans.change_feed import CHANGE_TYPE, INSERT, check_feed, read_feed
 from jjq.scans.dividing import Divided, divide, plan_pieces
@@ -92,9 +92,9 @@ from jjq.scans.feed_commits import (
     end_version_at,
     ending_offsets,
     resolve_times,
+    round_up_to_version,
     starting_offsets,
     versions_after,
-    whole_version_ends,
     with_closed_end,
 )
 from jjq.scans.feed_removals import RemovalWatch
@@ -224,9 +224,9 @@ __all__ = [
     "did_you_mean",
     "divide",
     "emptied_at",
+    "end_offsets_as_of",
     "end_version_at",
     "ending_offsets",
-    "ends_as_of",
     "erased_times",
     "file_identity",
     "filter_columns",
@@ -277,6 +277,7 @@ __all__ = [
     "resume_at",
     "retry_for_new_bases",
     "rewound_writers",
+    "round_up_to_version",
     "run_with_call",
     "short_repr",
     "spans_by_time",
@@ -300,7 +301,6 @@ __all__ = [
     "warn_of_omitted_base",
     "warn_of_ordinary_marker",
     "warn_of_unknown_read",
-    "whole_version_ends",
     "with_closed_end",
     "with_compiled_proto",
     "with_proto_content",

@@ -5,7 +5,7 @@ import pytest
 from jjq.scans import change_feed
 
 
-@pytest.mark.parametrize("step", ["starting_offsets", "whole_version_ends"])
+@pytest.mark.parametrize("step", ["starting_offsets", "round_up_to_version"])
 def test_feed_from_a_version_includes_a_partition_that_is_added_meanwhile(store, monkeypatch, step):
     topic = store.create_topic("t", schema={"n": int})
     topic.push({"n": 1})

@@ -74,7 +74,7 @@ class _ReadPlan(NamedTuple):
     columns: pa.Schema
     metadata: tuple[str, ...]
     slices: list[Slice]
-    starts: dict[int, int]  # the first offset to read, by partition
+    start_offsets: dict[int, int]  # the first offset to read, by partition
 
 
 @suggest_keywords("change_feed", "get", "get_many", "push_file", "push_many", "push_table", "read")
@@ -436,7 +436,7 @@ class Topic(HidesInternals, TableSource):
         else:
             batches = read(read_plan.slices)
         schema = output_schema(read_plan.columns, read_plan.metadata)
-        return read_plan.starts, pa.RecordBatchReader.from_batches(schema, batches)
+        return read_plan.start_offsets, pa.RecordBatchReader.from_batches(schema, batches)
 
     def versions(self, limit: int | None = None, *, up_to: int | None = None) -> list[Version]:
         """The table's last `limit` versions `up_to` a number, newest first. They reach past replacements and renames.

@@ -83,10 +83,12 @@ class HistoryCatalog:
         _drop_segments(tx, ranges, self._driver.now_us())
 
     @transaction
-    def advance_starts(self, topic_id: str, starts: Mapping[int, int], garbage: Sequence[str], due_at: int) -> None:
+    def advance_starts(
+        self, topic_id: str, start_offsets: Mapping[int, int], garbage: Sequence[str], due_at: int
+    ) -> None:
         """Sets the first offsets of partitions, and drops the segments that end at or before them."""
         with self._write(topic_id) as tx:
-            self._advance_starts(tx, topic_id, starts, self._driver.now_us())
+            self._advance_starts(tx, topic_id, start_offsets, self._driver.now_us())
             add_garbage(tx, garbage, due_at)
 
     def _advance_starts(self, tx: Statements, topic_id: str, start_offsets: Mapping[int, int], now: int) -> None:
@@ -124,7 +126,7 @@ class HistoryCatalog:
     def trim(
         self,
         topic_id: str,
-        starts: Mapping[int, int],
+        start_offsets: Mapping[int, int],
         copies: Mapping[int, tuple[Segment, Sequence[Segment]]],
         due_at: int,
     ) -> bool:
@@ -134,15 +136,16 @@ class HistoryCatalog:
         Returns False, without changes, if the partitions now have other segments at those offsets.
         """
         with contextlib.suppress(_InputGone), self._write(topic_id) as tx:
-            tx.run_many("advance_start", _prefix_ranges(topic_id, starts))
+            tx.run_many("advance_start", _prefix_ranges(topic_id, start_offsets))
             tx.run_many("note_trim", [{"topic_id": topic_id}])  # a correction tells it from retention by this
             record_removal(tx, topic_id, self._driver.now_us())
             old_segments = [(p, Segment(*row)) for p, *row in tx.rows("segments_before_start", topic_id=topic_id)]
-            cut_uuids = {p: segment.uuid for p, segment in old_segments if segment.end > starts.get(p, 0)}
+            cut_uuids = {p: segment.uuid for p, segment in old_segments if segment.end > start_offsets.get(p, 0)}
             if cut_uuids != {p: segment.uuid for p, (segment, _) in copies.items()}:
                 raise _InputGone
             self._drop_segments(
-                tx, _prefix_ranges(topic_id, {**starts, **{p: segment.end for p, (segment, _) in copies.items()}})
+                tx,
+                _prefix_ranges(topic_id, {**start_offsets, **{p: segment.end for p, (segment, _) in copies.items()}}),
             )
             remainders = [(p, output) for p, (_, outputs) in copies.items() for output in outputs]
             tx.run_many(

@@ -157,7 +157,7 @@ class PipeCatalog:
         self,
         row: dict[str, Any],
         settings: PipeSettings,
-        starts: Mapping[int, Progress],
+        start_positions: Mapping[int, Progress],
         earliest: Mapping[int, int],
         rebuild: Rebuild | None = None,
         notes: Mapping[str, Any] | None = None,
@@ -174,7 +174,7 @@ class PipeCatalog:
                 raise PipeConflict
             text = _encode_settings(settings, notes or {}, rebuild)
             if was_added := bool(tx.run("add_pipe", **row, settings=text, state=_running_state(settings, rebuild))):
-                _save_progress(tx, row["id"], starts)
+                _save_progress(tx, row["id"], start_positions)
             return was_added
 
     @transaction

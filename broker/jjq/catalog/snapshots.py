@@ -65,7 +65,7 @@ class SnapshotCatalog:
     def add_base_snapshots(
         self,
         base_snapshots: Sequence[TableSnapshot],
-        starts: dict[int, int],
+        start_offsets: dict[int, int],
         references: dict[str, bool],
         waits: Waits,
         due_at: int,
@@ -82,7 +82,7 @@ class SnapshotCatalog:
         with contextlib.suppress(_LogChanged), self._write(topic_id) as tx:
             if not is_due(tx):
                 return None
-            _check_starts(tx, topic_id, {partition: starts[partition] for partition in end_offsets})
+            _check_starts(tx, topic_id, {partition: start_offsets[partition] for partition in end_offsets})
             dropped_segments = expire_in(tx, topic_id, end_offsets, waits, due_at, self._driver.now_us())
             _check_starts(tx, topic_id, end_offsets)
             self._replace_snapshots(tx, base_snapshots, due_at)

@@ -156,7 +156,7 @@ def restore(cli: Invocation, topic: str, time: Any, version: int | None, yes: bo
         plan = Restore(correction, time, version)
         handle = correction.topic
         if not (yes or plan.changes_nothing):
-            later_records = output.count(sum(correction.point.ends.values()) - sum(plan.ends.values()), "record")
+            later_records = output.count(sum(correction.point.ends.values()) - sum(plan.end_offsets.values()), "record")
             undone_writes = (
                 f"the last {later_records}" if plan.source is handle else "every later write and replacement"
             )

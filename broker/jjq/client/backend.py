@@ -220,9 +220,9 @@ class Client(Backend):
         local_files.available()
         self._session.direct.files = local_files
 
-    def await_records(self, ends: Sequence[tuple[str, int, int]], seconds: float) -> bool:
+    def await_records(self, end_offsets: Sequence[tuple[str, int, int]], seconds: float) -> bool:
         return any(
-            self.connection.ask("await_records", answer_s=wait + ANSWER_S, ends=list(ends), timeout=wait)
+            self.connection.ask("await_records", answer_s=wait + ANSWER_S, ends=list(end_offsets), timeout=wait)
             for wait in self.connection.waits(seconds)
         )
 

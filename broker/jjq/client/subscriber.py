@@ -32,7 +32,7 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
         self._fetched_positions: dict[int, tuple[int, int]] = {}  # the position after `_ahead`
         self._returned_positions: dict[int, tuple[int, int]] = {}  # the position before `_ahead`
         self._seeking = threading.Lock()  # orders fetches against seeks
-        self._popped_ends: dict[int, int] = {}  # a running poll must drop records below these offsets
+        self._popped_end_offsets: dict[int, int] = {}  # a running poll must drop records below these offsets
         # The subscriber's count of seeks at `_fetched_positions`, if the broker reports it.
         self._seeks: int | None = None
         self._in_doubt = False  # a poll failed, and may have left the broker's handle beyond `_fetched_positions`
@@ -73,14 +73,14 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
         record = self._request_one_record("pop", seconds)
         if record is not None:
             with self._mutex:  # this handle must not also poll the record
-                self._popped_ends[record.partition] = record.offset + 1
+                self._popped_end_offsets[record.partition] = record.offset + 1
                 self._ahead = deque(candidate for candidate in self._ahead if self._is_unpopped_locked(candidate))
                 if (position := self._fetched_positions.get(record.partition)) is not None:  # for a new broker handle
                     self._fetched_positions[record.partition] = (max(position[0], record.offset + 1), position[1])
         return record
 
     def _is_unpopped_locked(self, record: Record) -> bool:
-        return record.offset >= self._popped_ends.get(record.partition, 0)
+        return record.offset >= self._popped_end_offsets.get(record.partition, 0)
 
     def _peek(self, seconds: float | None) -> Record | None:
         return self._request_one_record("peek", seconds)
@@ -175,13 +175,13 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
                     with self._mutex:
                         self._replace_handle_locked()
                 handle = self._handle
-            if self._live is not None and wait and not self._ahead and not self._popped_ends:
+            if self._live is not None and wait and not self._ahead and not self._popped_end_offsets:
                 deadline = time.monotonic() + wait
                 if self._fetch_live(handle, most, wait, most_bytes):
                     return bool(self._ahead)
                 self._live, wait = None, max(0.0, deadline - time.monotonic())
             if not self._ahead:
-                self._popped_ends = {}  # the broker knows of earlier pops, and the cursor may have moved back
+                self._popped_end_offsets = {}  # the broker knows of earlier pops, and the cursor may have moved back
                 self._in_doubt = True  # until the reply is in the buffer
                 try:
                     reply = self._wait(handle, "poll", wait, max_records=most, max_bytes=most_bytes)
@@ -220,7 +220,7 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
         with self._seeking, self._mutex:
             if handle != self._handle:
                 return True  # the records may predate a seek, so fetch again
-            if reply is None or self._popped_ends:
+            if reply is None or self._popped_end_offsets:
                 return False
             records = deque(wire.unpack_live(reply))
             new_positions = dict(self._fetched_positions)
@@ -269,7 +269,7 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
                 "commit_polled",
                 taken=[[partition, *position] for partition, position in self._returned_positions.items()],
             )
-        return self._polls or bool(self._popped_ends)
+        return self._polls or bool(self._popped_end_offsets)
 
     def seek(self, start: Any) -> None:
         with self._seeking:

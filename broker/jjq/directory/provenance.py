@@ -14,7 +14,7 @@ from jjq.catalog.meta_keys import Meta
 from jjq.directory import layout
 from jjq.directory.outdated import end_of
 
-ENDS = Meta.BACKUP.key()  # the key in a copy's `meta` of the end offsets that were copied
+END_OFFSETS_KEY = Meta.BACKUP.key()  # the key in a copy's `meta` of the end offsets that were copied
 _EVENTS = Meta.PROVENANCE.key()
 COPIED = "copied"
 REBUILT = "rebuilt"
@@ -93,7 +93,7 @@ def copied_end_offsets(catalog: Catalog) -> dict[str, int]:
     If they are damaged, all records count as the copy's own.
     """
     with contextlib.suppress(ValueError, TypeError):
-        return dict(json.loads(catalog.meta(ENDS) or "{}"))
+        return dict(json.loads(catalog.meta(END_OFFSETS_KEY) or "{}"))
     return {}
 
 
@@ -119,4 +119,4 @@ def added_topic(catalog: Catalog) -> str | None:
 
 
 def is_unwritten_copy(root: Path, catalog: Catalog) -> bool:
-    return catalog.meta(ENDS) is not None and written_topic(root, catalog) is None
+    return catalog.meta(END_OFFSETS_KEY) is not None and written_topic(root, catalog) is None

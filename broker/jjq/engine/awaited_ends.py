@@ -54,15 +54,15 @@ class AwaitedEndOffsets:
         self._context = context
         self._watches: dict[_Partitions, _PartitionWatch] = {}
 
-    def wait(self, ends: Sequence[tuple[str, int, int]], seconds: float) -> bool:
+    def wait(self, end_offsets: Sequence[tuple[str, int, int]], seconds: float) -> bool:
         self.release_unused()
-        partitions = tuple((topic_id, partition) for topic_id, partition, _ in ends)
+        partitions = tuple((topic_id, partition) for topic_id, partition, _ in end_offsets)
         watch = self._watches.get(partitions) or _PartitionWatch(self._context, partitions)
         watch = self._watches.setdefault(partitions, watch)
         watch.used_at = time.monotonic() + seconds
         watch.listener.arm()
         requests = [
-            PartitionRequest(watch.topics[topic_id], partition, end, rows=0) for topic_id, partition, end in ends
+            PartitionRequest(watch.topics[topic_id], partition, end, rows=0) for topic_id, partition, end in end_offsets
         ]
         with WaitingRead(self._context, seconds) as waiting_read:
             return _have_moved(waiting_read.parts(requests, 1, watch.has_moved))

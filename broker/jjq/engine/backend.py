@@ -75,7 +75,7 @@ class Engine(Backend):
         self.listen = context.listen
         self.probe = storage.probe
         self.temporary_file = storage.temporary_file
-        self._awaited_ends = AwaitedEndOffsets(context)
+        self._awaited_end_offsets = AwaitedEndOffsets(context)
         storage.set_maintainer(lambda: reduce_backlog(context), lambda: is_attended(context))
         if storage.space is not None:
             storage.space.reclaim = reclaimer(context)
@@ -96,7 +96,7 @@ class Engine(Backend):
 
     def topic(self, name: str) -> Topic:
         self.context.release_deleted()
-        self._awaited_ends.release_unused()
+        self._awaited_end_offsets.release_unused()
         return find_topic(self.context, name)
 
     def topic_by_id(self, topic_id: str, name: str | None = None) -> Topic:
@@ -201,8 +201,8 @@ class Engine(Backend):
     def see_files(self, directory: Path) -> None:
         """The engine always reads files directly."""
 
-    def await_records(self, ends: Sequence[tuple[str, int, int]], seconds: float) -> bool:
-        return self._awaited_ends.wait(ends, seconds)
+    def await_records(self, end_offsets: Sequence[tuple[str, int, int]], seconds: float) -> bool:
+        return self._awaited_end_offsets.wait(end_offsets, seconds)
 
     def follow(
         self,

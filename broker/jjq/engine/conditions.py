@@ -118,10 +118,12 @@ class _Condition:
         self.is_empty_load = not (topic.key or self.files)
         if any(file.topic == point.topic and file.topic_id != topic.id for file in staged):
             raise TopicDeleted(f"topic {point.topic!r} was replaced after it was read; read it again")
-        self._validated_ends = {file.partition: point._end_position(file.partition).offset for file in self.files}
+        self._validated_end_offsets = {
+            file.partition: point._end_position(file.partition).offset for file in self.files
+        }
         self._staged_tables: dict[int, pa.Table] = {}
         self._has_objects = bool(self.files) and context.catalog.objects.has_any(topic.id)
-        self._digests = {p: self._staged_digests(p) for p in self._validated_ends if self._has_objects}
+        self._digests = {p: self._staged_digests(p) for p in self._validated_end_offsets if self._has_objects}
 
     def _staged_digests(self, partition: int) -> list[str | None]:
         return [digest for chunk in self._staged_changes(partition)["_headers"].chunks for digest in digests_in(chunk)]
@@ -179,15 +181,15 @@ class _Condition:
                     raise Precondition.KEYS_UNCHANGED.failed(self._topic.name, key=_format_value(more_keys[i]))
         except DataLoss as error:
             raise Precondition.HISTORY_KEPT.failed(self._topic.name) from error
-        self._validated_ends.update({log_slice.partition: log_slice.end for log_slice in slices})
+        self._validated_end_offsets.update({log_slice.partition: log_slice.end for log_slice in slices})
 
     def _plan_new_records(self) -> list[Slice]:
         if last_emptied(self._context.topic_row(self._topic.id)) != self._point.emptied_at:
             raise Precondition.NOT_EMPTIED.failed(self._topic.name)
         reader = log_reader(self._topic)
         ranges = []
-        for offsets in reader.source.offsets(sorted(self._validated_ends)):
-            start = self._validated_ends[offsets.partition]
+        for offsets in reader.source.offsets(sorted(self._validated_end_offsets)):
+            start = self._validated_end_offsets[offsets.partition]
             if offsets.lineage != self._point._end_position(offsets.partition).lineage or offsets.end < start:
                 raise Precondition.SAME_LINEAGE.failed(self._topic.name)
             if start < offsets.end and self._topic.key:
@@ -221,7 +223,9 @@ class _Condition:
 
     def _table_parts(self) -> list[TablePart]:
         """The parts of the current table that have the staged keys."""
-        parts = [TablePart(p, emptied_at(self._topic.row, p), NOW, None, ()) for p in sorted(self._validated_ends)]
+        parts = [
+            TablePart(p, emptied_at(self._topic.row, p), NOW, None, ()) for p in sorted(self._validated_end_offsets)
+        ]
         if sum(file.rows for file in self.files) > _LOOKUP_KEYS:
             return [part._replace(spans=((part.start, MAX_OFFSET),)) for part in parts]
         return [

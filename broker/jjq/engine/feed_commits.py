@@ -31,7 +31,7 @@ class FeedCommits:
         self._reader = context.reader(topic.id, topic.name)
         self._lineages = self._driver.rows("topic_lineage_starts", topic_id=topic.id)
 
-    def _valid_ends(self, row: FeedVersionRow) -> list[int]:
+    def _valid_end_offsets(self, row: FeedVersionRow) -> list[int]:
         """Returns a version's end offsets, without the offsets that were reused after it lost its last records."""
         end_offsets = row.ends + [0] * (self._topic.partitions - len(row.ends))
         for partition, lineage, start in self._lineages:
@@ -52,19 +52,19 @@ class FeedCommits:
         driver = self._driver
         topic = self._topic
         if record:
-            record_current(self._context, topic, for_feed=True, ends=None if isinstance(after, int) else after)
+            record_current(self._context, topic, for_feed=True, end_offsets=None if isinstance(after, int) else after)
         if isinstance(after, int):
             start_row = next(iter(feed_versions.up_to(driver, topic, after)), None)
         else:
             start_row = feed_versions.last_where(
-                driver, topic, lambda row: feed_versions.is_within(self._valid_ends(row), after)
+                driver, topic, lambda row: feed_versions.is_within(self._valid_end_offsets(row), after)
             )
         rows = feed_versions.after(driver, topic, start_row.number if start_row else -1, count) if count else []
         times = []
         thinned_until = -1
         if with_times and rows and commit_times.has_commit_times(topic.config):
             times = self._commit_times(
-                start_row.recorded_at - _EARLY_US if start_row else 0, self._valid_ends(rows[-1])
+                start_row.recorded_at - _EARLY_US if start_row else 0, self._valid_end_offsets(rows[-1])
             )
             thinned_until = self._thinned_until()
         later_versions = [
@@ -76,7 +76,7 @@ class FeedCommits:
         return FeedPage(start_row and self._feed_version(start_row, True), later_versions, times)
 
     def _feed_version(self, row: FeedVersionRow, is_exact: bool) -> FeedVersion:
-        return FeedVersion(row.number, row.recorded_at, row.operation == "push", is_exact, self._valid_ends(row))
+        return FeedVersion(row.number, row.recorded_at, row.operation == "push", is_exact, self._valid_end_offsets(row))
 
     def _thinned_until(self) -> int:
         if commit_times.seeks_by_commit(self._topic.config):
@@ -95,7 +95,7 @@ class FeedCommits:
                 return needed_commits
             count *= 4
 
-    def ends_before(self, ts: int) -> tuple[list[int], bool]:
+    def end_offsets_before(self, ts: int) -> tuple[list[int], bool]:
         """See `TopicLog.visible_ends`."""
         partitions = range(self._topic.partitions)
         if ts <= visible_from(self._topic):
@@ -137,7 +137,7 @@ class FeedCommits:
         driver = self._driver
         topic = self._topic
         last_row = feed_versions.last_where(driver, topic, lambda row: row.recorded_at < ts)
-        min_offsets = self._valid_ends(last_row) if last_row else [0] * topic.partitions
+        min_offsets = self._valid_end_offsets(last_row) if last_row else [0] * topic.partitions
         unchanged_until = last_row.current_until if last_row else min(topic.created_at, topic.named_at)
         if ts <= unchanged_until:
             return min_offsets, min_offsets, True
@@ -158,7 +158,7 @@ class FeedCommits:
         is_known = self._directly_follows(last_row, next_rows[0])
         if is_known and next_rows[0].operation not in ("push", "unknown"):
             return min_offsets, min_offsets, True
-        return min_offsets, self._valid_ends(next_rows[0]), is_known and not is_open
+        return min_offsets, self._valid_end_offsets(next_rows[0]), is_known and not is_open
 
     def _set_current_until(self, number: int, ts: int) -> bool:
         values = {"origin": self._topic.origin, "number": number, "ts": ts}

@@ -20,7 +20,7 @@ from jjq.errors import DamagedSegment, DataLoss, StoreError, StoreReadOnly, Topi
 from jjq.history.versions import Version
 from jjq.model import PastState, TopicRow, visible_name
 from jjq.scans.backdated import count_older_rows
-from jjq.scans.history import check_replaced, first_starts, was_away
+from jjq.scans.history import check_replaced, initial_start_offsets, was_away
 from jjq.scans.past import find_gap
 from jjq.scans.source import TableSource
 from jjq.start import At
@@ -101,23 +101,25 @@ def _state_in(topic: TopicRow, state: versions.VersionState, recorded_at: int) -
         return None
     end_offsets = [end for end, _ in positions]
     lineages = [lineage for _, lineage in positions]
-    return state._replace(topic_id=topic.id, starts=sum(first_starts(topic)), ends=end_offsets, lineages=lineages)
+    return state._replace(
+        topic_id=topic.id, starts=sum(initial_start_offsets(topic)), ends=end_offsets, lineages=lineages
+    )
 
 
 def record_current(
-    context: Context, topic: TopicRow, *, for_feed: bool = False, ends: Mapping[int, int] | None = None
+    context: Context, topic: TopicRow, *, for_feed: bool = False, end_offsets: Mapping[int, int] | None = None
 ) -> bool:
     """Gives a version to any latest pushes, or to those before `end_offsets`. Returns False if it cannot."""
     try:
         # A concurrent listing can win with an earlier state. A second winner has read the table after this call began.
-        if not _record_current(context, topic, for_feed, ends or {}):
-            _record_current(context, topic, for_feed, ends or {})
+        if not _record_current(context, topic, for_feed, end_offsets or {}):
+            _record_current(context, topic, for_feed, end_offsets or {})
     except (StoreReadOnly, StoreError, TopicDeleted, DamagedSegment):
         return False
     return True
 
 
-def _record_current(context: Context, topic: TopicRow, for_feed: bool, ends: Mapping[int, int]) -> bool:
+def _record_current(context: Context, topic: TopicRow, for_feed: bool, end_offsets: Mapping[int, int]) -> bool:
     """Gives a version to the pushes and trims since the last one. Returns False if another version came first."""
     context.check_open(write=True)
     catalog = context.catalog
@@ -131,13 +133,16 @@ def _record_current(context: Context, topic: TopicRow, for_feed: bool, ends: Map
     if (
         last_version is not None
         and last_version.state.topic_id == row.id == topic.id
-        and len(ends) == len(last_version.state.ends) == len(offsets)
+        and len(end_offsets) == len(last_version.state.ends) == len(offsets)
         and all(
-            max(bounds.start, last_version.state.ends[p]) <= ends[p] <= bounds.end for p, bounds in enumerate(offsets)
+            max(bounds.start, last_version.state.ends[p]) <= end_offsets[p] <= bounds.end
+            for p, bounds in enumerate(offsets)
         )
     ):
-        state = state._replace(ends=[ends[bounds.partition] for bounds in offsets])
-        time = _time_before(context, row, {p: ends[p] for p, bounds in enumerate(offsets) if ends[p] < bounds.end})
+        state = state._replace(ends=[end_offsets[bounds.partition] for bounds in offsets])
+        time = _time_before(
+            context, row, {p: end_offsets[p] for p, bounds in enumerate(offsets) if end_offsets[p] < bounds.end}
+        )
     if last_version is not None and last_version.state.includes(state):
         if last_version.is_for_feed and not for_feed:  # the caller may restore it later
             values = {"origin": topic.origin, "number": last_version.number}

@@ -145,17 +145,17 @@ def _topic_stats(topic: Topic, figures: TopicFigures, *, archives: bool) -> dict
         "id": topic.id,
         "partitions": topic.partitions,
         "paused": figures.paused,
-        "records": figures.ends - figures.starts - figures.lost_records,
+        "records": figures.end_offset_sum - figures.start_offset_sum - figures.lost_records,
         "bytes": figures.closed_bytes + figures.active_bytes,
         **_tier_stats(figures.tiers, archives=archives and not config.ephemeral, active_bytes=figures.active_bytes),
-        "pushed_records": records_before + figures.ends,  # offsets are consecutive
+        "pushed_records": records_before + figures.end_offset_sum,  # offsets are consecutive
         "pushed_bytes": bytes_before + figures.pushed_bytes,
         # Producers' timestamps are not push times.
         "records_per_s": None if figures.recent is None or config.timestamps != "broker" else figures.recent / RATE_S,
         "segments": figures.segments,
         "key": list(config.key) if config.key else None,
         "ephemeral": config.ephemeral,
-        "dropped": figures.dropped + figures.starts if config.ephemeral else None,
+        "dropped": figures.dropped + figures.start_offset_sum if config.ephemeral else None,
     }
 
 
@@ -173,8 +173,8 @@ def _topic_figures(context: Context, topic: Topic) -> TopicFigures:
     )
     return TopicFigures(
         paused=topic._log.is_paused(),  # the handle is new, so it needs no lookup of a successor
-        starts=sum(offsets.start for offsets in bounds),
-        ends=sum(offsets.end for offsets in bounds),
+        start_offset_sum=sum(offsets.start for offsets in bounds),
+        end_offset_sum=sum(offsets.end for offsets in bounds),
         segments={
             "active": sum(size is not None for size in active_sizes),
             "rolled": kinds.get("arrows", (0, 0))[0],

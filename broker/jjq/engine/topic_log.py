@@ -213,7 +213,7 @@ class EngineTopicLog(TopicLog):
         return FeedCommits(self._context, self.row()).page(after, count, record, with_times)
 
     def visible_ends(self, ts_us: int) -> tuple[list[int], bool]:
-        return FeedCommits(self._context, self.row()).ends_before(ts_us)
+        return FeedCommits(self._context, self.row()).end_offsets_before(ts_us)
 
     def failovers(self) -> list[Failover]:
         return self._context.storage.failovers()

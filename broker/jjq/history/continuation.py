@@ -85,13 +85,13 @@ class Continuation(NamedTuple):
         return cls(**{name: value for name, value in stored_fields.items() if name in cls._fields})
 
     @classmethod
-    def starting_at(cls, starts: Sequence[int]) -> Continuation:
+    def starting_at(cls, start_offsets: Sequence[int]) -> Continuation:
         """Returns the continuation for a topic that replaces all rows of one with stable offsets.
 
         Every earlier position goes on at its start. It begins a new series, so its swap sets `since` and `numbered_by`.
         """
-        zeros = [0] * len(starts)
-        return cls(0, [], "", 0, starts, zeros, zeros, zeros, lowest=zeros).after(None)
+        zeros = [0] * len(start_offsets)
+        return cls(0, [], "", 0, start_offsets, zeros, zeros, zeros, lowest=zeros).after(None)
 
     def distance(self, topic_id: str) -> int | None:
         """The number of corrections from a topic to this one, or None unless this one continues it.

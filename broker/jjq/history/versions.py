@@ -78,10 +78,10 @@ class FeedVersion(NamedTuple):
     time: int
     is_push: bool  # it stands for any number of separate pushes
     is_exact: bool  # no version or commit time was dropped since the previous one
-    ends: Sequence[int]
+    end_offsets: Sequence[int]
 
     def end(self, partition: int) -> int:
-        return self.ends[partition] if partition < len(self.ends) else 0
+        return self.end_offsets[partition] if partition < len(self.end_offsets) else 0
 
     def includes(self, end_offsets: Mapping[int, int]) -> bool:
         return all(end <= self.end(partition) for partition, end in end_offsets.items())

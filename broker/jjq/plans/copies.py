@@ -38,11 +38,11 @@ class Records(NamedTuple):
     """
 
     topic: Topic
-    ends: Mapping[int, LogPosition]
+    end_positions: Mapping[int, LogPosition]
     current: bool = False
     progress: Progress = no_progress
     parts: Sequence[Divided] | None = None  # some slices from `plan`, to which reads are limited
-    starts: Mapping[int, int] = {}  # for the partitions that are not read from their beginning
+    start_offsets: Mapping[int, int] = {}  # for the partitions that are not read from their beginning
     skips_loss: bool = False
 
     @classmethod
@@ -65,8 +65,8 @@ class Records(NamedTuple):
             metadata=metadata,
             current=self.current,
             with_base=True,
-            starts=self.starts,
-            ends=self.ends,
+            starts=self.start_offsets,
+            ends=self.end_positions,
         )
 
     def read(self, names: Iterable[str], where: Filter | None = None) -> Iterator[pa.RecordBatch]:

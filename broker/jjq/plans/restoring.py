@@ -31,7 +31,7 @@ from jjq.plans.plan import ChangeRows, Swap
 from jjq.plans.preconditions import check_may_change, warn_of_unknown_trim
 from jjq.reports import Progress, no_progress
 from jjq.scans.feed_commits import versions_after
-from jjq.scans.history import emptied_at, table_starts
+from jjq.scans.history import emptied_at, table_start_offsets
 from jjq.scans.past import Past, locate
 from jjq.scans.planning import lookup_parts
 from jjq.start import At, parse
@@ -56,7 +56,7 @@ class Restore:
         self._removed_count: int | None = None  # the rows that `run` removes, unless it replaces all
         past_state = self._locate_target()
         self.source = past_state.topic
-        self.ends = past_state.ends
+        self.end_offsets = past_state.end_offsets
         self._end_positions = past_state.end_positions
         self._config = self._earlier_config()
         if isinstance(self._target, At):
@@ -70,7 +70,7 @@ class Restore:
 
     @property
     def changes_nothing(self) -> bool:
-        return self.source is self._topic and all(self.ends[p] >= end for p, end in self._point.ends.items())
+        return self.source is self._topic and all(self.end_offsets[p] >= end for p, end in self._point.ends.items())
 
     @property
     def replaces_topic(self) -> bool:
@@ -111,7 +111,7 @@ class Restore:
                 "a lower sequence can bring such a key back"
             )
         if self.replaces_topic and (source.key or source.config.cleanup_policy == "compact"):
-            start_offsets = table_starts(source.offsets(), source._base_snapshots().values())
+            start_offsets = table_start_offsets(source.offsets(), source._base_snapshots().values())
             if any(start > emptied_at(source.row, partition) for partition, start in start_offsets.items()):
                 return (
                     f"{subject} that its oldest records were removed, so reads no longer report that keys are missing"
@@ -154,7 +154,7 @@ class Restore:
         `split` divides the records into ranges, which are copied in turn.
         """
         if self.source is self._topic:
-            self._removed_count = sum(self._point.ends.values()) - sum(self.ends.values())
+            self._removed_count = sum(self._point.ends.values()) - sum(self.end_offsets.values())
         records = Records(self.source, self._end_positions, False, progress, skips_loss=self._reverts_incomplete_base)
         for record_range in split(records):
             copy_records(self._store, draft, record_range, files, keeps_age=self._operation == "revert")
@@ -165,7 +165,7 @@ class Restore:
         """Tells the draft which of the copied rows are backdated."""
         backdated_ranges = []
         for partition, start, end in self.source.row.swap.backdated:
-            copied_end = self.ends[partition]
+            copied_end = self.end_offsets[partition]
             if start < copied_end:
                 backdated_ranges.append(Backdated(partition, start - copied_end, min(end - copied_end, 0)))
         if backdated_ranges:
@@ -220,7 +220,9 @@ class Restore:
         if len(keys) > _LOOKUP_KEYS or not topic.uses_snapshots():
             return Records(topic, self._end_positions, True, progress).read_whole()
         lookups = [
-            lookup._replace(end=self.ends[lookup.partition], lineage=self._end_positions[lookup.partition].lineage)
+            lookup._replace(
+                end=self.end_offsets[lookup.partition], lineage=self._end_positions[lookup.partition].lineage
+            )
             for lookup in lookup_parts(topic, keys.to_pylist())
         ]
         return topic.read_table(TableRead(lookups, topic.select(None), CARRIED))
@@ -230,13 +232,13 @@ class Restore:
         topic = self._topic
         current_end_offsets = self._point.ends
         restored_keys = list[pa.Array]()
-        changed_keys = topic.read(self.ends, current_end_offsets, [], ["_key"]).read_all()["_key"].unique()
+        changed_keys = topic.read(self.end_offsets, current_end_offsets, [], ["_key"]).read_all()["_key"].unique()
         earlier_batches = rebatch(self._read_earlier_rows(changed_keys, progress), _CHUNK_BYTES)
         for batch in earlier_batches:
             restored_rows = batch.filter(pc.is_in(batch["_key"], changed_keys))
             restored_keys.append(restored_rows["_key"])
             yield restored_rows
-        rows = topic.read(self.ends, current_end_offsets, topic.key, ["_key"], latest_by_key=True).read_all()
+        rows = topic.read(self.end_offsets, current_end_offsets, topic.key, ["_key"], latest_by_key=True).read_all()
         added_rows = rows.filter(pc.invert(pc.is_in(rows["_key"], pa.chunked_array(restored_keys, pa.binary()))))
         self._removed_count = len(added_rows)
         yield from added_rows.append_column(DELETED, pa.repeat(True, len(added_rows))).to_batches()
@@ -301,7 +303,11 @@ def _check_time(current_topic: Topic, past_state: Past[Topic], time_us: int) -> 
             "condition"
         )
     _check_write_at(past_state, time_us)
-    if not any(past_state.ends.values()) and time_us < topic.created_at and not topic.row.swap.was_current(time_us):
+    if (
+        not any(past_state.end_offsets.values())
+        and time_us < topic.created_at
+        and not topic.row.swap.was_current(time_us)
+    ):
         message = f"topic {topic.name!r} cannot be restored to a state before its creation at {iso(topic.created_at)}"
         raise DataLoss(message, topic=topic.name, partition=0, asked=0, earliest=0, lost=0)
 
@@ -314,10 +320,14 @@ def _check_write_at(past_state: Past[Topic], time_us: int) -> None:
     topic = past_state.topic
     if topic.row.swap.swapped_at != time_us and not any(start == time_us for start, _ in topic.row.swap.current_during):
         earlier_end_offsets = dict(enumerate(topic.past_state(time_us).ends))
-        if all(end <= earlier_end_offsets[partition] for partition, end in past_state.ends.items()):
+        if all(end <= earlier_end_offsets[partition] for partition, end in past_state.end_offsets.items()):
             return
         version = next(
-            (version for version in versions_after(topic, earlier_end_offsets) if version.includes(past_state.ends)),
+            (
+                version
+                for version in versions_after(topic, earlier_end_offsets)
+                if version.includes(past_state.end_offsets)
+            ),
             None,
         )
         if topic._log.has_feed_versions() and (version is None or (version.is_push and version.time != time_us)):

@@ -302,7 +302,7 @@ class PostgresAppender:
         topic = self._metadata.of(topic_id).row()
         staged_files = list[StagedFile]()
         self._metadata.of(topic_id).check_writable(topic)
-        partition_ends = self._tails.ends(topic_id, [partition for partition, _ in requests])
+        partition_ends = self._tails.partition_ends(topic_id, [partition for partition, _ in requests])
         descriptions = []
         file_counts = list[int]()
         writer = None

@@ -78,7 +78,7 @@ class PostgresSegments:
                 on_bytes(segment.length * batch.num_rows // segment.rows)
 
     def check_active(self, row: PartitionRow, on_bytes: Callable[[int], None]) -> ActiveEnd:
-        tail = self._tails.ends(row.topic_id, [row.partition])[0].active
+        tail = self._tails.partition_ends(row.topic_id, [row.partition])[0].active
         if tail is None or tail.uuid != row.active:
             raise FileNotFoundError  # it was rolled, so the caller looks again
         self.check(tail, on_bytes)

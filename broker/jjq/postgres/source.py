@@ -73,7 +73,7 @@ class PostgresSource:
         self.bulk = bulk
 
     def offsets(self, partitions: Sequence[int]) -> list[PartitionOffsets]:
-        return [end.offsets for end in self._tails.ends(self._topic_id, partitions)]
+        return [end.offsets for end in self._tails.partition_ends(self._topic_id, partitions)]
 
     def state(self, partitions: Sequence[int]) -> TopicEndOffsets:
         return self._tails.state(self._topic_id, partitions, self._definitions)
@@ -117,7 +117,8 @@ class PostgresSource:
 
     def active_bytes(self, partitions: Sequence[int]) -> list[int | None]:
         return [
-            None if end.active is None else end.active.length for end in self._tails.ends(self._topic_id, partitions)
+            None if end.active is None else end.active.length
+            for end in self._tails.partition_ends(self._topic_id, partitions)
         ]
 
     def listing(self, partitions: Sequence[int]) -> list[tuple[list[Segment], str | None]]:

@@ -57,8 +57,8 @@ def _parse_topic_figures(row: Row) -> TopicFigures:
     closed_bytes = rolled_bytes + sealed_bytes
     return TopicFigures(
         paused=paused,
-        starts=start_offsets,
-        ends=end_offsets,
+        start_offset_sum=start_offsets,
+        end_offset_sum=end_offsets,
         segments={"active": active, "rolled": rolled, "sealed": sealed, "lost": lost},
         active_bytes=active_bytes,
         closed_bytes=closed_bytes,

@@ -40,7 +40,7 @@ class Tails:
             self._metadata.forget()
             self._lineage = lineage
 
-    def ends(self, topic_id: str, partitions: Sequence[int]) -> list[End]:
+    def partition_ends(self, topic_id: str, partitions: Sequence[int]) -> list[End]:
         return [self._parse_end(row) for row in self._fetch_by_partition("ends", topic_id, partitions)]
 
     def state(self, topic_id: str, partitions: Sequence[int], definitions: DefinitionParser) -> TopicEndOffsets:

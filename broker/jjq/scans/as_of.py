@@ -13,7 +13,7 @@ from jjq.start import At
 _log = logging.getLogger("jjq.topic")
 
 
-def ends_as_of(topic: TableSource, time_us: int, *, with_base: bool = False, skip: bool = False) -> list[int]:
+def end_offsets_as_of(topic: TableSource, time_us: int, *, with_base: bool = False, skip: bool = False) -> list[int]:
     """The end of each partition at a time, inclusive. With producer timestamps, the caller must also filter on those.
 
     Raises DataLoss if records have been removed since, or logs it with `skip`. Fetch the partitions' starts first, so

@@ -116,9 +116,9 @@ def count_older_rows(topic: TableSource, position: Any, offsets: Mapping[int, in
     return sum(end - start for offset_ranges in older_ranges.values() for start, end in offset_ranges)
 
 
-def warn_of_untrimmed(topic: TableSource, before: Any, starts: Mapping[int, int]) -> None:
+def warn_of_untrimmed(topic: TableSource, before: Any, start_offsets: Mapping[int, int]) -> None:
     """Warns if a trim by time, which has led to these `start_offsets`, has left older rows."""
-    count = count_older_rows(topic, before, starts)
+    count = count_older_rows(topic, before, start_offsets)
     if count:
         _log.warning(
             "topic %r still has %s from before that time, which an overwrite wrote after newer records; "

@@ -27,8 +27,8 @@ from jjq.scans.feed_commits import (
     check_commit_columns,
     check_version_order,
     ending_offsets,
+    round_up_to_version,
     starting_offsets,
-    whole_version_ends,
     with_closed_end,
 )
 from jjq.scans.feed_removals import Seen, warn_of_removals
@@ -67,7 +67,7 @@ def _offsets_at(topic: TableSource, point: ReadPoint, log: LogAccess) -> dict[in
         return dict.fromkeys(range(topic.partitions), 0)
     if past.gap is not None:
         log.lost(history.feed_gap(topic, f"{past.gap.value} since the read point", past.partition))
-    return past.ends or "earliest"
+    return past.end_offsets or "earliest"
 
 
 def _resolve_positions(scan: Scan, log: LogAccess, first_version: int | None, last_version: int | None) -> Scan:
@@ -116,7 +116,7 @@ def open_feed(scan: Scan, first: int | None = None, last: int | None = None) -> 
     has_commits = not commit_fields.keys().isdisjoint([*requested_metadata, *filter_names])
     if scan.end == "latest" and (has_commits or first is not None):  # the next read may start at the next version
         end_offsets = {bounds.partition: bounds.end for bounds in topic.offsets()}
-        scan = replace(scan, end=whole_version_ends(topic, end_offsets))
+        scan = replace(scan, end=round_up_to_version(topic, end_offsets))
     elif has_commits and last is None:
         scan = with_closed_end(
             scan, is_point=is_point, shows_versions=COMMIT_VERSION in requested_metadata, by_version=first is not None

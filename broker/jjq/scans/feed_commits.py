@@ -59,26 +59,28 @@ def versions_after(topic: TableSource, offsets: Mapping[int, int]) -> Iterator[F
         yield from (version for page in _version_pages(topic, offsets) for version in page.later)
 
 
-def whole_version_ends(topic: TableSource, ends: Mapping[int, int]) -> dict[int, int]:
+def round_up_to_version(topic: TableSource, end_offsets: Mapping[int, int]) -> dict[int, int]:
     """Returns where the first version with all records before `end_offsets` ends. Records one if necessary."""
     last_version = topic._log.feed_versions(ANY_VERSION, 0, record=True).before
-    if last_version is not None and any(end < last_version.end(p) for p, end in ends.items()):
-        last_version = topic._log.feed_versions(dict(ends), 0).before
-    if last_version is not None and last_version.includes(ends):
-        return dict(ends)
-    covering_version = next((version for version in versions_after(topic, ends) if version.includes(ends)), None)
+    if last_version is not None and any(end < last_version.end(p) for p, end in end_offsets.items()):
+        last_version = topic._log.feed_versions(dict(end_offsets), 0).before
+    if last_version is not None and last_version.includes(end_offsets):
+        return dict(end_offsets)
+    covering_version = next(
+        (version for version in versions_after(topic, end_offsets) if version.includes(end_offsets)), None
+    )
     if covering_version is None:
         raise _no_version_error(topic)
     return {
         bounds.partition: min(covering_version.end(bounds.partition), bounds.end)
         for bounds in topic.offsets()
-        if bounds.partition in ends
+        if bounds.partition in end_offsets
     }
 
 
-def end_version_at(topic: TableSource, ends: Mapping[int, int]) -> None:
+def end_version_at(topic: TableSource, end_offsets: Mapping[int, int]) -> None:
     """Gives the pushes before a past state's end offsets a version of their own, unless they already have one."""
-    topic._log.feed_versions(dict(ends), 0, record=True)
+    topic._log.feed_versions(dict(end_offsets), 0, record=True)
 
 
 def with_closed_end(scan: Scan, *, is_point: bool, shows_versions: bool, by_version: bool) -> Scan:
@@ -103,7 +105,7 @@ def with_closed_end(scan: Scan, *, is_point: bool, shows_versions: bool, by_vers
     if not isinstance(scan.end, Mapping):
         time = next((end.us for end in end_positions if isinstance(end, At)), None)
     if time is not None and time > now and time > topic._source.now_us():  # resolving waits for a near time
-        end_offsets = whole_version_ends(topic, end_offsets)
+        end_offsets = round_up_to_version(topic, end_offsets)
     elif is_point or time is not None:  # other offsets need not be a state that the table has had
         end_version_at(topic, end_offsets)
     offsets = [bounds for bounds in topic.offsets() if bounds.partition in (scan.partitions or end_offsets)]
@@ -125,7 +127,7 @@ def _check_ends_at_version(topic: TableSource, end_offsets: Mapping[int, int], b
     last_version, later_versions, _ = topic._log.feed_versions(end_offsets, 1)
     if last_version is not None and last_version.includes(end_offsets):
         return
-    if not later_versions and whole_version_ends(topic, end_offsets) == end_offsets:
+    if not later_versions and round_up_to_version(topic, end_offsets) == end_offsets:
         return
     number = (later_versions or topic._log.feed_versions(end_offsets, 1).later)[0].number
     problem = (

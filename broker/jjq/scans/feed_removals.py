@@ -39,17 +39,19 @@ class RemovalWatch:
     def __init__(self) -> None:
         self._seen: dict[str, Seen] = {}  # by topic ID
 
-    def check(self, topic: TableSource, offsets: Mapping[int, PartitionOffsets], starts: Mapping[int, int]) -> None:
+    def check(
+        self, topic: TableSource, offsets: Mapping[int, PartitionOffsets], start_offsets: Mapping[int, int]
+    ) -> None:
         """Checks a batch. `start_offsets` lacks the partitions in which it has no records."""
         last_read = self._seen.get(topic.id)
-        read_ends = {partition: starts.get(partition, bounds.end) for partition, bounds in offsets.items()}
+        read_ends = {partition: start_offsets.get(partition, bounds.end) for partition, bounds in offsets.items()}
         if last_read is None and all(read_ends[partition] <= bounds.start for partition, bounds in offsets.items()):
             read_ends = {}  # the stream begins at the earliest records
         self._seen[topic.id] = warn_of_removals(topic, list(offsets.values()), read_ends, last_read)
 
 
 def warn_of_removals(
-    topic: TableSource, offsets: Sequence[PartitionOffsets], starts: Mapping[int, int], seen: Seen | None = None
+    topic: TableSource, offsets: Sequence[PartitionOffsets], start_offsets: Mapping[int, int], seen: Seen | None = None
 ) -> Seen:
     """Warns if records before `start_offsets` may have been changed since they were read.
 
@@ -58,7 +60,7 @@ def warn_of_removals(
     seen = seen or Seen()
     redacted_at = last_redacted(topic.row)
     this_read = Seen(removed=sum(bounds.start for bounds in offsets), redacted_at=redacted_at)
-    read_ends = {p: start for p, start in starts.items() if start > emptied_at(topic.row, p)}
+    read_ends = {p: start for p, start in start_offsets.items() if start > emptied_at(topic.row, p)}
     if topic.key or not read_ends or not topic._log.has_feed_versions():
         return this_read
 

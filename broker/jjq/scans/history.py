@@ -28,11 +28,11 @@ _EVERY_CHANGE_ADVICE = (
 
 def emptied_at(row: TopicRow, partition: int) -> int:
     """The offset at which a partition's table started anew, or 0."""
-    offsets = (row.config.get(EMPTIED) or {}).get("offsets", first_starts(row))
+    offsets = (row.config.get(EMPTIED) or {}).get("offsets", initial_start_offsets(row))
     return int(offsets[partition]) if partition < len(offsets) else 0
 
 
-def first_starts(row: TopicRow) -> Sequence[int]:
+def initial_start_offsets(row: TopicRow) -> Sequence[int]:
     """Returns the offsets at which a corrected or replaced topic began. They can be above 0 without any loss."""
     return continuation.starts if (continuation := row.swap.continuation) else ()
 
@@ -48,7 +48,7 @@ def visible_from(row: TopicRow) -> int:
     return swap.history_from or (swap.current_during[0][0] if swap.current_during else swap.swapped_at)
 
 
-def table_starts(offsets: Iterable[PartitionOffsets], snapshots: Iterable[TableSnapshot]) -> dict[int, int]:
+def table_start_offsets(offsets: Iterable[PartitionOffsets], snapshots: Iterable[TableSnapshot]) -> dict[int, int]:
     """The first offset of each partition's table, which is below that of its log if it has a base."""
     base_starts = {snapshot.partition: snapshot.start for snapshot in snapshots if snapshot.is_base}
     return {bounds.partition: base_starts.get(bounds.partition, bounds.start) for bounds in offsets}
@@ -103,9 +103,9 @@ def was_away(topic: TopicState, end_us: int) -> bool:
     return is_earlier and not swap.may_have_been_current(end_us - 1)
 
 
-def check_replaced(topic: TopicState, ends: Iterable[object]) -> None:
+def check_replaced(topic: TopicState, end_positions: Iterable[object]) -> None:
     """Raises DataLoss if a parsed end is a time at which another topic had the name."""
-    if any(isinstance(end, At) and was_away(topic, end.us) for end in ends):
+    if any(isinstance(end, At) and was_away(topic, end.us) for end in end_positions):
         raise DataLoss(
             f"topic {topic.name!r} was replaced at {iso(topic.row.swap.last_replaced_at)}, and another topic had its name "
             f"at the requested time; use a later time, or read a version that `jjq topic versions {topic.name}` lists",
@@ -258,7 +258,7 @@ def check_history(
     end_positions = parse_for(end, topic.partitions, "end", now)
     emptying = topic.row.config.get(EMPTIED) or {
         "at": _original_emptied_at(topic.row),
-        "offsets": first_starts(topic.row),
+        "offsets": initial_start_offsets(topic.row),
     }
     for bounds in offsets:
         start_position = start_positions.get(bounds.partition, Edge.EARLIEST)

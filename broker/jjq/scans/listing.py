@@ -15,10 +15,10 @@ _log = logging.getLogger("jjq.topic")
 def list_versions(topic: TableSource, count: int | None, *, record: bool) -> tuple[list[Version], int]:
     """The last versions, and how many of the records that existed before the call are in none of them."""
     count = None if count is None else check_int(count, "limit", 1)
-    topic_id, end_offsets = _current_ends(topic)
+    topic_id, end_offsets = _current_end_offsets(topic)
     versions = topic._log.versions(count, None if record else ANY_VERSION)
     if not versions:
-        _current_ends(topic)  # raises if the table was deleted meanwhile
+        _current_end_offsets(topic)  # raises if the table was deleted meanwhile
     if versions and versions[0].topic_id == topic_id:
         version_ends = {partition: end for partition, (end, _) in enumerate(versions[0].places)}
         return versions, sum(max(0, end - version_ends.get(partition, 0)) for partition, end in enumerate(end_offsets))
@@ -26,7 +26,7 @@ def list_versions(topic: TableSource, count: int | None, *, record: bool) -> tup
     return versions, 0 if is_replaced_since else sum(end_offsets)
 
 
-def _current_ends(topic: TableSource) -> tuple[str, list[int]]:
+def _current_end_offsets(topic: TableSource) -> tuple[str, list[int]]:
     try:
         try:
             topic.refresh()

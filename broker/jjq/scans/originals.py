@@ -7,7 +7,7 @@ from dataclasses import replace
 from jjq.access.read_point import ReadPoint
 from jjq.history.versions import Version
 from jjq.model import TopicRow
-from jjq.scans.history import first_starts
+from jjq.scans.history import initial_start_offsets
 
 
 def point_in_copy(copy: TopicRow, point: ReadPoint, *, needs_all_records: bool) -> ReadPoint:
@@ -20,7 +20,7 @@ def point_in_copy(copy: TopicRow, point: ReadPoint, *, needs_all_records: bool) 
     if end_positions is None:
         return point
     if removed is not None:
-        removed = sum(first_starts(copy))
+        removed = sum(initial_start_offsets(copy))
     return replace(point, topic_id=copy.id, places=tuple(end_positions), emptied_at=0, removed=removed)
 
 

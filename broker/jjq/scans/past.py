@@ -21,7 +21,7 @@ from jjq.errors import DataLoss, InvalidArgument, TopicDeleted
 from jjq.history.versions import ANY_VERSION, Version
 from jjq.model import LogPosition, PartitionOffsets, TopicRow
 from jjq.scans import history
-from jjq.scans.as_of import ends_as_of
+from jjq.scans.as_of import end_offsets_as_of
 from jjq.scans.originals import point_in_copy, version_in_copy
 from jjq.scans.scan import Scan
 from jjq.scans.source import TableSource
@@ -63,7 +63,7 @@ class Past(Generic[Source]):
     loss: DataLoss | None = None  # a more exact explanation of it
 
     @property
-    def ends(self) -> dict[int, int]:
+    def end_offsets(self) -> dict[int, int]:
         return {bounds.partition: bounds.end for bounds in self.offsets}
 
     @property
@@ -175,7 +175,7 @@ def _resolve_topic_and_end(scan: Scan) -> Scan:
         if scan.end != "latest" or scan.skip:
             raise InvalidArgument("version cannot be combined with end or on_data_loss='skip'; remove one of them")
         past = version_of(topic, scan.version)
-        return replace(scan, topic=past.topic, start=past.start_of(scan.start), end=past.ends)
+        return replace(scan, topic=past.topic, start=past.start_of(scan.start), end=past.end_offsets)
     topic._check_ranges(scan.start, scan.end, scan.partitions)
     if scan.end == "latest" or scan.start != "earliest" or not (scan.current or scan.as_of):
         return scan
@@ -186,7 +186,7 @@ def _resolve_topic_and_end(scan: Scan) -> Scan:
     if scan.current or not scan.exact:  # the planner checks the history of a read by key
         return replace(scan, topic=topic)
     start_offsets = [bounds.start for bounds in topic.offsets()]
-    end_offsets = ends_as_of(topic, end_time.us - 1, with_base=scan.with_base, skip=scan.skip)
+    end_offsets = end_offsets_as_of(topic, end_time.us - 1, with_base=scan.with_base, skip=scan.skip)
     if topic.config.timestamps == "producer":
         return replace(scan, topic=topic)
     return replace(scan, topic=topic, end=dict(enumerate(map(max, start_offsets, end_offsets))))
@@ -300,7 +300,7 @@ def _locate_time(topic: Source, time_us: int, gaps: Collection[Gap]) -> Past[Sou
     if _OFFSET_GAPS.isdisjoint(gaps):
         return Past(source)
     try:
-        end_offsets = ends_as_of(source, time_us, with_base=True, skip=Gap.TRIMMED not in gaps)
+        end_offsets = end_offsets_as_of(source, time_us, with_base=True, skip=Gap.TRIMMED not in gaps)
     except DataLoss as loss:
         return Past(source, gap=Gap.TRIMMED, loss=loss)
     return _locate_end_offsets(source, source.offsets(), dict(enumerate(end_offsets)), gaps)

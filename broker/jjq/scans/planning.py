@@ -118,7 +118,7 @@ def _resolve_ranges(
     bases = (
         topic._base_snapshots() if (scan.current or scan.with_base) and any(bounds.start for bounds in offsets) else {}
     )
-    table_starts = history.table_starts(offsets, bases.values())
+    table_starts = history.table_start_offsets(offsets, bases.values())
     log_ends = {bounds.partition: bounds.end for bounds in offsets}
     if scan.current:
         history.check_replaced(topic, end_positions.values())

@@ -14,8 +14,8 @@ class TopicFigures(NamedTuple):
     """Sums over a topic's partitions. Sizes are in bytes."""
 
     paused: bool
-    starts: int
-    ends: int
+    start_offset_sum: int
+    end_offset_sum: int
     segments: dict[str, int]  # the number that are active, rolled, sealed and lost
     active_bytes: int
     closed_bytes: int

@@ -11,7 +11,7 @@ import pyarrow as pa
 from pyspark.sql.datasource import InputPartition
 
 from jjq import InvalidArgument, PartitionOffsets, Slice, Topic
-from jjq.integration import Compare, Divided, Filter, Predicate, divide, ends_as_of, has_bases, version_of
+from jjq.integration import Compare, Divided, Filter, Predicate, divide, end_offsets_as_of, has_bases, version_of
 from pyspark_jjq.adapter import layouts
 from pyspark_jjq.adapter.cutoffs import FirstRows, cutoff
 from pyspark_jjq.adapter.filters import ALWAYS, Node, all_of, translate
@@ -37,7 +37,7 @@ from pyspark_jjq.read.scans import await_ending
 from pyspark_jjq.read.table_tasks import split_bytes
 from pyspark_jjq.stores import TopicView, pinned_topic, view_of, with_retries
 
-Ends = Sequence[Sequence[int]]  # the end offset and lineage of each partition
+EndPositions = Sequence[Sequence[int]]  # the end offset and lineage of each partition
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _GUESSED_BYTES = 20  # of a value whose length varies
@@ -183,11 +183,11 @@ class TableReader(QueryReader):
         options: SourceOptions,
         columns: Sequence[str],
         filters: Sequence[Node],
-        ends: Ends | None,
+        end_positions: EndPositions | None,
     ) -> None:
         table.check_feed(options)
         self._table = table
-        self._ends = ends
+        self._end_positions = end_positions
         self.is_counted = is_counted(table, topic)
         options = replace(options, latest_by_key=table.latest)
         time_filter = ALWAYS
@@ -211,16 +211,16 @@ class TableReader(QueryReader):
         topic = pinned_topic(self.options.path, self._table.id)
         if self._table.as_of_us is None:
             await_ending(self.options)
-        view = view_of(topic, current_offsets(self._table, topic) if self._ends is None else topic.offsets())
-        if self._ends is not None:
+        view = view_of(topic, current_offsets(self._table, topic) if self._end_positions is None else topic.offsets())
+        if self._end_positions is not None:
             offsets = {
                 p: replace(view.offsets[p], start=min(view.offsets[p].start, end), end=end, lineage=lineage)
-                for p, (end, lineage) in enumerate(self._ends)
+                for p, (end, lineage) in enumerate(self._end_positions)
             }
             view = replace(view, offsets=offsets)
         if self._table.as_of_us is not None and not self._table.latest:
             skip = not self.options.fail_on_data_loss
-            past_end_offsets = ends_as_of(topic, self._table.as_of_us, with_base=self._with_base, skip=skip)
+            past_end_offsets = end_offsets_as_of(topic, self._table.as_of_us, with_base=self._with_base, skip=skip)
             view = replace(
                 view,
                 offsets={

@@ -54,7 +54,7 @@ class AdapterStream(ResumingStreamReader):
         except JjqError as error:
             log.warning("`jjq job list` may show too much lag until this query's next micro-batch: %s", error.message)
 
-    def partition_ends(self) -> Json | None:
+    def polled_end_offsets(self) -> Json | None:
         """Return the end offsets that the last poll found."""
         return None if self._seen is None else self._seen.to_json()
 

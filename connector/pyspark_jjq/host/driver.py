@@ -63,7 +63,7 @@ class DriverCalls:
             case "initial":
                 offsets = stream.initialOffset()
             case "latest":
-                offsets = stream.partition_ends()
+                offsets = stream.polled_end_offsets()
             case "end":
                 stream.is_real_time = request.get("real_time", False)
                 offsets = stream.next_end(start, limited=request["limited"])

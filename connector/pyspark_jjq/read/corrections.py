@@ -140,7 +140,7 @@ class SkippedCorrections:
         self._options = options
         self._policy = policy
         self._schemas = {topic.name: topic.schema for topic in topics}
-        self.starts: dict[str, TopicPositions] = {}  # by name, where the stream enters the last `unread_views`
+        self.entry_positions: dict[str, TopicPositions] = {}  # by name, where the stream enters the last `unread_views`
         self.unfinished: set[str] = set()  # the IDs of those topics that come before their goal
         self._later: dict[str, TopicPositions] = {}  # by name, see `offsets_to_report`
         self._marked: set[str] = set()  # topic IDs
@@ -165,9 +165,9 @@ class SkippedCorrections:
                 topic.keep_offsets()
                 self._marked.add(topic_id)
 
-    def latest(self, polled_ends: Offsets) -> Offsets:
+    def latest(self, polled_end_offsets: Offsets) -> Offsets:
         """Return the end offsets to report. While a replaced topic is read, its offsets count all unread records."""
-        return Offsets({**polled_ends.topics, **self._later})
+        return Offsets({**polled_end_offsets.topics, **self._later})
 
     def in_retained_topics(self, *offsets: Offsets, is_target: bool = False) -> list[Offsets]:
         """Move the positions in each topic that the last offsets end in, if only a successor has its records now.
@@ -227,7 +227,7 @@ class SkippedCorrections:
     ) -> dict[str, TopicView]:
         """Return, for each name, the first topic that has unread records. `target` is that of an AvailableNow query."""
         views = dict(current_views)
-        self.starts = {}
+        self.entry_positions = {}
         self.unfinished = set()
         self._later = {}
         if not self._options.skip_change_commits:
@@ -247,7 +247,7 @@ class SkippedCorrections:
                     state = (goal_id, saved_topic.version, swapped_at)
                 caught_up = self._caught_up.get(name)
                 if caught_up is not None and caught_up.state == state:
-                    self.starts[name] = replace(saved_topic, version=caught_up.version)
+                    self.entry_positions[name] = replace(saved_topic, version=caught_up.version)
                     continue
             first_unread = next(self.unread(name, saved_topic, goal_id), None)
             if first_unread is None:
@@ -258,7 +258,7 @@ class SkippedCorrections:
                 first_positions = replace(
                     first_positions, partitions={**saved_topic.partitions, **first_positions.partitions}
                 )
-            self.starts[name] = first_positions
+            self.entry_positions[name] = first_positions
             if state and stretch.end is None:
                 if first_positions == saved_topic:
                     self._caught_up[name] = _CaughtUp(state, first_positions.version)

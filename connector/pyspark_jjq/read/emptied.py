@@ -25,18 +25,18 @@ class EmptiedFeeds:
     def __init__(self, options: SourceOptions, policy: LossPolicy) -> None:
         self._options = options
         self._policy = policy
-        self._starts: dict[str, int] = {}  # by topic ID, the sum of the start offsets at the last poll
+        self._start_offset_sums: dict[str, int] = {}  # by topic ID, the sum of the start offsets at the last poll
 
     def check(self, start: Offsets, views: Mapping[str, TopicView]) -> None:
         for name, view in views.items():
             start_sum = sum(bounds.start for bounds in view.offsets.values())
             saved_topic = start.topics.get(name)
-            previous_sum = self._starts.get(view.id)
+            previous_sum = self._start_offset_sums.get(view.id)
             # A stream that has read nothing may have begun after the emptying, unless it saw the start move.
             is_affected = previous_sum is not None or start.since.get(name) != saved_topic
             if saved_topic is not None and saved_topic.id == view.id and start_sum != previous_sum and is_affected:
                 report_if_emptied(self._options, view, saved_topic.partitions, self._policy)
-            self._starts[view.id] = start_sum
+            self._start_offset_sums[view.id] = start_sum
 
 
 def report_if_emptied(

@@ -14,8 +14,8 @@ from jjq.integration import (
     Scan,
     ending_offsets,
     resolve_times,
+    round_up_to_version,
     starting_offsets,
-    whole_version_ends,
     with_closed_end,
 )
 from pyspark_jjq.options.boundaries import LATEST, Version
@@ -81,7 +81,7 @@ def with_whole_versions(scan: Scan, options: SourceOptions, has_commit_columns: 
     for p in scan.partitions or ():
         offsets[p], _ = scan.ends[p]
     end_positions = dict(scan.ends)
-    for p, end in whole_version_ends(scan.topic, offsets).items():
+    for p, end in round_up_to_version(scan.topic, offsets).items():
         _, lineage = scan.ends[p]
         end_positions[p] = LogPosition(end, lineage)
     return replace(scan, ends=end_positions)

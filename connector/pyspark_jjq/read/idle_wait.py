@@ -26,7 +26,7 @@ class IdleWait:
     def __init__(self, path: str, clock: Callable[[], float] = time.monotonic) -> None:
         self._path = path
         self._clock = clock
-        self._ends: list[tuple[str, int, int]] = []
+        self._end_offsets: list[tuple[str, int, int]] = []
         self._empty_polls = 0  # since this source last had records
         self._pause_s = 0.0
         self._poll_cost_s = 0.0
@@ -44,9 +44,9 @@ class IdleWait:
             pause -= gap
         if pause < FIRST_PAUSE_S:
             return
-        if self._ends:
+        if self._end_offsets:
             try:
-                polled_store(self._path).await_records(self._ends, pause)
+                polled_store(self._path).await_records(self._end_offsets, pause)
                 return
             except JjqError:  # the next poll reports a deleted topic or an unreachable broker
                 pass
@@ -54,7 +54,7 @@ class IdleWait:
 
     def watch(self, views: Collection[TopicView]) -> None:
         """Record the end offsets that a poll found."""
-        self._ends = [(view.id, p, bounds.end) for view in views for p, bounds in view.offsets.items()]
+        self._end_offsets = [(view.id, p, bounds.end) for view in views for p, bounds in view.offsets.items()]
 
     def schedule(self, cost: float, *, wake_on_write: bool) -> None:
         """Schedule a pause after a poll that took `cost` seconds and produced no micro-batch.
@@ -62,7 +62,7 @@ class IdleWait:
         `wake_on_write` is false while records accumulate towards minOffsetsPerTrigger.
         """
         if not wake_on_write:
-            self._ends = []
+            self._end_offsets = []
         self._empty_polls += 1
         self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S) or FIRST_PAUSE_S
         self._polled_at = self._clock()

@@ -290,7 +290,7 @@ class BaseStreamReader(DataSourceStreamReader):
             if rows > 0:
                 end_positions[name][p] = Position(first_unread[name, p].offset + rows, first_unread[name, p].lineage)
 
-        passed_versions = {name: topic.version for name, topic in self._corrections.starts.items()}
+        passed_versions = {name: topic.version for name, topic in self._corrections.entry_positions.items()}
         positions = {
             name: TopicPositions(views[name].id, partitions, version=passed_versions.get(name))
             for name, partitions in end_positions.items()
@@ -390,7 +390,7 @@ class BaseStreamReader(DataSourceStreamReader):
         """
         first_positions = ranges.positions(view, end=False)
         saved_topic = start.topics.get(view.name)
-        saved_topic = self._corrections.starts.get(view.name, saved_topic)
+        saved_topic = self._corrections.entry_positions.get(view.name, saved_topic)
         if (
             saved_topic is None
             or saved_topic.id != view.id
@@ -425,7 +425,7 @@ class BaseStreamReader(DataSourceStreamReader):
         saved_positions: Mapping[int, Position] = {}
         if saved_topic is not None and saved_topic.id == view.id and start != self._initial:
             saved_positions = saved_topic.partitions
-        if self._corrections.starts.get(view.name, saved_topic) != saved_topic:
+        if self._corrections.entry_positions.get(view.name, saved_topic) != saved_topic:
             saved_positions = {}  # the stream has passed over the new rows of a correction
         if self.options.change_feed and start.since.get(view.name) == saved_topic:
             saved_positions = {}  # shows that nothing has been read, so that an earlier emptying is not a loss

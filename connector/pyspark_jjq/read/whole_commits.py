@@ -10,7 +10,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jjq import DamagedSegment, DataLoss, Topic, TopicDeleted
-from jjq.integration import end_version_at, versions_after, whole_version_ends
+from jjq.integration import end_version_at, round_up_to_version, versions_after
 from pyspark_jjq.options.boundaries import Instant
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.feed_ranges import ends_with_version
@@ -19,7 +19,7 @@ from pyspark_jjq.read.offsets import Position
 from pyspark_jjq.read.planning import rotated
 from pyspark_jjq.stores import TopicView, pinned_topic
 
-Starts = Mapping[TopicPartition, Position]
+StartPositions = Mapping[TopicPartition, Position]
 _FIRST_WINDOW = 1024  # the records on each side of a cut that are first searched for the ends of its push
 
 
@@ -36,26 +36,28 @@ class WholeCommits:
         self._needs_versions = self._is_active and ends_with_version(options, has_commit_columns)
         self._ends_version = self._is_active and has_commit_columns and isinstance(options.ending, Instant)
 
-    def backlog(self, views: Mapping[str, TopicView], starts: Starts, backlog: Rows) -> dict[TopicPartition, int]:
+    def backlog(
+        self, views: Mapping[str, TopicView], start_positions: StartPositions, backlog: Rows
+    ) -> dict[TopicPartition, int]:
         """If the feed shows versions, extend a backlog to the end of its last version, or end one at the ending time."""
         adjusted_backlog = dict(backlog)
         if not (self._needs_versions or self._ends_version):
             return adjusted_backlog
         for name in _topics_with_rows(backlog):
-            end_offsets = {p: starts[name, p].offset + backlog[name, p] for p in views[name].offsets}
+            end_offsets = {p: start_positions[name, p].offset + backlog[name, p] for p in views[name].offsets}
             with contextlib.suppress(TopicDeleted):  # planning reports it
                 topic = pinned_topic(self._path, views[name].id)
                 if self._ends_version:
                     end_version_at(topic, end_offsets)
                     continue
-                for p, end in whole_version_ends(topic, end_offsets).items():
-                    adjusted_backlog[name, p] = max(0, end - starts[name, p].offset)
+                for p, end in round_up_to_version(topic, end_offsets).items():
+                    adjusted_backlog[name, p] = max(0, end - start_positions[name, p].offset)
         return adjusted_backlog
 
     def admit(
         self,
         views: Mapping[str, TopicView],
-        starts: Starts,
+        start_positions: StartPositions,
         backlog: Rows,
         divide: Callable[[Rows], Rows],
         fits: Callable[[Rows], bool],
@@ -68,7 +70,7 @@ class WholeCommits:
         names = _topics_with_rows(backlog)
         admitted_rows = dict.fromkeys(backlog, 0)
         for name in rotated(names, self._rotation):
-            offsets = {p: starts[name, p].offset for p in views[name].offsets}
+            offsets = {p: start_positions[name, p].offset for p in views[name].offsets}
             share = sum(shares[name, p] for p in offsets)
             is_first = True
             with contextlib.suppress(TopicDeleted):
@@ -84,12 +86,12 @@ class WholeCommits:
                     else:  # this commit exceeds the limit by itself
                         cut_rows = shares if extended_rows == backlog else divide(extended_rows)
                         if is_push:
-                            return self._round_to_pushes(topic, starts, rows, cut_rows, fits)
+                            return self._round_to_pushes(topic, start_positions, rows, cut_rows, fits)
                         return cut_rows
         return admitted_rows if any(admitted_rows.values()) else shares
 
     def _round_to_pushes(
-        self, topic: Topic, start_positions: Starts, rows: Rows, cut_rows: Rows, fits: Callable[[Rows], bool]
+        self, topic: Topic, start_positions: StartPositions, rows: Rows, cut_rows: Rows, fits: Callable[[Rows], bool]
     ) -> Rows:
         """Move each cut in `cut_rows` to the end of a push, unless that push exceeds the limit by itself."""
         cuts = {

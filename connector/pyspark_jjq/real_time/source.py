@@ -66,7 +66,7 @@ class RealTimeSource(BaseStreamReader):
         self._count = count
         self._has_read = False
         self._at: dict[int, Position] = {}  # before the sweep
-        self._ends: dict[int, Position] = {}  # of the sweep, in the order of reading
+        self._sweep_end_positions: dict[int, Position] = {}  # of the sweep, in the order of reading
         self._base_end_offsets: dict[int, int] = {}
         self._sweep: Iterator[pa.RecordBatch] = iter(())
         self._stored: pa.RecordBatch | None = None  # the sweep's last batch
@@ -105,8 +105,8 @@ class RealTimeSource(BaseStreamReader):
                         return rows.serialize()
                     if time.monotonic() >= deadline:
                         return b""
-            self._at |= self._ends
-            self._ends = {}
+            self._at |= self._sweep_end_positions
+            self._sweep_end_positions = {}
             self._stored = None
             if (remaining_s := deadline - time.monotonic()) <= 0:
                 return b""
@@ -143,7 +143,7 @@ class RealTimeSource(BaseStreamReader):
                     "error": f"a stream must read the base of topic {self._name!r} in one batch, but the batch ended "
                     "first; catch up with .trigger(availableNow=True), and then start real-time mode"
                 }
-            for p, end in self._ends.items():
+            for p, end in self._sweep_end_positions.items():
                 positions[p] = end if p != partition else Position(offset + 1, end.lineage)
                 if p == partition:
                     break
@@ -158,8 +158,8 @@ class RealTimeSource(BaseStreamReader):
             store, topic, positions, converter.columns, converter.metadata, seconds
         ):
             self._new_columns.check(slices)
-            self._at |= self._ends
-            self._ends = {partition: Position(*end)}
+            self._at |= self._sweep_end_positions
+            self._sweep_end_positions = {partition: Position(*end)}
             yield batch
 
     def _poll(self, seconds: float) -> TopicView | None:
@@ -230,10 +230,10 @@ class RealTimeSource(BaseStreamReader):
             if early_ranges
             else []
         )
-        self._ends = {scan.rows.partition: sweep_ranges[scan.rows.partition][1] for scan in base_scans}
+        self._sweep_end_positions = {scan.rows.partition: sweep_ranges[scan.rows.partition][1] for scan in base_scans}
         self._base_end_offsets = {scan.rows.partition: scan.base_end or 0 for scan in base_scans}
-        log_ranges = {p: offset_range for p, offset_range in sweep_ranges.items() if p not in self._ends}
-        self._ends |= {p: end for p, (_, end) in log_ranges.items()}
+        log_ranges = {p: offset_range for p, offset_range in sweep_ranges.items() if p not in self._sweep_end_positions}
+        self._sweep_end_positions |= {p: end for p, (_, end) in log_ranges.items()}
         slice_groups = list(with_retries(lambda: ranges.plan_all(view, log_ranges, self.policy)).values())
         if sum(end.offset - start.offset for start, end in log_ranges.values()) >= _PRUNED_ROWS:
             slice_groups = prune_slices(self.options, self.rows, view, slice_groups)

@@ -116,7 +116,7 @@ class Contents:
         self._previous_active_ids = {(row.topic_id, row.partition): row.active for _, row in previous_rows}
         self.data: dict[str, DataFile] = {}
         self.metadata: dict[str, bytes] = {}  # only repair reads these
-        self.ends: dict[str, int] = {}  # by partition key
+        self.end_offsets: dict[str, int] = {}  # by partition key
         self.evicted = 0
         base_files = self._drop_caches()
         rows = catalog.partitions_by_topic()
@@ -209,7 +209,7 @@ class Contents:
         with self._catalog.driver.write(durable=False) as tx:
             for row, end in end_offsets:
                 update_partition(tx, start_lineage(tx, replace(row, lineage=max(row.lineage, now_s - 1)), end))
-                self.ends[layout.partition_key(row.topic_id, row.partition)] = end
+                self.end_offsets[layout.partition_key(row.topic_id, row.partition)] = end
 
     def _add_objects(self) -> None:
         objects = self._catalog.objects

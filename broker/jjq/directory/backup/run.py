@@ -103,7 +103,7 @@ def _copy_store(
         contents = Contents(root, catalog, index_sizes, target.path, previous_catalog)
         topics = catalog.topics()
         if previous_catalog is not None and not accept_loss:
-            refuse_losses(target.path, previous_catalog, catalog, contents.ends)
+            refuse_losses(target.path, previous_catalog, catalog, contents.end_offsets)
         missing_sizes = {key: file.length for key, file in contents.data.items() if not target.has(key, file)}
         if previous_catalog is not None:
             mark_unused(previous_catalog, missing_sizes, [topic.id for topic in topics])

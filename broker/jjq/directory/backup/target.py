@@ -189,7 +189,7 @@ class Target:
     def prepare(self, contents: Contents, catalog: Catalog, previous_catalog: Catalog | None) -> list[str]:
         """Completes and syncs all that the new catalog needs. Returns the keys of the files that it makes obsolete."""
         keys = [*contents.data, *contents.metadata]
-        leaves = {*map(Path, (*layout.DIRECTORIES, *contents.ends)), *(Path(key).parent for key in keys)}
+        leaves = {*map(Path, (*layout.DIRECTORIES, *contents.end_offsets)), *(Path(key).parent for key in keys)}
         for directory in sorted({path for leaf in leaves for path in (leaf, *leaf.parents)}, reverse=True):
             files.make_dirs(self.path / directory)
             files.sync_dir(self.path / directory)
@@ -204,7 +204,7 @@ class Target:
         ]
         topic_ids = [path.name for path in layout.topic_directories(self.path)]
         mark_unused(catalog, {key: (self.path / key).lstat().st_size for key in obsolete_keys}, topic_ids)
-        catalog.set_meta(provenance.ENDS, json.dumps(contents.ends))
+        catalog.set_meta(provenance.END_OFFSETS_KEY, json.dumps(contents.end_offsets))
         return obsolete_keys
 
     def commit(self) -> None:

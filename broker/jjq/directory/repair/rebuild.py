@@ -254,7 +254,7 @@ class Rebuild:
         for partition_id, candidates in self._candidates.items():
             for candidate in candidates:
                 if candidate.source == "stream":
-                    claims.starts(partition_id, candidate.segment.base)
+                    claims.add_stream(partition_id, candidate.segment.base)
         possible_commits = []
         # Of two overlapping commits the earlier one failed, or else the later one would have started at its end.
         manifests = [manifest for path, manifest in sidecars.manifests(self._root) if path.suffix == layout.NOTE]
@@ -562,7 +562,7 @@ class _OffsetClaims:
         self._stream_starts: dict[PartitionId, list[int]] = {}
         self._commit_ranges: dict[PartitionId, list[tuple[int, int]]] = {}
 
-    def starts(self, partition_id: PartitionId, base_offset: int) -> None:
+    def add_stream(self, partition_id: PartitionId, base_offset: int) -> None:
         bisect.insort(self._stream_starts.setdefault(partition_id, []), base_offset)
 
     def conflicts(self, linked_files: Sequence[sidecars.CommittedSegment]) -> bool:

@@ -17,7 +17,7 @@ from jjq.columns.schema import RAW
 from jjq.engine.snapshots import reading
 from jjq.engine.snapshots.locator import Locator
 from jjq.model import TablePart, TableRead
-from jjq.scans.history import table_starts
+from jjq.scans.history import table_start_offsets
 
 _VALUE = RAW.names[0]
 _METADATA = ("_key", "_offset")
@@ -44,7 +44,7 @@ def _find_keys_with_rows(locator: Locator, keys: pa.ChunkedArray) -> pa.ChunkedA
     if not len(keys):
         return keys
     offsets = locator.topic.offsets()
-    start_offsets = table_starts(offsets, locator.context.catalog.snapshots.base_snapshots(locator.topic.id))
+    start_offsets = table_start_offsets(offsets, locator.context.catalog.snapshots.base_snapshots(locator.topic.id))
     offset_ranges = ((bounds, (start_offsets[bounds.partition], bounds.end)) for bounds in offsets)
     parts = [
         TablePart(bounds.partition, *offset_range, bounds.lineage, (offset_range,))

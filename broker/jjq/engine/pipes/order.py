@@ -25,7 +25,7 @@ class SourceBatch(NamedTuple):
     """Records of a source, and the position in each partition after them."""
 
     records: pa.RecordBatch
-    ends: Mapping[int, LogPosition]
+    end_positions: Mapping[int, LogPosition]
 
     def first(self, count: int) -> SourceBatch:
         """Returns a batch of the first `count` records, whose end positions leave the others to a later batch."""
@@ -34,14 +34,16 @@ class SourceBatch(NamedTuple):
         later_records = self.records.slice(count)
         partitions = pc.unique(later_records["_partition"])
         offsets = later_records["_offset"].take(pc.index_in(partitions, later_records["_partition"]))
-        end_positions = dict(self.ends)
+        end_positions = dict(self.end_positions)
         for partition, next_offset in zip(partitions.to_pylist(), offsets.to_pylist(), strict=True):
             _, lineage = end_positions[partition]
             end_positions[partition] = LogPosition(next_offset, lineage)
         return SourceBatch(self.records.slice(0, count), end_positions)
 
 
-def merged(batch: SourceBatch, unfinished: Collection[int], earlier_ends: Mapping[int, int] | None) -> SourceBatch:
+def merged(
+    batch: SourceBatch, unfinished: Collection[int], earlier_end_offsets: Mapping[int, int] | None
+) -> SourceBatch:
     """Merges the partitions by timestamp, keeping the order of each, as far as no unread record can belong in between.
 
     Each partition's records are adjacent. The `unfinished_partitions` have more. If the end offsets were not all read
@@ -49,9 +51,9 @@ def merged(batch: SourceBatch, unfinished: Collection[int], earlier_ends: Mappin
     that the second pass has missed.
     """
     records = batch.records
-    if len(batch.ends) == 1 and not unfinished:
-        [(partition, (end, _))] = batch.ends.items()
-        if earlier_ends is None or end <= earlier_ends[partition]:
+    if len(batch.end_positions) == 1 and not unfinished:
+        [(partition, (end, _))] = batch.end_positions.items()
+        if earlier_end_offsets is None or end <= earlier_end_offsets[partition]:
             return batch
     runs = pc.run_end_encode(records["_partition"])
     bounds = list(itertools.pairwise([0, *runs.run_ends.to_pylist()]))
@@ -74,14 +76,14 @@ def merged(batch: SourceBatch, unfinished: Collection[int], earlier_ends: Mappin
             last_usable_indices.append(end - 1 - lookahead_count)
         is_last_usable = pc.is_in(order, pa.array(last_usable_indices, order.type))
         count = pc.index(is_last_usable, True).as_py() + 1
-    if earlier_ends is not None:
+    if earlier_end_offsets is not None:
         # Go no further than the last record that already existed at the previous pass.
-        limits = pa.array([earlier_ends[partition] for partition in range(len(earlier_ends))], pa.int64())
+        limits = pa.array([earlier_end_offsets[partition] for partition in range(len(earlier_end_offsets))], pa.int64())
         existed = pc.less(records["_offset"], limits.take(records["_partition"]))
         earlier_indices = pc.indices_nonzero(existed)
         safe_count = earlier_indices[-1].as_py() + 1 if len(earlier_indices) else 0
         count = min(count, safe_count)
-    return SourceBatch(records, batch.ends).first(count)
+    return SourceBatch(records, batch.end_positions).first(count)
 
 
 def _make_monotonic(times: pa.Array) -> pa.Array:

@@ -146,7 +146,7 @@ class Worker:
                 starts_mirror = self._mirror and self.pipe.target_id is None and self.pipe.partitions == 1
                 limit = _FIRST_EVENTS if starts_mirror else max_records
                 size = min(limit, len(records))
-                head = SourceBatch(records, batch.ends).first(size)
+                head = SourceBatch(records, batch.end_positions).first(size)
                 if not self._try_commit(head, refusals):
                     continue
                 records = records.slice(size)
@@ -452,9 +452,9 @@ class Worker:
         """Returns the move for a batch in which `row_sources` became rows, and `rejects` dead letters."""
         row_counts = counts(row_sources)
         reject_counts = counts(rejects)
-        old_progress = {partition: self.at(partition) for partition in batch.ends}
+        old_progress = {partition: self.at(partition) for partition in batch.end_positions}
         new_progress = {}
-        for partition, (offset, lineage) in batch.ends.items():
+        for partition, (offset, lineage) in batch.end_positions.items():
             if stop is not None and partition == stop.partition:
                 blocked = BLOCKED
             elif self._may_skip(partition, offset):

@@ -71,7 +71,7 @@ class Handover:
             raise InvalidArgument(f"the correction of topic {self._name!r} needs the offsets at which it was read")
         self._expected = expected
         self._users_past_changes = list[str]()
-        self._old_starts = list[int]()
+        self._old_start_offsets = list[int]()
         self._is_piped = False
         self._shifts = [0 if self._keeps_offsets else copy.end - copy.rows for copy in self._copies]
 
@@ -247,7 +247,7 @@ class Handover:
         offsets = versions.closed_offsets(tx, old.id)
         added_rows = Counter[int]()
         self._check_unchanged(tx, old, offsets)
-        self._old_starts = [bounds.start for bounds in offsets]
+        self._old_start_offsets = [bounds.start for bounds in offsets]
         if (error := self._blocking_error(tx, old, offsets)) is not None:
             raise error
         self._is_piped = self._is_piped or tx.row("has_route_from", topic_id=old.id) is not None  # of a deleted pipe
@@ -288,7 +288,7 @@ class Handover:
         # The same, if this correction keeps them too.
         continued_correction = stable_correction if self._keeps_offsets else None
         first_id = first_of_series(last_correction, old_topic.id, self.draft.id)
-        early_shifts: Sequence[int] = self._old_starts
+        early_shifts: Sequence[int] = self._old_start_offsets
         lowest_offsets: Sequence[int] = ()
         numbered_by = self.draft.id
         stable_count = 0
@@ -314,7 +314,7 @@ class Handover:
             early_shifts=early_shifts,
             inserted=[
                 max(0, copy.rows + copy.removed - (copy.end - start))
-                for copy, start in zip(self._copies, self._old_starts, strict=True)
+                for copy, start in zip(self._copies, self._old_start_offsets, strict=True)
             ],
             lowest=lowest_offsets,
             piped_floors=self._piped_floors(last_correction, offsets),
@@ -329,7 +329,7 @@ class Handover:
 
         Once records have expired, a position before the old start has lost some.
         """
-        lowest_offsets = list(self._old_starts)
+        lowest_offsets = list(self._old_start_offsets)
         if has_bases(old_topic.config):
             lowest_offsets = [emptied_at(old_topic, partition) for partition in range(len(lowest_offsets))]
         if last_correction:

@@ -14,7 +14,7 @@ from jjq.errors import InvalidArgument, StoreError, TopicInUse
 from jjq.history.continuation import CORRECT, RETENTION_WAITS_US, Continuation, Copied
 from jjq.model import DRAFT, SWAP, PartitionOffsets, TopicRow, visible_name
 from jjq.plans.preconditions import Precondition
-from jjq.scans.history import first_starts
+from jjq.scans.history import initial_start_offsets
 from jjq.storage.context import Context
 
 _log = logging.getLogger("jjq.topic")
@@ -84,7 +84,7 @@ def begin_copy(context: Context, draft_id: str, copied: Sequence[Copied], remove
             if state.keeps_offsets:
                 if any(copy.rows > copy.end for copy in copied):
                     raise InvalidArgument("a corrected copy that keeps the offsets cannot have additional rows")
-                _set_starts(context, draft_id, [copy.end - copy.rows for copy in copied])
+                _set_start_offsets(context, draft_id, [copy.end - copy.rows for copy in copied])
             state = state._replace(
                 copied=copied, is_strict=is_strict, removed=state.removed if removed is None else removed
             )
@@ -101,7 +101,7 @@ def start_at(context: Context, draft: TopicRow, end_offsets: Sequence[int]) -> T
 
     def attempt() -> None:
         with context.storage.topics.lock(draft.id) as lock:
-            _set_starts(context, draft.id, start_offsets)
+            _set_start_offsets(context, draft.id, start_offsets)
             lock.save(row)
 
     context.catalog.retry(attempt)
@@ -118,7 +118,7 @@ def used_end_offsets(reads: Statements | Driver, old: TopicRow, offsets: Sequenc
 
 
 def reuses_offsets(draft: TopicRow, end_offsets: Sequence[int]) -> bool:
-    start_offsets = first_starts(draft) or [0] * draft.partitions
+    start_offsets = initial_start_offsets(draft) or [0] * draft.partitions
     return any(start < end for start, end in zip(start_offsets, end_offsets, strict=False))
 
 
@@ -130,7 +130,7 @@ def with_former_end_offsets(tx: Statements, old: TopicRow, new: TopicRow) -> Top
     return replace(new, config=new.config | {SWAP: state.stored()})
 
 
-def _set_starts(context: Context, draft_id: str, start_offsets: Sequence[int]) -> None:
+def _set_start_offsets(context: Context, draft_id: str, start_offsets: Sequence[int]) -> None:
     values = [{"topic_id": draft_id, "partition": p, "start_offset": start} for p, start in enumerate(start_offsets)]
     with context.catalog.driver.write(durable=True) as tx:
         tx.run_many("start_draft_at", values)

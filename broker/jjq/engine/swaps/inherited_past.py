@@ -14,7 +14,7 @@ from jjq.catalog.snapshot_rows import snapshot_rows
 from jjq.history.originals import Original
 from jjq.history.swap_record import SwapRecord
 from jjq.model import PartitionOffsets, TopicRow
-from jjq.scans.history import emptied_at, first_starts, table_starts, visible_from
+from jjq.scans.history import emptied_at, initial_start_offsets, table_start_offsets, visible_from
 
 _MAX_ORIGINALS = 4  # a topic that is reverted again and again is a copy of a copy
 
@@ -30,7 +30,7 @@ def inherit(
     base_snapshots = [
         snapshot for snapshot, is_usable in snapshot_rows(tx, source.id) if is_usable and snapshot.is_base
     ]
-    start_offsets = table_starts(source_offsets, base_snapshots)
+    start_offsets = table_start_offsets(source_offsets, base_snapshots)
     reverted_topic = Original(
         id=source.id,
         starts=[bounds.start for bounds in source_offsets],
@@ -66,7 +66,7 @@ def inherit(
 
 def _list_originals(source: TopicRow, original: Original) -> list[Original]:
     """Lists the source after the topics of which it is still a complete copy."""
-    if original.emptied_at or original.removed > sum(first_starts(source)):
+    if original.emptied_at or original.removed > sum(initial_start_offsets(source)):
         return [original]
     ancestors = (Original.load(stored).through(original) for stored in source.swap.copy_of)
     return [*filter(None, ancestors), original][-_MAX_ORIGINALS:]

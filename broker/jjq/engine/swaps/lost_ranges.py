@@ -19,7 +19,7 @@ from jjq.storage.reader import LOST
 
 def split_at_gaps(context: Context, draft_id: str, records: Records) -> Iterator[Records]:
     """Yields the records between gaps. Once the caller has copied them, it appends the gaps that follow to the draft."""
-    ranges = [OffsetRange(partition, 0, end) for partition, (end, _) in records.ends.items()]
+    ranges = [OffsetRange(partition, 0, end) for partition, (end, _) in records.end_positions.items()]
     coverage = context.reader(records.topic.id, records.topic.name).source.cover(ranges)
     gaps = {}
     for offset_range, (_, segments) in zip(ranges, coverage, strict=True):
@@ -30,15 +30,15 @@ def split_at_gaps(context: Context, draft_id: str, records: Records) -> Iterator
     start_offsets: dict[int, int] = {}
     while any(gaps.values()):
         next_gaps = {partition: segments.pop(0) for partition, segments in gaps.items() if segments}
-        end_positions = dict(records.ends)
+        end_positions = dict(records.end_positions)
         for partition, gap in next_gaps.items():
             _, lineage = end_positions[partition]
             end_positions[partition] = LogPosition(gap.base, lineage)
-        yield records._replace(starts=start_offsets, ends=end_positions)
+        yield records._replace(start_offsets=start_offsets, end_positions=end_positions)
         _append_gaps(context, draft_id, next_gaps)
         start_offsets = {partition: end for partition, (end, _) in end_positions.items()}
         start_offsets |= {partition: gap.end for partition, gap in next_gaps.items()}
-    yield records._replace(starts=start_offsets)
+    yield records._replace(start_offsets=start_offsets)
 
 
 def _append_gaps(context: Context, draft_id: str, gaps: Mapping[int, Segment]) -> None:

@@ -76,7 +76,7 @@ from jjq.model import (
 )
 from jjq.plans.holds import HOLD, HOLD_SCHEMA
 from jjq.plans.preconditions import Precondition, may_copy_again
-from jjq.scans.history import first_starts
+from jjq.scans.history import initial_start_offsets
 from jjq.storage.context import Context
 
 _LATER_PERIODS = 15  # recorded after the first period in which a topic was current; each revert or rename adds one
@@ -563,7 +563,7 @@ def _continue_push_counts(
     tx: Statements, old_topic: TopicRow, new_topic: TopicRow, added: tuple[int, int] | None
 ) -> TopicRow:
     """Continues the table's counts of pushed records and bytes. With None, all of the new topic counts as `added`."""
-    own_totals = continuations.pushed_totals(tx, new_topic) if added else (sum(first_starts(new_topic)), 0)
+    own_totals = continuations.pushed_totals(tx, new_topic) if added else (sum(initial_start_offsets(new_topic)), 0)
     totals = (
         old_topic.swap.pushed_before or (0, 0),
         continuations.pushed_totals(tx, old_topic),

@@ -104,7 +104,7 @@ class Bound:
         self._policy = topic.config.when_full
         # Cached lower bounds, by partition, of the first unread offset and the first stored offset.
         self._floors: dict[int, int] = {}
-        self._starts: dict[int, int] = {}
+        self._start_offsets: dict[int, int] = {}
         self._mutex = threading.Lock()
 
     def admits(self, partition: int, rows: int, partition_count: int) -> bool:
@@ -146,7 +146,7 @@ class Bound:
 
     def appended(self, partition: int, end: int) -> None:
         """Drops the oldest segments that exceed the bound."""
-        start = self._starts.get(partition, 0)
+        start = self._start_offsets.get(partition, 0)
         if end - start <= self._max_records:
             return
         with self._mutex:
@@ -155,7 +155,7 @@ class Bound:
             for segment in segments:
                 if end - segment.end >= self._max_records and segment.end > start:
                     start = segment.end
-            self._starts[partition] = start if end - start <= self._max_records else end - self._max_records
+            self._start_offsets[partition] = start if end - start <= self._max_records else end - self._max_records
             if start > row.start_offset:
                 dropped_segments = (segment for segment in segments if segment.end <= start)
                 garbage_keys = segment_keys(self._topic.id, partition, dropped_segments)

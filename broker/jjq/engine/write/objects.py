@@ -170,11 +170,11 @@ def find_references(context: Context, digests: set[str]) -> list[dict[str, Any]]
     ]
 
 
-def share(context: Context, source_ids: list[str], target_id: str, starts: Sequence[int] = ()) -> None:
+def share(context: Context, source_ids: list[str], target_id: str, start_offsets: Sequence[int] = ()) -> None:
     """Adds references for the records that were copied to another topic, so that their objects outlive the sources."""
     rows = (row for source in source_ids for row in context.catalog.driver.rows("objects_of_topic", topic_id=source))
     if digests := {digest for (digest,) in rows}:
-        records = list(_find_records(context, target_id, digests, starts))
+        records = list(_find_records(context, target_id, digests, start_offsets))
         context.catalog.objects.resolve_orphans(target_id, [], records, context.now_us())
 
 

@@ -52,7 +52,7 @@ def trim(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> dict[
 
 
 def _trim_at_once(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> None:
-    while not _try_move_starts(context, topic, offsets):
+    while not _try_move_start_offsets(context, topic, offsets):
         pass
     context.storage.housekeeping(_new_run(context)).save_topic(topic)
 
@@ -130,7 +130,7 @@ def _close_active(context: Context, topic: TopicRow) -> None:
         lock.close_active("altered")
 
 
-def _try_move_starts(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> bool:
+def _try_move_start_offsets(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> bool:
     """Moves the partitions' starts to `offsets`. Returns False, without changes, if the segments changed meanwhile."""
     source = context.reader(topic.id, topic.name).source
     end_offsets = {row.partition: row.end_offset for row in context.catalog.partitions(topic.id)}

@@ -292,7 +292,9 @@ class _AppendStream:
                 search_offsets = (
                     [0] * len(partitions)
                     if call.state.cluster is not None
-                    else _search_starts(fields.get("since") if row_counts else [fields.get("since")], len(partitions))
+                    else _parse_search_offsets(
+                        fields.get("since") if row_counts else [fields.get("since")], len(partitions)
+                    )
                 )
                 receipts = {
                     target: receipt
@@ -346,7 +348,7 @@ def _is_producer(producer: object) -> bool:
     return isinstance(producer, bytes) and len(producer) == 6 and b"\0" not in producer
 
 
-def _search_starts(offsets: object, count: int) -> list[int]:
+def _parse_search_offsets(offsets: object, count: int) -> list[int]:
     if not isinstance(offsets, list) or len(offsets) != count:
         raise InvalidArgument("since must have one offset for each part")
     return [check_int(offset, "since") for offset in offsets]

@@ -31,20 +31,20 @@ from jjq.store.delta.table import ExportTable
 _log = logging.getLogger("jjq.topic")
 
 
-class _TopicEnds(NamedTuple):
+class _TopicPoint(NamedTuple):
     topic_id: str
-    ends: Sequence[int]
+    end_offsets: Sequence[int]
 
     @classmethod
-    def of(cls, version: Version) -> _TopicEnds:
+    def of(cls, version: Version) -> _TopicPoint:
         return cls(version.topic_id, [end for end, _ in version.places])
 
 
 class _Stretch(NamedTuple):
     """A period of appends. It continues through deletes and updates, which add no rows."""
 
-    start: _TopicEnds
-    end: _TopicEnds
+    start: _TopicPoint
+    end: _TopicPoint
     has_records: bool
 
 
@@ -128,8 +128,8 @@ def _find_stretches(saved_position: ExportPosition, source: ExportSource) -> lis
     source_position = source.position
     if not _is_streamed(saved_position, source):
         return []
-    start = _TopicEnds(saved_position.topic_id, saved_position.ends)
-    end = _TopicEnds(source_position.topic_id, source_position.ends)
+    start = _TopicPoint(saved_position.topic_id, saved_position.ends)
+    end = _TopicPoint(source_position.topic_id, source_position.ends)
     swaps = _swaps_since(saved_position, source)
     if not swaps:
         return [_Stretch(start, end, has_records=True)]
@@ -137,15 +137,15 @@ def _find_stretches(saved_position: ExportPosition, source: ExportSource) -> lis
     entry_point = start
     has_records = False
     for before, after in swaps:
-        has_records = has_records or sum(_TopicEnds.of(before).ends) > sum(entry_point.ends)
-        entry_point = _TopicEnds.of(after)
+        has_records = has_records or sum(_TopicPoint.of(before).end_offsets) > sum(entry_point.end_offsets)
+        entry_point = _TopicPoint.of(after)
         only_edits = after.operation in ("delete", "update") or not after.rows_added
         keeps_records = _is_continued(source, before.topic_id) and _is_continued(source, after.topic_id)
         if not (only_edits and keeps_records):
-            stretches.append(_Stretch(start, _TopicEnds.of(before), has_records))
+            stretches.append(_Stretch(start, _TopicPoint.of(before), has_records))
             start = entry_point
             has_records = False
-    has_records = has_records or sum(end.ends) > sum(entry_point.ends)
+    has_records = has_records or sum(end.end_offsets) > sum(entry_point.end_offsets)
     return [*stretches, _Stretch(start, end, has_records)]
 
 
@@ -171,12 +171,12 @@ def _is_continued(source: ExportSource, topic_id: str) -> bool:
     return continuation is not None and continuation.distance(topic_id) is not None
 
 
-def _translate_offsets(source: ExportSource, point: _TopicEnds) -> list[Moved]:
+def _translate_offsets(source: ExportSource, point: _TopicPoint) -> list[Moved]:
     old_topic: TopicRow | str = point.topic_id
     if point.topic_id != source.position.topic_id:
         with contextlib.suppress(TopicDeleted, Forbidden):  # its ID alone gives a wider range
             old_topic = source.topic.pinned(point.topic_id).row
-    end_offsets = dict(enumerate(point.ends))
+    end_offsets = dict(enumerate(point.end_offsets))
     partitions = range(len(source.position.ends))
     return [
         translate(source.topic.row, old_topic, partition, end_offsets.get(partition, 0)) for partition in partitions
@@ -221,12 +221,12 @@ def _may_hide_new_rows(copied_rows: CopiedRows, saved_position: ExportPosition, 
     swaps = _swaps_since(saved_position, source)
     start_offsets = saved_position.ends
     for before, after in swaps:
-        bounds = enumerate(itertools.zip_longest(start_offsets, _TopicEnds.of(before).ends, fillvalue=0))
+        bounds = enumerate(itertools.zip_longest(start_offsets, _TopicPoint.of(before).end_offsets, fillvalue=0))
         new_ranges = {partition: [range(start, end)] for partition, (start, end) in bounds if start < end}
         try:
             if new_ranges and copied_rows.equal_any(source.of_replaced(before.topic_id), new_ranges):
                 return True
         except (TopicDeleted, DataLoss, Forbidden, InvalidArgument, CommitConflict):  # also for other columns
             return True
-        start_offsets = _TopicEnds.of(after).ends
+        start_offsets = _TopicPoint.of(after).end_offsets
     return not swaps

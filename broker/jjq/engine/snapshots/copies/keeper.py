@@ -65,7 +65,7 @@ class Keeper:
         self._missed_keys = 0
         self._missed_keys_by_column = Counter[str]()
         self._missed_records = 0  # that lookups without a copy have had to index
-        self._indexed_ends: dict[int, int] = {}
+        self._indexed_end_offsets: dict[int, int] = {}
         self._table_rows = 0
         self._backoff = 1  # multiplies the work that earns a copy, after failures
         self._group_width = 1
@@ -99,8 +99,8 @@ class Keeper:
         self._missed_keys += key_count
         self._missed_keys_by_column.update(dict.fromkeys(names, key_count))
         for partition, end in end_offsets.items():
-            self._missed_records += max(0, end - self._indexed_ends.get(partition, end))
-        self._indexed_ends.update(end_offsets)
+            self._missed_records += max(0, end - self._indexed_end_offsets.get(partition, end))
+        self._indexed_end_offsets.update(end_offsets)
 
     def _has_earned_copy(self) -> bool:
         decoded_rows = self._missed_keys * BATCH_ROWS + self._missed_records
@@ -279,7 +279,7 @@ class Keeper:
         self._missed_keys = 0
         self._missed_keys_by_column = Counter()
         self._missed_records = 0
-        self._indexed_ends = {}
+        self._indexed_end_offsets = {}
         self._earned_names = frozenset()
 
     def _rebuild(self, context: Context, topic: Topic, copy: TableCopy) -> None:

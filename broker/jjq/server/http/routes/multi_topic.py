@@ -49,7 +49,7 @@ TOPICS = query(
     min_length=1,
     max_length=_MAX_TERMS * (_MAX_CHARACTERS + 1),
 )
-_STARTS = (
+_START_FORMS = (
     "`earliest`, `latest`, -N for the last N records of each partition, an ISO-8601 time with a zone, `-10 "
     "minutes`, or `next` from a response"
 )
@@ -100,7 +100,7 @@ class TopicSelection:
             return across_replacements(lambda: self._resume_cursor(request, client_cursors))
         position = start_of(start)
         if isinstance(position, dict) or (isinstance(position, int) and position >= 0):
-            raise RequestError(f"start {start!r} applies to a single topic; use {_STARTS}")
+            raise RequestError(f"start {start!r} applies to a single topic; use {_START_FORMS}")
         starts_by_id: dict[
             str, LogPositions
         ] = {}  # kept between attempts, so that a repeat resolves only the new topics
@@ -378,7 +378,7 @@ def _release(holders: Iterable[Holder | None], withdraw: Callable[[], None] | No
     "read",
     "Follow several topics. Topics created later are included from their start. To resume, reconnect with the same "
     "topics and the last event ID.",
-    parameters=[TOPICS, query("start", f"{_STARTS}.", default="latest"), LAST_EVENT_ID, TICKET],
+    parameters=[TOPICS, query("start", f"{_START_FORMS}.", default="latest"), LAST_EVENT_ID, TICKET],
     returns={EVENTS: str},
     scope="list",
 )
@@ -518,7 +518,7 @@ class _Page:
     "read",
     "Read several topics. Records are ordered within each partition. Pass `next` as the following `start`, which "
     "also includes topics created meanwhile.",
-    parameters=[TOPICS, query("start", f"{_STARTS}.", default="earliest"), max_records(100), TIMEOUT],
+    parameters=[TOPICS, query("start", f"{_START_FORMS}.", default="earliest"), max_records(100), TIMEOUT],
     returns=MULTI_PAGE,
     scope="list",
 )

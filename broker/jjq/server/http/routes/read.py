@@ -48,11 +48,11 @@ from jjq.server.operations.search import search
 
 table = RouteTable("Records")
 
-_STARTS = (
+_START_FORMS = (
     "An offset, -N for the last N records, `earliest`, `latest`, an ISO-8601 time with a zone, `-10 minutes`, "
     "offsets by partition such as `0:17,1:4`, or `next` from a response."
 )
-START = query("start", _STARTS, default="earliest")
+START = query("start", _START_FORMS, default="earliest")
 BEFORE = query("before", "`newest` only: leave out records from this time on. Pass `before` from the previous page.")
 DECODE = query("decode", "JSON only: add `decoded` to Avro and Protobuf records whose schema a pipe knows.", bool)
 
@@ -182,7 +182,7 @@ def one_record(topic: Topic, partition: int, offset: int) -> Record:
     parameters=[
         TOPIC,
         query("order", "Which records come first.", Literal["newest", "oldest"], default="newest"),
-        query("start", _STARTS),
+        query("start", _START_FORMS),
         BEFORE,
         max_records(100, 1000),
         PARTITION_FILTER,
@@ -207,7 +207,7 @@ async def browse_records(request: Request) -> Any:
         query("contains", "Literal text to find.", required=True, min_length=1, max_length=1000),
         query("ignore_case", "Match upper and lower case alike.", bool),
         query("order", "Which records come first.", Literal["newest", "oldest"], default="oldest"),
-        query("start", _STARTS),
+        query("start", _START_FORMS),
         BEFORE,
         max_records(100),
         PARTITION_FILTER,
@@ -328,7 +328,7 @@ def _arrow_pieces(reader: pa.RecordBatchReader, check: Callable[[], object]) -> 
     "/api/topics/{topic}/stream",
     "read",
     "Follow a topic. Each server-sent event holds one JSON record, and its ID is the position to resume from.",
-    parameters=[TOPIC, query("start", _STARTS, default="latest"), LAST_EVENT_ID, TICKET],
+    parameters=[TOPIC, query("start", _START_FORMS, default="latest"), LAST_EVENT_ID, TICKET],
     returns={EVENTS: str},
 )
 async def follow_records(request: Request) -> Stream:

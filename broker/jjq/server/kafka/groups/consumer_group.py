@@ -62,8 +62,8 @@ class Member:
     held: Mapping[Partition, int] = field(default_factory=dict)  # the epoch in which it got each partition
     revoking: frozenset[Partition] = frozenset()  # owned until the member confirms their release
     seen_epoch: int = field(default=JOIN, compare=False)  # the highest epoch in its heartbeats
-    session_ends: float = field(default=math.inf, compare=False)
-    revocation_ends: float = field(default=math.inf, compare=False)
+    session_deadline: float = field(default=math.inf, compare=False)
+    revocation_deadline: float = field(default=math.inf, compare=False)
 
     @property
     def assigned(self) -> set[Partition]:
@@ -75,7 +75,7 @@ class Member:
 
     @property
     def deadline(self) -> float:
-        return min(self.session_ends, self.revocation_ends) if self.revoking else self.session_ends
+        return min(self.session_deadline, self.revocation_deadline) if self.revoking else self.session_deadline
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +138,9 @@ class ConsumerGroup:
             return self
         seen_epoch = max(member.seen_epoch, beat.epoch)
         deadline = now + beat.profile.session_s
-        group = _with_member(group, replace(member, profile=beat.profile, seen_epoch=seen_epoch, session_ends=deadline))
+        group = _with_member(
+            group, replace(member, profile=beat.profile, seen_epoch=seen_epoch, session_deadline=deadline)
+        )
         topics_changed = any(topics.get(name) != self.topics.get(name) for name in beat.profile.topics)
         if topics_changed or member.epoch == JOIN or member.profile != beat.profile:
             group = _assign_targets(group, topics)
@@ -189,7 +191,7 @@ def _apply_leave(group: ConsumerGroup, beat: Heartbeat, now: float) -> ConsumerG
     if beat.epoch == LEAVE or member.profile.instance_id is None:
         return group.remove({member.id})
     absent_member = Member(
-        member.id, member.profile, AWAY, AWAY, member.target, session_ends=now + member.profile.session_s
+        member.id, member.profile, AWAY, AWAY, member.target, session_deadline=now + member.profile.session_s
     )
     return _bump_epoch_if_changed(group, _with_member(group, absent_member))
 
@@ -214,7 +216,7 @@ def _reconcile_member(group: ConsumerGroup, member: Member, beat: Heartbeat, now
     next_state = replace(member, epoch=group.epoch + 1, previous_epoch=member.epoch)
     surplus = frozenset(member.held.keys() - member.target)
     if surplus:
-        return replace(next_state, revoking=surplus, revocation_ends=now + member.profile.rebalance_s)
+        return replace(next_state, revoking=surplus, revocation_deadline=now + member.profile.rebalance_s)
     free_partitions = _find_unowned_partitions(group, member.target.difference(member.held))
     unstable_keys = (
         beat.unstable({(partition.topic, partition.number) for partition in free_partitions}) if free_partitions else ()

@@ -66,8 +66,8 @@ def _load_member(saved_member: SavedMember, now: float) -> Member:
         _unpack_partitions(progress["target"]),
         dict(zip(sorted(_unpack_partitions(progress["held"])), progress["granted_in"], strict=True)),
         _unpack_partitions(progress["revoking"]),
-        session_ends=now + saved_member.session_s,
-        revocation_ends=now + saved_member.rebalance_s,
+        session_deadline=now + saved_member.session_s,
+        revocation_deadline=now + saved_member.rebalance_s,
     )
 
 

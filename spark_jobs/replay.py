@@ -44,7 +44,7 @@ def pipeline(spark: SparkSession, source: jjq.Topic, options: argparse.Namespace
     selects_rows = options.where and not re.search(r"(?i)\b_deleted\b", options.where)
     if selects_rows and is_table_copy(source, target):
         changes = read(metadata="_partition,_offset") if source.key else read()
-        rows = part_of_table(changes, load(spark, options.store, target), options.where, source)
+        rows = filter_table_changes(changes, load(spark, options.store, target), options.where, source)
     if source.schema is None:
         rows = rows.drop("topic")
         if target.partitions != source.partitions:
@@ -94,7 +94,7 @@ def is_table_copy(source: jjq.Topic, target: jjq.Topic) -> bool:
     return bool(source.key) and source.key == target.key
 
 
-def part_of_table(changes: DataFrame, copied: DataFrame, condition: str, source: jjq.Topic) -> DataFrame:
+def filter_table_changes(changes: DataFrame, copied: DataFrame, condition: str, source: jjq.Topic) -> DataFrame:
     """Return the changes of each key that has matched, here or in the output. Those that do not match become deletes."""
     key = [quoted(name) for name in source.key or ["key"]]
     matched_keys = changes.where(condition).select(*key).union(copied.where(condition).select(*key))

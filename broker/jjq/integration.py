@@ -80,7 +80,7 @@ from jjq.plans.provenance import Provenance
 from jjq.plans.rebasing import rebase
 from jjq.plans.target import DATABASE_BYTES, Owner
 from jjq.scans.as_of import end_offsets_as_of
-from jjq.scans.backdated import OffsetInterval, count_older_rows, spans_by_time
+from jjq.scans.backdated import OffsetInterval, count_older_rows, offset_ranges_by_time
 from jjq.scans.change_feed import CHANGE_TYPE, INSERT, check_feed, read_feed
 from jjq.scans.dividing import Divided, divide, plan_pieces
 from jjq.scans.feed_commits import (
@@ -255,6 +255,7 @@ __all__ = [
     "merge_schemas",
     "name_of",
     "narrowed",
+    "offset_ranges_by_time",
     "overlapped",
     "parse_instant",
     "parse_where",
@@ -280,7 +281,6 @@ __all__ = [
     "round_up_to_version",
     "run_with_call",
     "short_repr",
-    "spans_by_time",
     "starting_offsets",
     "store_identity",
     "store_time_us",

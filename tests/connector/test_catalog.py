@@ -56,7 +56,7 @@ def test_a_table_with_a_history_is_whole_and_has_the_size_of_its_rows(adapter, s
     one = [call("IS_NOT_NULL", "id"), call("=", "id", ONE)]
     assert adapter.scan(table, filters=one) == [(1, "991")]
     [task] = adapter.call("scan", table=table, moment={}, filters=one)[1].partitions()
-    assert [part.rows.keys for part in task.parts] == [(b"1",)]
+    assert [part.rows.keys for part in task.scan_tasks] == [(b"1",)]
 
 
 def test_names_match_exactly_or_else_in_any_case(adapter, store):

@@ -131,7 +131,7 @@ def test_the_condition_of_many_partition_values_is_exact_and_has_few_terms():
     columns = [PartitionColumn(name) for name in table.schema.names]
     where = matching_values([distinct_values(table.take(written), columns, False)], columns)
     assert [n for n, found in enumerate(where.mask(table.to_batches()[0]).to_pylist()) if found] == written
-    assert len(where.parts) == 3
+    assert len(where.terms) == 3
 
 
 def declared(store):

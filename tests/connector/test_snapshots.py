@@ -50,7 +50,7 @@ def table(store, **options):
 
 
 def spans(store, **options):
-    return [span for task in plan(store, **options)[1] for part in task.parts for span in part.rows.spans]
+    return [span for task in plan(store, **options)[1] for part in task.scan_tasks for span in part.rows.spans]
 
 
 @pytest.mark.parametrize("settings", [{}, {"sequence_by": "n"}], ids=str)
@@ -116,7 +116,9 @@ def test_a_filter_on_the_whole_key_is_a_lookup(store):
     assert expected
     for _ in range(2):
         (task,) = plan(store, where="day = 'é' AND id IN (1, 2, 3)")[1]
-        assert sorted(key for part in task.parts for key in part.rows.keys) == [b"\xc3\xa9,%d" % n for n in (1, 2, 3)]
+        assert sorted(key for part in task.scan_tasks for key in part.rows.keys) == [
+            b"\xc3\xa9,%d" % n for n in (1, 2, 3)
+        ]
         assert table(store, where="day = 'é' AND id IN (1, 2, 3)") == expected
         assert table(store, where="day = 'é' AND id IN (1, 2, 3) AND n < 0") == []
         assert table(store, where="id = 1") == [row for row in scanned(topic, METADATA) if row["id"] == 1]

@@ -163,7 +163,7 @@ def test_only_a_draft_takes_backdated_offsets(store):
 @pytest.mark.sampled(6)
 @pytest.mark.parametrize("seed", range(60))
 def test_ranges_of_time_equal_a_filter_after_random_corrections(store, monkeypatch, seed):
-    monkeypatch.setattr(backdated, "_MAX_SPANS", 2)
+    monkeypatch.setattr(backdated, "_MAX_RANGES", 2)
     draw = random.Random(seed)
     unused = iter(range(1000))
 

@@ -197,7 +197,7 @@ def outcome(store, seed):
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 30))])
 def test_kept_segments_give_the_same_records_as_a_plain_copy(store, monkeypatch, seed):
-    monkeypatch.setattr(keeping, "_REQUEST_PARTS", 7)
+    monkeypatch.setattr(keeping, "_REQUEST_FILES", 7)
     kept = outcome(store, seed)
     monkeypatch.setattr(type(store.backend), "features", lambda _: Features(keeps_segments=False))
     assert kept == outcome(store, seed)

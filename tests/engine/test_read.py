@@ -100,6 +100,6 @@ def test_a_wait_ends_early(store, how, event):
         }
         acting = threading.Timer(0.05, act[event])
         acting.start()
-        parts = reading.parts(wanted, 1 << 20) if how == "sync" else asyncio.run(wait_async())
+        parts = reading.read_partitions(wanted, 1 << 20) if how == "sync" else asyncio.run(wait_async())
         acting.join()
     assert [each.has_news() for each in parts] == [False, event != "stop"]

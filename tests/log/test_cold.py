@@ -61,7 +61,7 @@ def test_pruning_needs_only_the_footer_and_reads_stay_in_range(objects, tmp_path
     segment = upload(objects, tmp_path)
     bucket_proxy.requests = 0
     reader = cold.ColdReader(objects, segment, SCHEMA)
-    assert reader.spans(0, segment.end, 405, 425) == [(400, 440)]
+    assert reader.ranges_within(0, segment.end, 405, 425) == [(400, 440)]
     assert bucket_proxy.requests == 2
     assert values(reader, 400, 440) == VALUES[400:440]
     assert reader.seek_time(411) == 411
@@ -72,7 +72,7 @@ def test_footer_without_batch_summaries(objects, tmp_path, monkeypatch):
     monkeypatch.setattr(sealed, "BATCH_SUMMARIES", b"unknown")
     monkeypatch.setattr(cold, "_TAIL_BYTES", 100)  # the footer and the head also exceed the first request
     reader = cold.ColdReader(objects, upload(objects, tmp_path))
-    assert reader.spans(0, len(VALUES), 405, 425) == [(400, 440)]
+    assert reader.ranges_within(0, len(VALUES), 405, 425) == [(400, 440)]
     assert values(reader) == VALUES
 
 

@@ -371,7 +371,7 @@ def test_wide_pushes_continue_after_the_broker_is_rolled_back(store, monkeypatch
     with connected(store) as client:
         remote = client.topic("t")
         push(remote)
-        monkeypatch.setattr("jjq.server.flight.streams._parts", refuse)
+        monkeypatch.setattr("jjq.server.flight.streams._parse_row_counts", refuse)
         monkeypatch.setattr("jjq.server.flight.actions.Features", lambda: Features(resumes_parts=False))
         if is_reply_lost:  # the newer broker may have written it, so it must not be sent again in another form
             monkeypatch.setattr(Streams, "_send", lose_reply)

@@ -111,7 +111,7 @@ def test_records_that_the_pipe_has_not_applied_are_no_loss(store):
 @pytest.mark.parametrize("key", [None, "id"])
 def test_large_table_is_compared_in_parts(store, monkeypatch, key):
     monkeypatch.setattr(spill, "BUFFER_BYTES", 50_000)
-    monkeypatch.setattr(spill, "PART_BYTES", 100_000)
+    monkeypatch.setattr(spill, "ROUND_BYTES", 100_000)
     source = source_of(store, partitions=2)
     source.push_many(
         [encoded({"id": n % 2000, "at": n + 1}) for n in range(3000)], keys=[n % 2000 for n in range(3000)]
@@ -119,7 +119,7 @@ def test_large_table_is_compared_in_parts(store, monkeypatch, key):
     store.create_pipe("orders", "table", key=key, schema=AT, epoch_unit="s")
     store.run_pipes()
     rows = store.rebuild_pipe("table", partitions=3).rebuilt["after"]["rows"]
-    assert (rows, len(list(comparison._in_parts(store.topic("table")))) > 2) == (2000 if key else 3000, True)
+    assert (rows, len(list(comparison._read_in_chunks(store.topic("table")))) > 2) == (2000 if key else 3000, True)
     store.alter_pipe("table", epoch_unit="ms")
     with pytest.raises(jjq.InvalidArgument, match=f"{rows:,} values"):
         store.rebuild_pipe("table")

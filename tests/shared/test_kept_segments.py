@@ -44,7 +44,7 @@ def test_a_pack_is_copied_only_if_all_of_its_parts_are_kept(shared, monkeypatch)
 def test_packs_are_copied_if_the_segments_need_several_requests(shared, monkeypatch):
     store, copied, copy_many = shared.open(), [], ObjectStore.copy_many
     monkeypatch.setattr(ObjectStore, "copy_many", lambda self, keys: (copied.extend(keys), copy_many(self, keys))[1])
-    monkeypatch.setattr(keeping, "_REQUEST_PARTS", 8)
+    monkeypatch.setattr(keeping, "_REQUEST_FILES", 8)
     store.create_topic("t", schema={"day": int}, partitions=4)
     for number in range(6):
         with store.stage() as stage:

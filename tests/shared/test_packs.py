@@ -136,7 +136,7 @@ def test_parts_are_arrow_files_and_each_topic_has_its_own_pack(store, objects):
 
 
 def test_large_files_and_full_packs(store, objects, monkeypatch):
-    monkeypatch.setattr(packs, "PART_BYTES", 20_000)
+    monkeypatch.setattr(packs, "MEMBER_BYTES", 20_000)
     monkeypatch.setattr(packs, "PACK_BYTES", 40_000)
     topic = store.create_topic("t", partitions=6, compression=None)
     rows = [b"%d" % number * (50_000 if number == 2 else 15_000) for number in range(6)]

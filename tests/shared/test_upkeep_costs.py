@@ -259,7 +259,7 @@ def rounds(relay, call):
 
 @pytest.mark.parametrize("partitions", [4, *(pytest.param(each, marks=pytest.mark.exhaustive) for each in (12, 100))])
 def test_requests_overlap_across_partitions(relayed, partitions, monkeypatch):
-    monkeypatch.setattr("jjq.storage.bucket.packs.PART_BYTES", 0)  # an object for each file
+    monkeypatch.setattr("jjq.storage.bucket.packs.MEMBER_BYTES", 0)  # an object for each file
     store, relay = relayed
     topic, files = store.create_topic("t", partitions=partitions), 10 * partitions
     store.maintain()

@@ -51,7 +51,7 @@ def test_idle_reads_share_one_statement(shared, monkeypatch):
         assert costs.round_trips == 0
         for reading, each in zip(readings, wanted, strict=True):
             reading.stop()
-            assert not reading.parts([each], 1 << 20)[0].has_news()
+            assert not reading.read_partitions([each], 1 << 20)[0].has_news()
     assert costs.round_trips == 1
 
 
@@ -63,7 +63,7 @@ def test_the_last_poll_sees_an_earlier_change_whose_notification_was_lost(shared
     _listener = following(store, wanted)
     other.topic("t").push(b"a") if change == "push" else other.delete_topic("t")
     with WaitingRead(store.context, 0.001) as reading:
-        (part,) = reading.parts(wanted, 1 << 20)
+        (part,) = reading.read_partitions(wanted, 1 << 20)
     assert part.has_news()
     if change == "push":
         assert values(part) == [b"a"]
@@ -76,5 +76,5 @@ def test_a_push_from_another_process_ends_the_wait(shared):
     pushing = threading.Timer(0.05, other.topic("b").push, [b"x"])
     pushing.start()
     with WaitingRead(store.context, 200) as reading:
-        assert list(map(values, reading.parts(wanted, 1 << 20))) == [[], [b"x"]]
+        assert list(map(values, reading.read_partitions(wanted, 1 << 20))) == [[], [b"x"]]
     pushing.join()

@@ -18,7 +18,7 @@ class ErasedTimes(NamedTuple):
 
     finished_at: int | None
     columns: Sequence[str]
-    spans: Sequence[Sequence[int]]
+    offset_ranges: Sequence[Sequence[int]]
 
 
 def _load_entries(row: TopicRow) -> list[ErasedTimes]:
@@ -31,7 +31,7 @@ def _merge_entries(entries: Sequence[ErasedTimes], finished_at: int | None) -> E
     columns: set[str] = set()
     for entry in entries:
         columns.update(entry.columns)
-        for partition, start, end in entry.spans:
+        for partition, start, end in entry.offset_ranges:
             _, low, high = offset_ranges.get(partition, [partition, start, end])
             offset_ranges[partition] = [partition, min(low, start), max(high, end)]
     return ErasedTimes(finished_at, sorted(columns), list(offset_ranges.values()))

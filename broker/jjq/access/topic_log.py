@@ -195,7 +195,7 @@ class TopicLog(TopicSource, Protocol):
     def begin_copy(self, copied: Sequence[Copied], removed: int | None, is_strict: bool) -> None:
         """Tells the empty draft of a correction what it will hold. `removed` is that of the read point."""
 
-    def note_backdated(self, spans: Sequence[Backdated], if_carried: bool) -> None:
+    def note_backdated(self, offset_ranges: Sequence[Backdated], if_carried: bool) -> None:
         """Tells a draft which of its rows will be backdated. The offsets count back from its ends at the swap.
 
         With `if_carried`, a partition's range applies only if the swap carries over records, which go before it.

@@ -152,7 +152,7 @@ class Backend(Protocol):
         self,
         draft_id: str,
         source_id: str,
-        parts: Sequence[StagedFile | Slice],
+        contents: Sequence[StagedFile | Slice],
         origins: Mapping[str, int] | None = None,
     ) -> None:
         """Commits staged files to a draft, in order with slices of a topic of its name. `Store` has no such method.

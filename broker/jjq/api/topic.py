@@ -57,7 +57,7 @@ from jjq.model import (
     TopicRow,
     make_position,
 )
-from jjq.scans.backdated import OffsetInterval, plan_offset_ranges, spans_by_time, warn_of_untrimmed
+from jjq.scans.backdated import OffsetInterval, offset_ranges_by_time, plan_offset_ranges, warn_of_untrimmed
 from jjq.scans.change_feed import open_feed
 from jjq.scans.listing import list_versions, warn_of_newer
 from jjq.scans.lookups import current_rows
@@ -587,7 +587,7 @@ class Topic(HidesInternals, TableSource):
             for partition in read_partitions
         }
         log = LogAccess(self, skip=not raises_on_loss)
-        plans_by_time = plan_offset_ranges(log, spans_by_time(self, start, end, ranges, skip=log.skip))
+        plans_by_time = plan_offset_ranges(log, offset_ranges_by_time(self, start, end, ranges, skip=log.skip))
         intact_plans = self._log.plan_intact(ranges)
         slices: list[Slice] = []
         for partition in read_partitions:

@@ -29,7 +29,7 @@ from jjq.cli.records import output_option, record_printer
 from jjq.cli.usage import UsageError
 from jjq.columns.records import METADATA, to_records
 from jjq.model import LogPosition, Record
-from jjq.scans.backdated import OffsetInterval, spans_by_time
+from jjq.scans.backdated import OffsetInterval, offset_ranges_by_time
 from jjq.scans.planning import warn_of_omitted_base
 from jjq.start import check_order
 
@@ -127,7 +127,7 @@ def _read_chunks(query: _TailQuery, store: jjq.Store, topic: jjq.Topic) -> Itera
         for partition in partitions
     }
     skip = query.on_data_loss != "error"
-    ranges_by_time = spans_by_time(topic, query.start or "earliest", query.end or "latest", ranges, skip=skip)
+    ranges_by_time = offset_ranges_by_time(topic, query.start or "earliest", query.end or "latest", ranges, skip=skip)
     streams = []
     for partition in partitions:
         offset_ranges = ranges_by_time.get(partition, [ranges[partition]])

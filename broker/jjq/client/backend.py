@@ -146,14 +146,14 @@ class Client(Backend):
         self,
         draft_id: str,
         source_id: str,
-        parts: Sequence[StagedFile | Slice],
+        contents: Sequence[StagedFile | Slice],
         origins: Mapping[str, int] | None = None,
     ) -> None:
         packed_contents = [
             [content.partition, content.start, content.end, content.lineage]
             if isinstance(content, Slice)
             else content.to_json()
-            for content in parts
+            for content in contents
         ]
         args = {} if origins is None else {"origins": origins}
         self._name_action(

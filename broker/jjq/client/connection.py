@@ -493,7 +493,7 @@ def put_stream(
     descriptor: flight.FlightDescriptor,
     schema: pa.Schema,
     options: flight.FlightCallOptions,
-    pieces: Iterable[pa.RecordBatch | pa.Buffer],
+    messages: Iterable[pa.RecordBatch | pa.Buffer],
 ) -> pa.Buffer:
     """Opens a DoPut stream, writes batches or metadata to it, and returns the broker's single reply."""
     streams: list[tuple[flight.FlightStreamWriter, flight.FlightMetadataReader]] = []
@@ -523,7 +523,7 @@ def put_stream(
         # Open and store the stream in one C call, so that an interrupt cannot lose it.
         call(streams.extend, map(client.do_put, (descriptor,), (schema,), (options,)))
         writer, reader = streams[0]
-        for message in pieces:
+        for message in messages:
             call(writer.write_metadata if isinstance(message, pa.Buffer) else writer.write_batch, message)
         call(writer.done_writing)
         reply = call(reader.read)

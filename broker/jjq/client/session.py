@@ -40,7 +40,7 @@ class Session:
         self.default_partitions = int(hello.get("default_partitions", 1))
         self.append_bytes: int = min(TopicLog.append_bytes, hello["max_request_bytes"])
         self.max_value_bytes: int = hello.get("max_record_bytes", MAX_RECORD_BYTES)  # older brokers do not say
-        self.takes_parts = bool(hello.get("parts"))  # whether one append can go to several partitions
+        self.appends_multi_partition = bool(hello.get("parts"))  # whether one append can go to several partitions
         self.features = Features.announced(hello)
         self._announced_by = connection.broker
         self.direct = DirectReader()
@@ -65,9 +65,9 @@ class Session:
         hello = self.connection.ask("hello")
         self.features, self._announced_by = Features.announced(hello), hello["broker"]
 
-    def has_lost_parts(self) -> bool:
+    def has_lost_multi_partition(self) -> bool:
         """Asks whether the broker has been replaced by an older one, which takes one partition in each append."""
-        if self.takes_parts:
+        if self.appends_multi_partition:
             return False
         with contextlib.suppress(JjqError):  # the caller has an error to report already
             self._ask_features()

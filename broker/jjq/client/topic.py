@@ -152,7 +152,7 @@ class RemoteTopicLog(TopicLog):
         self._session.streams.append_batch(self._id, self._checked_name, requests, partition_count, retry=retry)
 
     def append_all(self, requests: Sequence[tuple[int, Append]], partition_count: int) -> None:
-        if len(requests) < 2 or not (self._session.takes_parts or self._session.features.resumes_parts):
+        if len(requests) < 2 or not (self._session.appends_multi_partition or self._session.features.resumes_parts):
             super().append_all(requests, partition_count)
             return
         if self._append_rows(requests, partition_count):
@@ -161,7 +161,7 @@ class RemoteTopicLog(TopicLog):
         for group in _group_into_messages(requests, self.append_bytes // 2):  # encoding adds to the estimated sizes
             try:
                 if len(group) > 1:
-                    self._append_parts(group, partition_count)
+                    self._append_to_partitions(group, partition_count)
                 else:
                     super().append_all(group, partition_count)
             except JjqError as error:
@@ -172,15 +172,15 @@ class RemoteTopicLog(TopicLog):
                 raise
             partition_count = 0  # a push that has started precedes any new partitions
 
-    def _append_parts(self, requests: Sequence[tuple[int, Append]], partition_count: int) -> None:
+    def _append_to_partitions(self, requests: Sequence[tuple[int, Append]], partition_count: int) -> None:
         session = self._session
         try:
             session.streams.append_batch(
-                self._id, self._checked_name, requests, partition_count, since=not session.takes_parts
+                self._id, self._checked_name, requests, partition_count, since=not session.appends_multi_partition
             )
         except InvalidArgument as error:
             is_unwritten = error.outcome != "unknown" and all(request.offset < 0 for _, request in requests)
-            if not (session.has_lost_parts() and is_unwritten):
+            if not (session.has_lost_multi_partition() and is_unwritten):
                 raise
             super().append_all(requests, partition_count)
 
@@ -275,9 +275,9 @@ class RemoteTopicLog(TopicLog):
     def begin_copy(self, copied: Sequence[Copied], removed: int | None, is_strict: bool) -> None:
         self._ask("begin_copy", copied=list(map(list, copied)), removed=removed, is_strict=is_strict)
 
-    def note_backdated(self, spans: Sequence[Backdated], if_carried: bool) -> None:
+    def note_backdated(self, offset_ranges: Sequence[Backdated], if_carried: bool) -> None:
         if self._session.current_features().backdated:
-            self._ask("note_backdated", spans=list(map(list, spans)), if_carried=if_carried)
+            self._ask("note_backdated", spans=list(map(list, offset_ranges)), if_carried=if_carried)
 
     def keep_offsets(self, row: TopicRow) -> None:
         if self._session.features.marks:

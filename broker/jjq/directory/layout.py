@@ -43,7 +43,7 @@ BACKUP = "catalog.backup.db"
 JOURNAL = "-journal"  # beside a database in which a transaction is open or was interrupted
 # The next two files are in a directory that `jjq backup` writes.
 BACKUP_MARKER = "backup.json"
-BACKUP_PART = "backup.part"
+BACKUP_TEMPORARY = "backup.part"
 REBUILT = "catalog.rebuilt.db"
 STORE_LOCK = "store.lock"
 CATALOG_LOCK = "catalog.lock"
@@ -93,7 +93,7 @@ def is_presence(key: str) -> bool:
 
 def is_store_file(key: str) -> bool:
     """Whether a file belongs to the store by its name alone, whatever the catalog contains."""
-    names = _one_of(*_ROOT_FILES, REBUILT, BACKUP_MARKER, BACKUP_PART)
+    names = _one_of(*_ROOT_FILES, REBUILT, BACKUP_MARKER, BACKUP_TEMPORARY)
     pattern = f"{_OBJECT}|({names}(-[^/]*)?|({MANIFESTS}|{WRITER_MANIFESTS}/{_ID})/{_ID}{_one_of(NOTE)}?){_NEW}?"
     return re.fullmatch(pattern, key) is not None or is_presence(key) or is_subscriber_lock(key)
 

@@ -287,14 +287,14 @@ class DirectorySource:
             entries = survey(directory, row, schema, bytes.fromhex(self.topic_id), partition).entries
         return StreamReader(directory, uuid, schema, self._metadata.template(version), entries)
 
-    def scan_stream(self, part: Slice, segment: Segment, start: int, end: int, cache: StreamCache) -> Batches:
-        self._check_same_machine(part)
+    def scan_stream(self, log_slice: Slice, segment: Segment, start: int, end: int, cache: StreamCache) -> Batches:
+        self._check_same_machine(log_slice)
         row = None
-        open_stream = partial(self._open_stream, part.partition, segment.uuid, segment.schema_version)
+        open_stream = partial(self._open_stream, log_slice.partition, segment.uuid, segment.schema_version)
         if self._recover is None:  # a read-only store: is this the active file of another boot?
-            current_row = self._catalog.partition(self.topic_id, part.partition)
+            current_row = self._catalog.partition(self.topic_id, log_slice.partition)
             row = current_row if current_row.active == segment.uuid else None
-        if row is None and self.live.mapped(part.partition, segment.uuid) is None:
+        if row is None and self.live.mapped(log_slice.partition, segment.uuid) is None:
             yield from cache(open_stream).scan(start, end)
             return
         with open_stream(row) as stream:
@@ -326,15 +326,15 @@ class DirectorySource:
         with self._open_stream(partition, segment.uuid, segment.schema_version) as stream:
             return stream.seek_time(ts)
 
-    def stream_appended_at(self, part: Slice, segment: Segment) -> int | None:
-        with self._open_stream(part.partition, segment.uuid, segment.schema_version) as stream:
-            return stream.appended_at(part.start)
+    def stream_appended_at(self, log_slice: Slice, segment: Segment) -> int | None:
+        with self._open_stream(log_slice.partition, segment.uuid, segment.schema_version) as stream:
+            return stream.appended_at(log_slice.start)
 
-    def stream_ranges(self, part: Slice, segment: Segment, since: int, until: int) -> list[tuple[int, int]]:
+    def stream_ranges(self, log_slice: Slice, segment: Segment, since: int, until: int) -> list[tuple[int, int]]:
         if self._recover is None and not segment.appended_at:
-            return [(part.start, part.end)]  # a read-only store's index may predate a reboot
-        with self._open_stream(part.partition, segment.uuid, segment.schema_version) as stream:
-            return stream.spans(part.start, part.end, since, until)
+            return [(log_slice.start, log_slice.end)]  # a read-only store's index may predate a reboot
+        with self._open_stream(log_slice.partition, segment.uuid, segment.schema_version) as stream:
+            return stream.ranges_within(log_slice.start, log_slice.end, since, until)
 
     def find_append(self, partition: int, producer: bytes, sequence: int, since: int) -> tuple[int, int] | None:
         offsets, segments = self._cover(partition, since, MAX_OFFSET)

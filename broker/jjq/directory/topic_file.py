@@ -26,7 +26,7 @@ class TopicFile:
     row: TopicRow
     deleted: bool
     schemas: dict[int, pa.Schema | None]
-    spans: dict[int, tuple[int, int]]
+    offset_ranges: dict[int, tuple[int, int]]
     lineages: dict[int, list[tuple[int, int]]]
     is_marked: bool = False  # see `continuations.stable_offsets_key`
 

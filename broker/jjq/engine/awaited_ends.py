@@ -28,16 +28,16 @@ class _PartitionWatch:
                 raise context.catalog.deleted(topic_id)
         self.listener = context.listen_to(lambda: partitions)
 
-    def has_moved(self, parts: Sequence[PartitionRead]) -> bool:
+    def has_moved(self, reads: Sequence[PartitionRead]) -> bool:
         """Returns whether any end offset has moved.
 
         Raises TopicDeleted also for a replaced topic, whose offsets never move. A live read needs no such check.
         """
-        for topic_id in {read.wanted.topic.id for read in parts if not read.is_live}:
+        for topic_id in {read.wanted.topic.id for read in reads if not read.is_live}:
             row = self._context.topic_row(topic_id)
             check_named(topic_id, row.name)
             self.topics[topic_id] = open_topic(self._context, row)
-        return _have_moved(parts)
+        return _have_moved(reads)
 
 
 def _have_moved(reads: Sequence[PartitionRead]) -> bool:
@@ -65,7 +65,7 @@ class AwaitedEndOffsets:
             PartitionRequest(watch.topics[topic_id], partition, end, rows=0) for topic_id, partition, end in end_offsets
         ]
         with WaitingRead(self._context, seconds) as waiting_read:
-            return _have_moved(waiting_read.parts(requests, 1, watch.has_moved))
+            return _have_moved(waiting_read.read_partitions(requests, 1, watch.has_moved))
 
     def release_unused(self) -> None:
         for partitions, watch in self._watches.copy().items():

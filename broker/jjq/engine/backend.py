@@ -152,10 +152,10 @@ class Engine(Backend):
         self,
         draft_id: str,
         source_id: str,
-        parts: Sequence[StagedFile | Slice],
+        contents: Sequence[StagedFile | Slice],
         origins: Mapping[str, int] | None = None,
     ) -> None:
-        drafts.fill(self.context, open_topic, draft_id, source_id, parts, origins)
+        drafts.fill(self.context, open_topic, draft_id, source_id, contents, origins)
 
     def revert_topic(self, store: Any, name: str, force: bool, authorize: Callable[[TopicRow], object] = bool) -> Topic:
         return open_topic(self.context, reverts.revert(self.context, open_topic, store, name, force, authorize))

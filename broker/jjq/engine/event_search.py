@@ -16,7 +16,7 @@ _NEAR_ROWS = 4096  # matches this close are read together
 
 
 def read_matching(
-    part: PartitionRead, column: str, matches: Matcher, max_bytes: int
+    partition_read: PartitionRead, column: str, matches: Matcher, max_bytes: int
 ) -> tuple[list[pa.RecordBatch], int] | Loss:
     """The matching records with METADATA, and the offset at which the search stopped.
 
@@ -25,11 +25,11 @@ def read_matching(
     """
 
     def search(plan: list[Slice]) -> tuple[list[pa.RecordBatch], int]:
-        reader = part.reader
-        start = part.wanted.offset
+        reader = partition_read.reader
+        start = partition_read.wanted.offset
         slices = reader.of_types(plan, matches)
         end = plan[-1].end if plan else start
-        user_schema = part.schema(slices)
+        user_schema = partition_read.schema(slices)
         searched_end = start
         match_ranges: list[tuple[int, int]] = []
         try:
@@ -55,7 +55,7 @@ def read_matching(
             end = searched_end
         return batches, end
 
-    return part.or_loss(search)
+    return partition_read.or_loss(search)
 
 
 def _extend_ranges(ranges: list[tuple[int, int]], offsets: Sequence[int]) -> None:

@@ -325,7 +325,7 @@ def read(
     records are left until they are read. With `wait`, the tail cache answers from memory where it can. The
     end offsets are then not those of one moment.
     """
-    live_reads = {} if wait is None else _live_parts(wanted, wait)
+    live_reads = {} if wait is None else _live_reads(wanted, wait)
     store_requests = [request for number, request in enumerate(wanted) if number not in live_reads]
     store_reads = map(
         PartitionRead,
@@ -363,7 +363,7 @@ def read(
     return reads
 
 
-def _live_parts(wanted: Sequence[PartitionRequest], wait: Wait) -> dict[int, PartitionRead]:
+def _live_reads(wanted: Sequence[PartitionRequest], wait: Wait) -> dict[int, PartitionRead]:
     positions = [(request.topic.row, request.partition, request.offset, request.lineage) for request in wanted]
     unread_tails = context_of(wanted[0].topic).tail_caches.unread(positions, wait) if wanted else ()
     return {
@@ -379,7 +379,7 @@ def _offset_range(request: PartitionRequest) -> OffsetRange:
 
 
 def batches_of(
-    parts: Sequence[PartitionRead], metadata: Sequence[str]
+    reads: Sequence[PartitionRead], metadata: Sequence[str]
 ) -> Iterator[Iterator[pa.RecordBatch] | Loss | JjqError]:
     """Yields `PartitionRead.batches`, or its error, for each read in order. Requests for archived records overlap."""
 
@@ -390,14 +390,14 @@ def batches_of(
             return error
 
     archived_count = 0
-    for partition_read in (partition_read for partition_read in parts if not partition_read.is_live):
+    for partition_read in (partition_read for partition_read in reads if not partition_read.is_live):
         with contextlib.suppress(JjqError):
             archived_count += (
                 bool(snapshot.key)
                 if (snapshot := partition_read.base_snapshot)
                 else any(log_slice.cold_url for log_slice in partition_read.slices)
             )
-    return overlapped(start, parts) if archived_count > 1 else map(start, parts)
+    return overlapped(start, reads) if archived_count > 1 else map(start, reads)
 
 
 def _have_news(reads: Sequence[PartitionRead]) -> bool:
@@ -424,7 +424,7 @@ class WaitingRead(Waiting):
     def __exit__(self, *_: object) -> None:
         self._listener.close()
 
-    def parts(
+    def read_partitions(
         self,
         wanted: Sequence[PartitionRequest],
         max_bytes: int,

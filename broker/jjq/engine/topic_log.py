@@ -230,8 +230,8 @@ class EngineTopicLog(TopicLog):
     def begin_copy(self, copied: Sequence[Copied], removed: int | None, is_strict: bool) -> None:
         correction_drafts.begin_copy(self._context, self._id, copied, removed, is_strict)
 
-    def note_backdated(self, spans: Sequence[Backdated], if_carried: bool) -> None:
-        backdated.record_ranges(self._context, self._id, spans, if_carried)
+    def note_backdated(self, offset_ranges: Sequence[Backdated], if_carried: bool) -> None:
+        backdated.record_ranges(self._context, self._id, offset_ranges, if_carried)
 
     def keep_offsets(self, row: TopicRow) -> None:
         correction_drafts.require_stable_offsets(self._context, [row])

@@ -202,13 +202,13 @@ class Junction:
     """The AND of `terms` if `is_and` is true, otherwise their OR. Without terms, it is the constant `is_and`."""
 
     every: bool
-    parts: tuple[Predicate, ...] = ()
+    terms: tuple[Predicate, ...] = ()
 
     def mask(self, batch: pa.RecordBatch) -> pa.Array:
-        if not self.parts:
+        if not self.terms:
             return pa.repeat(self.every, batch.num_rows)
         if not self.every or batch.num_rows < _MANY_ROWS or not isinstance(batch, pa.RecordBatch):
-            return functools.reduce(pc.and_ if self.every else pc.or_kleene, (term.mask(batch) for term in self.parts))
+            return functools.reduce(pc.and_ if self.every else pc.or_kleene, (term.mask(batch) for term in self.terms))
         first_term, *other_terms = self._terms
         matches = first_term.mask(batch)
         for term in other_terms:
@@ -226,12 +226,12 @@ class Junction:
     def _terms(self) -> list[Predicate]:
         """The terms of an AND and of those inside it, with the cheap ones first."""
         term_lists = (
-            term._terms if isinstance(term, Junction) and term.every and term.parts else [term] for term in self.parts
+            term._terms if isinstance(term, Junction) and term.every and term.terms else [term] for term in self.terms
         )
         return sorted((term for terms in term_lists for term in terms), key=_is_costly)
 
     def may_match(self, bounds: Bounds) -> bool:
-        return (all if self.every else any)(term.may_match(bounds) for term in self.parts)
+        return (all if self.every else any)(term.may_match(bounds) for term in self.terms)
 
 
 Predicate = IsNull | OneOf | Compare | Matches | CompareColumns | OneOfRows | Junction
@@ -241,7 +241,7 @@ NEVER = Junction(False)
 def paths(predicate: Predicate) -> set[tuple[str, ...]]:
     """Return the columns and nested fields that a predicate reads."""
     if isinstance(predicate, Junction):
-        return {path for term in predicate.parts for path in paths(term)}
+        return {path for term in predicate.terms for path in paths(term)}
     if isinstance(predicate, CompareColumns):
         return {predicate.column.path, predicate.other.path}
     if isinstance(predicate, OneOfRows):

@@ -44,7 +44,7 @@ def decide(tests: Sequence[Test], bounds_by_column: Mapping[str, Bounds | None])
 def _must_hold(predicate: Predicate, bounds: Bounds) -> bool:
     """Return whether the statistics prove that every row matches the predicate."""
     if isinstance(predicate, Junction):
-        return (all if predicate.every else any)(_must_hold(term, bounds) for term in predicate.parts)
+        return (all if predicate.every else any)(_must_hold(term, bounds) for term in predicate.terms)
     if isinstance(predicate, IsNull):
         return bounds.nulls == (0 if predicate.negated else bounds.rows)
     if bounds.nulls or not (isinstance(predicate, Compare) or bounds.low == bounds.high):
@@ -88,7 +88,7 @@ class Filter(NamedTuple):
 def conjuncts(predicate: Predicate) -> Iterator[Predicate]:
     """Yield the terms of an AND, or any other predicate itself."""
     if isinstance(predicate, Junction) and predicate.every:
-        for term in predicate.parts:
+        for term in predicate.terms:
             yield from conjuncts(term)
     else:
         yield predicate
@@ -133,7 +133,7 @@ def _prune_term(
     partitions = _group_by_partition(slices)
     if isinstance(term, Junction):
         matching_slices = _group_by_partition(
-            log_slice for branch in term.parts for log_slice in _prune_slices(branch, slices, reader, stored_names)
+            log_slice for branch in term.terms for log_slice in _prune_slices(branch, slices, reader, stored_names)
         )
         return [
             log_slice

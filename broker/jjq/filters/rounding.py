@@ -18,7 +18,7 @@ class BothReadings(Junction):
     literals: tuple[str, ...] = ()
 
     def mask(self, batch: pa.RecordBatch) -> pa.Array:
-        spark_mask, duckdb_mask = (reading.mask(batch).fill_null(False) for reading in self.parts)
+        spark_mask, duckdb_mask = (reading.mask(batch).fill_null(False) for reading in self.terms)
         if pc.xor(spark_mask, duckdb_mask).true_count:
             example = self.literals[0]
             raise InvalidArgument(

@@ -39,7 +39,7 @@ def project(
     batch: pa.RecordBatch,
     physical: pa.Schema,
     base_offset: int,
-    part: Slice,
+    log_slice: Slice,
     user: pa.Schema,
     metadata: Sequence[str],
     output: pa.Schema,
@@ -57,9 +57,9 @@ def project(
         if name == "_offset" and name not in indexes:  # a snapshot stores it
             columns.append(pc.arange(base_offset, base_offset + rows))
         elif name == "_partition":
-            columns.append(_repeat_value(part.partition, pa.int32(), rows))
+            columns.append(_repeat_value(log_slice.partition, pa.int32(), rows))
         elif name == "_topic":
-            columns.append(_repeat_value(part.topic, pa.string(), rows))
+            columns.append(_repeat_value(log_slice.topic, pa.string(), rows))
         else:
             columns.append(batch.column(indexes[name]))
     return pa.RecordBatch.from_arrays(columns, schema=output)

@@ -473,7 +473,7 @@ class SealedReader:
                     return self.segment.base + field.first_row + row
         return None
 
-    def spans(self, start: int, end: int, since: int, until: int) -> list[tuple[int, int]]:
+    def ranges_within(self, start: int, end: int, since: int, until: int) -> list[tuple[int, int]]:
         """The ranges of `[start, end)` whose batches may have a timestamp in `[since, until)` microseconds."""
 
         def may_match(number: int) -> bool:

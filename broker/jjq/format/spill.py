@@ -23,7 +23,7 @@ from jjq.format.codec import crc32c
 from jjq.system import files
 
 BUFFER_BYTES = 16 << 20
-PART_BYTES = 4 << 20  # hash tables and sorts of this size mostly stay in the processor's cache
+ROUND_BYTES = 4 << 20  # hash tables and sorts of this size mostly stay in the processor's cache
 _BITS = 8
 _GROUPS = 1 << _BITS
 _GOLDEN_RATIO = 0x9E3779B97F4A7C15  # multiplying by it spreads regular values over the high bits
@@ -86,7 +86,7 @@ class Spill:
                     raise OSError(errno.EIO, os.strerror(errno.EIO))
             yield pa.ipc.read_record_batch(pa.py_buffer(data), self._schema)
 
-    def parts(self, *others: Spill) -> Iterator[list[Iterator[pa.RecordBatch]]]:
+    def read_groups(self, *others: Spill) -> Iterator[list[Iterator[pa.RecordBatch]]]:
         """Yields the batches of a few groups at a time, in ascending order, from this spill and from each other one."""
         spills = (self, *others)
         if all(spill._file is None for spill in spills):
@@ -97,7 +97,7 @@ class Spill:
         first_group = size = 0
         for group in range(_GROUPS):
             size += sum(length for spill in spills for _, length, _ in spill._extents.get(group, ()))
-            if size >= PART_BYTES or group == _GROUPS - 1:
+            if size >= ROUND_BYTES or group == _GROUPS - 1:
                 yield [spill._read(range(first_group, group + 1)) for spill in spills]
                 first_group = group + 1
                 size = 0
@@ -116,7 +116,7 @@ class SortedNumbers:
             self._spill.add(pa.record_batch([numbers], ["number"]))
 
     def __iter__(self) -> Iterator[pa.Array]:
-        for (batches,) in self._spill.parts():
+        for (batches,) in self._spill.read_groups():
             if arrays := [batch[0] for batch in batches]:
                 yield pa.concat_arrays(arrays).sort()
 

@@ -484,7 +484,7 @@ class StreamReader:
                 return base_offset + row
         return None
 
-    def spans(self, start: int, end: int, since: int, until: int) -> list[tuple[int, int]]:
+    def ranges_within(self, start: int, end: int, since: int, until: int) -> list[tuple[int, int]]:
         """The ranges of `[start, end)` whose messages may have a timestamp in `[since, until)` microseconds."""
         count = self.count()
         entry_number = max(
@@ -505,12 +505,12 @@ class StreamReader:
         return ranges
 
 
-def add_offset_range(spans: list[tuple[int, int]], first: int, last: int) -> None:
+def add_offset_range(offset_ranges: list[tuple[int, int]], first: int, last: int) -> None:
     """Append `[start, end)` to ordered offset ranges, merging it with an adjacent one."""
-    if spans and spans[-1][1] == first:
-        spans[-1] = (spans[-1][0], last)
+    if offset_ranges and offset_ranges[-1][1] == first:
+        offset_ranges[-1] = (offset_ranges[-1][0], last)
     elif first < last:
-        spans.append((first, last))
+        offset_ranges.append((first, last))
 
 
 def first_at_least(batch: pa.RecordBatch, ts: int) -> int | None:

@@ -139,7 +139,7 @@ class _InferredColumns:
             if self._add_in_bulk(source, batch, parser_for):
                 return
             if count > _MIN_BULK_DOCUMENTS:
-                for smaller_batch in batch.pieces(max(count // 8, _MIN_BULK_DOCUMENTS)):
+                for smaller_batch in batch.split(max(count // 8, _MIN_BULK_DOCUMENTS)):
                     self._add_documents(source, smaller_batch, known_names, parser_for)
                 return
         for line, row in json_reader.objects(source, batch, known_names):

@@ -41,7 +41,7 @@ class Documents(NamedTuple):
     lines: Sequence[int]
     texts: list[bytes]
 
-    def pieces(self, size: int) -> Iterator[Documents]:
+    def split(self, size: int) -> Iterator[Documents]:
         for start in range(0, len(self.texts), size):
             yield Documents(self.lines[start : start + size], self.texts[start : start + size])
 

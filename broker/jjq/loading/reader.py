@@ -199,7 +199,7 @@ def _read_json_rows(source: Source, schema: pa.Schema, conventions: Conventions)
     for batch in (
         smaller_batch
         for documents in json_reader.document_batches(source)
-        for smaller_batch in documents.pieces(_MAX_CELLS // len(schema))
+        for smaller_batch in documents.split(_MAX_CELLS // len(schema))
     ):
         if (table := json_reader.parse_fast(source, batch, schema)) is not None:
             yield table

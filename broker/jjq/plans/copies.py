@@ -41,7 +41,7 @@ class Records(NamedTuple):
     end_positions: Mapping[int, LogPosition]
     current: bool = False
     progress: Progress = no_progress
-    parts: Sequence[Divided] | None = None  # some slices from `plan`, to which reads are limited
+    tasks: Sequence[Divided] | None = None  # some slices from `plan`, to which reads are limited
     start_offsets: Mapping[int, int] = {}  # for the partitions that are not read from their beginning
     skips_loss: bool = False
 
@@ -73,7 +73,7 @@ class Records(NamedTuple):
         """Read at least these columns and metadata columns. `where` only skips the files that have no match."""
         scan = self._build_scan(names)
         log = LogAccess(self.topic, self.skips_loss)
-        tasks = self.plan(where) if self.parts is None else self.parts
+        tasks = self.plan(where) if self.tasks is None else self.tasks
         rows_read = 0
         total_rows = sum(task.rows_in(log_slice) for task in tasks for log_slice in task.pieces)
         for batch in read_parts(log, [task.only(task.pieces) for task in tasks], *scan.selection(), SEALED_BATCH_BYTES):

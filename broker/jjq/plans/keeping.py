@@ -23,7 +23,7 @@ from jjq.scans.dividing import Divided
 Offsets = tuple[int, pa.Array]  # a partition, and ascending offsets in it
 Item = TypeVar("Item")
 # These limits keep each request to a broker short.
-_REQUEST_PARTS = 2000
+_REQUEST_FILES = 2000
 _REQUEST_BYTES = 8 << 30
 _log = logging.getLogger("jjq.topic")
 
@@ -77,7 +77,7 @@ def copy_records(
         if run_tasks := [replace(task, pieces=run) for task, run in zip(tasks, runs, strict=True) if run]:
             first_index = len(files)
             stage_records(
-                store.stage, target, rewrite(records._replace(parts=run_tasks, progress=report_progress)), files
+                store.stage, target, rewrite(records._replace(tasks=run_tasks, progress=report_progress)), files
             )
             draft_files += files[first_index:]
             end_offsets = {run[-1].partition: run[-1].end for run in runs if run}
@@ -157,7 +157,7 @@ def _requests(draft_files: Sequence[StagedFile | Slice]) -> Iterator[list[Staged
     size = 0
     layers = itertools.zip_longest(*files_by_partition.values())
     for file in (file for layer in layers for file in layer if file is not None):
-        if len(request) == _REQUEST_PARTS or size > _REQUEST_BYTES:
+        if len(request) == _REQUEST_FILES or size > _REQUEST_BYTES:
             yield request
             request = []
             size = 0

@@ -50,8 +50,8 @@ def _moved_offsets_error(topic: TopicRow, partition: int, floor: int) -> Invalid
 
 
 def _or_branches(predicate: Predicate) -> Iterator[Predicate]:
-    if isinstance(predicate, Junction) and (not predicate.every or len(predicate.parts) == 1):
-        for term in predicate.parts:
+    if isinstance(predicate, Junction) and (not predicate.every or len(predicate.terms) == 1):
+        for term in predicate.terms:
             yield from _or_branches(term)
     else:
         yield predicate
@@ -65,7 +65,7 @@ def _may_select_by_position(predicate: Predicate, where: Filter, moved_bounds: d
     """Whether a position within these bounds may be enough to make a predicate true."""
     if isinstance(predicate, Junction):
         combine = all if predicate.every else any
-        return combine(_may_select_by_position(term, where, moved_bounds) for term in predicate.parts)
+        return combine(_may_select_by_position(term, where, moved_bounds) for term in predicate.terms)
     columns = _tested_columns(predicate, where)
     if not columns <= _POSITION_COLUMNS:
         return False

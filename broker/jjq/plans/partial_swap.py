@@ -204,7 +204,7 @@ def _insertion_points(records: Records, pending_rows: dict[int | None, pa.Table]
         # A base snapshot is always rewritten.
         segments = [log_slice for log_slice in task.pieces if log_slice.start >= task.log_start]
         if slices := records.topic.reader.within(segments, min_ts + 1, _LAST_US) if segments else ():
-            for batch in records._replace(parts=[replace(task, pieces=slices)]).read(["_timestamp", "_offset"]):
+            for batch in records._replace(tasks=[replace(task, pieces=slices)]).read(["_timestamp", "_offset"]):
                 times = batch["_timestamp"].cast(pa.int64())
                 later_offsets = batch["_offset"].filter(pc.greater(times, max_ts))
                 for partition, offsets in _offsets_by_partition([batch.filter(pc.greater(times, min_ts))]):

@@ -59,7 +59,7 @@ def find_early_rows(records: Records, task: Divided, where: Filter, new_rows: pa
     first_offsets: list[int] = []
     later_offsets: list[int] = []
     count = 0
-    candidates = records._replace(parts=[replace(task, pieces=slices)])
+    candidates = records._replace(tasks=[replace(task, pieces=slices)])
     for batch in candidates.read(["_timestamp", "_offset", *where.stored.values()]):
         timestamps = batch["_timestamp"].cast(pa.int64())
         running_max = numbers_of(pc.cumulative_max(timestamps))

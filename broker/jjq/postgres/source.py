@@ -144,7 +144,7 @@ class PostgresSource:
     def stream(self, segment: Segment) -> inline.InlineReader:
         return self.bulk.reader(self._topic_id, segment)
 
-    def scan_stream(self, part: Slice, segment: Segment, start: int, end: int, cache: StreamCache) -> Batches:
+    def scan_stream(self, log_slice: Slice, segment: Segment, start: int, end: int, cache: StreamCache) -> Batches:
         return self.stream(segment).scan(start, end)
 
     def find_dropped(self, partition: int, offset: int) -> Segment | None:
@@ -157,11 +157,11 @@ class PostgresSource:
     def seek_stream(self, partition: int, segment: Segment, ts: int) -> int | None:
         return segment.base if segment.min_ts >= ts else self.stream(segment).seek_time(ts)
 
-    def stream_appended_at(self, part: Slice, segment: Segment) -> int | None:
+    def stream_appended_at(self, log_slice: Slice, segment: Segment) -> int | None:
         return None
 
-    def stream_ranges(self, part: Slice, segment: Segment, since: int, until: int) -> list[tuple[int, int]]:
-        return [(part.start, part.end)]
+    def stream_ranges(self, log_slice: Slice, segment: Segment, since: int, until: int) -> list[tuple[int, int]]:
+        return [(log_slice.start, log_slice.end)]
 
     def find_append(self, partition: int, producer: bytes, sequence: int, since: int) -> tuple[int, int] | None:
         return self._driver.row("receipt", id=receipt_id(self._topic_id, partition, producer, sequence))

@@ -26,7 +26,7 @@ _MOVES_AT_ONCE = 16  # members in memory
 class _Move(NamedTuple):
     topic_id: str
     partition: int
-    part: Segment
+    member: Segment
     copy: Segment
 
 
@@ -66,14 +66,14 @@ class Unpacker:
             self._move_members(self._cold.objects(), moves[start : start + _MOVES_AT_ONCE])
 
     def _move_members(self, objects: ObjectStore, moves: Sequence[_Move]) -> None:
-        bytes_by_key = objects.get_many(str(move.part.key) for move in moves)
+        bytes_by_key = objects.get_many(str(move.member.key) for move in moves)
         contents = {}
         for move in moves:
-            content = bytes_by_key[str(move.part.key)]
-            if content is not None and (len(content), crc32c(content)) == (move.part.length, move.part.crc):
+            content = bytes_by_key[str(move.member.key)]
+            if content is not None and (len(content), crc32c(content)) == (move.member.length, move.member.crc):
                 contents[str(move.copy.key)] = content
-            elif self._catalog.segment(move.part.uuid) is not None:
-                location = objects.location(str(move.part.key))
+            elif self._catalog.segment(move.member.uuid) is not None:
+                location = objects.location(str(move.member.key))
                 self._run.report.errors.append(f"{location} is missing or damaged; run `jjq repair`")
         intact_moves = [move for move in moves if move.copy.key in contents]
         keys = list(contents)

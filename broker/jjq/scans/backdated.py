@@ -38,7 +38,7 @@ class OffsetInterval(NamedTuple):
     end: int
 
 
-def spans_by_time(
+def offset_ranges_by_time(
     topic: TableSource,
     start: Any,
     end: Any,
@@ -83,11 +83,11 @@ def offset_ranges_before(
         for partition, limit in limits.items()
     }
     plain_ranges = {partition: _join_ranges([offsets]) for partition, offsets in ranges.items()}
-    return plain_ranges | spans_by_time(topic, "earliest", time, ranges, limits, skip=True)
+    return plain_ranges | offset_ranges_by_time(topic, "earliest", time, ranges, limits, skip=True)
 
 
-def end_of(spans: Sequence[OffsetInterval]) -> int:
-    return max((end for _, end in spans), default=0)
+def end_of(offset_ranges: Sequence[OffsetInterval]) -> int:
+    return max((end for _, end in offset_ranges), default=0)
 
 
 def plan_offset_ranges(log: LogAccess, wanted: Mapping[int, Sequence[OffsetInterval]]) -> dict[int, list[Slice]]:

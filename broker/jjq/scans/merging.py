@@ -33,7 +33,7 @@ class SnapshotRows(Protocol):
     snapshot: TableSnapshot
 
     def rows(
-        self, spans: Sequence[tuple[int, int]], user: pa.Schema, metadata: Sequence[str]
+        self, offset_ranges: Sequence[tuple[int, int]], user: pa.Schema, metadata: Sequence[str]
     ) -> Iterator[pa.RecordBatch]: ...
 
 
@@ -103,7 +103,7 @@ def merged(
     file: SnapshotRows | None,
     tail: Sequence[Slice],
     read: latest.Read,
-    spans: Sequence[tuple[int, int]],
+    offset_ranges: Sequence[tuple[int, int]],
     user: pa.Schema,
     metadata: Sequence[str],
     *,
@@ -115,7 +115,7 @@ def merged(
     `user_schema` and `metadata` must be those of `working_columns`; without a file, `_offset` is enough. `on_keyless`
     gets the offsets of the records without a key, which are then left out.
     """
-    if not spans:
+    if not offset_ranges:
         return
     keyless_chunks: list[pa.Array] = []
 
@@ -129,13 +129,13 @@ def merged(
         rows = latest.records_at(offsets, wanted_slices, read, user, metadata)
         return (_erase_deletes(topic, batch) for batch in rows) if for_snapshot else rows
 
-    wanted_slices = intersect(tail, spans)
-    rival_ranges = spans
+    wanted_slices = intersect(tail, offset_ranges)
+    rival_ranges = offset_ranges
     key_field = integer_key(topic)
     # A row outside the offset ranges can beat a change inside them.
     if file is not None and topic.config.sequence_by and wanted_slices:
-        is_covered = spans[0][0] <= file.snapshot.start and file.snapshot.end <= spans[0][1]
-        rival_ranges = spans if is_covered else [(file.snapshot.start, file.snapshot.end)]
+        is_covered = offset_ranges[0][0] <= file.snapshot.start and file.snapshot.end <= offset_ranges[0][1]
+        rival_ranges = offset_ranges if is_covered else [(file.snapshot.start, file.snapshot.end)]
     max_bytes = latest.HELD_BYTES * (1 if key_field is None else 2)  # Arrow compares integers in less memory
     unread_changes = latest.changes_in(topic, tail, read, keyless_chunks, key_field)
     if latest.size_of(tail_winners := latest.winners(unread_changes, max_bytes)) > max_bytes and tail:
@@ -155,15 +155,17 @@ def merged(
             if file is not None:
                 low = offsets[0].as_py()
                 high = offsets[-1].as_py() + 1
-                ranges = [(max(start, low), min(end, high)) for start, end in spans if start < high and low < end]
+                ranges = [
+                    (max(start, low), min(end, high)) for start, end in offset_ranges if start < high and low < end
+                ]
                 yield from latest.rows_at(offsets, file.rows(ranges, user, metadata))
             yield from read_from_tail(offsets)
         return
     changes = _TailWinners(topic, tail_winners)
     keyless_offsets = keyless_to_include()
     if file is not None:
-        yield from changes.unreplaced(file.rows(spans, user, metadata))
-        if rival_ranges != spans:
+        yield from changes.unreplaced(file.rows(offset_ranges, user, metadata))
+        if rival_ranges != offset_ranges:
             for _ in changes.unreplaced(file.rows(rival_ranges, *working_columns(topic, pa.schema([]), ()))):
                 pass
     if len(offsets := pa.concat_arrays([changes.winners(), *keyless_offsets])):
@@ -175,14 +177,14 @@ def _spill_winners(changes: Iterable[latest.Changes], survivors: SortedNumbers) 
     spill = Spill(lambda rows: group_by_hash(rows[0]))
     for columns in changes:
         spill.add(pa.record_batch(list(columns), ["key", "offset", "sequence"][: len(columns)]))
-    for (batches,) in spill.parts():
+    for (batches,) in spill.read_groups():
         survivors.add(latest.winners(tuple(batch.columns) for batch in batches)[1])
 
 
 def _snapshot_then_tail(
     topic: TopicState,
     file: SnapshotRows,
-    spans: Sequence[tuple[int, int]],
+    offset_ranges: Sequence[tuple[int, int]],
     tail: Iterator[latest.Changes],
     survivors: SortedNumbers,
 ) -> Iterator[latest.Changes]:
@@ -190,7 +192,7 @@ def _snapshot_then_tail(
     if (sequence_by := topic.config.sequence_by) is None:
         column = integer_key(topic)
         user_schema, metadata = ([], ("_key", "_offset")) if column is None else ([column], ("_offset",))
-        for rows in file.rows(spans, pa.schema(user_schema), metadata):
+        for rows in file.rows(offset_ranges, pa.schema(user_schema), metadata):
             survivors.add(rows["_offset"].filter(rows[0].is_null()))
             keys, offsets = rows.drop_null().columns
             if len(keys):
@@ -199,7 +201,7 @@ def _snapshot_then_tail(
         return
     # An erased delete has null key columns and only the digest of its key, so all keys are compared as digests.
     assert topic.key
-    for rows in file.rows(spans, topic.select([topic.key[0], sequence_by]), ("_key", "_offset")):
+    for rows in file.rows(offset_ranges, topic.select([topic.key[0], sequence_by]), ("_key", "_offset")):
         keys = rows["_key"].cast(pa.large_binary())
         yield pc.if_else(rows[topic.key[0]].is_null(), keys, _digest_keys(keys)), rows["_offset"], rows[sequence_by]
     for keys, *other_columns in tail:

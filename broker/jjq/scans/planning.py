@@ -174,7 +174,7 @@ def _with_backdated_rows(scan: Scan, ranges: Mapping[int, TablePart]) -> dict[in
     end = "latest" if scan.current else scan.end  # a table at a time has its own rules
     offsets = {partition: OffsetInterval(rows.start, rows.end) for partition, rows in ranges.items()}
     limits = {partition: limit for partition, (limit, _) in scan.ends.items()}
-    time_ranges = backdated.spans_by_time(scan.topic, scan.start, end, offsets, limits, skip=scan.skip)
+    time_ranges = backdated.offset_ranges_by_time(scan.topic, scan.start, end, offsets, limits, skip=scan.skip)
     changed_ranges = {}
     for partition, offset_ranges in time_ranges.items():
         rows = ranges[partition]

@@ -259,7 +259,7 @@ class SegmentSource(Protocol):
 
     def open_sealed(self, partition: int, segment: Segment) -> SealedReader: ...
 
-    def scan_stream(self, part: Slice, segment: Segment, start: int, end: int, cache: StreamCache) -> Batches:
+    def scan_stream(self, log_slice: Slice, segment: Segment, start: int, end: int, cache: StreamCache) -> Batches:
         """Verified, untrimmed batches that cover `[start, end)`, which lies within `log_slice`."""
 
     def preload_stream(self, partition: int, segment: Segment, cache: StreamCache) -> None:
@@ -268,10 +268,10 @@ class SegmentSource(Protocol):
     def seek_stream(self, partition: int, segment: Segment, ts: int) -> int | None:
         """The first offset of a stream with a timestamp of at least `ts`."""
 
-    def stream_appended_at(self, part: Slice, segment: Segment) -> int | None:
+    def stream_appended_at(self, log_slice: Slice, segment: Segment) -> int | None:
         """When the first record of `log_slice` was appended to its stream, or None if that is not recorded."""
 
-    def stream_ranges(self, part: Slice, segment: Segment, since: int, until: int) -> list[tuple[int, int]]:
+    def stream_ranges(self, log_slice: Slice, segment: Segment, since: int, until: int) -> list[tuple[int, int]]:
         """The offset ranges of `log_slice` that may have a timestamp in `[since, until)`."""
 
     def find_append(self, partition: int, producer: bytes, sequence: int, since: int) -> tuple[int, int] | None:

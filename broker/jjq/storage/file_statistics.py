@@ -63,7 +63,7 @@ def for_each_file(call: Callable[[Slice], Result], slices: Sequence[Slice]) -> I
 def narrow(
     slices: Sequence[Slice],
     keeps: Callable[[Segment], bool | None],
-    spans: Callable[[Slice, Segment], list[tuple[int, int]]],
+    find_ranges: Callable[[Slice, Segment], list[tuple[int, int]]],
 ) -> list[Slice]:
     """Keep or drop each entire slice, as `decide_segment` says.
 
@@ -73,7 +73,7 @@ def narrow(
     def narrow_slice(log_slice: Slice) -> list[Slice]:
         assert log_slice.segment is not None
         try:
-            return [log_slice.part(start, end) for start, end in spans(log_slice, log_slice.segment)]
+            return [log_slice.part(start, end) for start, end in find_ranges(log_slice, log_slice.segment)]
         except FileNotFoundError:  # just compacted; the read will replan
             return [log_slice]
 

@@ -23,7 +23,7 @@ def matching(slices: Sequence[Slice], probe: Probe, open_file: OpenFile) -> list
     matches = {}
     for log_slice, get_file in read_ahead(list(filter(is_worth_probing, slices)), open_file, search.columns_ahead):
         with contextlib.suppress(FileNotFoundError, DamagedSegment):
-            matches[log_slice] = [log_slice.part(*bounds) for bounds in search.spans(log_slice, get_file())]
+            matches[log_slice] = [log_slice.part(*bounds) for bounds in search.find_ranges(log_slice, get_file())]
         if search.is_futile:
             break
     return [match for log_slice in slices for match in matches.get(log_slice, [log_slice])]
@@ -54,7 +54,7 @@ class _Search:
         """Returns the columns to prefetch. It runs in the background, perhaps after the search has ended."""
         return self._columns_in(file) if self._tried_batches >= _SAMPLE_BATCHES and not self.is_futile else ()
 
-    def spans(self, log_slice: Slice, file: SealedReader) -> list[tuple[int, int]]:
+    def find_ranges(self, log_slice: Slice, file: SealedReader) -> list[tuple[int, int]]:
         ranges: list[tuple[int, int]] = []
         offset = log_slice.start
         numbers = file.batches_in(log_slice.start, log_slice.end)

@@ -332,7 +332,9 @@ class LogReader:
 
         def matching_ranges(log_slice: Slice, segment: Segment) -> list[tuple[int, int]]:
             if segment.kind == "arrow":
-                return self._open(log_slice.partition, segment).spans(log_slice.start, log_slice.end, since, until)
+                return self._open(log_slice.partition, segment).ranges_within(
+                    log_slice.start, log_slice.end, since, until
+                )
             return self.source.stream_ranges(log_slice, segment, since, until)
 
         return narrow(slices, keeps, matching_ranges)

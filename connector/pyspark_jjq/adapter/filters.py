@@ -54,7 +54,7 @@ def all_of(predicates: Iterable[Predicate]) -> Predicate:
     terms = [
         term
         for predicate in predicates
-        for term in (predicate.parts if isinstance(predicate, Junction) and predicate.every else [predicate])
+        for term in (predicate.terms if isinstance(predicate, Junction) and predicate.every else [predicate])
     ]
     implied_checks = [IsNull(term.column, True) for term in terms if isinstance(term, Compare | OneOf | Matches)]
     terms = [term for term in terms if term not in implied_checks]

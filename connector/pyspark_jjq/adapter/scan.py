@@ -69,7 +69,7 @@ class _FilteredTask(SlicePartition):
     """A task with the filter of its plan. Spark copies the reader before it has a cutoff or a runtime filter."""
 
     def __init__(self, task: SlicePartition, where: Predicate | None) -> None:
-        super().__init__(task.value, task.topics, task.parts)
+        super().__init__(task.value, task.topics, task.scan_tasks)
         self.where = where
 
 
@@ -123,10 +123,11 @@ class QueryReader(BatchReader):
         tasks = cast(list[SlicePartition], super().partitions())
         if self.exact_tasks or self.numbered_tasks:
             return [
-                _FilteredTask(task, self._planned_where) if task.value or task.parts else EMPTY_TASK for task in tasks
+                _FilteredTask(task, self._planned_where) if task.value or task.scan_tasks else EMPTY_TASK
+                for task in tasks
             ]
-        tasks = [task for task in tasks if task.value or task.parts]
-        may_pack = len(self._topic_ids) == 1 and not any(task.parts for task in tasks)
+        tasks = [task for task in tasks if task.value or task.scan_tasks]
+        may_pack = len(self._topic_ids) == 1 and not any(task.scan_tasks for task in tasks)
         if may_pack and self.cores and len(tasks) > self.cores:
             # A task that spans several partitions fetches them concurrently, and pays Spark's overhead once.
             options = replace(self.options, min_partitions=max(self.cores, self.options.min_partitions or 1))

@@ -6,7 +6,7 @@ import contextlib
 import logging
 
 from jjq import TopicDeleted
-from jjq.integration import OffsetInterval, count_older_rows, spans_by_time
+from jjq.integration import OffsetInterval, count_older_rows, offset_ranges_by_time
 from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary, Instant, TimesByTopic
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import ranges
@@ -32,7 +32,7 @@ def batch_offset_ranges(
     limits = {p: bounds.end for p, bounds in view.offsets.items()}
     start_position = position(options, starting, view)
     end_position = position(options, ending, view)
-    return spans_by_time(topic, start_position, end_position, offsets, limits, skip=not policy.fail)
+    return offset_ranges_by_time(topic, start_position, end_position, offsets, limits, skip=not policy.fail)
 
 
 def check_stream_start(options: SourceOptions, view: TopicView, boundary: Boundary, start: TopicPositions) -> None:

@@ -88,7 +88,7 @@ class MicroBatches:
 
     def _plan_times(self, start: Offsets, backlog_end: Offsets, backlog: Backlog, last_time: int) -> list[Reading]:
         """Plan the backlog's records from its first unread time up to and including `last_time`."""
-        time_ranges = self.replay(start, backlog_end, backlog).spans(backlog.time, last_time)
+        time_ranges = self.replay(start, backlog_end, backlog).offset_ranges(backlog.time, last_time)
         times = TimeRange(backlog.column, backlog.time, last_time, backlog.redacted)
         slices: list[list[Slice]] = []
         unpruned_ranges: list[Slice] = []

@@ -163,13 +163,13 @@ AnyRange = TypeVar("AnyRange", bound=Range)
 class _WeightedRange(Generic[AnyRange]):
     """A range whose size includes the cost of opening it."""
 
-    piece: AnyRange
+    records: AnyRange
     start: int
     end: int
     bytes: int
 
     def split(self, at: int) -> tuple[_WeightedRange[AnyRange], _WeightedRange[AnyRange]]:
-        head, tail = self.piece.split(at)
+        head, tail = self.records.split(at)
         size = self.bytes * (at - self.start) // (self.end - self.start)
         return _WeightedRange(head, self.start, at, size), _WeightedRange(tail, at, self.end, self.bytes - size)
 
@@ -199,7 +199,7 @@ def tasks(
     weighted_tasks = _divide_by_size(
         weighted_ranges, at_least=1, few=parallelism, read_share=read_share, min_bytes=least_bytes
     )
-    groups = [tuple(weighted_range.piece for weighted_range in task) for task in weighted_tasks]
+    groups = [tuple(weighted_range.records for weighted_range in task) for task in weighted_tasks]
     if len(groups) < at_least:
         finer_tasks = _divide_by_size(
             ranges, at_least=at_least, few=parallelism, read_share=read_share, min_bytes=least_bytes

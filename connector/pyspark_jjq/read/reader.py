@@ -77,13 +77,13 @@ class SlicePartition(_Task):
         self,
         slices: Sequence[Slice],
         topics: Mapping[str, Any],
-        parts: Sequence[Part] = (),
+        scan_tasks: Sequence[Part] = (),
         times: TimeRange | None = None,
         broker: BrokerUrl | None = None,
     ) -> None:
         super().__init__(tuple(slices))
         self.broker = broker
-        self.parts = parts
+        self.scan_tasks = scan_tasks
         self.times = times
         self.topics = {chunk.topic_id: topics.get(chunk.topic_id) for chunk in slices}
 
@@ -184,7 +184,7 @@ def _read_topic(
 ) -> Iterator[pa.RecordBatch]:
     """Yield a task's rows of one topic, converted for Spark."""
     store: Store | DetachedTopic
-    scan_tasks = [scan_task for scan_task in task.parts if scan_task.topic_id == slices[0].topic_id]
+    scan_tasks = [scan_task for scan_task in task.scan_tasks if scan_task.topic_id == slices[0].topic_id]
     needs_store = bool(rows.commit_columns) or any(scan_task.needs_store for scan_task in scan_tasks)
     definition = task.topics.get(slices[0].topic_id)
     if definition is not None and not needs_store:

@@ -206,7 +206,7 @@ def test_failed_http10_stream_does_not_look_complete(front: RunningServer, monke
         yield b"first batch"
         raise OSError("read failed")
 
-    monkeypatch.setattr("jjq.server.http.routes.read._arrow_pieces", fail_midway)
+    monkeypatch.setattr("jjq.server.http.routes.read._encode_arrow_stream", fail_midway)
     front.store.create_topic("t")
     with pytest.raises(ConnectionResetError):
         exchange(front, head(f"Accept: {ARROW}", method="GET", version="1.0"))

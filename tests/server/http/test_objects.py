@@ -101,7 +101,7 @@ def test_invalid_and_oversized_objects_are_refused(serve: HttpServerFactory) -> 
 def test_an_object_is_read_no_further_when_its_client_has_gone(
     front: RunningServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(objects, "_PIECE_BYTES", 1024)
+    monkeypatch.setattr(objects, "_CHUNK_BYTES", 1024)
     front.store.create_topic("t").push_file(bytes(64 << 20))
     pieces = itertools.count()
     allow = Request.allow

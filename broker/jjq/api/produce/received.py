@@ -54,9 +54,9 @@ def append(
     return _append(topic, partition, partition_count, request, push_id)
 
 
-def append_parts(
+def append_to_partitions(
     topic: Topic,
-    parts: Sequence[tuple[int, int]],
+    row_counts: Sequence[tuple[int, int]],
     partition_count: int,
     batch: pa.RecordBatch,
     stamps: Sequence[int] | None,
@@ -70,11 +70,11 @@ def append_parts(
     `written_positions` has the (offset, timestamp) of each partition that an earlier attempt wrote.
     Once any partition is written, an error is returned instead of raised.
     """
-    if sum(rows for _, rows in parts) != batch.num_rows or len(dict(parts)) != len(parts):
+    if sum(rows for _, rows in row_counts) != batch.num_rows or len(dict(row_counts)) != len(row_counts):
         raise InvalidArgument("parts must name each partition once, and their rows must add up to the batch")
     requests = []
     first_row = 0
-    for partition, rows in parts:
+    for partition, rows in row_counts:
         partition_stamps = None if stamps is None else stamps[first_row : first_row + rows]
         partition_batch = tight(batch.slice(first_row, rows))
         request = _check_and_build_request(topic, partition, partition_batch, partition_stamps, max_record_bytes)

@@ -29,7 +29,7 @@ from jjq.format.codec import ENTRY_SIZE, crc32c, entries_valid
 from jjq.storage.reused_files import Fingerprint, fingerprint
 from jjq.system import files
 
-NEXT_CATALOG = f"{layout.BACKUP_PART}-catalog"
+NEXT_CATALOG = f"{layout.BACKUP_TEMPORARY}-catalog"
 _NO_CHMOD_ERRNOS = {errno.EPERM, errno.EACCES, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS}
 _CHUNK_BYTES = ENTRY_SIZE << 14
 _ADVICE = "nothing was changed. Use a new or empty directory"
@@ -70,7 +70,7 @@ class Target:
             files.close(fd)
 
     def remove_temporary_files(self) -> None:
-        for path in sorted(self.path.glob(f"{layout.BACKUP_PART}*")):
+        for path in sorted(self.path.glob(f"{layout.BACKUP_TEMPORARY}*")):
             files.unlink(path)
 
     @contextlib.contextmanager
@@ -162,7 +162,7 @@ class Target:
         """Shares a file of the backup that has the same contents. Returns False if the caller must copy it."""
         if not self.has(duplicate, file):
             return False
-        temporary_path = self.path / layout.BACKUP_PART
+        temporary_path = self.path / layout.BACKUP_TEMPORARY
         try:
             files.link(self.path / duplicate, temporary_path)
         except OSError:  # some file systems have no hard links
@@ -173,7 +173,7 @@ class Target:
         return True
 
     def copy(self, key: str, file: DataFile, advance: Callable[[int], None]) -> None:
-        temporary_path = self.path / layout.BACKUP_PART
+        temporary_path = self.path / layout.BACKUP_TEMPORARY
         fd = files.create(temporary_path)
         position = 0
         try:
@@ -246,11 +246,11 @@ class Target:
                         for path in (*layout.entries(directory), directory):
                             files.remove_dir(path)
         self._check_closed(layout.CATALOG)
-        shutil.copyfile(self.path / layout.CATALOG, self.path / layout.BACKUP_PART)
-        layout.sync_file(self.path / layout.BACKUP_PART)
+        shutil.copyfile(self.path / layout.CATALOG, self.path / layout.BACKUP_TEMPORARY)
+        layout.sync_file(self.path / layout.BACKUP_TEMPORARY)
         for journal in self.path.glob(f"{layout.BACKUP}-*"):
             files.unlink(journal)
-        files.replace(self.path / layout.BACKUP_PART, self.path / layout.BACKUP)
+        files.replace(self.path / layout.BACKUP_TEMPORARY, self.path / layout.BACKUP)
 
     def _mirror_file(self, key: str) -> None:
         if (path := self._source / key).exists():

@@ -61,7 +61,7 @@ def lock_and_run(
 class _Push:
     """One caller's requests by partition. It has the fields that `GroupCommit` needs."""
 
-    parts: Mapping[PartitionLog, list[Request]]
+    requests_by_log: Mapping[PartitionLog, list[Request]]
     partition_count: int
     size: int
     offset: int = -1
@@ -76,7 +76,7 @@ class _Push:
         error_copy = copy.copy(error)  # each thread needs its own traceback
         error_copy.__cause__ = error.__cause__
         self.fail(error_copy)
-        for request in self.parts[log]:
+        for request in self.requests_by_log[log]:
             request.error = error_copy
 
 
@@ -102,7 +102,7 @@ class WideAppends:
 
 
 def _write(pushes: list[_Push]) -> None:
-    logs = sorted({log for push in pushes for log in push.parts}, key=lambda log: log.partition)
+    logs = sorted({log for push in pushes for log in push.requests_by_log}, key=lambda log: log.partition)
     descriptors.in_groups(logs, lambda group: _GroupWrite(pushes, group).lock_and_write())
     for push in pushes:
         if push.error is None:
@@ -134,11 +134,11 @@ def append_to_free(
         with contextlib.ExitStack() as locks:
             for write, push in pushes.items():
                 with contextlib.ExitStack() as push_locks:
-                    if all(log in members and log.try_lock_for_sync(push_locks) for log in push.parts):
+                    if all(log in members and log.try_lock_for_sync(push_locks) for log in push.requests_by_log):
                         locks.push(push_locks.pop_all())
                         locked_pushes[write] = push
             if locked_pushes:
-                locked_logs = [log for push in locked_pushes.values() for log in push.parts]
+                locked_logs = [log for push in locked_pushes.values() for log in push.requests_by_log]
                 _GroupWrite([*locked_pushes.values()], locked_logs).write_locked()
         finished_writes.update(locked_pushes)
         for write, push in locked_pushes.items():
@@ -146,7 +146,7 @@ def append_to_free(
                 if push.error is not None:
                     raise push.error
 
-    descriptors.in_groups([log for push in pushes.values() for log in push.parts], write_group)
+    descriptors.in_groups([log for push in pushes.values() for log in push.requests_by_log], write_group)
     return finished_writes
 
 
@@ -159,7 +159,7 @@ class _GroupWrite:
         self._encodings: dict[PartitionLog, Encoding] = {}
         self._failures: dict[Partition, JjqError] = {}
         for log in logs:
-            if requests := [request for push in self._pushes for request in push.parts.get(log, ())]:
+            if requests := [request for push in self._pushes for request in push.requests_by_log.get(log, ())]:
                 try:
                     self._encodings[log] = log.encode(requests)
                 except JjqError as error:
@@ -184,7 +184,7 @@ class _GroupWrite:
 
     def _append_steps(self, log: PartitionLog, active: ActiveFile | None, now: int) -> rounds.Steps[None]:
         pushes = []
-        for push in (push for push in self._pushes if push.error is None and log in push.parts):
+        for push in (push for push in self._pushes if push.error is None and log in push.requests_by_log):
             if active is None:
                 push.fail_partition(log, self._failures[log])
             elif log.has_more_partitions_locked(push.partition_count):
@@ -195,7 +195,7 @@ class _GroupWrite:
         if active is None or not pushes:
             return
         try:
-            requests = [request for push in pushes for request in push.parts[log]]
+            requests = [request for push in pushes for request in push.requests_by_log[log]]
             yield from log.append_steps(requests, self._encodings[log], active, now)
         except (OSError, JjqError) as error:
             for push in pushes:
@@ -203,6 +203,6 @@ class _GroupWrite:
             return
         log.schedule_sync()
         for push in pushes:
-            for request in push.parts[log]:
+            for request in push.requests_by_log[log]:
                 if request.error is not None:
                     push.fail(request.error)

@@ -46,7 +46,7 @@ class RecoveredTopic:
 
     row: TopicRow
     schemas: dict[int, pa.Schema | None]
-    spans: dict[int, tuple[int, int]] = field(default_factory=dict)
+    offset_ranges: dict[int, tuple[int, int]] = field(default_factory=dict)
     lineages: dict[int, list[tuple[int, int]]] = field(default_factory=dict)
     learned: bool = False  # they come from data files, so their version numbers are new
     is_marked: bool = False  # see `continuations.stable_offsets_key`

@@ -129,7 +129,9 @@ class Rebuild:
         topic = (
             None
             if file is None
-            else RecoveredTopic(file.row, dict(file.schemas), file.spans, file.lineages, is_marked=file.is_marked)
+            else RecoveredTopic(
+                file.row, dict(file.schemas), file.offset_ranges, file.lineages, is_marked=file.is_marked
+            )
         )
         partitions = layout.partition_directories(directory)
         # A recently added partition may appear only in the newest source, or only as a directory with segments.
@@ -142,7 +144,7 @@ class Rebuild:
             if topic is None:
                 topic = RecoveredTopic(row, catalog.schemas(row.id))
                 for old_row in catalog.partitions(row.id):
-                    topic.spans[old_row.partition] = (old_row.start_offset, old_row.end_offset)
+                    topic.offset_ranges[old_row.partition] = (old_row.start_offset, old_row.end_offset)
             elif (row.schema_version, row.named_at) > (topic.row.schema_version, topic.row.named_at):
                 topic.row = row
             topic.schemas = catalog.schemas(row.id) | topic.schemas
@@ -325,7 +327,7 @@ class Rebuild:
         )
 
     def _start_offset(self, partition_id: PartitionId) -> int:
-        offset_range = self._topics[partition_id[0]].spans.get(partition_id[1])
+        offset_range = self._topics[partition_id[0]].offset_ranges.get(partition_id[1])
         return 0 if offset_range is None else offset_range[0]
 
     # Partitions
@@ -335,7 +337,7 @@ class Rebuild:
         directory = self._directory(partition_id)
         files.make_dirs(directory)
         candidates = self._candidates[partition_id]
-        offset_range = topic.spans.get(partition)
+        offset_range = topic.offset_ranges.get(partition)
         if offset_range is None:
             # The start offset is unknown, so missing leading segments may simply have expired.
             start = min(

@@ -33,7 +33,7 @@ def tail(
     shown_version = -1
     with WaitingRead(context, seconds) as waiting_read, contextlib.suppress(JjqError):
         while waiting_read.left_s:
-            for read in waiting_read.parts(list(requests.values()), BATCH_BYTES):
+            for read in waiting_read.read_partitions(list(requests.values()), BATCH_BYTES):
                 if not read.has_news():
                     continue
                 if 0 < read.position <= read.offsets.start or isinstance(

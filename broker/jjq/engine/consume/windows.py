@@ -46,17 +46,21 @@ class Window:
     at_end: bool = False  # `records` reached the end of the partition when it was read
     crossed: bool = False  # the read-ahead includes segments other than the active one
     # From the last refresh. Once it is used up, the window stays empty until the next one.
-    part: PartitionRead | None = None
+    partition_read: PartitionRead | None = None
     charged_to: DecodedCache | None = None  # the cache that counts the read-ahead
 
     def has_records(self) -> bool:
         """Whether any records are buffered, or known from a refresh."""
         if self.ready or self.batch is not None:
             return True
-        return self.part is not None and self.part.wanted.offset == self.offset and self.part.known_rows > 0
+        return (
+            self.partition_read is not None
+            and self.partition_read.wanted.offset == self.offset
+            and self.partition_read.known_rows > 0
+        )
 
     def clear(self) -> None:
-        self.part = None
+        self.partition_read = None
         self.batch = None
         self.decoded = 0
         self.checked = False
@@ -109,7 +113,7 @@ class WindowReader:
         max_bytes = self._cache.read_ahead_bytes()
         reads = read([self._read_request(window, max_bytes) for window in empty_windows], budget)
         for window, partition_read in zip(empty_windows, reads, strict=True):
-            window.part = partition_read
+            window.partition_read = partition_read
         return {partition_read.wanted.partition: partition_read.offsets.end for partition_read in reads}
 
     def fill_with(self, window: Window, batches: Sequence[LiveRecords]) -> None:
@@ -117,7 +121,7 @@ class WindowReader:
         records = [record for batch in batches for record in batch][window.offset - batches[0][0].offset :]
         window.bytes = window.most_bytes = sum(batch.size for batch in batches)
         window.end = records[-1].offset + 1
-        window.part = None
+        window.partition_read = None
         window.wants_prefetch = False
         window.at_end = True
         window.checked = False
@@ -157,12 +161,12 @@ class WindowReader:
     def _fill(self, window: Window) -> bool:
         """Reads ahead from the position. Returns False at the end of the partition."""
         window.at_end = False
-        if (partition_read := window.part) is not None:
+        if (partition_read := window.partition_read) is not None:
             if partition_read.wanted.offset != window.offset:
                 return False
-            window.part = None  # after an error, the next refresh checks the partition again
+            window.partition_read = None  # after an error, the next refresh checks the partition again
             has_batch = self._read(window, partition_read)
-            window.part = partition_read
+            window.partition_read = partition_read
             return has_batch
         partition = window.partition
         reader = log_reader(self._topic)

@@ -126,7 +126,7 @@ class Comparison:
         missing_rows = []
         revived_count = 0
         duplicate_count = 0  # old rows that share a source position, and so become one
-        for old_rows, new_rows in _in_parts(old_table, new_table):
+        for old_rows, new_rows in _read_in_chunks(old_table, new_table):
             old_positions = _pack_origins(old_rows)
             new_positions = _pack_origins(new_rows)
             matches = pc.index_in(old_positions, new_positions)
@@ -294,7 +294,7 @@ def _identities(batches: Iterable[pa.RecordBatch]) -> pa.Table:
     return pa.Table.from_batches(identities, schema)
 
 
-def _in_parts(*topics: Topic) -> Iterator[list[pa.Table]]:
+def _read_in_chunks(*topics: Topic) -> Iterator[list[pa.Table]]:
     """Reads each table once, and yields chunks that fit in memory. Rows with one source position share a chunk."""
     spills = []
     schemas = []
@@ -304,7 +304,7 @@ def _in_parts(*topics: Topic) -> Iterator[list[pa.Table]]:
             schemas.append(batches.schema)
             for batch in batches:
                 spills[-1].add(batch)
-    for chunk in Spill.parts(*spills):
+    for chunk in Spill.read_groups(*spills):
         yield list(map(pa.Table.from_batches, chunk, schemas))
 
 

@@ -208,7 +208,7 @@ class Runner:
         """Waits up to `seconds` for records in any source, and then runs one batch of each pipe that has work."""
         with WaitingRead(self._context, seconds) as self._read:
             requests = [request for active_pipe in due_pipes for request in active_pipe.wanted()]
-            reads = iter(self._read.parts(requests, _READ_BYTES))
+            reads = iter(self._read.read_partitions(requests, _READ_BYTES))
         for active_pipe in due_pipes:
             pipe_reads = list(itertools.islice(reads, len(active_pipe.partitions)))
             has_work = active_pipe.worker.pipe.rebuild or any(pipe_read.has_news() for pipe_read in pipe_reads)

@@ -88,7 +88,7 @@ def in_any_spelling(predicate: Predicate) -> Predicate:
 
     def extend(term: Predicate) -> Predicate:
         if isinstance(term, Junction):
-            return replace(term, parts=tuple(map(extend, term.parts)))
+            return replace(term, terms=tuple(map(extend, term.terms)))
         unescaped_term: Predicate
         if isinstance(term, Matches) and _has_other_spellings(term.text):
             column = unescaped_column(term.column.path)
@@ -98,7 +98,7 @@ def in_any_spelling(predicate: Predicate) -> Predicate:
             unescaped_term = _UnescapedOneOf(column, tuple(map(_unescape_text, term.constants)), term.negated)
         else:
             return term
-        return Junction(every=term.negated, parts=(term, unescaped_term))
+        return Junction(every=term.negated, terms=(term, unescaped_term))
 
     return extend(predicate)
 

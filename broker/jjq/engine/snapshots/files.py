@@ -65,14 +65,25 @@ class SnapshotFile:
         except DamagedSegment as error:
             raise Unusable(self.snapshot, error.path, "is damaged") from error
 
-    def prefetch(self, spans: Sequence[tuple[int, int]], budget: int, user: pa.Schema, metadata: Sequence[str]) -> None:
+    def prefetch(
+        self, offset_ranges: Sequence[tuple[int, int]], budget: int, user: pa.Schema, metadata: Sequence[str]
+    ) -> None:
         """Starts to fetch the first rows of the offset ranges from object storage."""
-        if isinstance(self._file, ColdReader) and spans and (batches := self._index.batches_in(*spans[0])):
+        if (
+            isinstance(self._file, ColdReader)
+            and offset_ranges
+            and (batches := self._index.batches_in(*offset_ranges[0]))
+        ):
             columns = columns_of(self._file.schema, user, metadata)
             self._file.prefetch(*self._index.row_range(self._file, batches), budget, columns)
 
     def rows(
-        self, spans: Sequence[tuple[int, int]], user: pa.Schema, metadata: Sequence[str], *, is_consumer: bool = False
+        self,
+        offset_ranges: Sequence[tuple[int, int]],
+        user: pa.Schema,
+        metadata: Sequence[str],
+        *,
+        is_consumer: bool = False,
     ) -> Iterator[pa.RecordBatch]:
         """The rows with an offset in one of the ordered ranges. `metadata` must have `_offset`.
 
@@ -82,7 +93,7 @@ class SnapshotFile:
         columns = columns_of(self._file.schema, user, metadata)
         output = output_schema(user, metadata)
         with self._translate_errors():
-            for start, end in spans:
+            for start, end in offset_ranges:
                 if start >= self.snapshot.end or not (batches := self._index.batches_in(start, end)):
                     continue
                 for _, batch in self._decoded.scan(

@@ -13,10 +13,10 @@ from jjq.model import DRAFT, SWAP, PartitionOffsets, TopicRow
 from jjq.storage.context import Context
 
 # For each partition. Beyond that, the oldest ranges are joined, and the records between them count as backdated too.
-_MAX_SPANS = 8
+_MAX_RANGES = 8
 
 
-def record_ranges(context: Context, draft_id: str, spans: Sequence[Backdated], if_carried: bool) -> None:
+def record_ranges(context: Context, draft_id: str, offset_ranges: Sequence[Backdated], if_carried: bool) -> None:
     """See `TopicLog.note_backdated`."""
     context.check_open(write=True)
 
@@ -25,9 +25,11 @@ def record_ranges(context: Context, draft_id: str, spans: Sequence[Backdated], i
             draft = context.topic_row(draft_id)
             if not draft.name.startswith(DRAFT):
                 raise InvalidArgument(f"topic {draft.name!r} is not a draft")
-            if not all(0 <= bounds.partition < draft.partitions and bounds.start < bounds.end <= 0 for bounds in spans):
+            if not all(
+                0 <= bounds.partition < draft.partitions and bounds.start < bounds.end <= 0 for bounds in offset_ranges
+            ):
                 raise InvalidArgument("backdated rows need a partition, and offsets that count back from its end")
-            state = draft.swap._replace(backdated_from_end=spans, backdated_if_carried=if_carried)
+            state = draft.swap._replace(backdated_from_end=offset_ranges, backdated_if_carried=if_carried)
             lock.save(replace(draft, config=draft.config | {SWAP: state.stored()}))
 
     context.catalog.retry(attempt)
@@ -59,14 +61,14 @@ def after_swap(
         offset_ranges.append(Backdated(draft_range.partition, end + draft_range.start, end + draft_range.end))
     if not offset_ranges:
         return new
-    state = new.swap._replace(backdated=[list(bounds) for bounds in _normalise_spans(offset_ranges, offsets)])
+    state = new.swap._replace(backdated=[list(bounds) for bounds in _normalise_ranges(offset_ranges, offsets)])
     return replace(new, config=new.config | {SWAP: state.stored()})
 
 
-def _normalise_spans(spans: Iterable[Backdated], offsets: Sequence[PartitionOffsets]) -> list[Backdated]:
+def _normalise_ranges(offset_ranges: Iterable[Backdated], offsets: Sequence[PartitionOffsets]) -> list[Backdated]:
     """Cuts the ranges to the topic's offsets, sorts and joins them, and limits their number."""
     ranges_by_partition: dict[int, list[Backdated]] = {}
-    for partition, start, end in sorted(spans):
+    for partition, start, end in sorted(offset_ranges):
         bounds = offsets[partition]
         offset_range = Backdated(partition, max(start, bounds.start), min(end, bounds.end))
         if offset_range.end <= offset_range.start:
@@ -76,7 +78,7 @@ def _normalise_spans(spans: Iterable[Backdated], offsets: Sequence[PartitionOffs
             previous_range = partition_ranges.pop()
             offset_range = previous_range._replace(end=max(previous_range.end, offset_range.end))
         partition_ranges.append(offset_range)
-        if len(partition_ranges) > _MAX_SPANS:
+        if len(partition_ranges) > _MAX_RANGES:
             oldest_range = partition_ranges.pop(0)
             partition_ranges[0] = partition_ranges[0]._replace(start=oldest_range.start)
     return [offset_range for partition_ranges in ranges_by_partition.values() for offset_range in partition_ranges]

@@ -57,7 +57,7 @@ def fill(
     open_topic: OpenTopic,
     draft_id: str,
     source_id: str,
-    parts: Sequence[_FileOrSlice],
+    contents: Sequence[_FileOrSlice],
     origins: Mapping[str, int] | None = {},
     *,
     inline_bytes: int = 0,
@@ -71,13 +71,13 @@ def fill(
     draft, source = (open_topic(context, context.topic_row(topic_id)) for topic_id in (draft_id, source_id))
     if not draft.name.startswith(DRAFT) or visible_name(draft.name) != visible_name(source.name):
         raise InvalidArgument(f"topic {draft.name!r} is not a draft of topic {source.name!r}")
-    if any(isinstance(content, StagedFile) and content.topic_id != draft.id for content in parts):
+    if any(isinstance(content, StagedFile) and content.topic_id != draft.id for content in contents):
         raise InvalidArgument(f"a file was not staged for the draft {draft.name!r}")
     log = LogAccess(source.pinned(), False)
     reused_files = list[ReusedFile]()
     rewritten_files = list[StagedFile]()
     try:
-        plans = _plan_by_partition(log, parts)
+        plans = _plan_by_partition(log, contents)
         copyable_files = _find_copyable_files(context, source, draft, plans)
         min_bytes = _SMALL_BYTES if is_tail else 0
         reused_files = context.storage.copier.copy(

@@ -18,7 +18,7 @@ from jjq.storage.context import Context
 _MAX_OVERWRITES = 16  # earlier overwrites are joined into one, which includes the appends between them
 _MAX_REPORTED = 100  # partitions in one error, whose size gRPC limits
 
-Spans = dict[str, list[int]]  # the start, end and lineage, by partition
+OverwriteRanges = dict[str, list[int]]  # the start, end and lineage, by partition
 
 
 def key_of(point: OverwritePoint) -> str:
@@ -32,12 +32,12 @@ def was_trimmed(reads: Statements | Driver, topic_id: str, removed: int) -> bool
     return int(trimmed_to) > removed
 
 
-def check_compared(reads: Statements | Driver, point: OverwritePoint) -> list[Spans]:
+def check_compared(reads: Statements | Driver, point: OverwritePoint) -> list[OverwriteRanges]:
     """Returns the overwrites. Raises CommitConflict with the `spans` of the first that the writer has not compared."""
     if point.removed is not None and was_trimmed(reads, point.topic_id, point.removed):
         raise Precondition.NOT_TRIMMED.failed(point.topic)
     (text,) = reads.row("meta", key=key_of(point)) or ("[]",)
-    overwrites: list[Spans] = json.loads(text)
+    overwrites: list[OverwriteRanges] = json.loads(text)
     for overwrite in overwrites:
         if any(int(partition) >= len(point.places) for partition in overwrite):
             raise Precondition.SAME_DEFINITION.failed(point.topic)

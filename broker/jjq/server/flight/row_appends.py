@@ -28,7 +28,7 @@ class _TopicRows(NamedTuple):
     among: int
     id: int
     since: dict[int, int]
-    parts: dict[int, list[Any]]
+    rows_by_partition: dict[int, list[Any]]
 
 
 def append_rows(call: Call, session_id: str, producer: bytes, message: Any) -> dict[str, Any]:
@@ -86,10 +86,12 @@ def _append(call: Call, producer: bytes, entries: list[_TopicRows], *, is_resent
         with write.keeping_error():
             if is_resent and not in_cluster:  # in a cluster, the append finds its own receipts
                 receipts.update(_find_receipts(call, producer, entry))
-            unwritten_rows = {partition: rows for partition, rows in entry.parts.items() if partition not in receipts}
+            unwritten_rows = {
+                partition: rows for partition, rows in entry.rows_by_partition.items() if partition not in receipts
+            }
             if unwritten_rows:
                 write.partition_count = 0 if receipts else entry.among
-                topic = _prepare_write(call, producer, entry._replace(parts=unwritten_rows), write)
+                topic = _prepare_write(call, producer, entry._replace(rows_by_partition=unwritten_rows), write)
                 checked_writes[topic] = write
     append_topics(checked_writes)
     for entry, write, receipts in zip(entries, writes, all_receipts, strict=True):
@@ -99,7 +101,7 @@ def _append(call: Call, producer: bytes, entries: list[_TopicRows], *, is_resent
                     raise outcomes.unknown(write.error)
                 # A replaced topic accepts no more appends, so a search is conclusive.
                 receipts.update(_find_receipts(call, producer, entry))
-            if len(receipts) == len(entry.parts):
+            if len(receipts) == len(entry.rows_by_partition):
                 write.error = None
             write.requests = [
                 (partition, request) for partition, request in write.requests if partition not in receipts
@@ -131,12 +133,12 @@ def _find_receipts(call: Call, producer: bytes, entry: _TopicRows) -> dict[int, 
 
 def _prepare_write(call: Call, producer: bytes, entry: _TopicRows, write: TopicAppend) -> Topic:
     """Authorize and charge an entry, and give `write` its requests."""
-    rows = sum(len(columns[0]) for columns in entry.parts.values())
+    rows = sum(len(columns[0]) for columns in entry.rows_by_partition.values())
     limit = call.state.settings.max_record_bytes
     size = sum(
         [
             size_of(cell)
-            for columns in entry.parts.values()
+            for columns in entry.rows_by_partition.values()
             for column in columns
             for cell in column or ()
             if cell is not None
@@ -146,7 +148,7 @@ def _prepare_write(call: Call, producer: bytes, entry: _TopicRows, write: TopicA
     row_format = format_of(topic, entry.version, physical_schema)
     write.requests = [
         (partition, rows_request(topic, row_format, partition, limit, *columns))
-        for partition, columns in entry.parts.items()
+        for partition, columns in entry.rows_by_partition.items()
     ]
     for _, request in write.requests:
         request.producer, request.sequence = producer, entry.id
@@ -159,11 +161,11 @@ def _build_reply(
     if isinstance(write.error, MorePartitions):
         return {"error": {"code": wire.MORE_PARTITIONS}}
     positions = receipts | {partition: (request.offset, request.timestamp) for partition, request in write.requests}
-    reply: dict[str, Any] = {"parts": [positions.get(partition, (-1, 0)) for partition in entry.parts]}
+    reply: dict[str, Any] = {"parts": [positions.get(partition, (-1, 0)) for partition in entry.rows_by_partition]}
     if write.error is not None:
         failed_partitions = [partition for partition, request in write.requests if request.error is not None]
         reply |= {
             "failure": report(write.error, call.state),
-            "failed": failed_partitions or [*entry.parts.keys() - positions],
+            "failed": failed_partitions or [*entry.rows_by_partition.keys() - positions],
         }
     return reply

@@ -13,7 +13,7 @@ from pyarrow import flight
 
 from jjq import wire
 from jjq.access import outcomes
-from jjq.api.produce.received import append, append_parts, append_value
+from jjq.api.produce.received import append, append_to_partitions, append_value
 from jjq.api.topic import Topic
 from jjq.base.checks import check_int, counted, flag, short_repr
 from jjq.columns.evolution import holds
@@ -261,7 +261,7 @@ class _AppendStream:
     def _append(self, batch: pa.RecordBatch, fields: Mapping[str, Any]) -> Any:
         """Append a batch. Return its first offset and timestamp, or the whole reply if it lists its partitions."""
         call = self._call
-        row_counts = _parts(fields["parts"]) if "parts" in fields else []
+        row_counts = _parse_row_counts(fields["parts"]) if "parts" in fields else []
         partition = check_int(fields.get("partition", 0 if row_counts else None), "partition")
         partition_count = check_int(fields.get("among", 0), "among")
         topic = call.state.topic_by_id(self._topic_id, self._name)
@@ -275,8 +275,10 @@ class _AppendStream:
             call.pushed_to(self._topic_id, batch.num_rows, buffer_bytes(batch), self._name)
             check_rows(topic, batch)
             if row_counts:
-                outcome = append_parts(topic, row_counts, partition_count, batch, stamps, limit, push_id, receipts)
-                return self._parts_reply(*outcome, may_be_partial="since" in fields or "partial" in fields)
+                outcome = append_to_partitions(
+                    topic, row_counts, partition_count, batch, stamps, limit, push_id, receipts
+                )
+                return self._build_partitions_reply(*outcome, may_be_partial="since" in fields or "partial" in fields)
             return append(topic, partition, partition_count, batch, stamps, limit, push_id)
 
         def act_unless_done() -> Any:
@@ -321,7 +323,7 @@ class _AppendStream:
         with call.state.sessions.get(self._session, call.caller.name) as session:
             return call.state.sessions.once(session, fields, act, act_unless_done)
 
-    def _parts_reply(
+    def _build_partitions_reply(
         self, requests: Sequence[tuple[int, Append]], error: JjqError | None, *, may_be_partial: bool
     ) -> dict[str, Any]:
         reply: dict[str, Any] = {"parts": [(request.offset, request.timestamp) for _, request in requests]}
@@ -354,7 +356,7 @@ def _parse_search_offsets(offsets: object, count: int) -> list[int]:
     return [check_int(offset, "since") for offset in offsets]
 
 
-def _parts(pairs: object) -> list[tuple[int, int]]:
+def _parse_row_counts(pairs: object) -> list[tuple[int, int]]:
     if not (isinstance(pairs, list) and pairs and all(isinstance(pair, list) and len(pair) == 2 for pair in pairs)):
         raise InvalidArgument("parts must be a list of [partition, rows]")
     return [(check_int(partition, "partition"), check_int(rows, "rows", 1)) for partition, rows in pairs]

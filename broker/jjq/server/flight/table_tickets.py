@@ -115,7 +115,7 @@ def read(call: Call, ticket: Mapping[str, Any]) -> tuple[pa.Schema, Iterator[pa.
     if user_schema is None:
         raise InvalidArgument("a table ticket needs the columns as `user`")
     check_columns(topic, user_schema)
-    tasks = [_parse_part(topic, fields) for fields in listed(ticket.get("parts"), "parts")]
+    tasks = [_parse_scan_task(topic, fields) for fields in listed(ticket.get("parts"), "parts")]
     topic.check_partitions([task.partition for task in tasks])
     if any(task.end == NOW for task in tasks):  # only a planned read may finish on a replaced topic
         check_named(topic.id, topic.name)
@@ -144,7 +144,7 @@ def read(call: Call, ticket: Mapping[str, Any]) -> tuple[pa.Schema, Iterator[pa.
     return schema, itertools.chain([confirmation], streamed(call, topic, rows))
 
 
-def _parse_part(topic: Topic, fields: Any) -> TablePart:
+def _parse_scan_task(topic: Topic, fields: Any) -> TablePart:
     if not isinstance(fields, list) or len(fields) != len(TablePart._fields):
         raise InvalidArgument(f"a part must be {', '.join(TablePart._fields)}, not {short_repr(fields)}")
     partition, start, end, lineage, offset_ranges, before, keys = fields

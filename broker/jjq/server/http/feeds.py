@@ -114,7 +114,7 @@ class Chunk:
         self._joined: dict[Any, bytes] = {}
         self._rendered_bytes = 0
 
-    def part(self, position: int, id_bytes: int) -> Chunk:
+    def truncate(self, position: int, id_bytes: int) -> Chunk:
         """Shorten the chunk so that the event IDs from `position` on fit the chunk size."""
         begin = bisect.bisect_left(self.offsets, position)
         end = begin + max(1, _BYTES // max(1, id_bytes))
@@ -217,12 +217,12 @@ class TopicFeed:
         self._live_recipients[recipient] = None
         return True
 
-    def part(self, recipient: Recipient) -> None:
+    def suspend(self, recipient: Recipient) -> None:
         """Suspend live delivery until the recipient joins again."""
         self._live_recipients.pop(recipient, None)
 
     def leave(self, recipient: Recipient) -> None:
-        self.part(recipient)
+        self.suspend(recipient)
         self._recipients.discard(recipient)
         if not self._recipients:
             self._end()

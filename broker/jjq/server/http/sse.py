@@ -290,7 +290,7 @@ class TopicSource:
 
     async def _catch_up(self, stream: Stream) -> None:
         if self._feed is not None:
-            self._feed.part(self)
+            self._feed.suspend(self)
         broadcaster = self._feed = stream.request.state.hub.feed(self._topic, self._encoding)
         await broadcaster.start(self)
         while stream.outbox.end is None and not broadcaster.join(self):
@@ -326,7 +326,7 @@ class TopicSource:
     def again(self) -> None:
         assert self._stream is not None
         assert self._feed is not None
-        self._feed.part(self)
+        self._feed.suspend(self)
         self._stream.begin_again()
 
     def finish(self, reason: dict[str, Any]) -> None:
@@ -350,7 +350,7 @@ class TopicSource:
             data = chunk.joined(position, self.record_filter, None)
         else:
             id_affixes = self._around()
-            chunk = chunk.part(position, sum(map(len, id_affixes)) + _POSITION_BYTES * len(self.positions))
+            chunk = chunk.truncate(position, sum(map(len, id_affixes)) + _POSITION_BYTES * len(self.positions))
             data = chunk.joined(position, self.record_filter, self.positions, id_affixes)
         lost_count = min(chunk.first, chunk.end) - position
         if lost_count > 0:

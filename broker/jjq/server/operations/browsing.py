@@ -28,7 +28,7 @@ def browse(
     limit: int,
     *,
     backwards: bool,
-    spans: Mapping[int, Sequence[OffsetInterval]] = {},
+    offset_ranges: Mapping[int, Sequence[OffsetInterval]] = {},
 ) -> Page:
     """Read the records from `positions` on, or those before them. Each partition's records stay in offset order.
 
@@ -38,7 +38,7 @@ def browse(
     for bounds in topic.offsets():
         if (position := positions.get(bounds.partition)) is not None:
             start, end = (bounds.start, position) if backwards else (max(bounds.start, position), bounds.end)
-            ranges = sorted(spans.get(bounds.partition, [(start, end)]), reverse=backwards)
+            ranges = sorted(offset_ranges.get(bounds.partition, [(start, end)]), reverse=backwards)
             scans = [_scan(topic, bounds.partition, low, high, backwards) for low, high in ranges]
             partitions.append(itertools.chain(*scans))
     records: list[Record] = []

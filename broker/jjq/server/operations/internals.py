@@ -215,7 +215,7 @@ class Internals(Protocol):
         self,
         draft_id: str,
         source_id: str,
-        parts: Sequence[StagedFile | Slice],
+        contents: Sequence[StagedFile | Slice],
         origins: Mapping[str, int] | None = None,
     ) -> None: ...
     def begin_serving(self) -> None: ...

@@ -44,7 +44,7 @@ def search(
     *,
     ignore_case: bool,
     backwards: bool = False,
-    spans: Mapping[int, Sequence[OffsetInterval]] = {},
+    offset_ranges: Mapping[int, Sequence[OffsetInterval]] = {},
 ) -> Page:
     """Find records from `start` on, one partition at a time. With `backwards`, find those before it, newest first.
 
@@ -58,7 +58,8 @@ def search(
     }
     if backwards:
         partitions = (
-            scan.backwards(p, spans.get(p, [OffsetInterval(goal, start[p])])) for p, goal in stop_offsets.items()
+            scan.backwards(p, offset_ranges.get(p, [OffsetInterval(goal, start[p])]))
+            for p, goal in stop_offsets.items()
         )
         steps = iter(heapq.merge(*partitions, key=attrgetter("timestamp"), reverse=True))
     else:

@@ -136,17 +136,17 @@ def connect_below(url: str, region: str, directory: str) -> Any | None:
         return fs.S3FileSystem(**settings | {"endpoint_override": endpoint, "force_virtual_addressing": False})
 
 
-def _connect_azure(parts: SplitResult, options: dict[str, str]) -> tuple[Any, str]:
+def _connect_azure(url_parts: SplitResult, options: dict[str, str]) -> tuple[Any, str]:
     from pyarrow import fs
 
     if _pyarrow_version() < 21:
         raise _needs_newer_pyarrow("Azure storage")
-    location = f"{parts.scheme}://{parts.netloc}{parts.path}"
-    if host := _AZURE_HOST.fullmatch(parts.netloc.lower()):
+    location = f"{url_parts.scheme}://{url_parts.netloc}{url_parts.path}"
+    if host := _AZURE_HOST.fullmatch(url_parts.netloc.lower()):
         # pyarrow understands `container@account` only with the public cloud's dfs host, so the real hosts are options.
         hosts = {f"{name}_storage_authority": f"{host['zone']}.{name}.{host['domain']}" for name in ("blob", "dfs")}
-        container, _, path = f"{host['container'] or ''}{parts.path}".lstrip("/").partition("/")
-        location = f"{parts.scheme}://{container}@{host['account']}.dfs.core.windows.net/{path}".rstrip("/")
+        container, _, path = f"{host['container'] or ''}{url_parts.path}".lstrip("/").partition("/")
+        location = f"{url_parts.scheme}://{container}@{host['account']}.dfs.core.windows.net/{path}".rstrip("/")
         options = hosts | options
     secret = next((name for name in _AZURE_SECRETS if os.getenv(name)), None)
     if secret is None or options.keys() & {"credential_kind", "client_id"}:

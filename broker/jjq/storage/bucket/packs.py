@@ -15,12 +15,12 @@ from typing import NamedTuple, TypeVar
 from jjq.model import StagedFile
 
 File = TypeVar("File", bound=StagedFile)
-PART_BYTES = 8 << 20  # a larger file is worth its own requests
+MEMBER_BYTES = 8 << 20  # a larger file is worth its own requests
 PACK_BYTES = 64 << 20
 # A member's ID is a UUID of version 8. All others have version 4.
 _VERSION_AT = 12
 _VERSION = "8"
-_PART = re.compile(r"([^#]+)#\d+:(\d+)\+(\d+)")
+_MEMBER_KEY = re.compile(r"([^#]+)#\d+:(\d+)\+(\d+)")
 
 
 class PackMember(NamedTuple):
@@ -35,7 +35,7 @@ class PackMember(NamedTuple):
 
 def locate_member(key: str | None) -> PackMember | None:
     """Where a key's bytes are, or None if it names an entire object."""
-    match = _PART.fullmatch(key or "")
+    match = _MEMBER_KEY.fullmatch(key or "")
     return match and PackMember(match[1], int(match[2]), int(match[3]))
 
 
@@ -48,7 +48,7 @@ def groups(files: Iterable[StagedFile]) -> list[list[StagedFile]]:
     all_groups: list[list[StagedFile]] = []
     open_groups: dict[str, tuple[list[StagedFile], int]] = {}
     for file in files:
-        if file.length <= PART_BYTES:
+        if file.length <= MEMBER_BYTES:
             group, size = open_groups.get(file.topic_id, ([], PACK_BYTES))
             if size + file.length > PACK_BYTES:
                 group = []

@@ -38,7 +38,7 @@ from jjq.system import files
 READ_AHEAD_BYTES = 24 << 20
 _RUN_BYTES = 2 << 20
 _TAIL_BYTES = 32 << 10  # enough for most footers
-_SMALL_PART_BYTES = 1 << 20  # a pack member is fetched at once, because its readers usually tail the log
+_SMALL_MEMBER_BYTES = 1 << 20  # a pack member is fetched at once, because its readers usually tail the log
 _CACHED_BYTES = 40 << 20  # per file
 _GAP_BYTES = 128 << 10  # a smaller gap between two ranges costs less to fetch than another request
 _RUN_REQUESTS = 8
@@ -88,7 +88,7 @@ class ColdReader(SealedReader):
         # A cache can limit the read-ahead of large batches. It gets this file, a batch's number and the columns.
         self.may_prefetch: Callable[[ColdReader, int, Columns | None], bool] | None = None
         self._check_size(self._file.size)
-        is_small = segment.length <= (_SMALL_PART_BYTES if locate_member(segment.key) else layout.SMALL_FILE_BYTES)
+        is_small = segment.length <= (_SMALL_MEMBER_BYTES if locate_member(segment.key) else layout.SMALL_FILE_BYTES)
         self._tail_at = 0 if is_small else segment.length - _TAIL_BYTES
         self._tail = DISK.read(self._file, self._tail_at, segment.length - self._tail_at)
         self._load_footer(schema)

@@ -36,7 +36,7 @@ _READ_TOGETHER = 256  # blocks in one request
 class Block:
     """Consecutive records whose times are null, or from `min_time` to `max_time`. By default, nothing is known."""
 
-    piece: Slice
+    records: Slice
     low: int = NULL_TIME
     high: int = LAST_TIME
     nulls: int = 0
@@ -45,7 +45,7 @@ class Block:
 
     @property
     def rows(self) -> int:
-        return self.piece.end - self.piece.start
+        return self.records.end - self.records.start
 
     @property
     def is_unknown(self) -> bool:
@@ -58,12 +58,12 @@ class Block:
         """Yield blocks of `rows` records, with the exact limits of their times."""
         for index in range(0, len(times), rows):
             block_times = times[index : index + rows]
-            start = self.piece.start + index
+            start = self.records.start + index
             has_time = block_times != NULL_TIME
             high = int(block_times.max())
             low = int(block_times.min(initial=high, where=has_time))
             nulls = len(block_times) - int(np.count_nonzero(has_time))
-            yield Block(self.piece.part(start, start + len(block_times)), low, high, nulls, is_sampled=True)
+            yield Block(self.records.part(start, start + len(block_times)), low, high, nulls, is_sampled=True)
 
 
 class TopicTimes:
@@ -85,7 +85,7 @@ class TopicTimes:
 
     def batches(self, files: Sequence[Block]) -> dict[Block, list[Block]]:
         """Divide ordered blocks by the statistics in their files' footers."""
-        partitions = itertools.groupby((file.piece for file in files), lambda chunk: chunk.partition)
+        partitions = itertools.groupby((file.records for file in files), lambda chunk: chunk.partition)
         try:
             batch_blocks = iter(self.blocks([list(slices) for _, slices in partitions]))
         except TopicDeleted:  # the next micro-batch reports that
@@ -93,7 +93,7 @@ class TopicTimes:
         blocks_by_file: dict[Block, list[Block]] = {}
         for file in files:
             blocks = [next(batch_blocks)]
-            while blocks[-1].piece.end < file.piece.end:
+            while blocks[-1].records.end < file.records.end:
                 blocks.append(next(batch_blocks))
             blocks_by_file[file] = blocks
         return blocks_by_file
@@ -147,7 +147,7 @@ class TopicTimes:
 
     def _read_times(self, blocks: Sequence[Block]) -> Iterator[tuple[Block, Times]]:
         columns, metadata = selection(self._column)
-        slices = [block.piece for block in blocks]
+        slices = [block.records for block in blocks]
         batches = iter(self._topic.reader.read(slices, self._topic.select(columns), metadata, _BATCH_BYTES))
         buffered_times = np.empty(0, np.int64)
         for block in blocks:

@@ -119,7 +119,7 @@ class Disorder:
                 for block in times[topic.id].blocks([slices[::step] for slices in partitions])
             ]
             sample = _sample_blocks([block for block in column_blocks if block.high - block.low > _HOUR_US])
-            for topic_id, blocks in itertools.groupby(sample, key=lambda block: block.piece.topic_id):
+            for topic_id, blocks in itertools.groupby(sample, key=lambda block: block.records.topic_id):
                 for block, values in times[topic_id].read(list(blocks)):
                     if values is not None:
                         # The original block stays, because the sample may cover only its first records.
@@ -134,7 +134,7 @@ def _read_and_unread_times(
     read_times = []
     unread_times = []
     for block in blocks:
-        records = block.piece
+        records = block.records
         end_offset = end_offsets.get((records.topic_id, records.partition), records.end)
         is_partly_read = records.start < end_offset < records.end
         if is_partly_read:  # assume the harmless case
@@ -149,9 +149,9 @@ def _read_and_unread_times(
 
 def _sample_blocks(blocks: Sequence[Block]) -> Sequence[Block]:
     """Sample the whole backlog within the byte budget, by taking the first records of evenly spaced blocks."""
-    if sum(block.piece.bytes for block in blocks) <= _BYTES:
+    if sum(block.records.bytes for block in blocks) <= _BYTES:
         return blocks
-    slices = [block.piece for block in blocks[:: 1 + len(blocks) // _MAX_SAMPLES]]
+    slices = [block.records for block in blocks[:: 1 + len(blocks) // _MAX_SAMPLES]]
     share = _BYTES / max(_BYTES, sum(records.bytes for records in slices))
     sample = []
     for records in slices:

@@ -25,7 +25,7 @@ def report_erased_times(
     column = find_column(topic, times.column)
     last_known_redaction = times.redacted.get(topic.id, 0)
     for redaction in erased_times(topic.row, column.path[0], last_known_redaction):
-        erased_ranges = {partition: (low, high) for partition, low, high in redaction.spans}
+        erased_ranges = {partition: (low, high) for partition, low, high in redaction.offset_ranges}
         for partition, start, end in unread_ranges:
             low, high = erased_ranges.get(partition, (0, 0))
             if _has_null(topic, times.column, partition, max(start, low), min(end, high)):

@@ -20,7 +20,7 @@ from pyspark_jjq.read.event_time.column import LAST_TIME, NULL_TIME
 from pyspark_jjq.read.offsets import Backlog, Offsets
 from pyspark_jjq.read.planning import ceil_div
 
-Spans = dict[tuple[str, int], list[tuple[int, int]]]  # ordered offset ranges, by topic ID and partition
+RangesByPartition = dict[tuple[str, int], list[tuple[int, int]]]  # ordered offset ranges, by topic ID and partition
 
 _FULL_SHARE = 1 + 1e-9  # the limit, with room for rounding
 _MAX_UNCERTAIN_SHARE = 0.5  # how much of a range may be in blocks that it cuts without a sample
@@ -71,7 +71,7 @@ class Replay:
         time = self._range_end(backlog.time) if before is None else before
         if time is None:
             return Offsets(backlog.until)
-        unread_ranges = self.spans(time, LAST_TIME)
+        unread_ranges = self.offset_ranges(time, LAST_TIME)
         if not unread_ranges:
             return Offsets(backlog.until)
         start_positions = {}
@@ -84,10 +84,10 @@ class Replay:
             start_positions[name] = replace(topic, partitions=partitions)
         return Offsets(start_positions, backlog=replace(backlog, time=time))
 
-    def spans(self, first_time: int, last_time: int) -> Spans:
+    def offset_ranges(self, first_time: int, last_time: int) -> RangesByPartition:
         """Return the offsets at which a record may have a time from `first_time` to `last_time`."""
-        ranges_by_partition: Spans = {}
-        for records in (block.piece for block in self._blocks if block.overlaps(first_time, last_time)):
+        ranges_by_partition: RangesByPartition = {}
+        for records in (block.records for block in self._blocks if block.overlaps(first_time, last_time)):
             offset_ranges = ranges_by_partition.setdefault((records.topic_id, records.partition), [])
             if offset_ranges:
                 previous_start, previous_end = offset_ranges[-1]
@@ -176,7 +176,7 @@ class Replay:
         share_of_rows = 1 / max_rows if max_rows else 0
         if not max_bytes:
             return share_of_rows
-        row_bytes = max(1, block.piece.bytes) / block.rows
+        row_bytes = max(1, block.records.bytes) / block.rows
         return max(share_of_rows, row_bytes / max_bytes)
 
     def _size(self, blocks: Iterable[Block]) -> float:
@@ -186,5 +186,5 @@ class Replay:
 def _group_by_topic(blocks: Iterable[Block]) -> Mapping[str, list[Block]]:
     blocks_by_topic: dict[str, list[Block]] = {}
     for block in blocks:
-        blocks_by_topic.setdefault(block.piece.topic_id, []).append(block)
+        blocks_by_topic.setdefault(block.records.topic_id, []).append(block)
     return blocks_by_topic

@@ -60,7 +60,7 @@ def _translate_filter(spark_filter: Any, negated: bool, fields: Fields) -> Predi
         return Matches(column, _MATCHES[kind], constants[0], negated)
     equality = OneOf(column, constants, negated)
     if kind is spark.EqualNullSafe and negated:
-        return Junction(every=False, parts=(equality, IsNull(column)))
+        return Junction(every=False, terms=(equality, IsNull(column)))
     return equality
 
 

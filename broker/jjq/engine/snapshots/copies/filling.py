@@ -54,7 +54,7 @@ def build_copy(
     user_schema = pa.schema(field for field in topic.select(None) if field.name in needed_names)
     metadata = tuple(name for name in METADATA_TYPES if name in needed_names)
     locator = _InterruptibleLocator(context, topic, check_running)
-    parts = [_whole_part(topic, bounds) for bounds in offsets.values()]
+    parts = [_whole_partition(topic, bounds) for bounds in offsets.values()]
     columns = merging.working_columns(topic, user_schema, metadata)
 
     def winning_records() -> Iterator[pa.RecordBatch]:
@@ -68,7 +68,7 @@ def build_copy(
     return TableCopy(definition, user_schema, metadata, offsets, offsets, (run,), has_erased_keys=has_deletes)
 
 
-def _whole_part(topic: Topic, bounds: PartitionOffsets) -> TablePart:
+def _whole_partition(topic: Topic, bounds: PartitionOffsets) -> TablePart:
     start = history.emptied_at(topic.row, bounds.partition)
     return TablePart(bounds.partition, start, bounds.end, bounds.lineage, ((start, bounds.end),))
 
@@ -80,7 +80,9 @@ def read_changes(
     _check_continuity(context, topic, copy, targets)
     log = LogAccess(topic, False)
     end_offsets = {bounds.partition: copy.offsets[bounds.partition].end for bounds in targets}
-    plans = log.slices([(_whole_part(topic, bounds), end_offsets[bounds.partition], bounds.end) for bounds in targets])
+    plans = log.slices(
+        [(_whole_partition(topic, bounds), end_offsets[bounds.partition], bounds.end) for bounds in targets]
+    )
     slices = [log_slice for partition_slices in plans for log_slice in partition_slices]
     metadata = tuple(dict.fromkeys((*copy.metadata, "_partition", "_offset")))
     batches = []

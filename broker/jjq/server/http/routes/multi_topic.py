@@ -296,7 +296,7 @@ class _MultiTopicSource:
 
     def _suspend_feeds(self) -> None:
         for member in self._members.values():
-            member.feed.part(member)
+            member.feed.suspend(member)
 
     def again(self) -> None:
         assert self._stream is not None

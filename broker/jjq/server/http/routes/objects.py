@@ -29,7 +29,7 @@ from jjq.system import files
 
 table = RouteTable("Objects")
 
-_PIECE_BYTES = 256 << 10
+_CHUNK_BYTES = 256 << 10
 _RANGE = re.compile(r"bytes=(\d{0,18})-(\d{0,18})")
 
 
@@ -177,7 +177,7 @@ async def _send_range(
         remaining_bytes = 0 if scope["method"] == "HEAD" else len(byte_range)
         while remaining_bytes > 0:
             request.allow("read", request.arguments["topic"])  # permission can be revoked during a download
-            chunk = await request.run(file.read, min(remaining_bytes, _PIECE_BYTES))
+            chunk = await request.run(file.read, min(remaining_bytes, _CHUNK_BYTES))
             if disconnected.done():
                 return
             if not chunk:

@@ -242,7 +242,7 @@ async def _answer_page(request: Request, find: Callable[..., Page], *arguments: 
             offset_ranges = backdated.offset_ranges_before(topic, before_us, limits)
             offsets |= {partition: backdated.end_of(ranges) for partition, ranges in offset_ranges.items() if ranges}
             continuation["before"] = iso(before_us)
-        page = find(topic, offsets, *arguments, backwards=backwards, spans=offset_ranges)
+        page = find(topic, offsets, *arguments, backwards=backwards, offset_ranges=offset_ranges)
         continuation["next"] = format_cursor({topic.id: moved(positions, page.next)})
         return page, continuation
 
@@ -276,7 +276,7 @@ async def _read_arrow(request: Request) -> StreamingResponse:
     topic, reader = await request.read_topic(lambda topic: (topic, _open_rows(request, topic)))
     # Permission can be revoked during a long read.
     check = functools.partial(request.allow, "read", topic.name)
-    chunks: Iterator[bytes] = iter(()) if request.scope["method"] == "HEAD" else _arrow_pieces(reader, check)
+    chunks: Iterator[bytes] = iter(()) if request.scope["method"] == "HEAD" else _encode_arrow_stream(reader, check)
     return StreamingResponse(chunks, media_type=ARROW, headers={"cache-control": "no-store"})
 
 
@@ -314,7 +314,7 @@ def names_in(text: str | None) -> Sequence[str] | None:
     return None if text is None else [name for name in text.split(",") if name]
 
 
-def _arrow_pieces(reader: pa.RecordBatchReader, check: Callable[[], object]) -> Iterator[bytes]:
+def _encode_arrow_stream(reader: pa.RecordBatchReader, check: Callable[[], object]) -> Iterator[bytes]:
     """Yield an Arrow IPC stream. Topics have no dictionary columns, so each batch is a single message."""
     yield reader.schema.serialize().to_pybytes()
     for batch in reader:

@@ -20,7 +20,7 @@ OWNED = [kind for kind in Meta if kind.owner is not Owner.STORE]
 
 def keys(store, kinds, name="t"):
     catalog, row = store.context.catalog, store.topic(name).row
-    ids = {Owner.TABLE: row.origin, Owner.TOPIC: row.id, Owner.SUBSCRIBER: catalog.subscriber(name).id}
+    ids = {Owner.TABLE: row.table_id, Owner.TOPIC: row.id, Owner.SUBSCRIBER: catalog.subscriber(name).id}
     ids |= {Owner.CHANNEL: catalog.channel(row.id, "c").id, Owner.WRITER: name, Owner.STORE: "name"}
     return {kind: kind.key(*["gone"] * (kind is Meta.LETTERS), ids[kind.owner]) for kind in kinds}
 

@@ -38,7 +38,7 @@ def test_stream_goes_on_after_its_versions_were_dropped(store):
     at, _ = drain(skipping(store))
     push(store, 3)
     erase(store, 1, 2)
-    store.context.catalog.driver.run("drop_versions", durable=False, origin=store.topic("t").row.origin)
+    store.context.catalog.driver.run("drop_versions", durable=False, origin=store.topic("t").row.table_id)
     assert drain(skipping(store), at)[1] == [3]
 
 

@@ -247,8 +247,8 @@ def engine(store, location):
 def unlist(engine, topic):
     """Drops the older versions from the list, as happens to all but the last thousand."""
     with engine.catalog.driver.write(durable=False) as tx:
-        newest = versions.latest(tx, topic.row.origin)
-        tx.run("drop_versions", origin=topic.row.origin)
+        newest = versions.latest(tx, topic.row.table_id)
+        tx.run("drop_versions", origin=topic.row.table_id)
         versions._save(tx, topic.row, [newest])
 
 

@@ -17,7 +17,7 @@ def at(offset):
 
 
 def described(topic):
-    return WrittenTopic(topic.name, topic.id, topic.row.origin)
+    return WrittenTopic(topic.name, topic.id, topic.row.table_id)
 
 
 def commit(store, query, batch, start, end, *, resumes=False, dead_letters=0, topic="out", checkpoint="here"):
@@ -27,7 +27,7 @@ def commit(store, query, batch, start, end, *, resumes=False, dead_letters=0, to
     record = QueryRecord(info, is_sink=True, checkpoint=checkpoint)
     if resumes:
         record = replace(record, resumed_at=(at(start),))
-    run = RunId(uuid.uuid4().hex, is_micro_batch=True, topic_id=target.row.origin, source=str(end), query=record)
+    run = RunId(uuid.uuid4().hex, is_micro_batch=True, topic_id=target.row.table_id, source=str(end), query=record)
     with store.stage() as stage:
         stage.write(target, pa.table({"n": pa.array(range(start, end), pa.int64())}))
         files = stage.finish()

@@ -25,7 +25,7 @@ def _written(store, name):
     with contextlib.suppress(TopicExists):
         store.create_topic(name)
     topic = store.topic(name)
-    return WrittenTopic(topic.name, topic.id, topic.row.origin)
+    return WrittenTopic(topic.name, topic.id, topic.row.table_id)
 
 
 def commit_query(

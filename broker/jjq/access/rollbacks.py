@@ -33,11 +33,11 @@ def with_rollback(topic: TopicRow, added: Rollback) -> TopicRow:
     return replace(topic, config=topic.config | {ROLLBACKS: stored_periods})
 
 
-def inherit_rollbacks(original: TopicRow, copy: TopicRow) -> TopicRow:
+def inherit_rollbacks(source_topic: TopicRow, copy: TopicRow) -> TopicRow:
     """Gives a topic's periods to the copy that takes over its past."""
-    if ROLLBACKS not in original.config:
+    if ROLLBACKS not in source_topic.config:
         return copy
-    return replace(copy, config=copy.config | {ROLLBACKS: original.config[ROLLBACKS]})
+    return replace(copy, config=copy.config | {ROLLBACKS: source_topic.config[ROLLBACKS]})
 
 
 def loss_at(topic: TopicRow, name: str, time_us: int, failovers: Iterable[Failover]) -> DataLoss | None:

@@ -153,7 +153,7 @@ class Backend(Protocol):
         draft_id: str,
         source_id: str,
         contents: Sequence[StagedFile | Slice],
-        origins: Mapping[str, int] | None = None,
+        source_end_offsets: Mapping[str, int] | None = None,
     ) -> None:
         """Commits staged files to a draft, in order with slices of a topic of its name. `Store` has no such method.
 

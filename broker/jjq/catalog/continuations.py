@@ -43,7 +43,7 @@ def mark_key(topic: TopicRow) -> Key:
 
     A table has that entry once it has had a reader that stores its own positions.
     """
-    return Meta.KEEPS_OFFSETS.key(topic.origin)
+    return Meta.KEEPS_OFFSETS.key(topic.table_id)
 
 
 def is_marked(reads: Statements | Driver, topic: TopicRow) -> bool:

@@ -31,7 +31,7 @@ def _read_versions(
     reads: Statements | Driver, statement: str, topic: TopicRow, number: int, count: int
 ) -> list[FeedVersionRow]:
     """Reads versions, oldest first. Of a version that is in both tables, it takes the row with `current_until`."""
-    rows = reads.rows(statement, topic_id=topic.id, origin=topic.origin, number=number, count=count)
+    rows = reads.rows(statement, topic_id=topic.id, origin=topic.table_id, number=number, count=count)
     by_number = {row[0]: row for row in sorted(rows, key=lambda row: (row[0], row[5]))}
     return [FeedVersionRow(*row[:3], json.loads(row[3]), json.loads(row[4]), row[5]) for row in by_number.values()]  # type: ignore[call-arg]
 

@@ -82,7 +82,7 @@ def record_deletion(tx: Statements, topic: TopicRow, now: int) -> None:
     """Keeps the present and former names of a topic that is being deleted."""
     if is_hidden(topic.name) or topic.config.get("ephemeral"):
         return
-    last_version = versions.latest(tx, topic.origin)
+    last_version = versions.latest(tx, topic.table_id)
     next_version = last_version.number + 1 if last_version else 0
     lineages = [bounds.lineage for bounds in versions.closed_offsets(tx, topic.id)]
     issued_s = last_epoch_s(topic.created_at, lineages)
@@ -108,7 +108,7 @@ def record(
     own_names = _former_names(old_topic)
     never_used = _FormerName(0, 0, new_topic.name)
     last_use = max((use for use in own_names if use.name == new_topic.name), default=never_used)
-    other_uses = [use for use in _uses_of(tx, new_topic.name, new_topic.origin) if use.until > last_use.until]
+    other_uses = [use for use in _uses_of(tx, new_topic.name, new_topic.table_id) if use.until > last_use.until]
     min_version = max((use.version for use in other_uses), default=0)
     number = versions.record_rename(tx, new_topic, before, after, min_version)
     issued_s = last_epoch_s(old_topic.created_at, before.lineages)

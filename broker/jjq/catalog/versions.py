@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from jjq.catalog.rows import MAX_OFFSET, Driver, Statements
 from jjq.config import EMPTIED, has_bases
-from jjq.history.epochs import ORIGIN_S
+from jjq.history.epochs import MIN_CLOCK_LINEAGE
 from jjq.history.versions import UNKNOWN, Change
 from jjq.model import PartitionOffsets, TopicRow, is_hidden
 
@@ -75,16 +75,16 @@ def closed_offsets(tx: Statements, topic_id: str) -> list[PartitionOffsets]:
     return [PartitionOffsets(row[1], row[2], row[3], row[6]) for row in tx.rows("partitions", topic_id=topic_id)]
 
 
-def find(reads: Statements | Driver, origin: str, count: int | None, newest: int | None = None) -> list[VersionRow]:
+def find(reads: Statements | Driver, table_id: str, count: int | None, newest: int | None = None) -> list[VersionRow]:
     """The last `count` versions up to a number, newest first."""
     rows = reads.rows(
-        "versions", origin=origin, count=count or MAX_OFFSET, newest=MAX_OFFSET if newest is None else newest
+        "versions", origin=table_id, count=count or MAX_OFFSET, newest=MAX_OFFSET if newest is None else newest
     )
     return list(map(_version_row, rows))
 
 
-def latest(reads: Statements | Driver, origin: str) -> VersionRow | None:
-    return next(iter(find(reads, origin, 1)), None)
+def latest(reads: Statements | Driver, table_id: str) -> VersionRow | None:
+    return next(iter(find(reads, table_id, 1)), None)
 
 
 def _version_row(row: Sequence[Any]) -> VersionRow:
@@ -137,7 +137,7 @@ def record_swap(
 
 def record_rename(tx: Statements, topic: TopicRow, before: VersionState, after: VersionState, lowest: int = 0) -> int:
     """Records the version of a rename and returns its number, which is at least `min_number`."""
-    last_version = latest(tx, topic.origin)
+    last_version = latest(tx, topic.table_id)
     return _add_version(tx, topic, last_version, before, after, VersionSummary("rename"), topic.named_at, lowest=lowest)
 
 
@@ -156,7 +156,7 @@ def record_found(
     A feed's versions leave the list early, or a polling reader would soon displace all others. `time` is for a
     state that is no longer the current one.
     """
-    newest_version = latest(tx, topic.origin)
+    newest_version = latest(tx, topic.table_id)
     if (newest_version and newest_version.number) != (last_version and last_version.number):
         return False
     row = _catch_up_version(topic, last_version, state, now)
@@ -164,7 +164,7 @@ def record_found(
         row = row._replace(recorded_at=max(last_version.recorded_at, min(time, now)))
     if for_feed and row.summary.operation in ("push", "trim"):
         row = row._replace(summary=row.summary._replace(writer=_FOR_FEED))
-        tx.run("unlist_feed_versions", origin=topic.origin, writer=_FOR_FEED, kept=_LISTED_FOR_FEEDS - 1)
+        tx.run("unlist_feed_versions", origin=topic.table_id, writer=_FOR_FEED, kept=_LISTED_FOR_FEEDS - 1)
     _save(tx, topic, [row])
     return True
 
@@ -176,7 +176,7 @@ def save_alteration(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, up
     if is_hidden(new_topic.name) or not (is_emptied or is_altered):
         tx.run("update_topic", **update)
         return
-    rows = tx.rows("offsets_and_last_version", topic_id=new_topic.id, origin=new_topic.origin)
+    rows = tx.rows("offsets_and_last_version", topic_id=new_topic.id, origin=new_topic.table_id)
     offsets = [PartitionOffsets(*row[:4]) for row in rows]
     last_version = _version_row(rows[0][5:]) if rows[0][4] else None
     before = VersionState.of(old_topic, offsets[: old_topic.partitions])
@@ -191,7 +191,7 @@ def save_alteration(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, up
 def _record_version(
     tx: Statements, topic: TopicRow, before: VersionState | None, after: VersionState, summary: VersionSummary, now: int
 ) -> None:
-    _add_version(tx, topic, latest(tx, topic.origin), before, after, summary, now)
+    _add_version(tx, topic, latest(tx, topic.table_id), before, after, summary, now)
 
 
 def _add_version(
@@ -235,12 +235,12 @@ def _save(tx: Statements, topic: TopicRow, rows: Sequence[VersionRow], update: d
     else:  # both statements take `schema_version`, and the last row has the new one
         tx.run_both("update_topic", "add_version", [update | _values(topic, row) for row in rows])
     if rows[-1].number % _THIN_EVERY < len(rows) < rows[-1].number:
-        tx.run("thin_versions", origin=topic.origin)
+        tx.run("thin_versions", origin=topic.table_id)
 
 
 def may_have_lost_versions(last_lineage: int, lineage: int) -> bool:
     """Whether a lineage shows a repair, a restore from a backup or a failover. A reboot adds only one."""
-    return lineage != last_lineage and (lineage >= ORIGIN_S or lineage - last_lineage >= REPAIR_LINEAGES)
+    return lineage != last_lineage and (lineage >= MIN_CLOCK_LINEAGE or lineage - last_lineage >= REPAIR_LINEAGES)
 
 
 def _infer_summary(topic: TopicRow, old_state: VersionState | None, new_state: VersionState) -> VersionSummary:
@@ -263,5 +263,5 @@ def _infer_summary(topic: TopicRow, old_state: VersionState | None, new_state: V
 
 def _values(topic: TopicRow, row: VersionRow) -> dict[str, Any]:
     arrays = {name: json.dumps(getattr(row.state, name), separators=(",", ":")) for name in ("ends", "lineages")}
-    identity = {"origin": topic.origin, "number": row.number, "recorded_at": row.recorded_at}
+    identity = {"origin": topic.table_id, "number": row.number, "recorded_at": row.recorded_at}
     return identity | row.summary._asdict() | row.state._asdict() | arrays

@@ -68,10 +68,10 @@ class WriterLookup(NamedTuple):
     target_version: int | None
 
 
-def writer_lookup(reads: Statements | Driver, writer: str, copy_writer: str = "", origin: str = "") -> WriterLookup:
+def writer_lookup(reads: Statements | Driver, writer: str, copy_writer: str = "", table_id: str = "") -> WriterLookup:
     """Return the last batches of a writer and its copy, and the last version of a table, in one statement."""
     records = {}
-    rows = reads.rows("last_batches_of_two_writers", first=writer, second=copy_writer, origin=origin)
+    rows = reads.rows("last_batches_of_two_writers", first=writer, second=copy_writer, origin=table_id)
     for _, name, *fields in rows:
         if name is not None:
             records[name] = _last_batch_record([name, *fields])
@@ -104,14 +104,14 @@ def _last_batch_record(row: Sequence[Any]) -> BatchRecord:
     )
 
 
-def has_committed(reads: Driver, owner: str, batch: int, origin: str) -> bool:
+def has_committed(reads: Driver, owner: str, batch: int, table_id: str) -> bool:
     """Return whether the owner of a staged file has committed its batch to this table.
 
     A stream's files have the owner `spark:QUERY` and Spark's number, whichever writer and number the commit then gets.
     """
     records = last_batches(reads, owner.removeprefix("spark:")) if owner.startswith("spark:") else []
     if records:
-        return any(record.last_micro_batch >= batch and record.run.topic_id in ("", origin) for record in records)
+        return any(record.last_micro_batch >= batch and record.run.topic_id in ("", table_id) for record in records)
     last_batch_id = last_batch(reads, owner)
     return last_batch_id is not None and last_batch_id >= batch
 

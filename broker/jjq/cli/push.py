@@ -135,7 +135,7 @@ def push(
                 if create and target.schema is not None:
                     source.detect_format()  # as in the run that created the topic
             # The bar would overwrite input that is being typed.
-            is_interactive = os.isatty(0) and any(source.origin.path is None for source in sources)
+            is_interactive = os.isatty(0) and any(source.input_file.path is None for source in sources)
             with progress_bar(f"push {target.name}", quiet=cli.json or is_interactive) as report:
                 load = Load(target, sources, conventions, report, **metadata)
                 totals = load.commit(store, writer, batch) if atomic or writer is not None else load.stream()
@@ -242,7 +242,7 @@ class Load:
             raise UsageError(f"topic {self.topic.name} has a schema but no declared key, so it cannot hold deletes")
         for source in self.sources:
             self.files.append({"file": source.name, "records": 0, "complete": False})
-            delta = source.origin.delta
+            delta = source.input_file.delta
             repeated_keys = None if delta is None else RepeatedKeys(delta.order)
             try:
                 for table in read_tables(source, self._input_schema(source), self.key, self.conventions):

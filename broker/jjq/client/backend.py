@@ -147,7 +147,7 @@ class Client(Backend):
         draft_id: str,
         source_id: str,
         contents: Sequence[StagedFile | Slice],
-        origins: Mapping[str, int] | None = None,
+        source_end_offsets: Mapping[str, int] | None = None,
     ) -> None:
         packed_contents = [
             [content.partition, content.start, content.end, content.lineage]
@@ -155,7 +155,7 @@ class Client(Backend):
             else content.to_json()
             for content in contents
         ]
-        args = {} if origins is None else {"origins": origins}
+        args = {} if source_end_offsets is None else {"origins": source_end_offsets}
         self._name_action(
             "fill_draft", topic_id=draft_id, source_id=source_id, parts=packed_contents, answer_s=_COPY_S, **args
         )

@@ -251,7 +251,7 @@ class DirectoryHousekeeping:
         owner = marker.get("owner")
         if isinstance(owner, list) and len(owner) == 2:
             writer, batch = owner
-            if has_committed(self._catalog.driver, str(writer), int(batch), topic.origin):
+            if has_committed(self._catalog.driver, str(writer), int(batch), topic.table_id):
                 return True
         modified_at = 0
         for file in (path, path.with_suffix(layout.SEALED)):

@@ -153,9 +153,9 @@ class Engine(Backend):
         draft_id: str,
         source_id: str,
         contents: Sequence[StagedFile | Slice],
-        origins: Mapping[str, int] | None = None,
+        source_end_offsets: Mapping[str, int] | None = None,
     ) -> None:
-        drafts.fill(self.context, open_topic, draft_id, source_id, contents, origins)
+        drafts.fill(self.context, open_topic, draft_id, source_id, contents, source_end_offsets)
 
     def revert_topic(self, store: Any, name: str, force: bool, authorize: Callable[[TopicRow], object] = bool) -> Topic:
         return open_topic(self.context, reverts.revert(self.context, open_topic, store, name, force, authorize))

@@ -161,7 +161,7 @@ class FeedCommits:
         return min_offsets, self._valid_end_offsets(next_rows[0]), is_known and not is_open
 
     def _set_current_until(self, number: int, ts: int) -> bool:
-        values = {"origin": self._topic.origin, "number": number, "ts": ts}
+        values = {"origin": self._topic.table_id, "number": number, "ts": ts}
         try:
             self._context.catalog.retry(lambda: self._driver.run("set_current_until", durable=True, **values))
         except (StoreReadOnly, StoreError):

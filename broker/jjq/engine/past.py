@@ -69,7 +69,7 @@ def list_versions(context: Context, topic: TopicRow, count: int | None, newest: 
     """See `TopicLog.versions`."""
     if newest is None:
         record_current(context, topic)  # the caller warns of a failure
-    rows = versions.find(context.catalog.driver, topic.origin, count, newest)
+    rows = versions.find(context.catalog.driver, topic.table_id, count, newest)
     ids = {row.state.topic_id for row in rows}
     retained_topics = [topic]
     if ids - {topic.id}:
@@ -93,7 +93,7 @@ def _state_in(topic: TopicRow, state: versions.VersionState, recorded_at: int) -
     """Returns a state in the offsets of a topic, if it is of that topic or a revert has copied it there."""
     if state.topic_id == topic.id:
         return state
-    reverted_topic = topic.swap.original(state.topic_id)
+    reverted_topic = topic.swap.reverted_topic(state.topic_id)
     if reverted_topic is None or recorded_at < reverted_topic.emptied_at:
         return None
     positions = reverted_topic.positions_in_copy(state.end_positions, state.starts)
@@ -123,9 +123,9 @@ def _record_current(context: Context, topic: TopicRow, for_feed: bool, end_offse
     """Gives a version to the pushes and trims since the last one. Returns False if another version came first."""
     context.check_open(write=True)
     catalog = context.catalog
-    last_version = versions.latest(catalog.driver, topic.origin)
+    last_version = versions.latest(catalog.driver, topic.table_id)
     row = catalog.topic(visible_name(topic.name))
-    if row is None or row.origin != topic.origin:
+    if row is None or row.table_id != topic.table_id:
         return True
     offsets = context.reader(row.id, row.name).source.offsets(range(row.partitions))
     state = versions.VersionState.of(row, offsets)
@@ -145,7 +145,7 @@ def _record_current(context: Context, topic: TopicRow, for_feed: bool, end_offse
         )
     if last_version is not None and last_version.state.includes(state):
         if last_version.is_for_feed and not for_feed:  # the caller may restore it later
-            values = {"origin": topic.origin, "number": last_version.number}
+            values = {"origin": topic.table_id, "number": last_version.number}
             catalog.retry(lambda: catalog.driver.run("keep_version_listed", durable=True, **values))
         return True
 

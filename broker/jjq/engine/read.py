@@ -166,7 +166,7 @@ class PartitionRead:
         return None
 
     def _drop_cached_state(self) -> None:
-        self.reader = self.reader.origin
+        self.reader = self.reader.unpinned
         self._offsets = None
         self._slices = None
         self._base_snapshots = {}

@@ -3,11 +3,11 @@
 from collections.abc import Iterable
 from typing import NamedTuple
 
-ORIGIN_S = 1_600_000_000  # lineages below this were counted, and the others were taken from the clock
+MIN_CLOCK_LINEAGE = 1_600_000_000  # lineages below this were counted, and the others were taken from the clock
 
 
 def epoch_s(created_at: int, lineage: int) -> int:
-    return max(created_at // 1_000_000, ORIGIN_S) + lineage if lineage < ORIGIN_S else lineage + 1
+    return max(created_at // 1_000_000, MIN_CLOCK_LINEAGE) + lineage if lineage < MIN_CLOCK_LINEAGE else lineage + 1
 
 
 def last_epoch_s(created_at: int, lineages: Iterable[int]) -> int:

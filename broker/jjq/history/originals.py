@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 
-class Original(NamedTuple):
+class RevertedTopic(NamedTuple):
     """A topic that a revert has copied, as it was then. The sequences have an entry for each partition."""
 
     id: str
@@ -22,7 +22,7 @@ class Original(NamedTuple):
     copy_lineages: Sequence[int]
 
     @classmethod
-    def load(cls, stored_fields: Mapping[str, Any]) -> Original:
+    def load(cls, stored_fields: Mapping[str, Any]) -> RevertedTopic:
         return cls(**{name: stored_fields[name] for name in cls._fields})
 
     def offset_in_copy(self, partition: int, offset: int) -> int:
@@ -46,7 +46,7 @@ class Original(NamedTuple):
             copy_positions.append((self.offset_in_copy(partition, end), self.copy_lineages[partition]))
         return copy_positions
 
-    def through(self, copy: Original) -> Original | None:
+    def through(self, copy: RevertedTopic) -> RevertedTopic | None:
         """Maps this topic's offsets into the next copy, after another revert has copied its `copy`.
 
         Returns None if `copy` has other partitions or lineages now.

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from jjq.history.continuation import Continuation
-from jjq.history.originals import Original
+from jjq.history.originals import RevertedTopic
 
 _ANY_SETTING = "*"
 
@@ -69,13 +69,13 @@ class SwapRecord(NamedTuple):
         return Continuation.load(self.continues) if self.continues else None
 
     @property
-    def originals(self) -> Sequence[str]:
+    def reverted_topic_ids(self) -> Sequence[str]:
         """The IDs of the topics whose records a revert has copied to begin this series."""
         return continuation.originals if (continuation := self.continuation) else ()
 
-    def original(self, topic_id: str) -> Original | None:
+    def reverted_topic(self, topic_id: str) -> RevertedTopic | None:
         """Describes the topic with that ID, if a revert has created this one as its copy."""
-        return next((Original.load(fields) for fields in self.copy_of if fields["id"] == topic_id), None)
+        return next((RevertedTopic.load(fields) for fields in self.copy_of if fields["id"] == topic_id), None)
 
     @property
     def last_replaced_at(self) -> int:

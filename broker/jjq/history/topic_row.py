@@ -36,7 +36,7 @@ class TopicRow:
         return self.swap.at or self.created_at
 
     @property
-    def origin(self) -> str:
+    def table_id(self) -> str:
         """The ID of the first topic in a series of replacements. It identifies a table across corrections."""
         return self.swap.origin or self.id
 
@@ -61,7 +61,7 @@ class TopicRow:
         if continuation.distance(old_id) is not None:
             return True
         # Release 0.10.0 keeps only the latest IDs of a series.
-        if isinstance(old, str) or (old.name, old.origin) != (self.name, self.origin):
+        if isinstance(old, str) or (old.name, old.table_id) != (self.name, self.table_id):
             return False
         return continuation.since <= old.named_at < self.named_at
 

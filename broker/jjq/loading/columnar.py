@@ -32,7 +32,9 @@ def columnar_tables(
     source: Source, known_names: Collection[str], *, inferring: bool = False
 ) -> Generator[pa.Table, None, None]:
     """Yield an empty table with the file's columns, and then the rows. An unnamed pandas index is omitted."""
-    for table in _read_file(source) if source.origin.delta is None else _read_delta(source, source.origin.delta):
+    for table in (
+        _read_file(source) if source.input_file.delta is None else _read_delta(source, source.input_file.delta)
+    ):
         names = target_names(source, table.column_names, known_names)
         loaded_names = {
             index: name for index, name in names.items() if name in known_names or not _PANDAS_INDEX.fullmatch(name)

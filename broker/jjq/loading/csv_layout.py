@@ -47,7 +47,7 @@ def detect_layout(source: Source, sample: bytes, known_names: Collection[str]) -
 def _choose_layout(source: Source, sample: bytes, known_names: Collection[str]) -> CsvLayout:
     """Try each possible delimiter, and return the layout with the best score. Raises InputError if that is ambiguous."""
     excel_declaration = _EXCEL_DELIMITER.match(sample)
-    default_delimiter = "\t" if source.origin.suffix == ".tsv" else ","
+    default_delimiter = "\t" if source.input_file.suffix == ".tsv" else ","
     fixed_delimiter = source.options.delimiter or source.delimiter
     if not fixed_delimiter and excel_declaration:
         fixed_delimiter = excel_declaration[1].decode()

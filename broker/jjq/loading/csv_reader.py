@@ -86,7 +86,7 @@ class CsvReader:
         options = self._options
         source = self._source
         if options.no_header and known_names and not self._inferring:
-            names = [name for name in known_names if name not in source.origin.partitions]
+            names = [name for name in known_names if name not in source.input_file.partitions]
             # Inference numbers the columns, so the dropped ones are not among the topic's.
             for number in sorted(int(name[7:]) for name in options.drop if re.fullmatch(r"column_\d+", name)):
                 if f"column_{number}" not in names:

@@ -39,8 +39,8 @@ def in_files(sources: Sequence[Source], names: Collection[str], schema: pa.Schem
 
 
 def _scan_file(source: Source, known_names: Collection[str], schema: pa.Schema | None) -> Evidence:
-    texts = list(source.origin.partitions.values())
-    for index, name in target_names(source, list(source.origin.partitions), known_names).items():
+    texts = list(source.input_file.partitions.values())
+    for index, name in target_names(source, list(source.input_file.partitions), known_names).items():
         yield (name,), pa.array([texts[index]], pa.binary())
     if source.detect_format() == "csv":
         has_binary = schema is not None and pa.binary() in schema.types

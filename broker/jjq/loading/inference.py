@@ -178,8 +178,8 @@ class _InferredColumns:
                     )
 
     def add_partitions(self, source: Source) -> None:
-        texts = list(source.origin.partitions.values())
-        for index, name in target_names(source, list(source.origin.partitions), self._known_names).items():
+        texts = list(source.input_file.partitions.values())
+        for index, name in target_names(source, list(source.input_file.partitions), self._known_names).items():
             if (profile := self._register_column(name)) and name not in self._typed_fields:
                 cells = pa.array([texts[index]], pa.binary())
                 profile.add_cells(cells, ColumnParser(source, self._conventions, name), lambda _: 1)

@@ -79,8 +79,8 @@ def read_tables(
 
 
 def _partition_values(source: Source, schema: pa.Schema, conventions: Conventions) -> dict[str, pa.Scalar]:
-    texts = list(source.origin.partitions.values())
-    names = target_names(source, list(source.origin.partitions), schema.names)
+    texts = list(source.input_file.partitions.values())
+    names = target_names(source, list(source.input_file.partitions), schema.names)
     _require_known_columns(source.name, names.values(), schema)
     rejections = _Rejections(source, lambda _: 1)
     values = {}

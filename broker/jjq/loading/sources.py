@@ -129,11 +129,11 @@ def _walk_files(directory: Path) -> Iterator[Path]:
 class Source:
     """The bytes of one input. A file can be read any number of times, and a pipe once unless it is spooled."""
 
-    def __init__(self, origin: Input, options: ReadOptions, notify: Notify) -> None:
-        self.origin = origin
+    def __init__(self, input_file: Input, options: ReadOptions, notify: Notify) -> None:
+        self.input_file = input_file
         self.options = options
-        self.name = "standard input" if origin.path is None else str(origin.path)
-        self.file_format = options.file_format or FORMAT_BY_SUFFIX.get(origin.suffix)
+        self.name = "standard input" if input_file.path is None else str(input_file.path)
+        self.file_format = options.file_format or FORMAT_BY_SUFFIX.get(input_file.suffix)
         self.consumed = 0  # bytes before decompression
         self.unused_names = {*options.rename, *options.drop}  # those that have matched no column so far
         # The first pass over a CSV file detects these, and later passes follow it.
@@ -145,15 +145,15 @@ class Source:
         self._pending_chunks: Iterator[bytes] | None = None
         self._first_chunk = b""
         self.size: int | None
-        if origin.delta is not None:
-            self.name = origin.delta.name
+        if input_file.delta is not None:
+            self.name = input_file.delta.name
             self.file_format = "parquet"
-            self.size = origin.delta.size
+            self.size = input_file.delta.size
             return
         with self._translate_errors():
-            file_status = os.stat(origin.path or sys.stdin.fileno())
+            file_status = os.stat(input_file.path or sys.stdin.fileno())
         self.size = file_status.st_size if stat.S_ISREG(file_status.st_mode) else None
-        self._start_byte = os.lseek(sys.stdin.fileno(), 0, os.SEEK_CUR) if origin.path is None and self.size else 0
+        self._start_byte = os.lseek(sys.stdin.fileno(), 0, os.SEEK_CUR) if input_file.path is None and self.size else 0
 
     def close(self) -> None:
         if self._spool is not None:
@@ -188,7 +188,7 @@ class Source:
                 self.file_format = "arrow"
             elif re.match(rb"\{|\[\s*(\{|\]|$)", text):
                 self.file_format = "json"
-            elif self.options.delimiter or (self.origin.suffix != ".log" and re.match(rb".*[,;|\t]", text)):
+            elif self.options.delimiter or (self.input_file.suffix != ".log" and re.match(rb".*[,;|\t]", text)):
                 self.file_format = "csv"
         return self.file_format or "lines"
 
@@ -226,7 +226,7 @@ class Source:
 
     def _decompress(self, raw_reader: _RawReader) -> Any:
         match = _COMPRESSION.match(raw_reader.head)
-        if match is None or (self.origin.path is None and self.file_format == "lines"):
+        if match is None or (self.input_file.path is None and self.file_format == "lines"):
             return raw_reader
         if match.lastgroup == "archive":
             raise InputError(f"{self.name} is a ZIP archive or a spreadsheet; unzip it, or save the sheet as CSV")
@@ -237,8 +237,8 @@ class Source:
         return pa.CompressedInputStream(raw_reader, match.lastgroup)
 
     def _open_file(self) -> IO[bytes]:
-        if self._spool is None and self.origin.path is not None:
-            return self.origin.path.open("rb")
+        if self._spool is None and self.input_file.path is not None:
+            return self.input_file.path.open("rb")
         return open((self._spool or sys.stdin).fileno(), "rb", closefd=False)
 
     def _copy_to_temporary_file(self) -> IO[bytes]:

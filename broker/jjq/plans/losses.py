@@ -32,7 +32,7 @@ def check_losses(topic: Topic, where: Predicate, provenance: Provenance, *, keep
     if "_headers" not in provenance.metadata and topic.describe().get("has_objects"):
         _check_objects(topic, where, provenance)
     if provenance.source == "unknown":
-        warn_of_unknown_read(topic.row.origin, topic.name)
+        warn_of_unknown_read(topic.row.table_id, topic.name)
     if provenance.source != "itself":
         return
     if topic.key and not keeps_key:

@@ -30,7 +30,7 @@ class Provenance:
 
 def record_read_points(connection: Any, reads: Iterable[tuple[Topic, ReadPoint]]) -> None:
     """Record where a query of `Store.sql` reads its topics, for `read_point_of`."""
-    points = {topic.row.origin: [point.to_json(), point.removed] for topic, point in reads}
+    points = {topic.row.table_id: [point.to_json(), point.removed] for topic, point in reads}
     connection.execute(f"SET VARIABLE {_VARIABLE} = ?", [json.dumps(points)])
 
 
@@ -39,7 +39,7 @@ def read_point_of(rows: Any, topic: Topic) -> ReadPoint | None:
     if not (type(rows).__name__ == "DuckDBPyRelation" and hasattr(type(rows), "materialize")):  # added in DuckDB 2
         return None
     ((text,),) = rows.query(_VARIABLE, f"SELECT getvariable('{_VARIABLE}')").fetchall()
-    if (saved_point := json.loads(text or "{}").get(topic.row.origin)) is None:
+    if (saved_point := json.loads(text or "{}").get(topic.row.table_id)) is None:
         return None
     point_json, removed_count = saved_point
     return replace(ReadPoint.from_json(point_json), removed=removed_count)

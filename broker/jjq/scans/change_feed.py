@@ -60,7 +60,7 @@ def check_feed(topic: TableSource) -> None:
 
 def _offsets_at(topic: TableSource, point: ReadPoint, log: LogAccess) -> dict[int, int] | str:
     """Converts a read point to a position. If `log` accepts a data loss, returns the first possibly unread position."""
-    if point.topic_id not in (topic.id, topic.row.origin) and point.topic != topic.name:
+    if point.topic_id not in (topic.id, topic.row.table_id) and point.topic != topic.name:
         raise InvalidArgument(f"the read point is of topic {point.topic!r}, not {topic.name!r}", topic=topic.name)
     past = locate(topic, point, (Gap.REPLACED, Gap.EMPTIED, Gap.LOST))
     if past.gap is Gap.REPLACED and not any(point.ends.values()) and history.is_first_load(topic):

@@ -14,7 +14,7 @@ from jjq.base.checks import counted
 from jjq.base.clock import iso
 from jjq.config import EMPTIED
 from jjq.errors import DataLoss, Hint
-from jjq.history.originals import Original
+from jjq.history.originals import RevertedTopic
 from jjq.history.versions import UNKNOWN, EarlierUse
 from jjq.model import PartitionOffsets, TableSnapshot, TopicRow
 from jjq.scans.source import TableSource
@@ -257,7 +257,7 @@ def check_history(
     start_positions = parse_for(start, topic.partitions, "start", now)
     end_positions = parse_for(end, topic.partitions, "end", now)
     emptying = topic.row.config.get(EMPTIED) or {
-        "at": _original_emptied_at(topic.row),
+        "at": _reverted_topic_emptied_at(topic.row),
         "offsets": initial_start_offsets(topic.row),
     }
     for bounds in offsets:
@@ -277,9 +277,9 @@ def check_history(
             raise missing_keys(topic, bounds.partition, table_start, bounds.start)
 
 
-def _original_emptied_at(row: TopicRow) -> int:
+def _reverted_topic_emptied_at(row: TopicRow) -> int:
     """Returns when the topic that a revert has copied last lost its records by being emptied, or 0."""
-    reverted_topics = map(Original.load, row.swap.copy_of)
+    reverted_topics = map(RevertedTopic.load, row.swap.copy_of)
     return max((topic.emptied_at for topic in reverted_topics if topic.removed), default=0)
 
 

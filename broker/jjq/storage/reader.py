@@ -73,7 +73,7 @@ class LogReader:
         self._statistics = FileStatistics(self._catalog.driver, self._metadata.physical, is_remote=self.is_remote)
         self._pinned: PinnedState | None = None
         self.pinned_name: str | None = None  # the topic's name when `pin_readers` took this reader, if it read that
-        self._origin: LogReader | None = None  # the reader that `_pinned` was taken from
+        self._unpinned: LogReader | None = None  # the reader that `_pinned` was taken from
 
     @property
     def is_remote(self) -> bool:
@@ -81,9 +81,9 @@ class LogReader:
         return self.source.bulk is not None
 
     @property
-    def origin(self) -> LogReader:
+    def unpinned(self) -> LogReader:
         """The reader that sees the current state."""
-        return self._origin or self
+        return self._unpinned or self
 
     def pinned(self, ranges: Iterable[OffsetRange]) -> LogReader:
         """A reader for one thread that plans within `ranges`, and has their partitions' offsets, without round trips.
@@ -91,13 +91,13 @@ class LogReader:
         It sees the state at this call. A reader that is not remote returns itself, and so sees any later state.
         """
         if not self.is_remote or not (range_list := list(ranges)):
-            return self.origin
+            return self.unpinned
         return self._pinned_to(range_list, self.source.cover(range_list))
 
     def _pinned_to(self, ranges: Sequence[OffsetRange], covered: Sequence[Coverage]) -> LogReader:
         reader = copy.copy(self)
         reader._pinned = PinnedState(self._catalog, self.topic_id, ranges, covered)
-        reader._origin, reader._cold = self.origin, functools.cache(self.origin._cold)
+        reader._unpinned, reader._cold = self.unpinned, functools.cache(self.unpinned._cold)
         return reader
 
     def leading(self, slices: list[Slice], max_bytes: int) -> list[Slice]:
@@ -234,7 +234,7 @@ class LogReader:
         coverage = None if self._pinned is None else self._pinned.cover(offset_range)
         if coverage is None or end > coverage.offsets.end:
             (coverage,) = self.source.cover((offset_range,))
-            return self.origin._slices(offset_range, coverage, lineage, skip_lost, self._cold)
+            return self.unpinned._slices(offset_range, coverage, lineage, skip_lost, self._cold)
         return self._slices(offset_range, coverage, lineage, skip_lost, self._cold)
 
     def _slices(
@@ -423,7 +423,7 @@ class LogReader:
         output = output_schema(user, metadata)
 
         def read_projected() -> Iterator[pa.RecordBatch]:
-            reader = self.origin
+            reader = self.unpinned
             read_cache = cache or self._cache
             plan = self._plan_missing_segments(slices)
             files = read_ahead(plan, reader._opener(plan, read_cache), lambda f: columns_of(f.schema, user, metadata))
@@ -584,7 +584,7 @@ class LogReader:
             yield from self.source.scan_stream(log_slice, segment, start, end, stream_cache)
 
     def _sealed_reader(self, partition: int, segment: Segment, cache: SegmentCache) -> SealedReader:
-        return cache.file(self.origin, partition, segment, lambda: self.source.open_sealed(partition, segment))
+        return cache.file(self.unpinned, partition, segment, lambda: self.source.open_sealed(partition, segment))
 
     def close(self) -> None:
         self.source.close()

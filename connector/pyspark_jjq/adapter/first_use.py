@@ -55,7 +55,7 @@ class FirstUse:
 
     def points(self, topic: Topic) -> list[ReadPoint | None]:
         """Return where the DataFrame has read a topic, or None if that is not known."""
-        if topic.row.origin in self.without_point:
+        if topic.row.table_id in self.without_point:
             return [None]
-        table_reads = (read for read in self.topics if read.origin == topic.row.origin)
+        table_reads = (read for read in self.topics if read.origin == topic.row.table_id)
         return [ReadPoint.of(topic) if read.is_past else read.point() for read in table_reads]

@@ -181,7 +181,7 @@ def _pruned_rows(request: ReadRequest, read: FormatRead, topics: Sequence[Topic]
 
 def _fix_first_use(options: SourceOptions, topics: Sequence[Topic], unpruned_rows: Rows) -> FirstUse:
     """Fix a read's topics, times and offsets at its first use, so that later uses get the same rows."""
-    table_ids = [topic.row.origin for topic in topics]
+    table_ids = [topic.row.table_id for topic in topics]
     if options.live_read:
         return FirstUse(without_point=table_ids)
     starting = _absolute_time(options, options.starting)
@@ -202,7 +202,7 @@ def _fix_first_use(options: SourceOptions, topics: Sequence[Topic], unpruned_row
         fixed_topic = FixedTopic(
             id=view.id,
             name=view.name,
-            origin=row.origin,
+            origin=row.table_id,
             emptied_at=last_emptied(row),
             redacted_at=last_redacted(row),
             offsets=list(view.offsets.values()),

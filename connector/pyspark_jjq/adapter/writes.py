@@ -98,7 +98,7 @@ def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
         if (overwrite or statement.draft) and (topic := find_topic(store, request["table"]["topic"])):
             rewrites.check_unchanged(request, topic)
             if None in own_reads:
-                warn_of_unknown_read(topic.row.origin, topic.name)
+                warn_of_unknown_read(topic.row.table_id, topic.name)
     return table_writer
 
 
@@ -133,7 +133,7 @@ def _format_overwrite(topic: Topic, points: Sequence[ReadPoint | None]) -> State
     """Describe an overwrite by the format. It must not undo what was written after the earliest of its reads."""
     if known_points := [point for point in points if point is not None]:
         if None in points:
-            warn_of_unknown_read(topic.row.origin, topic.name)
+            warn_of_unknown_read(topic.row.table_id, topic.name)
         earliest_point = min(
             known_points, key=lambda point: (point.topic_id == topic.id, point.emptied_at, point.places)
         )

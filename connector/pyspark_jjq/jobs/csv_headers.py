@@ -21,7 +21,7 @@ _OPENERS: dict[str, Callable[..., Any]] = {".gz": gzip.open, ".bz2": bz2.open}
 _OTHER_CODECS = {".deflate", ".lz4", ".snappy", ".xz", ".zst", ".zstd"}
 
 
-def require_header(files: Path, separator: str, checkpoint: str, columns: Sequence[str], origin: str) -> None:
+def require_header(files: Path, separator: str, checkpoint: str, columns: Sequence[str], column_source: str) -> None:
     """Raise Refused unless the next file's header has these columns in order. Unclear cases are left to Spark."""
     path = next_file(files, checkpoint)
     names = None if path is None else _read_header(path, separator)
@@ -30,9 +30,9 @@ def require_header(files: Path, separator: str, checkpoint: str, columns: Sequen
     is_unsplit = len(names) == 1 < len(columns) and names[0].lower() not in map(str.lower, columns)
     hint = f" (is {separator!r} the --separator?)" if is_unsplit else ""
     raise Refused(
-        f"--files: the first line of {path} {_describe_difference(names, columns)}{hint}; the columns of {origin} are "
+        f"--files: the first line of {path} {_describe_difference(names, columns)}{hint}; the columns of {column_source} are "
         f"{_format_names(columns)}; use files with these columns in this order, or another "
-        f"{'--schema' if origin == '--schema' else '--output'}"
+        f"{'--schema' if column_source == '--schema' else '--output'}"
     )
 
 

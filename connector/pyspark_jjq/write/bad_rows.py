@@ -26,11 +26,11 @@ class BadRow(NamedTuple):
 
 
 def stage_rows(
-    target: Destination, staging: Staging, batch: pa.RecordBatch, task: int, origin: DeadLetterSource
+    target: Destination, staging: Staging, batch: pa.RecordBatch, task: int, dead_letter_source: DeadLetterSource
 ) -> None:
     """Stage a non-empty batch. With deadLetter, its bad rows go there, and otherwise the first one fails the write."""
     if target.options.dead_letter is not None:
-        batch = _without_bad_rows(target, staging, batch, origin)
+        batch = _without_bad_rows(target, staging, batch, dead_letter_source)
         if not len(batch):
             return
     try:

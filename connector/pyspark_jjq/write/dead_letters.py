@@ -101,7 +101,7 @@ def _dead_letter_topic(store: Store, name: str) -> Topic:
 
 
 def stage_dead_letters(
-    target: Destination, staging: Staging, rows: pa.RecordBatch, reasons: Sequence[str], origin: DeadLetterSource
+    target: Destination, staging: Staging, rows: pa.RecordBatch, reasons: Sequence[str], source: DeadLetterSource
 ) -> None:
     """Stage a dead letter for each row, so that they are committed with the other rows."""
     name = target.options.dead_letter
@@ -116,7 +116,7 @@ def stage_dead_letters(
         target_name = topic_of_row(target, row)
         if target_name not in positions:
             positions[target_name] = _position_headers(staging, target_name)
-        details = {"topic": target_name, "writer": origin.writer, "batch": origin.batch, "reason": reason}
+        details = {"topic": target_name, "writer": source.writer, "batch": source.batch, "reason": reason}
         headers: Headers = [
             (_HEADER_PREFIX + key, str(value).encode()) for key, value in details.items() if value is not None
         ]
@@ -142,7 +142,7 @@ def _position_headers(staging: Staging, name: str | None) -> Headers:
     if topic is None or not topic.key:
         return []
     end_offsets = [partition.end for partition in with_retries(topic.offsets)]
-    return [(POSITION_HEADER, TargetPosition(topic.row.origin, topic.id, end_offsets).to_header())]
+    return [(POSITION_HEADER, TargetPosition(topic.row.table_id, topic.id, end_offsets).to_header())]
 
 
 class _DeadLetterWriter:

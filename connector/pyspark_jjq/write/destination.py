@@ -133,7 +133,7 @@ def _choose_destination(options: SinkOptions, schema: StructType, streaming: boo
         _with_partition_columns(target, topic),
         plan=plan_append(topic),
         topic_id=topic.id,
-        origin=topic.row.origin,
+        table_id=topic.row.table_id,
         ignored_settings=", ".join(differing_options),
     )
 
@@ -312,7 +312,7 @@ class Destination(abc.ABC):
     needs_static_session: bool = False  # it replaces all partition values, and only its tasks see the session's mode
     new_partitioning: str = ""  # the value that the write gives the property PARTITIONED_BY
     topic_id: str = ""  # if the topic existed
-    origin: str = ""  # stays the same when the topic is replaced
+    table_id: str = ""  # stays the same when the topic is replaced
     driver_path: DriverPath | None = None
     ignores_timestamps: bool = False  # the frame has record times, but the topic assigns its own
     ignored_settings: str = ""  # the options for a new topic that differ from the existing one

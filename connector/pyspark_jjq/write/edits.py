@@ -50,7 +50,7 @@ class EditedRows(Destination):
             insert_target.wanted,
             inserts=insert_target,
             plan=replace(plan, operation=operation, selected_by=selected_by),
-            origin=insert_target.origin,
+            table_id=insert_target.table_id,
             driver_path=insert_target.driver_path,
         )
 

@@ -51,7 +51,7 @@ def _query_name(description: str | None, query_id: str) -> str | None:
 
 
 def written_topic(topic: Topic) -> WrittenTopic:
-    return WrittenTopic(topic.name, topic.id, topic.row.origin)
+    return WrittenTopic(topic.name, topic.id, topic.row.table_id)
 
 
 def describe(

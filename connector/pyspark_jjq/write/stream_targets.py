@@ -75,7 +75,7 @@ def _query_writers(store: Store, topic: Topic) -> set[str]:
     current_writers = {
         writer.id
         for writer in writers
-        if writer.query is not None and any(target.origin == topic.row.origin for target in writer.query.targets)
+        if writer.query is not None and any(target.origin == topic.row.table_id for target in writer.query.targets)
     }
     return current_writers | set(filter(_SINK_WRITER.fullmatch, version_writers))
 

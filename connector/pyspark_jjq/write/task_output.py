@@ -64,7 +64,7 @@ def write_task(
     task: int,
     owner: Owner,
     store: Callable[[], Store],
-    origin: DeadLetterSource,
+    dead_letter_source: DeadLetterSource,
 ) -> Staged:
     """Return a task's files or its serialised rows. Only files need the store. On error, no files remain."""
     unread_batches = (batch for batch in batches if batch.num_rows)
@@ -83,7 +83,7 @@ def write_task(
     with task_store.stage(default_partition=task, owner=owner) as stage:
         staging = Staging(task_store, stage)
         for batch in itertools.chain(buffered_batches, unread_batches):
-            stage_rows(target, staging, batch, task, origin)
+            stage_rows(target, staging, batch, task, dead_letter_source)
         topics = tuple(written_topic(topic) for topic in staging.topics.values())
         return Staged(tuple(stage.finish()), task=task, admitted=tuple(staging.admitted), topics=topics)
 
@@ -103,7 +103,7 @@ def stage_messages(
     store: Store,
     messages: Sequence[Staged],
     owner: Owner,
-    origin: DeadLetterSource,
+    dead_letter_source: DeadLetterSource,
     output: Output,
 ) -> None:
     """Add the files of all tasks to `output` in task order, so that a replay gives the same records the same offsets."""
@@ -119,7 +119,7 @@ def stage_messages(
         with store.stage(owner=owner, inline_bytes=inline_bytes) as stage:
             staging = Staging(store, stage, output.admitted)
             for task, batch in _merge_batches(target, neighbours):
-                stage_rows(target, staging, batch, task, origin)
+                stage_rows(target, staging, batch, task, dead_letter_source)
             output.files.extend(stage.finish())
         output.topics.update({topic.name: written_topic(topic) for topic in staging.topics.values()})
         inline_bytes = 0  # the rows of several stages might exceed a broker's request limit

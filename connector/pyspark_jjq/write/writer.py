@@ -77,7 +77,7 @@ def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: 
     batch = micro_batch if streaming else target.options.batch_id
     writer = writer_of(target.options, query_id)
     owner = named_owner
-    dead_letter_source = _letter_origin(named_owner)
+    dead_letter_source = _dead_letter_source(named_owner)
     if streaming and query_id is not None and batch is not None:
         owner = _stream_owner(query_id, batch)
         dead_letter_source = DeadLetterSource(writer, batch)
@@ -114,7 +114,7 @@ def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: 
     )
 
 
-def _letter_origin(owner: Owner) -> DeadLetterSource:
+def _dead_letter_source(owner: Owner) -> DeadLetterSource:
     if owner is None:
         return DeadLetterSource()
     writer, batch = owner
@@ -197,7 +197,7 @@ def commit_messages(
     if any(message.has_null_rows for message in task_outputs):
         warn_of_null_rows(target.options.path, target.options.topic)
     owner = None if batch is None else batch.owner
-    dead_letter_source = _letter_origin(owner)
+    dead_letter_source = _dead_letter_source(owner)
     if batch is not None and record is not None and record.is_sink:
         owner = _stream_owner(str(batch.query_id), batch.batch_id)
     output = Output()
@@ -271,7 +271,7 @@ def _with_target(record: QueryRecord, target: Destination) -> QueryRecord:
     name = target.options.topic
     if name is None:
         return record
-    topic = WrittenTopic(name, target.topic_id, target.origin)
+    topic = WrittenTopic(name, target.topic_id, target.table_id)
     if not topic.origin:  # this write has created it
         topic = written_topic(with_retries(lambda: open_store(target.options.path).topic(name)))
     topic = replace(topic, name=visible_name(name))

@@ -635,7 +635,7 @@ class Producer:
             current_topic = self._store.topic(batch.topic.name)
         except TopicNotFound:
             return False
-        if current_topic.id == batch.topic.id or current_topic.row.origin != batch.topic.row.origin:
+        if current_topic.id == batch.topic.id or current_topic.row.table_id != batch.topic.row.table_id:
             return False
         self._topics[current_topic.name] = current_topic
         batch.move_to(current_topic)

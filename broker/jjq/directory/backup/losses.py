@@ -58,13 +58,13 @@ def _find_losses(backup: Catalog, catalog: Catalog, end_offsets: dict[str, int])
     if any(event.kind == REBUILT for event in events - backup_events):
         for key, offset in _records_without_objects(backup, catalog):
             gaps.setdefault(key, []).append((offset, offset + 1))
-    table_ids = {topic.origin for topic in catalog.topics()}
+    table_ids = {topic.table_id for topic in catalog.topics()}
     ephemeral_names = {name for name, _ in backup.ephemeral_topics()}
     for topic in backup.topics():
         current_topic = catalog.topic_by_id(topic.id)
         is_deleted = current_topic is None and not _is_forgotten(topic, backup_events, events)
         if (
-            (is_deleted and topic.origin not in table_ids)
+            (is_deleted and topic.table_id not in table_ids)
             or topic.name.startswith(DRAFT)
             or topic.name in ephemeral_names
         ):
@@ -97,7 +97,7 @@ def _find_correction_losses(path: Path, backup: Catalog, catalog: Catalog) -> It
             continue
         topic_id, table_id, number = event.subject.split()
         for topic in topics.values() if topic_id not in topics else ():
-            if topic.origin == table_id and (partition := int(number)) < topic.partitions:
+            if topic.table_id == table_id and (partition := int(number)) < topic.partitions:
                 for start, end, min_ts, max_ts in _time_ranges(path, backup, topic.id, partition):
                     if start < end and min_ts <= event.end and event.start <= max_ts:
                         yield visible_name(topic.name), partition, start, end

@@ -69,14 +69,14 @@ def restore_consumers(older_catalog: Catalog, catalog: Catalog) -> list[str]:
 class _TopicSuccessors:
     def __init__(self, older_catalog: Catalog, catalog: Catalog) -> None:
         self._current_topics = {row.id: row for row in catalog.topics() if not is_hidden(row.name)}
-        by_table_id = {row.origin: row for row in self._current_topics.values()}
+        by_table_id = {row.table_id: row for row in self._current_topics.values()}
         old_topics = older_catalog.topics()
         self.names = {row.id: row.name for row in old_topics}
         self.successors = {
             old_topic.id: new_topic
             for old_topic in old_topics
             if not is_hidden(old_topic.name)
-            and (new_topic := by_table_id.get(old_topic.origin))
+            and (new_topic := by_table_id.get(old_topic.table_id))
             and new_topic.continues(old_topic)
         }
 

@@ -491,7 +491,7 @@ class Rebuild:
             writers[writer_id] = WriterInfo(writer_id, query, batch, manifest.at)
             batches[writer_id][batch] = KnownBatch(manifest.positions, manifest.topic_ids, manifest.run_id)
         tables = {
-            topic.row.origin: RebuiltTable(topic.row, self._appended_at[topic.row.id])
+            topic.row.table_id: RebuiltTable(topic.row, self._appended_at[topic.row.id])
             for topic in self._topics.values()
             if not is_hidden(topic.row.name)
         }

@@ -93,8 +93,8 @@ class Repair:
         topic = files.topic
         key = partition_key(files.topic.id, files.partition)
         loss = provenance.Event(provenance.LOST, gap.appended_at, key, gap.base, gap.end)
-        if topic.origin != topic.id and loss not in provenance.events(self._catalog):
-            subject = f"{topic.id} {topic.origin} {files.partition}"
+        if topic.table_id != topic.id and loss not in provenance.events(self._catalog):
+            subject = f"{topic.id} {topic.table_id} {files.partition}"
             provenance.record(
                 self._catalog, [provenance.Event(provenance.LOST_TIMES, loss.at, subject, min_ts, max_ts)]
             )
@@ -153,7 +153,7 @@ class Repair:
             files.check(segment, self._meter.advance)
         except (DamagedSegment, OSError) as error:
             raise_if_shortage(error)
-            if files.topic.origin == files.topic.id or (settings := self._store.cold.settings()) is None:
+            if files.topic.table_id == files.topic.id or (settings := self._store.cold.settings()) is None:
                 raise
             duplicates = archived_duplicates(self._catalog, settings.objects(), files.topic.id, [segment])
             for key in duplicates.get(segment.uuid, ()):

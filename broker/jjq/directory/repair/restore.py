@@ -66,7 +66,7 @@ def restore(url: object, root: Path, progress: Progress | None, adopt: bool) -> 
         for topic in store.catalog.topics():
             report.consumers += safeguards.recreate_awaited(store.catalog, topic, topics[topic.id])
             repair.save_topic(store.catalog, topic)
-            store.catalog.set_meta(Meta.WRITERS_LOST.key(topic.origin), str(store.catalog.driver.now_us()))
+            store.catalog.set_meta(Meta.WRITERS_LOST.key(topic.table_id), str(store.catalog.driver.now_us()))
             for row in store.catalog.partitions(topic.id):
                 _, last_segments = store.catalog.segments(topic.id, row.partition, row.end_offset - 1)
                 appended_at = last_segments[-1].appended_at if last_segments else None

@@ -37,7 +37,7 @@ class AppendOnly(str):
     __slots__ = ()
 
 
-def origin_of(record: Record) -> dict[str, bytes]:
+def source_headers_of(record: Record) -> dict[str, bytes]:
     """The `jjq-dead-*` headers of a dead letter, without the prefix."""
     return {name.removeprefix(PREFIX): value or b"" for name, value in record.headers or () if name.startswith(PREFIX)}
 
@@ -56,7 +56,7 @@ def created_for(context: Context, row: TopicRow) -> tuple[str, str] | None:
         bounds = handle.offsets()[0]
         for record in handle.records(handle.plan(0, bounds.start, min(bounds.end, bounds.start + 1), skip_lost=True)):
             topic, channel = (
-                origin_of(record).get(header, b"").decode("ascii", "replace") for header in ("topic", "channel")
+                source_headers_of(record).get(header, b"").decode("ascii", "replace") for header in ("topic", "channel")
             )
             if is_default(row.name, topic, channel):
                 return topic, channel

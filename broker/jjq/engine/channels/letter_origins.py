@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from jjq.access.kept_offsets import translate
 from jjq.api.topic import Topic
-from jjq.engine.channels.dead_letter_topics import origin_of
+from jjq.engine.channels.dead_letter_topics import source_headers_of
 from jjq.model import ChannelRow, Record
 
 
@@ -24,7 +24,7 @@ def source_positions(topic: Topic, channel: ChannelRow, letters: Iterable[Record
     positions = []
     continuation = topic.row.swap.continuation
     for dead_letter in letters:
-        headers = {name: value.decode(errors="replace") for name, value in origin_of(dead_letter).items()}
+        headers = {name: value.decode(errors="replace") for name, value in source_headers_of(dead_letter).items()}
         topic_id = headers.get("topic-id", "")
         is_own = topic_id == topic.id
         if continuation and not is_own:
@@ -50,7 +50,7 @@ def remaining(topic: Topic, candidates: Sequence[SourcePosition]) -> list[Source
     moved_positions = dict[tuple[int, int], list[SourcePosition]]()
     for position in (position for position in candidates if position.partition in bounds):
         _, topic_id, partition, offset, timestamp = position
-        if topic_id in topic.row.swap.originals:  # its offset says nothing in the copy
+        if topic_id in topic.row.swap.reverted_topic_ids:  # its offset says nothing in the copy
             moved_positions.setdefault((partition, timestamp), []).append(position._replace(offset=0))
         elif not translate(topic.row, topic_id, partition, offset).is_past_removals:
             moved_positions.setdefault((partition, timestamp), []).append(position)

@@ -216,7 +216,7 @@ class WindowReader:
             return False
         self._buffer(window, outcome, partition_read.max_bytes)
         if self._pins is not None:
-            reader = partition_read.reader.origin
+            reader = partition_read.reader.unpinned
             slices = partition_read.slices
             self._pins.enter(
                 reader, window.partition, [s.segment for s in slices if s.segment and s.start < window.end]

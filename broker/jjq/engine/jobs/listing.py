@@ -75,7 +75,7 @@ class EngineJobs:
         check_int(len(ends), "the number of ends", 1, MAX_PARTITIONS)
         record = ExportRecord(
             location=_check_location(run.location),
-            origin=row.origin,
+            origin=row.table_id,
             topic_id=row.id,
             ends=[check_int(end, "an end offset") for end in ends],
             redacted_at=check_int(run.redacted_at, "redacted_at"),

@@ -26,7 +26,7 @@ class Tables:
         self._context = context
         self._rows = {row.id: row for row in context.catalog.topics()}
         self._by_name = {row.name: row for row in self._rows.values() if not is_hidden(row.name)}
-        self._by_origin = {row.origin: row for row in self._by_name.values()}
+        self._by_table_id = {row.table_id: row for row in self._by_name.values()}
         self._offsets: dict[str, TopicOffsets] = {}
 
     def current(self, topic_id: str, name: str = "") -> TopicRow | None:
@@ -35,9 +35,9 @@ class Tables:
         Returns None if the topic was deleted, or is another store's.
         """
         if topic_id in self._rows:
-            return self._by_origin.get(self._rows[topic_id].origin)
-        if topic_id in self._by_origin:
-            return self._by_origin[topic_id]
+            return self._by_table_id.get(self._rows[topic_id].table_id)
+        if topic_id in self._by_table_id:
+            return self._by_table_id[topic_id]
         row = self._by_name.get(name)  # the recorded topic may be one that it has replaced, and that was then erased
         if row is not None and (row.continues(topic_id) or self._has_replaced(row, topic_id)):
             return row
@@ -57,9 +57,9 @@ class Tables:
         return None
 
     def _has_replaced(self, row: TopicRow, topic_id: str) -> bool:
-        if row.id == row.origin:
+        if row.id == row.table_id:
             return False
-        return self._context.catalog.driver.row("table_had_topic", origin=row.origin, topic_id=topic_id) is not None
+        return self._context.catalog.driver.row("table_had_topic", origin=row.table_id, topic_id=topic_id) is not None
 
     def load_offsets(self, names: Collection[str]) -> None:
         """Reads the offsets that `lag` needs, all at once. A damaged topic gets none, and does not hide the others."""

@@ -165,7 +165,7 @@ class EnginePipes:
             end_offsets = source_end_offsets(self._context, target, source.name)
             # A replacement by version 0.5.0 inherited no positions, and may have deleted the last rows.
             if end_offsets:
-                for former_id in {row.origin, *row.swap.names}:
+                for former_id in {row.table_id, *row.swap.names}:
                     for partition, progress in self._catalog.left_at(source.id, former_id).items():
                         end_offsets[partition] = max(progress.offset, end_offsets.get(partition, 0))
         problem = f"topic {row.name!r} already has rows from {source.name!r}, which this pipe would add again"

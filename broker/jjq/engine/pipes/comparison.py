@@ -127,8 +127,8 @@ class Comparison:
         revived_count = 0
         duplicate_count = 0  # old rows that share a source position, and so become one
         for old_rows, new_rows in _read_in_chunks(old_table, new_table):
-            old_positions = _pack_origins(old_rows)
-            new_positions = _pack_origins(new_rows)
+            old_positions = _pack_source_positions(old_rows)
+            new_positions = _pack_source_positions(new_rows)
             matches = pc.index_in(old_positions, new_positions)
             missing_rows.append(old_rows.select([*SOURCE_POSITION, "_key"]).filter(matches.is_null()))
             matched_indices = matches.drop_null()
@@ -153,7 +153,7 @@ class Comparison:
         partitions = pc.index_in(rows[SOURCE_PARTITION], pa.array(self.progress, pa.int32()))
         read_end_offsets = pa.array([progress.offset for progress in self.progress.values()], pa.int64())
         is_unread = pc.greater_equal(rows[SOURCE_OFFSET], read_end_offsets.take(partitions).fill_null(0))
-        was_rejected = pc.is_in(_pack_origins(rows), rejected_positions)
+        was_rejected = pc.is_in(_pack_source_positions(rows), rejected_positions)
         return pc.or_(is_unread, was_rejected)
 
     def _may_have_removed_rows(self, old_table: Topic) -> bool:
@@ -279,7 +279,7 @@ def _count_true(mask: pa.Array) -> int:
     return int(pc.sum(mask).as_py() or 0)
 
 
-def _pack_origins(rows: pa.Table | pa.RecordBatch) -> pa.Array:
+def _pack_source_positions(rows: pa.Table | pa.RecordBatch) -> pa.Array:
     """Each row's source partition and offset as one number."""
     return pc.add(pc.shift_left(rows[SOURCE_PARTITION].cast(pa.int64()), _OFFSET_BITS), rows[SOURCE_OFFSET])
 
@@ -289,7 +289,7 @@ def _identities(batches: Iterable[pa.RecordBatch]) -> pa.Table:
     schema = pa.schema({"origin": pa.int64(), "time": pa.int64(), "has_value": pa.bool_()})
     identities = []
     for batch in batches:
-        columns = [_pack_origins(batch), batch["_timestamp"].cast(pa.int64()), batch[0].is_valid()]
+        columns = [_pack_source_positions(batch), batch["_timestamp"].cast(pa.int64()), batch[0].is_valid()]
         identities.append(pa.record_batch(columns, schema=schema))
     return pa.Table.from_batches(identities, schema)
 
@@ -299,7 +299,7 @@ def _read_in_chunks(*topics: Topic) -> Iterator[list[pa.Table]]:
     spills = []
     schemas = []
     for topic in topics:
-        spills.append(Spill(lambda rows: group_by_hash(_pack_origins(rows).fill_null(0))))
+        spills.append(Spill(lambda rows: group_by_hash(_pack_source_positions(rows).fill_null(0))))
         with _read_current_rows(topic, metadata=["_key"]) as batches:
             schemas.append(batches.schema)
             for batch in batches:

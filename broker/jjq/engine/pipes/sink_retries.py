@@ -74,13 +74,13 @@ def _has_dead_letters(headers: pa.Array) -> bool:
 def _position_in(target: Topic, headers: Mapping[str, bytes | None]) -> TargetPosition | None:
     """Returns the target's position at the time of a dead letter, or None unless the sink wrote it for this topic."""
     position = TargetPosition.from_header(headers.get(POSITION_HEADER))
-    if position is not None and position.origin == target.row.origin:
+    if position is not None and position.origin == target.row.table_id:
         return position
     named_topic = headers.get(PREFIX + "topic")
     was_retried = named_topic is None and PREFIX + "writer" in headers  # a pipe's dead letter loses that header
     if PREFIX + "offset" not in headers and (named_topic == target.name.encode() or was_retried):
         # The target was recreated, or an older version wrote the dead letter, so any row may be newer.
-        return TargetPosition(target.row.origin, target.id, [])
+        return TargetPosition(target.row.table_id, target.id, [])
     return None
 
 

@@ -36,8 +36,8 @@ from jjq.model import TopicRow
 from jjq.pipe_settings import PROTOBUF, PipeSettings
 from jjq.storage.context import Context
 
-_ORIGIN_HEADERS = (PREFIX + "topic", PREFIX + "partition", PREFIX + "offset")
-_OWN_HEADERS = (*_ORIGIN_HEADERS, PREFIX + "pipe", PREFIX + "reason")
+_SOURCE_HEADERS = (PREFIX + "topic", PREFIX + "partition", PREFIX + "offset")
+_OWN_HEADERS = (*_SOURCE_HEADERS, PREFIX + "pipe", PREFIX + "reason")
 _HEADER_BYTES = 1 << 16  # room for those headers
 # Rows count as mostly null if they exceed this size, and are this many times as large as their source records.
 _SPARSE_ROW_BYTES = 512
@@ -94,13 +94,13 @@ def changed(settings: PipeSettings, changes: Mapping[str, Any]) -> PipeSettings:
     return new_settings
 
 
-def inherited(context: Context, retry: PipeSettings, original: PipeRow) -> PipeSettings:
+def inherited(context: Context, retry: PipeSettings, original_pipe: PipeRow) -> PipeSettings:
     """Fills in the settings of a pipe that retries dead letters from those of the pipe that wrote them.
 
     The retry then reads times and rescues values as the original does, and would create the same table.
     """
     names = ["epoch_unit", "timezone", "placeholder"]
-    parent = original.settings
+    parent = original_pipe.settings
     if parent.mirrors:
         retry = replace(retry, format=parent.format)
         names += ["registry", "allow_new_columns", "decimals"]
@@ -108,7 +108,7 @@ def inherited(context: Context, retry: PipeSettings, original: PipeRow) -> PipeS
         names.append("on_error")
     if context.catalog.topic(retry.target) is None:
         names += ["key", "sequence_by", "history", "partitions"]
-        parent = replace(parent, partitions=parent.partitions or original.partitions)
+        parent = replace(parent, partitions=parent.partitions or original_pipe.partitions)
         combined_settings = changed(parent, {"schema": retry.schema})
         retry = replace(retry, schema=combined_settings.schema or parent.schema)
     return replace(retry, **{name: getattr(retry, name) or getattr(parent, name) for name in names})
@@ -355,14 +355,14 @@ def with_source_columns(records: pa.RecordBatch, source: str) -> pa.RecordBatch:
     ]
     headers = records["_headers"]
     if _has_header(headers, PREFIX + "pipe"):
-        *source_columns, headers = _restore_origins(source_columns, headers)
+        *source_columns, headers = _restore_source_columns(source_columns, headers)
     columns = dict(zip(records.schema.names, records.columns, strict=True)) | {"_headers": headers}
     return pa.record_batch(columns | dict(zip(SOURCE.names, source_columns, strict=True)))
 
 
-def _restore_origins(origins: list[pa.Array], headers: pa.Array) -> list[pa.Array]:
+def _restore_source_columns(source_columns: list[pa.Array], headers: pa.Array) -> list[pa.Array]:
     """Returns the `SOURCE` columns and then the headers, as they were before the records became dead letters."""
-    topic_names, partitions, offsets = (column.to_pylist() for column in origins)
+    topic_names, partitions, offsets = (column.to_pylist() for column in source_columns)
     header_lists = headers.to_pylist()
     for index, header_list in enumerate(header_lists):
         values_by_name = {header["key"]: header["value"] for header in header_list or ()}

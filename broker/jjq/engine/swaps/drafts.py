@@ -58,7 +58,7 @@ def fill(
     draft_id: str,
     source_id: str,
     contents: Sequence[_FileOrSlice],
-    origins: Mapping[str, int] | None = {},
+    file_end_offsets: Mapping[str, int] | None = {},
     *,
     inline_bytes: int = 0,
     is_tail: bool = False,
@@ -90,8 +90,8 @@ def fill(
             functools.partial(staging.EngineStage, context, inline_bytes=inline_bytes),
         )
         source_end_offsets, age_group_of = (
-            dict(origins or {}),
-            functools.partial(age_group, None if origins is None or is_tail else draft.config),
+            dict(file_end_offsets or {}),
+            functools.partial(age_group, None if file_end_offsets is None or is_tail else draft.config),
         )
         for ready_contents, runs in passes(
             partitions, lambda content: age_group_of(content) if isinstance(content, Slice) else None
@@ -107,7 +107,7 @@ def fill(
                     for file in rewritten_files[first_index:]
                     if file.partition in end_offsets
                 }
-        if origins is None:
+        if file_end_offsets is None:
             files = [replace(file, appended_at=None) if isinstance(file, ReusedFile) else file for file in files]
         else:
             files = list(_with_ages(context, source, files, source_end_offsets))

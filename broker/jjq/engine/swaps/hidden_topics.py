@@ -171,17 +171,17 @@ def _find_surplus_topics(context: Context, name: str, now: int) -> list[TopicRow
     revert has copied comes last, since its copy has the same past.
     """
     rows = replaced(context, name)
-    table_id = next((row.origin for row in rows if row.name == replaced_name(name)), None)
+    table_id = next((row.table_id for row in rows if row.name == replaced_name(name)), None)
     earlier_topics = [row for row in rows if row.name == earlier_name(row)]
     usable_topics = [
         row
         for row in earlier_topics
-        if row.origin == table_id and _time_as_current_us(row) and now - _hidden_at(row) < KEPT_US
+        if row.table_id == table_id and _time_as_current_us(row) and now - _hidden_at(row) < KEPT_US
     ]
     usable_topics.sort(key=_time_as_current_us, reverse=True)
     if len(usable_topics) > _EARLIER_KEPT:
         possible_copies = [*rows, *filter(None, [context.catalog.topic(name)])]
-        usable_topics.sort(key=lambda row: any(other.swap.original(row.id) for other in possible_copies))
+        usable_topics.sort(key=lambda row: any(other.swap.reverted_topic(row.id) for other in possible_copies))
     retained_topics = usable_topics[:_EARLIER_KEPT]
     return [row for row in earlier_topics if row not in retained_topics]
 
@@ -233,8 +233,8 @@ def delete_with_topic(context: Context, name: str) -> None:
     topics.delete(context, row)
     erase(context, row.name)
     if not is_hidden(row.name):
-        context.catalog.driver.run("drop_versions", durable=False, origin=row.origin)
-        for entry in owned_by(Owner.TABLE, row.origin):
+        context.catalog.driver.run("drop_versions", durable=False, origin=row.table_id)
+        for entry in owned_by(Owner.TABLE, row.table_id):
             context.catalog.driver.run("drop_meta", durable=False, **entry)
 
 
@@ -243,7 +243,7 @@ def erase_after_rename(context: Context, old_name: str, renamed: TopicRow) -> No
 
     def is_left_behind(row: TopicRow) -> bool:
         if is_replaced(row.name):
-            return row.origin == renamed.origin and row.named_at < renamed.named_at
+            return row.table_id == renamed.table_id and row.named_at < renamed.named_at
         return bool(row.swap.replaces) and row.created_at <= renamed.named_at
 
     erase(context, old_name, is_left_behind)

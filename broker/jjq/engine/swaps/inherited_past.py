@@ -11,12 +11,12 @@ from jjq.catalog.commit_times import has_commit_times
 from jjq.catalog.removal_times import record_removal
 from jjq.catalog.rows import MAX_OFFSET, Statements
 from jjq.catalog.snapshot_rows import snapshot_rows
-from jjq.history.originals import Original
+from jjq.history.originals import RevertedTopic
 from jjq.history.swap_record import SwapRecord
 from jjq.model import PartitionOffsets, TopicRow
 from jjq.scans.history import emptied_at, initial_start_offsets, table_start_offsets, visible_from
 
-_MAX_ORIGINALS = 4  # a topic that is reverted again and again is a copy of a copy
+_MAX_REVERTED_TOPICS = 4  # a topic that is reverted again and again is a copy of a copy
 
 
 def inherit(
@@ -31,7 +31,7 @@ def inherit(
         snapshot for snapshot, is_usable in snapshot_rows(tx, source.id) if is_usable and snapshot.is_base
     ]
     start_offsets = table_start_offsets(source_offsets, base_snapshots)
-    reverted_topic = Original(
+    reverted_topic = RevertedTopic(
         id=source.id,
         starts=[bounds.start for bounds in source_offsets],
         lineages=[bounds.lineage for bounds in source_offsets],
@@ -61,24 +61,24 @@ def inherit(
     periods = [[max(start, complete_from), end] for start, end in source.swap.current_during if complete_from < end]
     if periods:
         record = record._replace(current_during=periods, history_from=periods[0][0])
-    return record._replace(copy_of=[ancestor._asdict() for ancestor in _list_originals(source, reverted_topic)])
+    return record._replace(copy_of=[ancestor._asdict() for ancestor in _list_reverted_topics(source, reverted_topic)])
 
 
-def _list_originals(source: TopicRow, original: Original) -> list[Original]:
+def _list_reverted_topics(source: TopicRow, reverted_topic: RevertedTopic) -> list[RevertedTopic]:
     """Lists the source after the topics of which it is still a complete copy."""
-    if original.emptied_at or original.removed > sum(initial_start_offsets(source)):
-        return [original]
-    ancestors = (Original.load(stored).through(original) for stored in source.swap.copy_of)
-    return [*filter(None, ancestors), original][-_MAX_ORIGINALS:]
+    if reverted_topic.emptied_at or reverted_topic.removed > sum(initial_start_offsets(source)):
+        return [reverted_topic]
+    ancestors = (RevertedTopic.load(stored).through(reverted_topic) for stored in source.swap.copy_of)
+    return [*filter(None, ancestors), reverted_topic][-_MAX_REVERTED_TOPICS:]
 
 
-def _last_removal_time(tx: Statements, reverted_topic: Original, now: int) -> int:
+def _last_removal_time(tx: Statements, reverted_topic: RevertedTopic, now: int) -> int:
     """Returns when the topic last lost its oldest records, or 0. An unrecorded removal counts as happening now."""
     start_sum, removed_at = tx.row("removal_time", topic_id=reverted_topic.id) or (0, 0)
     return int(removed_at) if start_sum == sum(reverted_topic.starts) else now
 
 
-def _copy_commit_times(tx: Statements, reverted_topic: Original, copy: TopicRow) -> None:
+def _copy_commit_times(tx: Statements, reverted_topic: RevertedTopic, copy: TopicRow) -> None:
     """Replaces the times of the commits that filled the copy."""
     commits = []
     for committed_at, delay, offsets_json in tx.rows("topic_commit_times", topic_id=reverted_topic.id):
@@ -92,7 +92,7 @@ def _copy_commit_times(tx: Statements, reverted_topic: Original, copy: TopicRow)
     tx.run_many("add_commit_time", commits)
 
 
-def _copy_feed_versions(tx: Statements, source: TopicRow, reverted_topic: Original, copy: TopicRow) -> None:
+def _copy_feed_versions(tx: Statements, source: TopicRow, reverted_topic: RevertedTopic, copy: TopicRow) -> None:
     """Keeps each record's version in the change feed. After a failover or repair, all get that of the revert."""
     versions = []
     for version in feed_versions.after(tx, source, -1, MAX_OFFSET):

@@ -49,12 +49,12 @@ def may_expire(topics: list[TopicRow]) -> list[TopicRow]:
 
     A draft lacks the consumers that retention waits for, and a replaced topic lacks later changes of the limits.
     """
-    current_topics = {topic.origin: topic for topic in topics if not is_hidden(topic.name)}
+    current_topics = {topic.table_id: topic for topic in topics if not is_hidden(topic.name)}
 
     def is_exempt(topic: TopicRow) -> bool:
         if topic.name.startswith(DRAFT):
             # A rebuilt table may be copied, which would forget its missing keys and the deletes in its base.
             return bool(topic.swap.replaces and (topic.config.get("key") or not topic.swap.pipes))
-        return is_replaced(topic.name) and bool(raised_limits(current_topics.get(topic.origin, topic), topic))
+        return is_replaced(topic.name) and bool(raised_limits(current_topics.get(topic.table_id, topic), topic))
 
     return [topic for topic in topics if not is_exempt(topic)]

@@ -81,10 +81,10 @@ def last_load(context: Context, topic: TopicRow, since: int) -> LastLoad | None:
         if loaded_at >= since and swapped_at == topic.swap.swapped_at:
             legacy_load = LastLoad(ReadPoint.from_json(point), rows)
             since = loaded_at
-    [(version_number,)] = driver.rows("last_load", origin=topic.origin, topic_id=topic.id, since=since)
+    [(version_number,)] = driver.rows("last_load", origin=topic.table_id, topic_id=topic.id, since=since)
     if version_number is None:
         return legacy_load
-    load, previous_version = versions.find(driver, topic.origin, 2, version_number)
+    load, previous_version = versions.find(driver, topic.table_id, 2, version_number)
     is_gone = previous_version.state.starts < sum(emptied_at(topic, partition) for partition in range(topic.partitions))
     point = ReadPoint(
         topic.id, topic.name, previous_version.state.end_positions, -1 if is_gone else last_emptied(topic)

@@ -13,12 +13,14 @@ from jjq.engine.swaps import inherited_past
 from jjq.history.continuation import Continuation
 from jjq.model import SWAP, PartitionOffsets, TopicRow
 
-_MAX_ORIGINALS = 64
+_MAX_REVERTED_TOPICS = 64
 
 
-def take_over(tx: Statements, original: TopicRow, copy: TopicRow, offsets: Sequence[PartitionOffsets]) -> TopicRow:
+def take_over(
+    tx: Statements, reverted_topic: TopicRow, copy: TopicRow, offsets: Sequence[PartitionOffsets]
+) -> TopicRow:
     """Gives the copy the reverted topic's positions and history, in the swap's transaction. Returns the row to save."""
-    reverted_offsets = closed_offsets(tx, original.id)
+    reverted_offsets = closed_offsets(tx, reverted_topic.id)
 
     def move_progress(partition: int, progress: Progress) -> Progress:
         old_bounds = reverted_offsets[partition]
@@ -29,16 +31,18 @@ def take_over(tx: Statements, original: TopicRow, copy: TopicRow, offsets: Seque
             offset = max(0, min(offset, new_bounds.start - 1))
         return progress._replace(offset=offset, lineage=new_bounds.lineage)
 
-    copy_positions(tx, original.id, copy.id, move_progress)
-    tx.run("copy_topic_meta", old=original.id, new=copy.id)
+    copy_positions(tx, reverted_topic.id, copy.id, move_progress)
+    tx.run("copy_topic_meta", old=reverted_topic.id, new=copy.id)
     continuation = copy.swap.continuation or Continuation.starting_at([0] * copy.partitions)._replace(
         since=copy.named_at, numbered_by=copy.id
     )
     continuation = continuation._replace(
-        originals=[*original.swap.originals, *original.earlier_ids, original.id][-_MAX_ORIGINALS:]
+        originals=[*reverted_topic.swap.reverted_topic_ids, *reverted_topic.earlier_ids, reverted_topic.id][
+            -_MAX_REVERTED_TOPICS:
+        ]
     )
-    if tx.row("has_route_from", topic_id=original.id):
+    if tx.row("has_route_from", topic_id=reverted_topic.id):
         continuation = continuation._replace(piped_floors=[bounds.end for bounds in reverted_offsets])
-    record = inherited_past.inherit(tx, original, reverted_offsets, copy, offsets)
-    copy = inherit_rollbacks(original, copy)
+    record = inherited_past.inherit(tx, reverted_topic, reverted_offsets, copy, offsets)
+    copy = inherit_rollbacks(reverted_topic, copy)
     return replace(copy, config=copy.config | {SWAP: record._replace(continues=continuation._asdict()).stored()})

@@ -468,7 +468,7 @@ def _rename_rows(
     for row, name in moves:
         state = row.swap
         if row.name.startswith(DRAFT):
-            table_id = next((topic.origin for topic, _ in moves if topic.name == name), row.id)
+            table_id = next((topic.table_id for topic, _ in moves if topic.name == name), row.id)
             state = SwapRecord(origin=table_id, history_from=now if state.replaces else 0, continues=state.continues)
         state = state._replace(at=now, names=names)
         if not is_hidden(name) and state.continues:  # it begins a new series, with the same starts

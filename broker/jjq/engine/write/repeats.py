@@ -118,7 +118,7 @@ def _has_written_current(context: Context, request: CommitRequest, name: str) ->
     batches = context.catalog.driver.rows("writer_batches", writer_id=writer)
     topic = context.catalog.topic(name)
     ids = {topic_ids_in(positions).get(name) for number, positions in batches if number >= batch}
-    return topic is not None and not ids.isdisjoint([topic.id, *topic.swap.originals])
+    return topic is not None and not ids.isdisjoint([topic.id, *topic.swap.reverted_topic_ids])
 
 
 def _other_topic_error(request: CommitRequest, name: str) -> WriterConflict:
@@ -180,7 +180,7 @@ def _under_current_names(
             continue  # the dead-letter topic was deleted or renamed since, and the repeat has created it again
         if run.is_micro_batch and not run.topic_id and _table_id_of(context, record.topic_ids.get(name, "")):
             continue  # the rows are in a renamed topic, and a `topic` column has created its former name again
-        is_corrected = request.is_per_table and context.topic_row(topic_id).origin != topic_id
+        is_corrected = request.is_per_table and context.topic_row(topic_id).table_id != topic_id
         if is_corrected and _has_written_current(context, request, name):
             continue
         # Older versions and a rebuilt catalog have no IDs.
@@ -221,20 +221,20 @@ def _corrected_from(context: Context, topic_id: str, name: str, record: BatchRec
     An erased topic has no table ID to compare, so any correction after the batch counts as its replacement.
     """
     topic = context.topic_row(topic_id)
-    is_later = topic.origin != topic.id and topic.named_at > record.updated_at
+    is_later = topic.table_id != topic.id and topic.named_at > record.updated_at
     candidates = list(record.topic_ids.values())
     if name in record.topic_ids:
         candidates = [record.topic_ids[name]]
     for former_id in candidates:
         table_id = _table_id_of(context, former_id)
-        if topic.origin in (former_id, table_id) or (table_id is None and is_later):
+        if topic.table_id in (former_id, table_id) or (table_id is None and is_later):
             return former_id
     return None
 
 
 def _table_id_of(context: Context, topic_id: str) -> str | None:
     topic = context.catalog.topic_by_id(topic_id)
-    return None if topic is None else topic.origin
+    return None if topic is None else topic.table_id
 
 
 def _check_rows(request: CommitRequest, positions: Positions) -> None:

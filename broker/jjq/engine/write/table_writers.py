@@ -37,7 +37,7 @@ def resolve(context: Context, request: CommitRequest, draft: str | None = None) 
 
 
 def _table_writer(app: str, topic: TopicRow) -> str:
-    return f"{app}{PER_TABLE}{topic.origin}"
+    return f"{app}{PER_TABLE}{topic.table_id}"
 
 
 def _is_stored_under_app(context: Context, app: str, batch: int, topic: TopicRow, *, name: str, has_rows: bool) -> bool:
@@ -49,15 +49,15 @@ def _is_stored_under_app(context: Context, app: str, batch: int, topic: TopicRow
     if not batches:
         if not has_rows or _writer_exists(context, table_writer):  # only a batch with rows shows whose table it is
             return False
-        return catalog.claim_meta(Meta.FIRST_TABLE.key(app), topic.origin)
+        return catalog.claim_meta(Meta.FIRST_TABLE.key(app), topic.table_id)
 
     def went_to_this_table(positions: str) -> bool:
-        if first_table == topic.origin:
+        if first_table == topic.table_id:
             return True
         # If another table has claimed the application, the same name may be that of a dropped table.
         if first_table is None and name in json.loads(positions):
             return True
-        return not {topic.id, topic.origin}.isdisjoint(topic_ids_in(positions).values())
+        return not {topic.id, topic.table_id}.isdisjoint(topic_ids_in(positions).values())
 
     nonempty_batches = [number for number, positions in batches.items() if json.loads(positions)]
     table_batches = [number for number in nonempty_batches if went_to_this_table(batches[number])]

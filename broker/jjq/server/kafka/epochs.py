@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from jjq.api.topic import Topic
-from jjq.history.epochs import ORIGIN_S, epoch_s
+from jjq.history.epochs import MIN_CLOCK_LINEAGE, epoch_s
 from jjq.model import PartitionOffsets
 from jjq.server.kafka.codes import Code, KafkaError
 
@@ -19,7 +19,7 @@ MAX_HOLD_S = 2.0  # a topic that is further in the future was created under a wr
 
 
 def epoch_of(created_at: int, lineage: int) -> int:
-    return epoch_s(created_at, lineage) - ORIGIN_S  # epochs have 31 bits, which last until 2088
+    return epoch_s(created_at, lineage) - MIN_CLOCK_LINEAGE  # epochs have 31 bits, which last until 2088
 
 
 def hold_s(created_at: int, now: int) -> float:
@@ -46,7 +46,7 @@ def lineage_of(topic: Topic, current_lineage: int, epoch: int, lineages: Callabl
     """The latest of the `lineages` up to an epoch, or None if that is from before the topic got its name."""
     if not is_own(epoch) or epoch >= epoch_of(topic.created_at, current_lineage):
         return current_lineage
-    if epoch + ORIGIN_S < max(epoch_s(topic.created_at, 0), topic.row.swap.first_epoch_s):
+    if epoch + MIN_CLOCK_LINEAGE < max(epoch_s(topic.created_at, 0), topic.row.swap.first_epoch_s):
         return None
     return max((number for number in lineages() if epoch_of(topic.created_at, number) <= epoch), default=0)
 

@@ -211,7 +211,7 @@ class _Fetch:
             if not continuation or cursor.partition >= len(continuation.starts):
                 return
             # With stable offsets, records only move to higher ones, so the client can continue without skipping any.
-            is_same_table = bool(continuation.lowest) and last_fetch.row.origin == topic.row.origin
+            is_same_table = bool(continuation.lowest) and last_fetch.row.table_id == topic.row.table_id
             if not is_same_table and cursor.offset > continuation.starts[cursor.partition]:
                 return
             self._client.served.pop((cursor.name, cursor.partition))

@@ -216,7 +216,7 @@ class Internals(Protocol):
         draft_id: str,
         source_id: str,
         contents: Sequence[StagedFile | Slice],
-        origins: Mapping[str, int] | None = None,
+        source_end_offsets: Mapping[str, int] | None = None,
     ) -> None: ...
     def begin_serving(self) -> None: ...
 

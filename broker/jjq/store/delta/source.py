@@ -29,7 +29,7 @@ def position_of(topic: Topic) -> ExportPosition:
     row = topic.row
     offsets = topic.offsets()
     return ExportPosition(
-        origin=row.origin,
+        origin=row.table_id,
         topic_id=row.id,
         emptied_at=last_emptied(row),
         redacted_at=last_redacted(row),

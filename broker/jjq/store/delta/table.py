@@ -85,7 +85,7 @@ class ExportTable:
 
     @classmethod
     def create(
-        cls, location: Location, origin: str, layout: ExportLayout, properties: Mapping[str, str]
+        cls, location: Location, table_id: str, layout: ExportLayout, properties: Mapping[str, str]
     ) -> ExportTable:
         """Commit an empty first version, so that the next run recognises the files of a killed one."""
         delta = DeltaTable.create(
@@ -95,7 +95,7 @@ class ExportTable:
             configuration=_with_statistics(properties, layout.schema),
             storage_options=location.options,
             raise_if_key_not_exists=False,
-            **_commit_options(SavedState(ExportPosition(origin), version=0)),
+            **_commit_options(SavedState(ExportPosition(table_id), version=0)),
         )
         delta.load_as_version(0)  # a competing run may already have saved a later position
         return cls(location, delta)

@@ -33,7 +33,7 @@ from jjq.client.detached import DetachedTopic
 from jjq.columns import compute
 from jjq.columns.casting import cast, conform, convertible
 from jjq.columns.declared_key import DELETED, KeyFormat, declare, declare_sequence
-from jjq.columns.evolution import as_version, holds, holds_fields, merge_schemas
+from jjq.columns.evolution import as_version, can_represent, can_represent_fields, merge_schemas
 from jjq.columns.headers import headers_array
 from jjq.columns.json_values import json_text, jsonable
 from jjq.columns.records import python_value
@@ -196,6 +196,8 @@ __all__ = [
     "aligned_rows",
     "as_version",
     "behind",
+    "can_represent",
+    "can_represent_fields",
     "cast",
     "check_commit_columns",
     "check_end_offsets",
@@ -235,8 +237,6 @@ __all__ = [
     "format_duration",
     "has_bases",
     "headers_array",
-    "holds",
-    "holds_fields",
     "host",
     "intersect",
     "is_connection_string",

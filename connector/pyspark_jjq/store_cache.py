@@ -68,7 +68,7 @@ def retire(key: Hashable, entry: CacheEntry, *, close: bool) -> None:
 
 
 @contextlib.contextmanager
-def holding() -> Iterator[None]:
+def keeping_open() -> Iterator[None]:
     """Keep the stores that this thread uses open, until the block ends."""
     with _lock:
         _in_use_by_thread[threading.get_ident()] = set()

@@ -36,7 +36,7 @@ def still_open(stores):
 def test_only_stores_that_nobody_holds_are_closed_by_number_and_by_age(tmp_path, monkeypatch):
     monkeypatch.setattr(store_cache, "MAX_UNUSED", 1)
     stores = [open_store(str(tmp_path / name), create=True) for name in "abcd"]
-    with store_cache.holding(), ThreadPoolExecutor() as helpers:
+    with store_cache.keeping_open(), ThreadPoolExecutor() as helpers:
         open_store(stores[0].location)
         helpers.submit(open_store, stores[1].location).result()
         assert still_open(stores) == [True, True, False, True]

@@ -58,7 +58,7 @@ def test_records_without_a_key_stay_in_a_spilled_base(store):
 @pytest.mark.slow
 def test_memory_of_builds_and_reads_does_not_grow_with_the_keys(store, monkeypatch):
     limits = {
-        latest: ("HELD_BYTES", "_MIN_PENDING_BYTES"),
+        latest: ("MAX_WINNER_BYTES", "_MIN_PENDING_BYTES"),
         spill: ("BUFFER_BYTES", "ROUND_BYTES"),
         source: ("SEALED_BATCH_BYTES",),
         tail_index: ("MAX_BYTES",),

@@ -89,7 +89,7 @@ def take(receivers, found, count):
 
 @pytest.mark.parametrize("schema", SCHEMAS)
 def test_live_and_replayed_records_are_equal_on_every_protocol(tmp_path, schema, monkeypatch):
-    monkeypatch.setattr("jjq.server.kafka.epochs.MAX_HOLD_S", 0)
+    monkeypatch.setattr("jjq.server.kafka.epochs.MAX_NEW_TOPIC_DELAY_S", 0)
     rng, ports = random.Random(0), {f"{name}_port": 0 for name in ("flight", "http", "kafka", "nsq")}
     broker = Broker(load({"store": tmp_path / "store"} | ports, {}))
     addresses = broker.start()

@@ -62,7 +62,7 @@ WAYS = ("push", "push_many", "producer", "kafka", "nsq", "http")
 
 @pytest.fixture
 def clients(request, tmp_path, monkeypatch):
-    monkeypatch.setattr("jjq.server.kafka.epochs.MAX_HOLD_S", 0)
+    monkeypatch.setattr("jjq.server.kafka.epochs.MAX_NEW_TOPIC_DELAY_S", 0)
     location = request.getfixturevalue("shared").url if getattr(request, "param", "") == "shared" else tmp_path / "s"
     with contextlib.ExitStack() as opened:
         yield Clients(location, opened)

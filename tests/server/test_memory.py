@@ -96,7 +96,7 @@ PUSHES = [Ports.kafka, Ports.gzip, Ports.http, Ports.arrow, Ports.nsq, Ports.fli
 
 def test_one_request_at_a_time_overdraws_in_order_of_arrival():
     budget, admitted = RequestMemory(LIMIT), []
-    holds = [budget.hold() for _ in range(4)]
+    holds = [budget.new_reservation() for _ in range(4)]
     for hold in holds:
         hold.grow(LIMIT // 2)
     assert [budget.admit(each, lambda n=n: admitted.append(n)) for n, each in enumerate(holds)] == [True] + [False] * 3
@@ -110,7 +110,7 @@ def test_one_request_at_a_time_overdraws_in_order_of_arrival():
 @pytest.mark.slow
 def test_large_requests_wait_for_memory_and_small_ones_pass(ports, push):
     with ThreadPoolExecutor() as pool:
-        with ports.memory.hold() as other:
+        with ports.memory.new_reservation() as other:
             other.grow(2 * LIMIT)
             other.admit()
             large = pool.submit(push, ports, VALUE)
@@ -135,7 +135,7 @@ def test_a_request_that_is_decoded_again_is_written_once(ports):
     builder.append(0, 1, None, VALUE, [])
     parts = [{"index": 0, "records": batch([b"first"])}, {"index": 1, "records": bytes(builder.build())}]
     wire = ports.wire()
-    with ports.memory.hold() as other:
+    with ports.memory.new_reservation() as other:
         other.grow(2 * LIMIT)
         other.admit()
         wire.send("Produce", acks=-1, topic_data=[{"name": "t", "partition_data": parts}])
@@ -173,7 +173,7 @@ def test_a_trickling_client_is_overdue_only_by_the_time_that_others_waited(monke
     clock = SimpleNamespace(monotonic=lambda: now)
     monkeypatch.setattr(memory, "time", clock)
     now, budget = 0, RequestMemory(LIMIT)
-    slow, other = budget.hold(), budget.hold()
+    slow, other = budget.new_reservation(), budget.new_reservation()
     slow.grow(60 << 20)
     slow.admit()
     now = 1000
@@ -194,7 +194,7 @@ def test_a_throttled_client_loses_its_memory_once_others_wait(opened, tmp_path, 
     wire = ports.wire()
     wire.send("Produce", **produce_fields("t", batch([VALUE]), acks=0))
     until(lambda: ports.memory.used >= len(VALUE))
-    with ports.memory.hold() as other:
+    with ports.memory.new_reservation() as other:
         other.grow(LIMIT)
         other.admit()
     assert wire.is_closed()

@@ -153,20 +153,20 @@ def test_large_rolled_segment_is_sealed_before_it_is_merged(shared):
     for _ in range(7):
         topic.push(bytes(200_000))
     assert rolled(topic) == 1
-    with claims.hold_topic(store.context, topic.row, 0):
+    with claims.claim_topic(store.context, topic.row, 0):
         assert (outputs(store.maintain()), rolled(topic)) == (1, 0)
 
 
 def test_topic_locked_for_a_rewrite_is_sealed_but_not_merged(shared):
     one, two = shared.open(), shared.open()
     topic = needs_merge(one, "t")
-    with claims.hold_topic(one.context, topic.row, 0) as held, claims.hold_topic(two.context, topic.row, 0) as rival:
+    with claims.claim_topic(one.context, topic.row, 0) as held, claims.claim_topic(two.context, topic.row, 0) as rival:
         assert (held, rival, outputs(two.maintain())) == (True, False, 0)
         needs_sealing(one, "t")
         with Maintenance(two.context) as work:
             work.seal()
         assert rolled(topic) == 0
-    with paused(two), claims.hold_topic(one.context, topic.row, 0) as held:
+    with paused(two), claims.claim_topic(one.context, topic.row, 0) as held:
         assert not held
 
 

@@ -10,7 +10,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from jjq.catalog.rows import Statements
-from jjq.columns.evolution import holds_fields
+from jjq.columns.evolution import can_represent_fields
 from jjq.columns.keys import KEY_FORM
 from jjq.errors import TopicInUse
 from jjq.format.sequences import LIFETIME_US
@@ -123,7 +123,7 @@ def accepts_records(new_topic: TopicRow, old_topic: TopicRow) -> bool:
     """Whether each valid record of `old_topic` fits the same partition of `new_topic`, with the same values and key."""
     if new_topic.partitions < old_topic.partitions or (new_topic.schema is None) != (old_topic.schema is None):
         return False
-    holds_columns = holds_fields(new_topic.schema or (), old_topic.schema or ())
+    holds_columns = can_represent_fields(new_topic.schema or (), old_topic.schema or ())
     return holds_columns and _key_definition(new_topic) == _key_definition(old_topic)
 
 

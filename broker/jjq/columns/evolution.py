@@ -46,7 +46,7 @@ def change_columns(schema: pa.Schema | None, changes: pa.Schema) -> pa.Schema:
             raise SchemaMismatch(f"the topic has no column {name!r} to change; add it instead")
         target_type = plain_type(field.type, name)
         new_field = keep_key_form(old_field, _merge_field(old_field, field))
-        if not (holds(target_type, new_field.type) and holds(new_field.type, target_type)):
+        if not (can_represent(target_type, new_field.type) and can_represent(new_field.type, target_type)):
             raise SchemaMismatch(
                 f"column {name!r} is {old_field.type} and cannot become {field.type}; a type can only be widened. For other "
                 "changes, replace the topic with a converted copy"
@@ -110,7 +110,7 @@ def _merge_field(field: pa.Field, input_field: pa.Field) -> pa.Field:
         integer_digits, scale = map(max, old_digits, input_digits)
         candidates.append(pa.decimal128(min(integer_digits + scale, MAX_DIGITS), scale))
     for candidate in candidates:
-        if holds(candidate, old_type) and holds(candidate, input_type):
+        if can_represent(candidate, old_type) and can_represent(candidate, input_type):
             return field.with_type(candidate)
     return field.with_type(old_type)
 
@@ -122,15 +122,15 @@ def _digit_counts(kind: pa.DataType) -> tuple[int, int] | None:
     return (kind.precision - kind.scale, kind.scale) if pa.types.is_decimal128(kind) else None
 
 
-def holds(wide: pa.DataType, narrow: pa.DataType) -> bool:
+def can_represent(wide: pa.DataType, narrow: pa.DataType) -> bool:
     """Whether one stored type can represent every value of another exactly."""
     is_ = pa.types
     if wide == narrow:
         return True
     if is_.is_struct(wide) and is_.is_struct(narrow):
-        return holds_fields(wide, narrow)
+        return can_represent_fields(wide, narrow)
     if (is_.is_list(wide) or is_.is_map(wide)) and wide.id == narrow.id:
-        return holds(wide.field(0).type, narrow.field(0).type)
+        return can_represent(wide.field(0).type, narrow.field(0).type)
     if is_.is_decimal128(wide) and (digits := _digit_counts(narrow)):
         return bool(digits[0] <= wide.precision - wide.scale and digits[1] <= wide.scale)
     if is_.is_signed_integer(narrow) and (is_.is_signed_integer(wide) or is_.is_floating(wide)):
@@ -138,10 +138,10 @@ def holds(wide: pa.DataType, narrow: pa.DataType) -> bool:
     return bool(is_.is_float32(narrow) and is_.is_float64(wide))
 
 
-def holds_fields(wide: Iterable[pa.Field], narrow: Iterable[pa.Field]) -> bool:
+def can_represent_fields(wide: Iterable[pa.Field], narrow: Iterable[pa.Field]) -> bool:
     """`can_represent` for schemas and structs."""
     types = {field.name: field.type for field in wide}
-    return all(field.name in types and holds(types.pop(field.name), field.type) for field in narrow)
+    return all(field.name in types and can_represent(types.pop(field.name), field.type) for field in narrow)
 
 
 def has_fields(fields: Iterable[pa.Field], wanted_fields: Iterable[pa.Field]) -> bool:
@@ -178,7 +178,7 @@ def reordered_structs(fields: Iterable[pa.Field], wanted_fields: Iterable[pa.Fie
 
 def extends(new_schema: pa.Schema, old_schema: pa.Schema) -> bool:
     """Whether `new_schema` is `old_schema`, or could have resulted from changes to it."""
-    return new_schema.names[: len(old_schema)] == old_schema.names and holds_fields(new_schema, old_schema)
+    return new_schema.names[: len(old_schema)] == old_schema.names and can_represent_fields(new_schema, old_schema)
 
 
 def with_doubles(kind: pa.DataType, newer_type: pa.DataType | None = None) -> pa.DataType:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from jjq.columns.evolution import holds
+from jjq.columns.evolution import can_represent
 from jjq.columns.provisional import innermost
 from jjq.debezium.alterations import in_log_order, require_consent
 from jjq.debezium.events import SNAPSHOT, Event, layout_of
@@ -133,7 +133,7 @@ class TypeChanges:
             old_type = old_types.get(name, new_type)
             # MySQL's BOOLEAN has both forms.
             is_boolean = new_type == "boolean" and old_type in ("int8", "int16") and event.lsn is None
-            if old_type == new_type or is_boolean or self._holds_declared(event, name, new_type):
+            if old_type == new_type or is_boolean or self._can_represent_declared(event, name, new_type):
                 continue
             change = f"changed from {old_type} to {new_type}"
             is_converted = _may_change_values(old_type, new_type)
@@ -144,7 +144,7 @@ class TypeChanges:
             if is_converted or new_type == "string" or _capacity_of(new_type).digits < _capacity_of(old_type).digits:
                 self._warn_of_change(event, name, change)
 
-    def _holds_declared(self, event: Event, name: str, new_type: str) -> bool:
+    def _can_represent_declared(self, event: Event, name: str, new_type: str) -> bool:
         """Whether the new type holds every value of the declared type, and so leaves all earlier values unchanged."""
         layout = layout_of(event)
         is_milliseconds = new_type in ("Timestamp", "Time")
@@ -155,7 +155,7 @@ class TypeChanges:
             or new_type == "string"
         ):
             return False
-        return holds(column_of(layout.sent[name]).type, self._declared_types[name])
+        return can_represent(column_of(layout.sent[name]).type, self._declared_types[name])
 
     def _warn_of_change(self, event: Event, name: str, change: str) -> None:
         message = f"column {name!r} {change}; if the database converted the values of earlier rows, take a new snapshot"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pyarrow as pa
 
-from jjq.columns.evolution import holds
+from jjq.columns.evolution import can_represent
 
 
 def with_declared_integers(columns: pa.Schema, table: pa.Schema, declared: pa.Schema) -> pa.Schema:
@@ -26,7 +26,7 @@ def _narrow_type(sent_type: pa.DataType, stored_type: pa.DataType, declared_type
         item = _narrow_type(sent_type.item_type, stored_type.item_type, declared_type.item_type)
         return pa.map_(sent_type.key_field.with_type(key), sent_type.item_field.with_type(item))
     is_integral = pa.types.is_integer(sent_type) or (pa.types.is_decimal(sent_type) and sent_type.scale == 0)
-    if is_integral and pa.types.is_integer(stored_type) and holds(sent_type, stored_type):
+    if is_integral and pa.types.is_integer(stored_type) and can_represent(sent_type, stored_type):
         return stored_type
     return sent_type
 

@@ -23,7 +23,7 @@ from google.protobuf.message_factory import GetMessageClass
 from jjq.base.clock import EARLIEST_US, LATEST_US
 from jjq.columns import compute as pc
 from jjq.columns.coercion import exact_decimal
-from jjq.columns.evolution import holds
+from jjq.columns.evolution import can_represent
 from jjq.columns.provisional import innermost
 from jjq.columns.schema import MAX_COLUMNS, MAX_DEPTH, MAX_DIGITS, TIME, TIMESTAMP
 from jjq.decoding.declared import NEW, Unasked, field_type, unscaled
@@ -498,7 +498,7 @@ def _time_column(field: Any, kind: pa.DataType, *ranges: tuple[int, int]) -> _Co
 def _decimal_column(field: Any, column: pa.DataType, number_of: Callable[[Any], Decimal]) -> _Column:
     """Convert decimals. Each has its own scale, so the type comes from the table or from Confluent's field option."""
     kind = _declared_decimal(field)
-    fits_column = pa.types.is_decimal(column) and (kind is None or holds(column, kind))
+    fits_column = pa.types.is_decimal(column) and (kind is None or can_represent(column, kind))
     if fits_column or column == pa.string():
         kind = column
     elif kind is None:

@@ -39,7 +39,7 @@ from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.read import WaitingRead
 from jjq.engine.swaps import drafts, hidden_topics, reverts, swap
 from jjq.engine.topic_log import all_topics, find_topic, log_reader, open_topic
-from jjq.engine.transactions.held import HeldTransactions
+from jjq.engine.transactions.held import PendingTransactions
 from jjq.engine.write import ephemeral, objects, query_writers, staging, table_writers
 from jjq.engine.writer_positions import EnginePositions
 from jjq.format.requests import Append
@@ -301,7 +301,7 @@ class Engine(Backend):
         return by_name(self.topic, lambda _: groups.reset(self.context, name, start, topic, create))
 
     def abort_transaction(self, name: str) -> bool:
-        return HeldTransactions(self.context).abort(name)
+        return PendingTransactions(self.context).abort(name)
 
     def delete_group(self, name: str, topic: str | None) -> None:
         groups.delete(self.context, name, topic)
@@ -424,7 +424,7 @@ class Engine(Backend):
         """Raises StagedFileMissing unless a client's description matches the staged file."""
         check_description(self.context.sink, file, self.context.metadata(file.topic_id))
 
-    def hold(self, topic: Topic) -> ephemeral.Holder:
+    def hold_topic(self, topic: Topic) -> ephemeral.Holder:
         """Keeps an ephemeral topic alive until the holder is released."""
         return ephemeral.Holder(self.context, topic)
 

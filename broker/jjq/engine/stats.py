@@ -22,7 +22,7 @@ from jjq.engine.maintenance.scheduler import last_run
 from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.swaps import hidden_topics
 from jjq.engine.topic_log import all_topics, log_reader
-from jjq.engine.transactions.held import HeldTransactions
+from jjq.engine.transactions.held import PendingTransactions
 from jjq.errors import DamagedSegment, JjqError
 from jjq.model import PartitionLag, PartitionOffsets
 from jjq.storage.bucket.cold import Settings
@@ -81,7 +81,7 @@ def stats(context: Context, topic: str | None = None) -> dict[str, Any]:
         "subscribers": subscribers,
         "channels": channels,
         "groups": _group_stats(context, {topic_stats["name"] for topic_stats in topics}),
-        "transactions": HeldTransactions(context).statistics(topic),
+        "transactions": PendingTransactions(context).statistics(topic),
         "pipes": [pipe.to_dict() for pipe in EnginePipes(context).all() if topic in (None, pipe.source, pipe.target)],
         "jobs": [measurement.job for measurement in jobs],
         "damaged": damaged,

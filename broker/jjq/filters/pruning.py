@@ -37,14 +37,15 @@ def decide(tests: Sequence[Test], bounds_by_column: Mapping[str, Bounds | None])
     if any(bounds and not test.may_match(bounds) for test, bounds in pairs):
         return False
     return (
-        all(bounds and isinstance(test, _Test) and _must_hold(test.predicate, bounds) for test, bounds in pairs) or None
+        all(bounds and isinstance(test, _Test) and _must_match(test.predicate, bounds) for test, bounds in pairs)
+        or None
     )
 
 
-def _must_hold(predicate: Predicate, bounds: Bounds) -> bool:
+def _must_match(predicate: Predicate, bounds: Bounds) -> bool:
     """Return whether the statistics prove that every row matches the predicate."""
     if isinstance(predicate, Junction):
-        return (all if predicate.every else any)(_must_hold(term, bounds) for term in predicate.terms)
+        return (all if predicate.every else any)(_must_match(term, bounds) for term in predicate.terms)
     if isinstance(predicate, IsNull):
         return bounds.nulls == (0 if predicate.negated else bounds.rows)
     if bounds.nulls or not (isinstance(predicate, Compare) or bounds.low == bounds.high):

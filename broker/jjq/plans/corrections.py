@@ -23,7 +23,7 @@ from jjq.history.versions import Change
 from jjq.model import StagedFile
 from jjq.plans.blanks import checking_nan
 from jjq.plans.copies import Records, filter_of
-from jjq.plans.holds import holding
+from jjq.plans.holds import retaining_topic
 from jjq.plans.losses import check_losses
 from jjq.plans.moved_offsets import check_offsets_unmoved
 from jjq.plans.new_rows import with_all_columns
@@ -130,7 +130,7 @@ class Correction:
         """
         name = self.topic.name
         retains_topic = is_lazy and not self.topic.key and where.predicate != ALL_ROWS
-        with losing_as_conflict(name), holding(self.store, name) if retains_topic else contextlib.nullcontext():
+        with losing_as_conflict(name), retaining_topic(self.store, name) if retains_topic else contextlib.nullcontext():
             self._overwrite(tables, where, key, progress, is_lazy)
 
     def _overwrite(

@@ -20,7 +20,7 @@ HOLD = "hold"
 HOLD_SCHEMA = pa.schema({"held_for_a_load": pa.bool_()})
 
 
-def hold(store: WriteStore, name: str) -> str | None:
+def create_retaining_draft(store: WriteStore, name: str) -> str | None:
     """Creates an empty draft that retains the topic. Returns its name, or None if the writer may only append."""
     with contextlib.suppress(Forbidden, TopicInUse, TopicDeleted, InvalidArgument):  # the last for an ephemeral topic
         if store.backend.features().marks:
@@ -29,8 +29,8 @@ def hold(store: WriteStore, name: str) -> str | None:
 
 
 @contextlib.contextmanager
-def holding(store: WriteStore, name: str) -> Iterator[None]:
-    draft = hold(store, name)
+def retaining_topic(store: WriteStore, name: str) -> Iterator[None]:
+    draft = create_retaining_draft(store, name)
     try:
         yield
     finally:

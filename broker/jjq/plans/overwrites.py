@@ -16,7 +16,7 @@ from jjq.errors import Forbidden, TopicInUse
 from jjq.filters.predicates import Predicate
 from jjq.model import Commit, StagedFile, is_hidden
 from jjq.plans.copies import Records, filter_of
-from jjq.plans.holds import hold
+from jjq.plans.holds import create_retaining_draft
 from jjq.plans.losses import check_losses, is_compacted
 from jjq.plans.overlaps import as_overwrite, commit_overwrite, has_later_match
 from jjq.plans.partial_swap import required_keys
@@ -174,7 +174,7 @@ class Overwrite(WritePlan):
 
     def holding(self, store: WriteStore) -> Overwrite:
         """Return the plan for a long job, whose topic must stay readable if another load replaces it."""
-        return self if self.is_keyed else replace(self, held_by=hold(store, self.read_at.topic))
+        return self if self.is_keyed else replace(self, held_by=create_retaining_draft(store, self.read_at.topic))
 
     @property
     def hidden_topic(self) -> str | None:

@@ -35,7 +35,7 @@ Read = Callable[[Sequence[Slice], pa.Schema, Sequence[str]], Iterator[pa.RecordB
 Changes = tuple[pa.Array, ...]  # keys, offsets and, with `sequence_by`, that column
 
 # The limit on distinct keys and their offsets. Removing duplicates takes about five times as much memory.
-HELD_BYTES = 30 << 20
+MAX_WINNER_BYTES = 30 << 20
 _MIN_PENDING_BYTES = 32 << 20  # keys and offsets are collected up to this size before duplicates are removed
 _GROWTH_FACTOR = 4  # or up to this multiple of the distinct ones, which bounds the repeated work
 _TOGETHER_BYTES = 4 << 20  # the most that is fetched at once for several partitions
@@ -108,7 +108,7 @@ def check_placement(topic: TopicState, slices: Sequence[Slice], read: Read) -> N
     def distinct_keys() -> Iterator[tuple[int, pa.Array]]:
         for partition_slices, read_partition in by_partition(slices, read, _NO_COLUMNS, ("_key",)):
             changes = changes_in(topic, partition_slices, read_partition, [])
-            while len(keys := winners(changes, HELD_BYTES)[0]):
+            while len(keys := winners(changes, MAX_WINNER_BYTES)[0]):
                 yield partition_slices[0].partition, keys
 
     key_chunks = []

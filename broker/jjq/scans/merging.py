@@ -136,7 +136,7 @@ def merged(
     if file is not None and topic.config.sequence_by and wanted_slices:
         is_covered = offset_ranges[0][0] <= file.snapshot.start and file.snapshot.end <= offset_ranges[0][1]
         rival_ranges = offset_ranges if is_covered else [(file.snapshot.start, file.snapshot.end)]
-    max_bytes = latest.HELD_BYTES * (1 if key_field is None else 2)  # Arrow compares integers in less memory
+    max_bytes = latest.MAX_WINNER_BYTES * (1 if key_field is None else 2)  # Arrow compares integers in less memory
     unread_changes = latest.changes_in(topic, tail, read, keyless_chunks, key_field)
     if latest.size_of(tail_winners := latest.winners(unread_changes, max_bytes)) > max_bytes and tail:
         survivors = SortedNumbers(tail[0].start if file is None else file.snapshot.start, tail[-1].end, pa.int64())

@@ -42,38 +42,38 @@ class RequestMemory:
         earlier_s, started_at = self._shortage
         return earlier_s if started_at is None else earlier_s + time.monotonic() - started_at
 
-    def hold(self) -> Reservation:
+    def new_reservation(self) -> Reservation:
         return Reservation(self)
 
-    def charge(self, hold: Reservation, size: int) -> None:
+    def charge(self, reservation: Reservation, size: int) -> None:
         with self._mutex:
-            if not hold.is_closed:  # a thread may outlive its connection
-                hold.size += size
+            if not reservation.is_closed:  # a thread may outlive its connection
+                reservation.size += size
                 self.used += size
 
-    def admit(self, hold: Reservation, wake: Callable[[], object] | None = None) -> bool:
+    def admit(self, reservation: Reservation, wake: Callable[[], object] | None = None) -> bool:
         """Whether the reservation may continue. If not, `wake` is called once it may."""
         with self._mutex:
-            if hold.has_room:
+            if reservation.has_room:
                 return True
-            if self._overdrawing in (None, hold):
-                self._overdrawing = hold
+            if self._overdrawing in (None, reservation):
+                self._overdrawing = reservation
                 return True
             if wake is not None:
-                self._waiting[hold] = wake
+                self._waiting[reservation] = wake
                 self._shortage = self.shortage_s(), time.monotonic()
             return False
 
-    def settle(self, hold: Reservation, size: int) -> None:
+    def settle(self, reservation: Reservation, size: int) -> None:
         """Set a reservation's size, end its overdraft, and wake the waiters that may now continue."""
         with self._mutex:
-            self.used += size - hold.size
-            hold.size = size
-            if self._overdrawing is hold:
+            self.used += size - reservation.size
+            reservation.size = size
+            if self._overdrawing is reservation:
                 self._overdrawing = None
             if not self._waiting:
                 return
-            self._waiting.pop(hold, None)
+            self._waiting.pop(reservation, None)
             admitted_waiters = list(self._waiting) if self.used <= self.limit else []
             if self._waiting and not admitted_waiters and self._overdrawing is None:
                 self._overdrawing = next(iter(self._waiting))

@@ -10,7 +10,7 @@ import pyarrow as pa
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import Statements, insert_schema, update_topic
 from jjq.columns.declared_key import check_keeps_keys
-from jjq.columns.evolution import holds_fields, merge_schemas, schema_from_text
+from jjq.columns.evolution import can_represent_fields, merge_schemas, schema_from_text
 from jjq.errors import SchemaMismatch
 from jjq.model import MergingFile, StagedFile, TopicRow
 
@@ -42,7 +42,7 @@ class SchemaChanges:
             merged_schema = merge_schemas(merged_schema, schema)
             check_keeps_keys(topic.schema, merged_schema, topic.config.get("key") or ())
             for field in schema:
-                if not holds_fields(merged_schema, [field]):
+                if not can_represent_fields(merged_schema, [field]):
                     raise SchemaMismatch(
                         f"column {field.name!r} was staged as {field.type}, but another write to topic {topic.name!r} "
                         "gives it a conflicting type or spelling; nothing was written. Write the batch again"

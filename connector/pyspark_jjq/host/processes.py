@@ -179,7 +179,7 @@ def _serve_link(connection: socket.socket, calls_class: type[DriverCalls | TaskC
             _set_threads(message.value["threads"])
             return Message()
         if not calls.has_state:
-            open_stores.enter_context(store_cache.holding())
+            open_stores.enter_context(store_cache.keeping_open())
         try:
             return calls.answer(message)
         finally:

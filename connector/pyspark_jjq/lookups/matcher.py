@@ -14,7 +14,7 @@ from pyspark.sql import types
 from pyspark.sql.types import BooleanType, StructField, StructType
 
 from jjq import SchemaMismatch
-from jjq.integration import across_replacements, aligned_rows, as_version, compute, holds, merge_schemas
+from jjq.integration import across_replacements, aligned_rows, as_version, can_represent, compute, merge_schemas
 from pyspark_jjq import versions
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.lookups.table import TableAddress, TableDefinition, leaf_fields
@@ -79,7 +79,7 @@ class Matcher:
             raise _changed_error(table, f"no longer has the column {column.name!r}")
         if stored_field.type != column.type:
             merged_field = merge_schemas(pa.schema([column]), pa.schema([stored_field])).field(0)
-            if not holds(merged_field.type, stored_field.type):
+            if not can_represent(merged_field.type, stored_field.type):
                 raise _changed_error(
                     table, f"now has {stored_field.type} instead of {column.type} in column {column.name!r}"
                 )

@@ -17,7 +17,7 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from jjq import InvalidArgument, SchemaMismatch, Topic, TopicDeleted, Version
-from jjq.integration import ANY_VERSION, UNKNOWN_REPLACEMENT, holds_fields, resume_at
+from jjq.integration import ANY_VERSION, UNKNOWN_REPLACEMENT, can_represent_fields, resume_at
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import ranges
 from pyspark_jjq.read.added_rows import first_added_offsets
@@ -427,7 +427,7 @@ class SkippedCorrections:
         if (
             successor.key
             or (old_schema is None) != (successor.schema is None)
-            or not holds_fields(successor.schema or (), old_schema or ())
+            or not can_represent_fields(successor.schema or (), old_schema or ())
         ):
             raise SchemaMismatch(
                 f"topic {successor.name!r} was replaced by one with other columns or a key, which {_OPTION} cannot pass over; "

@@ -35,9 +35,9 @@ from jjq.integration import (
     DELETED,
     Filter,
     Predicate,
+    can_represent,
     check_commit_columns,
     check_feed,
-    holds,
     leaf_paths,
     merge_schemas,
     narrowed,
@@ -177,7 +177,7 @@ def _merge_fields(read_field: pa.Field, field: pa.Field, topic: str) -> pa.Field
     if read_field.type == field.type:
         return read_field
     merged_field = merge_schemas(pa.schema([read_field]), pa.schema([field])).field(0)
-    if not holds(merged_field.type, field.type):
+    if not can_represent(merged_field.type, field.type):
         raise InvalidArgument(
             f"column {field.name!r} of topic {topic!r} is {spark_field(field).dataType.simpleString()}, not {spark_field(read_field).dataType.simpleString()} as in the rest of the read; "
             "leave it out with the columns option, or read the topic separately"
@@ -361,7 +361,7 @@ class Rows:
             if (stored_name in METADATA_TYPES and not (is_renamed and stored_name == "_topic"))
             or (
                 stored_name in columns.names
-                and holds(self.arrow_schema.field(name).type, columns.field(stored_name).type)
+                and can_represent(self.arrow_schema.field(name).type, columns.field(stored_name).type)
             )
         }
 
@@ -431,5 +431,5 @@ def _matches_type(declared_type: DataType, actual_type: DataType, *, narrower: b
             and _matches_type(declared_type.valueType, actual_type.valueType, narrower=narrower)
         )
     if narrower and isinstance(declared_type, NumericType) and isinstance(actual_type, NumericType):
-        return holds(versions.arrow_type(actual_type), versions.arrow_type(declared_type))
+        return can_represent(versions.arrow_type(actual_type), versions.arrow_type(declared_type))
     return declared_type == actual_type

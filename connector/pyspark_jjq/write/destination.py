@@ -121,7 +121,7 @@ def _choose_destination(options: SinkOptions, schema: StructType, streaming: boo
         ignores_times = "timestamp" in schema.fieldNames() and topic.config.timestamps == "broker"
         target = replace(_kafka_rows(options, schema, f"topic {topic.name!r}"), ignores_timestamps=ignores_times)
     else:
-        _check_holds_deletes(options, bool(topic.key))
+        _check_accepts_deletes(options, bool(topic.key))
         schema = _with_deleted(options, schema, topic.schema.names)
         target = SchemaRows(options, schema, _schema_after_write(topic, schema, options), key=tuple(topic.key or ()))
     differing_options = [
@@ -152,7 +152,7 @@ def _with_other_columns(options: SinkOptions, schema: StructType, topic: Topic) 
     return replace(target, new=False, replaces_schema=True)
 
 
-def _check_holds_deletes(options: SinkOptions, is_keyed: bool) -> None:
+def _check_accepts_deletes(options: SinkOptions, is_keyed: bool) -> None:
     if options.delete_column is not None and not is_keyed:
         raise InvalidArgument(
             f"deleteColumn needs a declared key, which topic {options.topic!r} lacks; write to a new topic with "
@@ -217,7 +217,7 @@ def _new_topic_target(options: SinkOptions, schema: StructType, name: str) -> De
 def _new_schema_target(options: SinkOptions, schema: StructType) -> Destination:
     """Validate a write whose columns become the topic's schema."""
     check_names(schema.fieldNames())
-    _check_holds_deletes(options, options.key is not None)
+    _check_accepts_deletes(options, options.key is not None)
     check_declared_key(options, options.key or (), schema.names)
     schema = _with_deleted(options, schema)
     columns = check_schema(topic_schema(schema))

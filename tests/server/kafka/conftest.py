@@ -48,7 +48,7 @@ def _close_kafka_python_sockets(monkeypatch):
 @pytest.fixture
 def serve(tmp_path, caplog, monkeypatch):
     monkeypatch.setattr("jjq.server.kafka.groups.group.INITIAL_DELAY_S", 0)
-    monkeypatch.setattr("jjq.server.kafka.epochs.MAX_HOLD_S", 0)
+    monkeypatch.setattr("jjq.server.kafka.epochs.MAX_NEW_TOPIC_DELAY_S", 0)
     monkeypatch.setattr("jjq.server.kafka.transactions.retries.WAIT_S", 0)
     with contextlib.ExitStack() as opened:
 

@@ -13,7 +13,7 @@ from confluent_kafka import (
 )
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, NewPartitions, NewTopic
 
-from jjq.server.kafka.epochs import MAX_HOLD_S
+from jjq.server.kafka.epochs import MAX_NEW_TOPIC_DELAY_S
 from tests.support.kafka import WAIT_S, consume, deliver, poll, until
 
 pytestmark = pytest.mark.slow
@@ -191,7 +191,7 @@ def test_idempotent_producers_continue_in_a_recreated_topic(each_broker):
 
 
 def test_consumer_reads_a_recreated_topic_from_its_start(broker, monkeypatch):
-    monkeypatch.setattr("jjq.server.kafka.epochs.MAX_HOLD_S", MAX_HOLD_S)
+    monkeypatch.setattr("jjq.server.kafka.epochs.MAX_NEW_TOPIC_DELAY_S", MAX_NEW_TOPIC_DELAY_S)
     broker.store.create_topic("t").push_many([b"old"] * 3)
     consumer = broker.consumer("g", {"auto.offset.reset": "latest"})
     consumer.assign([TopicPartition("t", 0, 0)])

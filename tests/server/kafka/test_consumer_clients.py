@@ -106,7 +106,9 @@ def test_three_clients_share_a_group_through_joins_growth_a_crash_and_leaves(ser
 
 
 def test_librdkafka_member_follows_a_swap_and_a_new_subscription(serve, monkeypatch):
-    monkeypatch.setattr("jjq.server.kafka.epochs.MAX_HOLD_S", 2.0)  # the default, which gives each topic a new epoch
+    monkeypatch.setattr(
+        "jjq.server.kafka.epochs.MAX_NEW_TOPIC_DELAY_S", 2.0
+    )  # the default, which gives each topic a new epoch
     broker = serve(group_session_timeout_s=9)
     store, consumer = broker.store, broker.consumer("g", {"group.protocol": "consumer"})
     for name in "tu":
@@ -167,7 +169,9 @@ def test_rolling_change_of_protocol_hands_over_without_an_error(broker, tmp_path
 
 
 def test_java_member_with_a_pattern_continues_after_a_topic_is_replaced_or_deleted(serve, tmp_path, monkeypatch):
-    monkeypatch.setattr("jjq.server.kafka.epochs.MAX_HOLD_S", 2.0)  # the default, which gives each topic a new epoch
+    monkeypatch.setattr(
+        "jjq.server.kafka.epochs.MAX_NEW_TOPIC_DELAY_S", 2.0
+    )  # the default, which gives each topic a new epoch
     broker = serve(auto_create=False)
     store = broker.store
     store.create_topic("t").push(b"old")

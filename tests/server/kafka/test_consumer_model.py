@@ -162,7 +162,7 @@ def test_no_partition_ever_has_two_owners_and_the_group_settles(seeds):
             assert run.owned == sorted(set(run.owned)), seed
             for consumer in filter(lambda consumer: consumer.owned, run.consumers):
                 run.group.check_epoch(consumer.id, consumer.epoch)
-                assert consumer.owned <= run.group.members[consumer.id].held.keys(), seed
+                assert consumer.owned <= run.group.members[consumer.id].grant_epochs.keys(), seed
         for _ in range(15):
             epoch = run.group.epoch
             for consumer in list(run.consumers):

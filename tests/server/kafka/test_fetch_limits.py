@@ -56,7 +56,7 @@ def test_without_memory_responses_are_short_and_large_records_wait(broker):
     topic, wire = broker.store.create_topic("t"), broker.wire()
     topic.push_many([bytes(1000)] * 500 + [bytes(200_000)])
     assert advance(wire, [0], MIB) == [501]
-    with response_memory(broker).hold() as others:
+    with response_memory(broker).new_reservation() as others:
         others.grow(response_memory(broker).limit)
         assert 0 < len(wire.fetch("t", 0).records) <= SMALL_BYTES
         assert advance(wire, [500], MIB) == [500]
@@ -69,7 +69,7 @@ def test_a_record_that_waits_for_memory_is_not_read_again(each_broker, monkeypat
     each_broker.store.create_topic("t").push(bytes(200_000))
     wire, encode, encoded = each_broker.wire(), fetch.encode_stored, []
     monkeypatch.setattr(fetch, "encode_stored", lambda *arguments: encoded.append(1) or encode(*arguments))
-    with response_memory(each_broker).hold() as others:
+    with response_memory(each_broker).new_reservation() as others:
         others.grow(response_memory(each_broker).limit)
         assert [advance(wire, [0], MIB) for _ in range(3)] == [[0]] * 3
     assert len(encoded) == 1

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from confluent_kafka import TopicPartition
 
-from jjq.engine.transactions.held import HeldTransactions
+from jjq.engine.transactions.held import PendingTransactions
 from jjq.server.kafka.codes import Code
 from jjq.server.kafka.groups import commits, handover
 from tests.support import kafka_consumer_groups
@@ -18,8 +18,8 @@ from tests.support.kafka_transactions import Transactor, latest_offset, stable_o
 @pytest.fixture
 def checks(monkeypatch):
     """Grows whenever the broker looks for held offsets."""
-    calls, find = [], HeldTransactions.unstable_offsets
-    monkeypatch.setattr(HeldTransactions, "unstable_offsets", lambda *given: calls.append(1) or find(*given))
+    calls, find = [], PendingTransactions.unstable_offsets
+    monkeypatch.setattr(PendingTransactions, "unstable_offsets", lambda *given: calls.append(1) or find(*given))
     return calls
 
 

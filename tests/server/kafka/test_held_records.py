@@ -17,7 +17,7 @@ from jjq.cli import main
 from jjq.directory import layout
 from jjq.engine.maintenance.run import Maintenance
 from jjq.engine.transactions import commit
-from jjq.engine.transactions.held import HeldTransactions
+from jjq.engine.transactions.held import PendingTransactions
 from jjq.migration import migrate
 from jjq.recovery import backup, repair, restore_backup
 from jjq.server.kafka.codes import Code
@@ -350,7 +350,7 @@ def test_redaction_is_refused_while_a_matching_record_is_held(each_broker, job, 
 @pytest.mark.slow
 def test_redaction_waits_for_held_records_and_erases_them(broker, monkeypatch, tmp_path):
     job, polls = holding(broker), []
-    monkeypatch.setattr(HeldTransactions, "end_if_due", lambda *_: polls.append(1))
+    monkeypatch.setattr(PendingTransactions, "end_if_due", lambda *_: polls.append(1))
     with ThreadPoolExecutor() as pool:
         redacted = pool.submit(broker.store.redact, "t", "id = 4", columns=["name"])
         until(lambda: polls)
@@ -490,8 +490,8 @@ def test_failover_reports_every_transaction_that_lost_records(bucket):
 
 
 def test_first_commit_after_a_failover_fails_and_is_logged(broker, monkeypatch, caplog):
-    find, server = HeldTransactions.find, "primary"
-    monkeypatch.setattr(HeldTransactions, "find", lambda self, name: find(self, name)._replace(server=server))
+    find, server = PendingTransactions.find, "primary"
+    monkeypatch.setattr(PendingTransactions, "find", lambda self, name: find(self, name)._replace(server=server))
     broker.store.create_topic("t")
     aborted, restored = (Transactor.started(broker.wire(), name) for name in ("aborted", "restored"))
     aborted.write("t", [b"a"])

@@ -36,7 +36,8 @@ def queued(broker, batches, memory=None):
     state = broker.broker._servers["kafka"]._shared[0]
     frames = deque(frame("Produce", **produce_fields("t", each))[4:] for each in batches)
     return ProduceGroup(
-        Client(state, "test", state.response_memory.hold()), memory or RequestMemory(1 << 30).hold()
+        Client(state, "test", state.response_memory.new_reservation()),
+        memory or RequestMemory(1 << 30).new_reservation(),
     ), frames
 
 
@@ -109,8 +110,8 @@ def test_the_headers_of_joined_batches_wait_for_memory(broker):
     )
     for number in range(ROWS):
         builder.append(number, 1, None, b"v", headers)
-    requests, frames = queued(broker, [bytes(builder.build())] * 2, memory.hold())
-    with memory.hold() as other:
+    requests, frames = queued(broker, [bytes(builder.build())] * 2, memory.new_reservation())
+    with memory.new_reservation() as other:
         other.grow(1 << 20)
         other.admit()
         with pytest.raises(NoMemory):

@@ -6,7 +6,7 @@ import pyarrow as pa
 import pytest
 
 from jjq.server.kafka.codes import Code
-from jjq.server.kafka.epochs import MAX_HOLD_S
+from jjq.server.kafka.epochs import MAX_NEW_TOPIC_DELAY_S
 from tests.support.kafka import batch, fetch_fields, produce_fields, records_in, until
 from tests.support.kafka_classic_groups import Member
 from tests.support.kafka_requests import end_of_epoch, send
@@ -261,7 +261,7 @@ def test_client_that_repeats_the_epoch_of_its_offset_keeps_its_position_after_a_
 
 @pytest.mark.parametrize("by", ["fetch", "seek"])
 def test_topic_that_is_replaced_at_once_gets_a_new_epoch(broker, monkeypatch, by):
-    monkeypatch.setattr("jjq.server.kafka.epochs.MAX_HOLD_S", MAX_HOLD_S)
+    monkeypatch.setattr("jjq.server.kafka.epochs.MAX_NEW_TOPIC_DELAY_S", MAX_NEW_TOPIC_DELAY_S)
     wire = broker.wire()
     until(lambda: time.time() % 1 < 0.3)  # epochs count seconds
     broker.store.create_topic("t").push(b"old")

@@ -115,7 +115,9 @@ def test_librdkafka_producer_continues_in_every_partition_after_a_revert(two_bro
 
 @pytest.mark.slow
 def test_idle_kafka_python_consumer_notices_a_swap_while_it_was_disconnected(serve, monkeypatch):
-    monkeypatch.setattr("jjq.server.kafka.epochs.MAX_HOLD_S", 2.0)  # the default, which gives each topic a new epoch
+    monkeypatch.setattr(
+        "jjq.server.kafka.epochs.MAX_NEW_TOPIC_DELAY_S", 2.0
+    )  # the default, which gives each topic a new epoch
     broker = serve()
     broker.store.create_topic("t").push(b"old")
     consumer = broker.python_consumer()

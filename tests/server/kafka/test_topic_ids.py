@@ -111,7 +111,9 @@ def librdkafka(clients, refresh_ms):
     "client", [pytest.param(librdkafka, marks=pytest.mark.slow), pytest.param(java, marks=pytest.mark.exhaustive)]
 )
 def test_clients_follow_a_swap_a_revert_and_a_rename(cluster, client, refresh_ms, monkeypatch):
-    monkeypatch.setattr("jjq.server.kafka.epochs.MAX_HOLD_S", 2.0)  # the default, which gives each topic a new epoch
+    monkeypatch.setattr(
+        "jjq.server.kafka.epochs.MAX_NEW_TOPIC_DELAY_S", 2.0
+    )  # the default, which gives each topic a new epoch
     store = cluster.store
     for name in "tu":
         store.create_topic(name)

@@ -46,13 +46,15 @@ class Coordinator:
                 self.seen[connection] = value.serial
             elif kind == "produce":
                 partition, sequence, record = argument
-                value, (result,) = value.holding([TransactionBatch(partition, Sequenced(*sender, sequence), 1, 1)], 3)
+                value, (result,) = value.with_batches(
+                    [TransactionBatch(partition, Sequenced(*sender, sequence), 1, 1)], 3
+                )
                 if not isinstance(result, BufferedBatch):
                     return result.code
                 self.records += [(partition, record)] * result.is_new
                 assert [held for key, held in self.records if key == partition][result.position] == record
             elif kind == "offset":
-                value, self.offset = value.holding_offsets(sender, "g", connection, self.seen.get(connection)), argument
+                value, self.offset = value.with_offsets(sender, "g", connection, self.seen.get(connection)), argument
             else:
                 value = value.ended(sender, argument, self.seen.get(connection))
         except KafkaError as error:
@@ -163,4 +165,4 @@ def test_sequence_numbers_wrap_around():
     highest, partition = (1 << 31) - 1, PARTITIONS[0]
     value = Transaction(1, 0, sequences={partition: highest}).begun((1, 0), PARTITIONS, 0)
     batches = [TransactionBatch(partition, Sequenced(1, 0, sequence), 2, 1) for sequence in (highest, 1, highest)]
-    assert value.holding(batches, 10)[1] == [(0, True), (2, True), (0, False)]
+    assert value.with_batches(batches, 10)[1] == [(0, True), (2, True), (0, False)]

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 from confluent_kafka import KafkaError, KafkaException
 
-from jjq.engine.transactions.held import HeldTransactions
+from jjq.engine.transactions.held import PendingTransactions
 from jjq.server.kafka.codes import Code
 from jjq.server.kafka.transactions import coordinator, retries
 from tests.support.brokers import create_token_secret
@@ -217,8 +217,8 @@ def test_broker_waits_for_room_for_a_transaction_but_not_for_ever(serve, monkeyp
     first, second = (Transactor.started(broker.wire(), name) for name in "ab")
     assert (first.add_group("g"), second.add_group("g")) == (0, Code.COORDINATOR_LOAD_IN_PROGRESS)
     monkeypatch.setattr(retries, "WAIT_S", WAIT_S)
-    counts, count_open = [], HeldTransactions.count_open
-    monkeypatch.setattr(HeldTransactions, "count_open", lambda self: counts.append(1) or count_open(self))
+    counts, count_open = [], PendingTransactions.count_open
+    monkeypatch.setattr(PendingTransactions, "count_open", lambda self: counts.append(1) or count_open(self))
     with ThreadPoolExecutor() as pool:
         waiting = pool.submit(second.add_group, "g")
         until(lambda: len(counts) > 1)

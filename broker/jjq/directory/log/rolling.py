@@ -144,7 +144,7 @@ class Partition:
                         if self._waiting is not None:
                             fcntl.fcntl(self._waiting.fd, platform.LOCK_TRY, END_ROUND)
 
-    def hold(
+    def run_with_locks(
         self,
         others: Sequence[Partition],
         failures: dict[Partition, JjqError],
@@ -162,7 +162,7 @@ class Partition:
                 except JjqError as error:
                     failures[self] = error
                 if others:
-                    others[0].hold(others[1:], failures, action)
+                    others[0].run_with_locks(others[1:], failures, action)
                 else:
                     action(failures)
             finally:

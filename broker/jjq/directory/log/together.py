@@ -53,7 +53,9 @@ def lock_and_run(
         results.update(group_results)
         failures.update(group_failures | {log: lock_errors[log] for log in group if log in lock_errors})
 
-    descriptors.in_groups(logs, lambda group: group[0].hold(group[1:], {}, lambda errors: run_group(group, errors)))
+    descriptors.in_groups(
+        logs, lambda group: group[0].run_with_locks(group[1:], {}, lambda errors: run_group(group, errors))
+    )
     return results, failures
 
 
@@ -167,7 +169,7 @@ class _GroupWrite:
 
     def lock_and_write(self) -> None:
         if logs := list(self._encodings):
-            logs[0].hold(logs[1:], self._failures, lambda _: self.write_locked())
+            logs[0].run_with_locks(logs[1:], self._failures, lambda _: self.write_locked())
         else:
             self.write_locked()
 

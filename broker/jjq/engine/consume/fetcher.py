@@ -345,10 +345,10 @@ class Fetcher:
         try:
             return self._reader.load(self._windows[partition], rows)
         except (DamagedSegment, StoreError) as error:
-            self.hold(partition, error)
+            self.postpone_error(partition, error)
             return False
 
-    def hold(self, partition: int, error: JjqError) -> bool:
+    def postpone_error(self, partition: int, error: JjqError) -> bool:
         """Postpones a partition's error until the current records of the others have been taken.
 
         Returns False if this error has just been raised after such a postponement.

@@ -414,7 +414,7 @@ class EngineSubscriber(Subscriber):
             fetcher.move(partition, cursor)
             return
         if self.on_data_loss != "skip":
-            if not fetcher.hold(partition, loss):
+            if not fetcher.postpone_error(partition, loss):
                 hint = Hint(
                     f"continue with store.subscriber({self.name!r}).seek({{{partition}: {loss.earliest}}})",
                     cli=f"continue with `jjq subscriber seek {self.name} {partition}={loss.earliest}`",

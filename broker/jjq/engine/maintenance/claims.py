@@ -16,7 +16,7 @@ def partition_name(topic_id: str, partition: int) -> str:
 
 
 @contextlib.contextmanager
-def hold_topic(context: Context, topic: TopicRow, wait_s: float) -> Iterator[bool]:
+def claim_topic(context: Context, topic: TopicRow, wait_s: float) -> Iterator[bool]:
     """Locks a topic against merges and other callers of this function. Yields False after a timeout of `wait_s`.
 
     In a shared store, segments are still sealed and expired. The caller must plan again if one of its inputs is gone.

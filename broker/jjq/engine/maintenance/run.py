@@ -28,7 +28,7 @@ from jjq.engine.maintenance.snapshots import Snapshots
 from jjq.engine.maintenance.statistics import copy_statistics
 from jjq.engine.swaps import hidden_topics, inherited_retention
 from jjq.engine.swaps.correction_drafts import being_corrected
-from jjq.engine.transactions.held import HeldTransactions
+from jjq.engine.transactions.held import PendingTransactions
 from jjq.engine.write import ephemeral, objects
 from jjq.errors import JjqError, StoreClosed, TopicDeleted
 from jjq.model import TableSnapshot, TopicRow, is_hidden
@@ -184,7 +184,7 @@ class Maintenance:
             self._try_step("statistics", copy_statistics, self._context, self._stop if self._is_background else None)
             self._try_step("time travel", time_travel.maintain, self._catalog)
         self._try_step("ephemeral topics", self._reap_ephemeral)
-        self._try_step("transactions", HeldTransactions(self._context).sweep, self._try_step)
+        self._try_step("transactions", PendingTransactions(self._context).sweep, self._try_step)
         self._try_step("objects", self._sweep_objects)
         self._try_step("garbage", self._garbage.collect)
         for label, step in self._housekeeping.steps(topics, thorough=thorough and not self._stop.is_set()):

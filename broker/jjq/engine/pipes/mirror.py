@@ -14,7 +14,7 @@ from jjq.api.topic import Topic
 from jjq.columns import compute as pc
 from jjq.columns.casting import conform
 from jjq.columns.declared_key import DELETED
-from jjq.columns.evolution import holds, merge_schemas
+from jjq.columns.evolution import can_represent, merge_schemas
 from jjq.columns.schema import HEADERS
 from jjq.debezium import changes
 from jjq.debezium.alterations import Alterations, Columns
@@ -266,7 +266,7 @@ class Mirror:
             types = {field.name.lower(): field.type for field in schema}
             for field in event.layout.schema:
                 kind = types[field.name.lower()]
-                if not holds(kind, field.type):
+                if not can_represent(kind, field.type):
                     raise event.error(
                         f"column {field.name!r} is {field.type} in the event, but {kind} in the table; rebuild the pipe "
                         "with a declared type that takes both"

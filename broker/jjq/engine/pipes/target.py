@@ -16,7 +16,7 @@ from jjq.base.clock import format_duration
 from jjq.catalog.pipes import PipeRow
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, KeyFormat, declare, declare_sequence
-from jjq.columns.evolution import holds, schema_from_text, schema_to_text
+from jjq.columns.evolution import can_represent, schema_from_text, schema_to_text
 from jjq.columns.headers import headers_array
 from jjq.columns.provisional import innermost, is_inferred, leaves, replaced, with_inferred_flag
 from jjq.columns.schema import TIMESTAMP, match_names
@@ -250,7 +250,7 @@ def alter_target(context: Context, pipe: str, settings: PipeSettings, changed_na
     if "schema" in changed_names:
         for field in declared_schema:
             present_type = types.get(field.name.lower(), field.type)
-            if not holds(present_type, field.type):
+            if not can_represent(present_type, field.type):
                 conflicts.append(f"column {field.name!r}")
     if conflicts:
         ways = "rebuild_pipe", f"`jjq pipe rebuild {pipe}`", f"POST /api/pipes/{pipe}/rebuild"

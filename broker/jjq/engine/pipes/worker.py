@@ -16,7 +16,7 @@ from jjq.catalog.objects import copy_references
 from jjq.catalog.pipes import BLOCKED, MAY_SKIP, Move, PipeCatalog, PipeConflict, PipeRow, Progress
 from jjq.catalog.rows import Positions, Statements
 from jjq.columns import compute as pc
-from jjq.columns.evolution import holds_fields
+from jjq.columns.evolution import can_represent_fields
 from jjq.columns.provisional import replacements
 from jjq.debezium.placeholder import Placeholder
 from jjq.debezium.records import SOFT_DELETE
@@ -301,7 +301,7 @@ class Worker:
         if new_types:
             replace_types(context, target, new_types)
             raise PipeConflict
-        if not self._mirror and (is_first or not holds_fields(target.schema or (), decoded.schema)):
+        if not self._mirror and (is_first or not can_represent_fields(target.schema or (), decoded.schema)):
             targets.compress_if_sparse(context, target, decoded.schema, row_sources["value"])
         return True
 

@@ -28,7 +28,7 @@ from jjq.engine.redaction import effects
 from jjq.engine.redaction.copies import find_copies
 from jjq.engine.redaction.selection import Selection, check_topic
 from jjq.engine.swaps import hidden_topics
-from jjq.engine.transactions.held import HeldTransactions
+from jjq.engine.transactions.held import PendingTransactions
 from jjq.errors import DamagedSegment, DataLoss, JjqError, StoreError
 from jjq.filters.pruning import intersect
 from jjq.format.projection import output_schema, project
@@ -58,7 +58,7 @@ def await_pending_transactions(context: Context, topic: Topic, where: str, colum
         )
         return bool(selection.matches(tested_columns).true_count)
 
-    HeldTransactions(context).await_matches(topic.row, matches)
+    PendingTransactions(context).await_matches(topic.row, matches)
 
 
 class Redaction:
@@ -164,7 +164,7 @@ class Redaction:
             while (start := max(start, rewritten_end_offsets.get(partition, 0))) < end:
                 if self._erased_times and redaction_state.is_finished(self._context.topic_row(self._topic.id)):
                     self._mark(finished=False)  # another redaction has finished meanwhile
-                with claims.hold_topic(self._context, self._topic.row, WAIT_S) as is_locked:
+                with claims.claim_topic(self._context, self._topic.row, WAIT_S) as is_locked:
                     if not is_locked:
                         raise StoreError(
                             f"the redaction of topic {self._topic.name!r} is unfinished, because maintenance is "

@@ -95,8 +95,8 @@ def _tail_changes(locator: Locator, plans: Sequence[Plan]) -> list[dict[bytes, C
         for tail, read in latest.by_partition(list(itertools.chain(*slices)), locator.read, columns, ("_key",)):
             part, index = stale_indexes[tail[0].partition]
             unread_changes = latest.changes_in(topic, tail, read, [])
-            size = latest.size_of(new_changes := latest.winners(unread_changes, latest.HELD_BYTES))
-            is_complete = size <= latest.HELD_BYTES
+            size = latest.size_of(new_changes := latest.winners(unread_changes, latest.MAX_WINNER_BYTES))
+            is_complete = size <= latest.MAX_WINNER_BYTES
             if is_complete or size / len(new_changes[0]) * (part.end - index.end) <= tail_index.MAX_BYTES:
                 new_changes = (
                     new_changes if is_complete else latest.winners(itertools.chain([new_changes], unread_changes))

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from jjq.columns.evolution import as_version, holds_fields
+from jjq.columns.evolution import as_version, can_represent_fields
 from jjq.columns.schema import physical
 from jjq.engine.write import objects
 from jjq.errors import DamagedSegment, SchemaMismatch
@@ -86,7 +86,7 @@ def adapted(batch: pa.RecordBatch, topic: TopicRow, partition: int) -> pa.Record
     schema = physical(topic.schema)
     if partition < topic.partitions and batch.schema.equals(schema):
         return batch
-    if partition >= topic.partitions or not holds_fields(schema, batch.schema):
+    if partition >= topic.partitions or not can_represent_fields(schema, batch.schema):
         raise SchemaMismatch(
             f"an older version of jjq has replaced topic {topic.name!r} by one that cannot store a transaction's "
             "records; revert the topic, or run `jjq transaction abort`"

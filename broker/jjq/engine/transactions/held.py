@@ -35,7 +35,7 @@ class StaleSpill(TransactionConflict):
     """Another request has spilled the same chunks, or the object has expired."""
 
 
-class HeldTransactions:
+class PendingTransactions:
     """A store's Kafka transactions.
 
     Writes are durable. Those that take a row raise TransactionConflict unless its revision is current.
@@ -78,7 +78,7 @@ class HeldTransactions:
     def must_spill(row: TransactionRow, frames: Sequence[Frame]) -> bool:
         return row.inline_bytes + sum(len(frame.data) for frame in frames) > chunks.INLINE_BYTES
 
-    def hold_records(self, row: TransactionRow, frames: Sequence[Frame], spill: Spill | None) -> None:
+    def add_records(self, row: TransactionRow, frames: Sequence[Frame], spill: Spill | None) -> None:
         """Saves frames as a transaction's pending records.
 
         Raises TopicDeleted if a topic has lost its name, because its successor was not checked against the frames.
@@ -101,7 +101,7 @@ class HeldTransactions:
 
         self.save(row, save_chunk)
 
-    def hold_offsets(
+    def add_offsets(
         self, row: TransactionRow, group: str, generation: int | None, offsets: Sequence[GroupOffset], has_epochs: bool
     ) -> None:
         """Saves a consumer group's offsets as pending. They take effect only if the transaction commits.

@@ -244,7 +244,7 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
     def _answer(self, context: flight.ServerCallContext, name: str, data: bytes | pa.Buffer) -> bytes:
         with self._count_request(name if name in ACTIONS else "unknown"):
             call = self._call(context, len(data))
-            with self._state.guard.memory.hold() as memory:
+            with self._state.guard.memory.new_reservation() as memory:
                 memory.grow(len(data))
                 memory.admit()
                 body = wire.decode(data) if len(data) else {}
@@ -339,5 +339,5 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
     ) -> None:
         with self._count_request("do_put"):
             call = self._call(context, len(descriptor.command or b""))
-            with call.state.sending(), self._state.guard.memory.hold() as memory:
+            with call.state.sending(), self._state.guard.memory.new_reservation() as memory:
                 put(call, descriptor, Upload(call, reader, writer, memory))

@@ -16,7 +16,7 @@ from jjq.access import outcomes
 from jjq.api.produce.received import append, append_to_partitions, append_value
 from jjq.api.topic import Topic
 from jjq.base.checks import check_int, counted, flag, short_repr
-from jjq.columns.evolution import holds
+from jjq.columns.evolution import can_represent
 from jjq.columns.schema import RAW
 from jjq.columns.views import buffer_bytes
 from jjq.errors import InvalidArgument, JjqError, SchemaMismatch, TopicDeleted
@@ -103,7 +103,8 @@ def check_columns(topic: Topic, schema: pa.Schema) -> None:
     """Require distinct columns of the topic. Others would be filled with nulls, without a memory bound."""
     types = {field.name: field.type for field in (RAW if topic.schema is None else topic.schema)}
     bad_field = next(
-        (field for field in schema if field.name not in types or not holds(types.pop(field.name), field.type)), None
+        (field for field in schema if field.name not in types or not can_represent(types.pop(field.name), field.type)),
+        None,
     )
     if bad_field is not None:
         raise SchemaMismatch(

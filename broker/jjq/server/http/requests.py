@@ -62,7 +62,7 @@ class Request:
         self.headers: Mapping[str, str] = _decode_headers(scope)
         self.arguments: dict[str, Any] = {}
         self.caller = Caller("nobody")
-        self.memory = state.guard.memory.hold()  # until the handler returns
+        self.memory = state.guard.memory.new_reservation()  # until the handler returns
         self.omitted_base_rows = 0  # reported in a response header
         self._ticket: str | None = None
 

@@ -15,20 +15,20 @@ from jjq.server.kafka.codes import Code, KafkaError
 
 NO_EPOCH = -1
 _FIRST_JJQ_EPOCH = 1 << 26  # a time in 2022. Kafka counts its epochs from 0, and Go clients send 0 for none
-MAX_HOLD_S = 2.0  # a topic that is further in the future was created under a wrong clock
+MAX_NEW_TOPIC_DELAY_S = 2.0  # a topic that is further in the future was created under a wrong clock
 
 
 def epoch_of(created_at: int, lineage: int) -> int:
     return epoch_s(created_at, lineage) - MIN_CLOCK_LINEAGE  # epochs have 31 bits, which last until 2088
 
 
-def hold_s(created_at: int, now: int) -> float:
+def new_topic_delay_s(created_at: int, now: int) -> float:
     """Return how long to withhold a new topic's records.
 
     Until the second of its creation ends, a topic that replaces it would get the same epoch.
     """
     remaining_s = ((created_at // 1_000_000 + 1) * 1_000_000 - now) / 1e6
-    return remaining_s if 0 < remaining_s <= MAX_HOLD_S else 0.0
+    return remaining_s if 0 < remaining_s <= MAX_NEW_TOPIC_DELAY_S else 0.0
 
 
 def is_own(epoch: int) -> bool:

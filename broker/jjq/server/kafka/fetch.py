@@ -17,7 +17,7 @@ from jjq.errors import JjqError, TooManyRequests, TopicDeleted
 from jjq.scans.history import emptied_at
 from jjq.server.kafka import idle_epochs
 from jjq.server.kafka.codes import Code, KafkaError
-from jjq.server.kafka.epochs import check_epoch, epoch_of, hold_s
+from jjq.server.kafka.epochs import check_epoch, epoch_of, new_topic_delay_s
 from jjq.server.kafka.fetch_encoding import METADATA, encode_stored
 from jjq.server.kafka.live_fetch import fetch_live
 from jjq.server.kafka.messages import Reply, Request
@@ -86,7 +86,7 @@ class _Fetch:
         self._is_full = False
         self._cursors: list[_Cursor] = []
         self._replies: list[Reply] = []
-        self.hold_s = 0.0  # until the last poll's withheld records may be read
+        self.retry_delay_s = 0.0  # until the last poll's withheld records may be read
         for topic in body.topics:
             replies = [{"partition_index": partition.partition, "high_watermark": -1} for partition in topic.partitions]
             self._replies.append({"topic": topic.topic, "partitions": replies})
@@ -107,17 +107,17 @@ class _Fetch:
         # The clock must be read before the offsets.
         now = store_time_us(self._client.state.store)
         due_reads = []
-        self.hold_s = 0.0
+        self.retry_delay_s = 0.0
         self._is_full = False
         self._limit_room()
         for cursor, read in self._poll_partitions(wait):
             with self._reporting_errors(cursor):
                 self._check_cursor(cursor, read)
                 topic = read.wanted.topic
-                if not (delay_s := hold_s(topic.created_at, now)):
+                if not (delay_s := new_topic_delay_s(topic.created_at, now)):
                     self._client.settled.add((topic.id, topic.created_at))
                 if read.offsets.end and delay_s:
-                    self.hold_s = delay_s
+                    self.retry_delay_s = delay_s
                 elif cursor.offset < read.offsets.end:
                     due_reads.append((cursor, read))
         if due_reads:
@@ -302,7 +302,7 @@ class _Fetch:
         memory = self._client.state.response_memory
         client.withheld = cursor.position if memory.used - client.responses.size >= memory.limit else None
         if client.withheld is not None:
-            self.hold_s = _MEMORY_RETRY_S
+            self.retry_delay_s = _MEMORY_RETRY_S
             self._is_full = True
         return client.withheld is not None
 
@@ -385,5 +385,5 @@ async def fetch(client: Client, request: Request) -> Reply:
             cleanup.enter_context(client.state.guard.subscription(client.caller))
         except TooManyRequests:  # this client polls instead of being notified
             await asyncio.sleep(waiting_read.left_s)
-        await waiting_read.until_in_thread(pending_fetch.poll, lambda: pending_fetch.hold_s or _MAX_WAIT_S)
+        await waiting_read.until_in_thread(pending_fetch.poll, lambda: pending_fetch.retry_delay_s or _MAX_WAIT_S)
         return pending_fetch.reply()

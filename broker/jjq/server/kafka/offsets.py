@@ -12,7 +12,7 @@ from jjq.base.checks import MAX_INT
 from jjq.errors import DamagedSegment, DataLoss
 from jjq.model import PartitionOffsets, TopicOffsets
 from jjq.server.kafka.codes import Code, KafkaError
-from jjq.server.kafka.epochs import check_epoch, end_of_lineage, epoch_of, hold_s, lineage_of
+from jjq.server.kafka.epochs import check_epoch, end_of_lineage, epoch_of, lineage_of, new_topic_delay_s
 from jjq.server.kafka.messages import Reply, Request
 from jjq.server.kafka.records import NO_TIMESTAMP
 from jjq.server.kafka.state import Client, check_partition
@@ -78,8 +78,8 @@ class Partitions:
     def lineage_of(self, topic: Topic, offsets: PartitionOffsets, epoch: int) -> int | None:
         return lineage_of(topic, offsets.lineage, epoch, lambda: self._lineages(topic.id).get(offsets.partition, ()))
 
-    def hold_s(self, topic: Topic, offsets: PartitionOffsets) -> float:
-        return hold_s(topic.created_at, self._now) if offsets.end else 0.0
+    def read_delay_s(self, topic: Topic, offsets: PartitionOffsets) -> float:
+        return new_topic_delay_s(topic.created_at, self._now) if offsets.end else 0.0
 
 
 async def list_offsets(client: Client, request: Request) -> Reply:
@@ -139,7 +139,7 @@ def _list_offsets(client: Client, request: Request) -> tuple[Reply, float]:
                 ):
                     del client.served[key]  # a fetch from there is now a seek, which no correction may move
                 if reply["offset"] > 0:
-                    delays_s.append(partitions.hold_s(topic, offsets))
+                    delays_s.append(partitions.read_delay_s(topic, offsets))
                 if reply["offset"] >= 0:
                     reply["leader_epoch"] = epoch_of(topic.created_at, offsets.lineage)
         except KafkaError as error:

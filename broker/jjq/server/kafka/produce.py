@@ -54,7 +54,7 @@ _LOOP_BYTES = 256 << 10  # a group that needs more memory is decoded in a thread
 _MAX_RECORD_ERRORS = 1000
 _MAX_FAILED_BATCHES = 10_000
 _MAX_TOPIC_NAME = 249
-_MAX_HOLD_S = 15.0  # half of the clients' default timeout
+_MAX_DELAY_S = 15.0  # half of the clients' default timeout
 
 
 def init_producer_id(client: Client, request: Request) -> Reply:
@@ -116,7 +116,7 @@ class ProduceGroup:
         self._has_begun = False  # it was charged to the token's rate, and may be partly written
         self._record_count = self._body_bytes = self._batch_count = 0
         self.replies: list[tuple[Request, Reply]] = []
-        self.hold_s = math.inf  # how long the requests can wait without their client sending them again
+        self.max_delay_s = math.inf  # how long the requests can wait without their client sending them again
 
     @property
     def is_read(self) -> bool:
@@ -191,7 +191,9 @@ class ProduceGroup:
             frames.popleft()
             if request.body.acks:
                 timeout_ms = request.body.timeout_ms
-                self.hold_s = min(self.hold_s, _MAX_HOLD_S, timeout_ms / 2000 if timeout_ms > 0 else math.inf)
+                self.max_delay_s = min(
+                    self.max_delay_s, _MAX_DELAY_S, timeout_ms / 2000 if timeout_ms > 0 else math.inf
+                )
             self.replies.append((request._replace(body=request.body.acks), {"responses": topics}))
 
     def _add_request(self, request: Request) -> list[Reply]:
@@ -361,7 +363,9 @@ class ProduceGroup:
         if not may_block:
             raise WouldBlock
         writes = [(write.topic, write.partition, write.request) for write in self._writes]
-        for write, refusal in zip(self._writes, holding.hold(self._client, transactional_id, writes), strict=True):
+        for write, refusal in zip(
+            self._writes, holding.buffer_in_transaction(self._client, transactional_id, writes), strict=True
+        ):
             self._answer_write(write, refusal)
 
     def _unwritten_requests(self, writes: Sequence[_PartitionWrite]) -> list[tuple[int, Append]]:

@@ -80,12 +80,12 @@ class KafkaServer(TcpServer[Connection, Session]):
         return state, handlers(Coordinator(state))
 
     def _new_connection(self, tls: ssl.SSLContext | None) -> Connection:
-        return Connection(self._connected, tls, self._guard.memory.hold())
+        return Connection(self._connected, tls, self._guard.memory.new_reservation())
 
     def _begin(self, connection: Connection, peer: tuple[str, int]) -> tuple[Session, Coroutine[Any, Any, None]]:
         state, handlers_by_api = self._shared
         port = connection.transport.get_extra_info("sockname")[1]
-        client = Client(state, peer[0], state.response_memory.hold(), self._second_addresses.get(port))
+        client = Client(state, peer[0], state.response_memory.new_reservation(), self._second_addresses.get(port))
         session = Session(client, handlers_by_api, self.requests, connection.memory)
         return session, connection.serve(session, peer[0])
 

@@ -132,14 +132,14 @@ class ServerState:
                     second_addresses[node.id] = Address.of_url(broker.urls["second_kafka"])
             is_replaced = own_id is not None and broker_ids.get(own_node, own_id) != own_id
             if cluster is None:
-                is_replaced = not self._holds_address()
+                is_replaced = not self._try_lock_address()
             # Clients on other machines could not reach the partitions and groups of a broker on a loopback address.
             nodes = {node for node in (own_node, *broker_ids) if not is_loopback(node.host)} or {own_node, *broker_ids}
             self._nodes = Nodes(own_node, {str(node.id): node for node in sorted(nodes)}, second_addresses, is_replaced)
             self._nodes_read_at = time.monotonic()
         return self._nodes
 
-    def _holds_address(self) -> bool:
+    def _try_lock_address(self) -> bool:
         """Return whether this broker may coordinate groups at its advertised address.
 
         A directory has no list of brokers, so those that may advertise the same address take a lock for it.

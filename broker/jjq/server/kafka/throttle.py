@@ -36,7 +36,7 @@ class Throttle:
 
     def write(self, group: ProduceGroup, *, may_block: bool = True) -> TooManyRequests | None:
         """Write or refuse a group. Returns the rate-limit error if it has to `wait` and try again."""
-        if self._refusal is not None and group.hold_s < math.inf:
+        if self._refusal is not None and group.max_delay_s < math.inf:
             group.refuse(self._refusal)
         else:
             try:
@@ -52,14 +52,14 @@ class Throttle:
             self._client.caller.spend(0, 0)
         except TooManyRequests as error:  # most clients then pause by themselves
             for _, reply in group.replies:
-                reply["throttle_time_ms"] = math.ceil(min(error.retry_after, group.hold_s) * 1000)
+                reply["throttle_time_ms"] = math.ceil(min(error.retry_after, group.max_delay_s) * 1000)
 
     async def wait(self, group: ProduceGroup, rate_error: TooManyRequests) -> None:
-        if group.hold_s == math.inf:  # with acks=0, nothing is resent
+        if group.max_delay_s == math.inf:  # with acks=0, nothing is resent
             await asyncio.sleep(rate_error.retry_after)
             return
         self._delayed_since = self._delayed_since or time.monotonic()
-        remaining_s = self._delayed_since + group.hold_s - time.monotonic()
+        remaining_s = self._delayed_since + group.max_delay_s - time.monotonic()
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._connection_closing.wait(), min(remaining_s, rate_error.retry_after))
         if remaining_s <= rate_error.retry_after or self._connection_closing.is_set():

@@ -144,7 +144,7 @@ class Connection(asyncio.Protocol):
         """Give back the memory of executed commands, and continue reading once there is room."""
         memory = self._memory
         started_at = time.monotonic()
-        if (buffered_bytes := session.parser.held_bytes + len(self._input)) < memory.size:
+        if (buffered_bytes := session.parser.buffered_bytes + len(self._input)) < memory.size:
             memory.settle(buffered_bytes)
         if memory.is_overdue:
             log.info("closing an NSQ connection: %s", TOO_SLOW)

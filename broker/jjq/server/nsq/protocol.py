@@ -104,7 +104,7 @@ class Parser:
         return len(self._data) - self._position + len(self._new_input)
 
     @property
-    def held_bytes(self) -> int:
+    def buffered_bytes(self) -> int:
         """The input that has not become a command yet."""
         return self.unparsed_bytes if self.incomplete is None else self._input_bytes - self._body_start
 

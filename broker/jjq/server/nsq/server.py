@@ -35,7 +35,7 @@ class NsqServer(TcpServer[Connection, Session]):
         self.requests = None  # NSQ clients expect their counts from /stats
 
     def _new_connection(self, tls: ssl.SSLContext | None) -> Connection:
-        return Connection(self._connected, tls, self._settings.buffer_bytes, self._guard.memory.hold())
+        return Connection(self._connected, tls, self._settings.buffer_bytes, self._guard.memory.new_reservation())
 
     def _begin(self, connection: Connection, peer: tuple[str, int]) -> tuple[Session, Coroutine[Any, Any, None]]:
         session = Session(self._store, self._settings, self._guard, self._topics, peer)

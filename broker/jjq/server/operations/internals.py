@@ -42,7 +42,7 @@ from jjq.engine.stats import save_small_batches
 from jjq.engine.swaps.correction_drafts import require_stable_offsets
 from jjq.engine.topic_log import context_of, log_reader
 from jjq.engine.transactions.chunks import Spill
-from jjq.engine.transactions.held import HeldTransactions, StaleGeneration, StaleSpill
+from jjq.engine.transactions.held import PendingTransactions, StaleGeneration, StaleSpill
 from jjq.engine.write.ephemeral import Holder
 from jjq.format.requests import Append
 from jjq.format.statistics import Bounds
@@ -166,7 +166,7 @@ class Internals(Protocol):
     def pipes(self) -> EnginePipes:
         """The pipes, which a broker runs."""
 
-    def hold(self, topic: Topic) -> Holder:
+    def hold_topic(self, topic: Topic) -> Holder:
         """Keep an ephemeral topic alive until the holder is released."""
 
     def subscription(self) -> Registration:
@@ -279,8 +279,8 @@ def lineage_numbers(store: Store, topic_id: str) -> dict[int, list[int]]:
     return numbers
 
 
-def transactions_of(store: Store) -> HeldTransactions:
-    return HeldTransactions(store.context)
+def transactions_of(store: Store) -> PendingTransactions:
+    return PendingTransactions(store.context)
 
 
 def tail_caches_of(store: Store) -> TailCaches:

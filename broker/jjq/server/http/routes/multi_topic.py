@@ -77,7 +77,7 @@ class TopicSelection:
             request.allow("read", name)
         request.caller.can("read", None)
 
-    def held(self, request: Request) -> dict[str, TopicOffsets]:
+    def matching_topics(self, request: Request) -> dict[str, TopicOffsets]:
         """Return the offsets of the matching topics by ID."""
         self.check(request)
         topics = request.store.offsets(
@@ -106,7 +106,7 @@ class TopicSelection:
         ] = {}  # kept between attempts, so that a repeat resolves only the new topics
 
         def resolve_all() -> dict[str, LogPositions]:
-            topics = self.held(request)
+            topics = self.matching_topics(request)
             for topic_id, offsets in topics.items():
                 if topic_id not in starts_by_id:
                     starts_by_id[topic_id] = _resolve_start(request, offsets, position)
@@ -118,7 +118,7 @@ class TopicSelection:
         self, request: Request, client_cursors: Mapping[str, cursors.TopicCursor]
     ) -> dict[str, LogPositions]:
         """Return the positions at which a client's cursor continues in each matching topic."""
-        topics = self.held(request)
+        topics = self.matching_topics(request)
         resumption = cursors.Resumption()
         orphan_cursors = {key: client_cursors[key] for key in client_cursors.keys() - map(cursors.topic_key, topics)}
         for topic_id, offsets in topics.items():
@@ -184,7 +184,7 @@ class _Member(TopicSource):
 
     def open(self, store: Store) -> None:
         if self.topic.config.ephemeral and not store.read_only:
-            self.holder = internals(store).hold(self.topic)
+            self.holder = internals(store).hold_topic(self.topic)
 
     async def start(self, stream: Stream) -> None:
         await self.enter(stream)
@@ -253,7 +253,7 @@ class _MultiTopicSource:
                     await self._request.run(_release, [self._forget(member.topic.id)])
 
     async def _refresh_topics(self, stream: Stream) -> None:
-        topics = await self._request.run(self._selection.held, self._request)
+        topics = await self._request.run(self._selection.matching_topics, self._request)
         gone_ids = [
             key for key, member in self._members.items() if key not in topics or topics[key].name != member.topic.name
         ]
@@ -429,7 +429,7 @@ class _Page:
 
     def _update_positions(self) -> dict[str, TopicOffsets]:
         """Give each matching topic its positions, and return the topics' offsets. Raises TopicDeleted."""
-        topics = self._selection.held(self._request)
+        topics = self._selection.matching_topics(self._request)
         self.positions = {
             topic_id: self.positions.get(topic_id) or _begin(self._request, offsets, self.positions)
             for topic_id, offsets in topics.items()

@@ -15,7 +15,7 @@ from jjq.server.kafka.epochs import NO_EPOCH, epoch_of, is_own
 from jjq.server.kafka.messages import Reply
 from jjq.server.kafka.offsets import Partitions
 from jjq.server.kafka.state import Client
-from jjq.server.kafka.transactions.coordinator import hold_offsets
+from jjq.server.kafka.transactions.coordinator import add_pending_offsets
 from jjq.server.operations.internals import internals
 
 USE = NEEDS["subscriber.use"]
@@ -99,7 +99,9 @@ def commit(client: Client, body: Any, generation: int | None) -> Codes | None:
         offset, lineage = (0, log_offsets.lineage) if lineage is None else (partition.committed_offset, lineage)
         offsets.append(GroupOffset(topic.id, name, log_offsets.partition, offset, lineage, metadata))
     if is_transactional(body):
-        return codes if not offsets or hold_offsets(client, body, generation, offsets, has_epochs(body)) else None
+        return (
+            codes if not offsets or add_pending_offsets(client, body, generation, offsets, has_epochs(body)) else None
+        )
     catalog = internals(client.state.store).groups
     resets: dict[str | None, dict[str, Any]] = {}
     for reset in offsets if offsets and generation is None and _is_audited(client, body.group_id) else ():

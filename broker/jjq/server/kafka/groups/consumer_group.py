@@ -59,7 +59,7 @@ class Member:
     epoch: int = JOIN
     previous_epoch: int = JOIN
     target: frozenset[Partition] = frozenset()
-    held: Mapping[Partition, int] = field(default_factory=dict)  # the epoch in which it got each partition
+    grant_epochs: Mapping[Partition, int] = field(default_factory=dict)  # the epoch in which it got each partition
     revoking: frozenset[Partition] = frozenset()  # owned until the member confirms their release
     seen_epoch: int = field(default=JOIN, compare=False)  # the highest epoch in its heartbeats
     session_deadline: float = field(default=math.inf, compare=False)
@@ -67,11 +67,11 @@ class Member:
 
     @property
     def assigned(self) -> set[Partition]:
-        return self.held.keys() - self.revoking
+        return self.grant_epochs.keys() - self.revoking
 
     @property
     def is_settled(self) -> bool:
-        return self.epoch == AWAY or (not self.revoking and self.held.keys() == self.target)
+        return self.epoch == AWAY or (not self.revoking and self.grant_epochs.keys() == self.target)
 
     @property
     def deadline(self) -> float:
@@ -122,7 +122,7 @@ class ConsumerGroup:
         partitions that the member has held ever since.
         """
         member = self.member(member_id)
-        grant_epochs = {(name, number): grant_epoch for (name, _, number), grant_epoch in member.held.items()}
+        grant_epochs = {(name, number): grant_epoch for (name, _, number), grant_epoch in member.grant_epochs.items()}
         if not JOIN < epoch <= member.epoch or any(epoch < grant_epochs.get(key, member.epoch) for key in partitions):
             raise KafkaError(Code.STALE_MEMBER_EPOCH)
 
@@ -211,13 +211,13 @@ def _reconcile_member(group: ConsumerGroup, member: Member, beat: Heartbeat, now
     if member.revoking:
         if beat.owned is None or any((topic_id, number) in beat.owned for _, topic_id, number in member.revoking):
             return member
-        grant_epochs = {partition: member.held[partition] for partition in member.assigned}
-        member = replace(member, held=grant_epochs, revoking=frozenset())
+        grant_epochs = {partition: member.grant_epochs[partition] for partition in member.assigned}
+        member = replace(member, grant_epochs=grant_epochs, revoking=frozenset())
     next_state = replace(member, epoch=group.epoch + 1, previous_epoch=member.epoch)
-    surplus = frozenset(member.held.keys() - member.target)
+    surplus = frozenset(member.grant_epochs.keys() - member.target)
     if surplus:
         return replace(next_state, revoking=surplus, revocation_deadline=now + member.profile.rebalance_s)
-    free_partitions = _find_unowned_partitions(group, member.target.difference(member.held))
+    free_partitions = _find_unowned_partitions(group, member.target.difference(member.grant_epochs))
     unstable_keys = (
         beat.unstable({(partition.topic, partition.number) for partition in free_partitions}) if free_partitions else ()
     )
@@ -227,7 +227,7 @@ def _reconcile_member(group: ConsumerGroup, member: Member, beat: Heartbeat, now
         if (partition.topic, partition.number) not in unstable_keys
     }
     if grants or member.epoch == JOIN:
-        return replace(next_state, held={**member.held, **grants})
+        return replace(next_state, grant_epochs={**member.grant_epochs, **grants})
     return member
 
 
@@ -239,5 +239,5 @@ def _find_unowned_partitions(group: ConsumerGroup, partitions: frozenset[Partiti
     """
     if not partitions:
         return []
-    owned_keys = {(name, number) for member in group.members.values() for name, _, number in member.held}
+    owned_keys = {(name, number) for member in group.members.values() for name, _, number in member.grant_epochs}
     return [partition for partition in partitions if (partition.topic, partition.number) not in owned_keys]

@@ -33,14 +33,14 @@ def from_state(state: GroupState, now: float) -> ConsumerGroup:
 
 def _to_saved_member(member: Member) -> SavedMember:
     profile = member.profile
-    owned_partitions = _pack_partitions(member.held)
+    owned_partitions = _pack_partitions(member.grant_epochs)
     progress = {name: getattr(profile, name) for name in _PROGRESS_FIELDS} | {
         "names": sorted(profile.names),
         "epoch": member.epoch,
         "previous_epoch": member.previous_epoch,
         "target": _pack_partitions(member.target),
         "held": owned_partitions,
-        "granted_in": [epoch for _, epoch in sorted(member.held.items())],
+        "granted_in": [epoch for _, epoch in sorted(member.grant_epochs.items())],
         "revoking": _pack_partitions(member.revoking),
     }
     return SavedMember(

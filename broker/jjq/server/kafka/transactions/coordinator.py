@@ -188,19 +188,19 @@ def _begin_transaction(client: Client, name: str, sender: Producer, partitions: 
     change(client, name, begin)
 
 
-def hold_offsets(
+def add_pending_offsets(
     client: Client, body: Any, generation: int | None, offsets: Sequence[GroupOffset], epochs: bool
 ) -> bool:
     """Add offsets to a transaction after the group's checks. Returns False if the generation is stale."""
 
     def buffer_offsets(row: TransactionRow, old_state: Transaction) -> None:
-        new_state = old_state.holding_offsets(
+        new_state = old_state.with_offsets(
             _sender_of(body), body.group_id, client.id, client.seen_transactions.get(row.id)
         )
         if not new_state.topics:
             new_state = replace(new_state, sources=sorted({offset.topic for offset in offsets}))
         _check_brokers(client, row.id, Code.COORDINATOR_NOT_AVAILABLE)
-        client.state.transactions.hold_offsets(new_state.to_row(row), body.group_id, generation, offsets, epochs)
+        client.state.transactions.add_offsets(new_state.to_row(row), body.group_id, generation, offsets, epochs)
 
     try:
         change(client, body.transactional_id, buffer_offsets)

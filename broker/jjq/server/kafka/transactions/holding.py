@@ -19,7 +19,7 @@ from jjq.server.operations.internals import Spill, StaleSpill, TransactionRow, s
 Write = tuple[Topic, int, Append]
 
 
-def hold(client: Client, name: str, writes: Sequence[Write]) -> list[KafkaError | None]:
+def buffer_in_transaction(client: Client, name: str, writes: Sequence[Write]) -> list[KafkaError | None]:
     """Buffer writes in a transaction, and return the error of each, or None.
 
     An accepted write is given the offset that it will have unless another writer commits first.
@@ -61,14 +61,14 @@ def _buffer_writes(client: Client, name: str, writes: Sequence[Write]) -> list[K
     spills: dict[object, Spill] = {}  # kept across attempts, so that small requests cannot starve an upload
 
     def buffer_batches(row: TransactionRow, old_state: Transaction) -> list[BufferedBatch | KafkaError]:
-        new_state, outcomes = old_state.holding(batches, client.state.settings.max_transaction_bytes)
+        new_state, outcomes = old_state.with_batches(batches, client.state.settings.max_transaction_bytes)
         indexes = [i for i, outcome in enumerate(outcomes) if isinstance(outcome, BufferedBatch) and outcome.is_new]
         if new_frames := [frames[i] for i in indexes]:
             fence_after_failover(client, row, old_state)
             if (key := (new_state.serial, *indexes)) not in spills and transactions.must_spill(row, new_frames):
                 spills[key] = uploads.enter_context(transactions.spilled(name, new_frames))
             try:
-                transactions.hold_records(new_state.to_row(row), new_frames, spills.get(key))
+                transactions.add_records(new_state.to_row(row), new_frames, spills.get(key))
             except StaleSpill:
                 del spills[key]
                 raise

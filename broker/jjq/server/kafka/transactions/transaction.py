@@ -164,7 +164,7 @@ class Transaction:
             transaction, held=record_counts, topics=sorted({topic for topic, _ in record_counts}) or self.topics
         )
 
-    def holding(
+    def with_batches(
         self, batches: Iterable[TransactionBatch], max_bytes: int
     ) -> tuple[Transaction, list[BufferedBatch | KafkaError]]:
         """Return the state after these batches, and whether each was accepted, recognised as a repeat or refused."""
@@ -196,7 +196,7 @@ class Transaction:
                 outcomes.append(KafkaError(error.code, error.message))  # a traceback would keep the batches in memory
         return replace(self, held=record_counts, sequences=sequences, bytes=total_bytes), outcomes
 
-    def holding_offsets(self, sender: Producer, group: str, connection: str, seen_serial: Serial | None) -> Transaction:
+    def with_offsets(self, sender: Producer, group: str, connection: str, seen_serial: Serial | None) -> Transaction:
         """Return the state after a request to add a group's offsets.
 
         `seen_serial` is the last transaction that the connection saw open.

@@ -32,7 +32,7 @@ _TYPES_CHANGED = "upgrade jjq (column types changed): "  # refused by 0.1.0
 _KEYED = "upgrade jjq (keyed topic): "  # refused by 0.1.0 and 0.2.0
 _TABLE = "upgrade jjq (sequence_by or history): "  # refused by 0.1.0 to 0.3.0
 _MAPPINGS = ("kafka_settings", "properties")
-_MAX_NOTE_BYTES = 64 << 10  # every refresh of a topic reads them
+_MAX_COMMENT_BYTES = 64 << 10  # every refresh of a topic reads them
 
 Duration = timedelta | str | int | float | None
 
@@ -309,8 +309,8 @@ def _check_comment_and_properties(comment: object, properties: Sequence[tuple[st
         length = len("".join([comment or "", *map("".join, properties)]).encode())
     except UnicodeEncodeError as error:
         raise InvalidArgument(f"the comment and properties must be valid Unicode: {error.reason}") from None
-    if length > _MAX_NOTE_BYTES:
-        raise InvalidArgument(f"the comment and properties have {length:,} bytes; the limit is {_MAX_NOTE_BYTES:,}")
+    if length > _MAX_COMMENT_BYTES:
+        raise InvalidArgument(f"the comment and properties have {length:,} bytes; the limit is {_MAX_COMMENT_BYTES:,}")
 
 
 def _check_names(name: str, value: object) -> tuple[str, ...]:

@@ -236,8 +236,8 @@ def test_retention_returns_to_the_grace_period_when_the_property_is_unset():
     assert choose_retention(raised.properties, None) == raised
     del raised.properties[LOG_PROPERTY]
     unset = choose_retention(raised.properties, None)
-    assert (unset.file_hours, unset.log_hours, unset.notes) == (2, 2, [])
+    assert (unset.file_hours, unset.log_hours, unset.warnings) == (2, 2, [])
     assert choose_retention(usual.properties | {FILES_PROPERTY: "interval 1 day"}, None).file_hours == 24
-    assert choose_retention(usual.properties | {LOG_PROPERTY: "interval 5 minutes"}, None).notes
+    assert choose_retention(usual.properties | {LOG_PROPERTY: "interval 5 minutes"}, None).warnings
     with pytest.raises(jjq.InvalidArgument):
         choose_retention({LOG_PROPERTY: "forever"}, None)

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from jjq.model import Segment
 
-STREAM, INDEX, SEALED, NOTE = SUFFIXES = (".arrows", ".index", ".arrow", ".json")
+STREAM, INDEX, SEALED, JSON = SUFFIXES = (".arrows", ".index", ".arrow", ".json")
 TOPICS = "topics"
 
 
@@ -20,7 +20,7 @@ def partition_key(topic_id: str, partition: int) -> str:
 
 def names_of(uuid: str, kind: str) -> list[str]:
     """Returns the names of all files of a segment."""
-    return [uuid + suffix for suffix in {"arrows": (STREAM, INDEX), "arrow": (SEALED, NOTE)}.get(kind, ())]
+    return [uuid + suffix for suffix in {"arrows": (STREAM, INDEX), "arrow": (SEALED, JSON)}.get(kind, ())]
 
 
 def segment_keys(topic_id: str, partition: int, segments: Iterable[Segment]) -> list[str]:

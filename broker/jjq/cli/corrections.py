@@ -105,7 +105,7 @@ def overwrite(
         for table, column in load.tables():
             blank_columns -= {name for name in table.schema.names if table[name].null_count < len(table)}
             if load.source.file_format == "csv":
-                round_trip.note(table, handle.select(None).names)
+                round_trip.record_suspects(table, handle.select(None).names)
             yield table.append_column("_key", table[column]) if column and handle.schema is None else table
             load.advance(len(table))
         if not load.records:  # probably the output of a failed export

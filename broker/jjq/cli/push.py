@@ -255,9 +255,9 @@ class Load:
             except EmptyInput:
                 if len(self.sources) == 1:
                     raise
-                source.note("skipped because it is empty")
+                source.warn_once("skipped because it is empty")
             if repeated_keys and (warning := repeated_keys.warning()):
-                source.note(warning)
+                source.warn_once(warning)
             self.files[-1]["complete"] = True
             self.finished_bytes += source.consumed
 

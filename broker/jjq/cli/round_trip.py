@@ -67,7 +67,7 @@ class RoundTripCheck:
         self._changes = [_BYTES] + ([] if raw else [_FORMULA]) + ([] if reads_nulls else [_NULL, _NAN])
         self._suspects: dict[tuple[str, _CellChange], None] = {}
 
-    def note(self, loaded: pa.Table, names: Iterable[str]) -> None:
+    def record_suspects(self, loaded: pa.Table, names: Iterable[str]) -> None:
         for name in filter(loaded.schema.names.__contains__, names):
             for change in self._changes:
                 if loaded[name].type in change.types and pc.any(change.loaded(loaded[name])).as_py():

@@ -60,7 +60,7 @@ class DirectoryCopier:
             try:
                 if source.stat().st_size != file.length:
                     return False
-                fd = files.create(path.with_suffix(layout.NOTE))
+                fd = files.create(path.with_suffix(layout.JSON))
                 try:
                     files.pwrite(fd, json.dumps(marker).encode(), 0)
                 finally:
@@ -70,7 +70,7 @@ class DirectoryCopier:
                 except OSError:  # some file systems have no hard links
                     _copy_file(source, path)
             except FileNotFoundError:
-                files.unlink(path.with_suffix(layout.NOTE))
+                files.unlink(path.with_suffix(layout.JSON))
                 return False
         return True
 
@@ -93,7 +93,7 @@ class DirectoryCopier:
         for file in copies:
             if file.key is not None and (segment_row := self._catalog.segment(file.uuid)) is not None:
                 topic_id, partition, segment = segment_row
-                path = self._path(file).with_suffix(layout.NOTE)
+                path = self._path(file).with_suffix(layout.JSON)
                 with files.translated("write", path):
                     sidecars.write_sidecar(path, topic_id, partition, segment, [segment], [])
                 bucket_sidecars[file.key + cold.SIDECAR] = stamped(bucket_sidecar(self._catalog, *segment_row))

@@ -17,7 +17,7 @@ def find_dropped(catalog: Catalog, directory: Path, topic_id: str, partition: in
     written_at = {}
     for (garbage_key,) in catalog.driver.rows("garbage_between", after=f"{key}/", before=f"{key}/~"):
         path = directory / Path(garbage_key).name
-        if path.suffix != layout.NOTE:
+        if path.suffix != layout.JSON:
             continue
         with contextlib.suppress(OSError):  # it has just been deleted
             sidecar = sidecars.read_sidecar(layout.read_json(path))

@@ -136,7 +136,7 @@ class DirectoryHousekeeping:
         path = self._root / key
         if path.suffix != layout.SEALED or not os.path.exists(path):
             return False
-        body = layout.read_json(path.with_suffix(layout.NOTE))
+        body = layout.read_json(path.with_suffix(layout.JSON))
         sidecar = sidecars.read_sidecar(body)
         if sidecar is not None:  # archiving gives a committed file one
             return not sidecar.replaces
@@ -196,7 +196,7 @@ class DirectoryHousekeeping:
                 if path.suffix == layout.UNFINISHED:
                     if not topic.name.startswith(DRAFT):  # a correction may be writing the sidecar of a copy
                         files.unlink(path)  # otherwise only the holder of the maintenance lock writes these
-                elif path.suffix == layout.NOTE:
+                elif path.suffix == layout.JSON:
                     self._remove_if_leftover(topic, partition, path)
                 elif path.suffix != layout.SEALED and self._is_old(path) and self._is_unused_stream(path):
                     # A writer creates a stream file and makes it active under this lock.
@@ -228,7 +228,7 @@ class DirectoryHousekeeping:
                 )
             self._remove(path.with_suffix(layout.SEALED), path)
             self._report.leftovers += 1
-        elif sidecars.is_torn_note(path, body) and self._is_old(path):
+        elif sidecars.is_torn_marker(path, body) and self._is_old(path):
             self._remove(path)
             self._report.leftovers += 1
         elif is_staged and self._is_abandoned(topic, path, body or {}):

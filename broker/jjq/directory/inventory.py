@@ -75,10 +75,10 @@ def _is_known(root: Path, catalog: Catalog, key: str) -> bool:
     if in_use(catalog, key) or catalog.is_garbage(key) or catalog.is_garbage(layout.topic_key(match["topic"])):
         return True
     path = root / key
-    json_path = path.with_name(match["uuid"] + layout.NOTE)
+    json_path = path.with_name(match["uuid"] + layout.JSON)
     body = layout.read_json(json_path)
     return (
-        sidecars.is_torn_note(path, body)
+        sidecars.is_torn_marker(path, body)
         or (body is None and layout.is_blank(json_path))
         or sidecars.is_staged(body)
         or sidecars.is_rewrite(body)

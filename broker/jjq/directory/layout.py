@@ -12,7 +12,7 @@ from typing import Any
 
 from jjq.base.shortages import raise_if_shortage
 from jjq.catalog.garbage import INDEX as INDEX
-from jjq.catalog.garbage import NOTE as NOTE
+from jjq.catalog.garbage import JSON as JSON
 from jjq.catalog.garbage import SEALED as SEALED
 from jjq.catalog.garbage import STREAM as STREAM
 from jjq.catalog.garbage import SUFFIXES as SUFFIXES
@@ -65,7 +65,7 @@ _SEGMENT = f"(?P<uuid>{_ID})(?P<suffix>{_one_of(*SUFFIXES)}){_NEW}?"
 _DIRECTORY = (
     rf"{_one_of(*DIRECTORIES)}|{_TOPIC}(/\d+|/{HOLDERS})?|subscribers|pubsub|channels(/\d+)?|{OBJECTS}(/[0-9a-f]{{2}})?"
 )
-_OBJECT = rf"{OBJECTS}/([0-9a-f]{{2}})/\1[0-9a-f]{{62}}({_one_of(NOTE)}{_NEW}?)?|{OBJECTS}/{_ID}{_NEW}"
+_OBJECT = rf"{OBJECTS}/([0-9a-f]{{2}})/\1[0-9a-f]{{62}}({_one_of(JSON)}{_NEW}?)?|{OBJECTS}/{_ID}{_NEW}"
 OBJECT_PATH = re.compile(rf"{OBJECTS}/([0-9a-f]{{2}})/\1[0-9a-f]{{62}}")
 TOPIC_PATH = re.compile(_TOPIC)
 SEGMENT_PATH = re.compile(rf"{_TOPIC}/(?P<partition>\d+)/{_SEGMENT}")
@@ -94,7 +94,7 @@ def is_presence(key: str) -> bool:
 def is_store_file(key: str) -> bool:
     """Whether a file belongs to the store by its name alone, whatever the catalog contains."""
     names = _one_of(*_ROOT_FILES, REBUILT, BACKUP_MARKER, BACKUP_TEMPORARY)
-    pattern = f"{_OBJECT}|({names}(-[^/]*)?|({MANIFESTS}|{WRITER_MANIFESTS}/{_ID})/{_ID}{_one_of(NOTE)}?){_NEW}?"
+    pattern = f"{_OBJECT}|({names}(-[^/]*)?|({MANIFESTS}|{WRITER_MANIFESTS}/{_ID})/{_ID}{_one_of(JSON)}?){_NEW}?"
     return re.fullmatch(pattern, key) is not None or is_presence(key) or is_subscriber_lock(key)
 
 

@@ -139,6 +139,6 @@ class ManifestSweep:
         The catalog has then been replaced, and only the manifest can tell repair where the records belong.
         """
         key = f"{layout.partition_key(file.topic_id, file.partition)}/{layout.data_name(file.segment)}"
-        if not (path := self._root / key).exists() or path.with_suffix(layout.NOTE).exists():
+        if not (path := self._root / key).exists() or path.with_suffix(layout.JSON).exists():
             return False
         return not self._catalog.is_garbage(key) and not self._catalog.is_garbage(layout.topic_key(file.topic_id))

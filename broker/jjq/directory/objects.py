@@ -30,10 +30,10 @@ class ObjectFiles:
 
     def sidecar(self, digest: str) -> Path:
         """The file that names an archived object's key and topics."""
-        return self.location(digest).with_suffix(layout.NOTE)
+        return self.location(digest).with_suffix(layout.JSON)
 
     def sidecars(self) -> list[dict[str, Any]]:
-        return [body for path in self._directory.glob(f"*/*{layout.NOTE}") if (body := layout.read_json(path))]
+        return [body for path in self._directory.glob(f"*/*{layout.JSON}") if (body := layout.read_json(path))]
 
     def unlisted(self, catalog: Catalog) -> list[Path]:
         """The objects that the catalog lacks. It is then outdated, because a row is added first and removed last."""

@@ -142,9 +142,9 @@ def is_newer(root: Path, catalog: Catalog, path: Path, end_offsets: Callable[[],
     if path.suffix == layout.STREAM:
         index = read_index(path.with_suffix(layout.INDEX))
         end = index.end if any(entry.kind == BATCH for entry in index.entries) else 0
-    elif path.suffix == layout.SEALED and not path.with_suffix(layout.NOTE).exists():  # a commit removes the marker
+    elif path.suffix == layout.SEALED and not path.with_suffix(layout.JSON).exists():  # a commit removes the marker
         end = end_offsets().get(path.stem, 0)
-    elif path.suffix == layout.NOTE:
+    elif path.suffix == layout.JSON:
         body = layout.read_json(path)
         if sidecar := sidecars.read_sidecar(body):
             end = sidecar.segment.end

@@ -27,21 +27,21 @@ class Sidecar(NamedTuple):
     replaces: list[str]
 
 
-def is_staged(note: dict[str, Any] | None) -> bool:
-    return note is not None and "staged" in note
+def is_staged(body: dict[str, Any] | None) -> bool:
+    return body is not None and "staged" in body
 
 
-def is_rewrite(note: dict[str, Any] | None) -> bool:
+def is_rewrite(body: dict[str, Any] | None) -> bool:
     """Whether a marker or sidecar belongs to a finished or unfinished output of maintenance or repair."""
-    return note is not None and ("writing" in note or (read_sidecar(note) or read_base_sidecar(note)) is not None)
+    return body is not None and ("writing" in body or (read_sidecar(body) or read_base_sidecar(body)) is not None)
 
 
-def is_torn_note(path: Path, note: dict[str, Any] | None) -> bool:
+def is_torn_marker(path: Path, body: dict[str, Any] | None) -> bool:
     """Whether a process died while writing this marker, before it created the data file."""
-    return note is None and path.suffix == layout.NOTE and not path.with_suffix(layout.SEALED).exists()
+    return body is None and path.suffix == layout.JSON and not path.with_suffix(layout.SEALED).exists()
 
 
-def write_note(path: Path, topic_id: str, partition: int) -> None:
+def write_marker(path: Path, topic_id: str, partition: int) -> None:
     """Marks a file that is about to be written, so that it can be removed if its writer dies.
 
     The marker is not synced. Without it the file is merely unknown, and repair quarantines it.
@@ -54,9 +54,9 @@ def write_note(path: Path, topic_id: str, partition: int) -> None:
         files.close(fd)
 
 
-def persist(notes: Mapping[Path, dict[str, Any] | None]) -> None:
+def persist(sidecars_by_path: Mapping[Path, dict[str, Any] | None]) -> None:
     """Makes finished files durable, then replaces the writing marker of each with its sidecar, unless that is None."""
-    bodies = {path: body for path, body in notes.items() if body is not None}
+    bodies = {path: body for path, body in sidecars_by_path.items() if body is not None}
     temporary_paths = {path: path.with_name(path.name + layout.UNFINISHED) for path in bodies}
     try:
         for path, temporary_path in temporary_paths.items():
@@ -66,7 +66,7 @@ def persist(notes: Mapping[Path, dict[str, Any] | None]) -> None:
                 files.pwrite(fd, layout.to_json(bodies[path]), 0)
             finally:
                 files.close(fd)
-        sync_all([*(path.with_suffix(layout.SEALED) for path in notes), *temporary_paths.values()])
+        sync_all([*(path.with_suffix(layout.SEALED) for path in sidecars_by_path), *temporary_paths.values()])
         for path, temporary_path in temporary_paths.items():
             files.replace(temporary_path, path)
     except BaseException:
@@ -74,7 +74,7 @@ def persist(notes: Mapping[Path, dict[str, Any] | None]) -> None:
             with contextlib.suppress(OSError):
                 files.unlink(temporary_path)
         raise
-    sync_all([Directory(path.parent) for path in notes])
+    sync_all([Directory(path.parent) for path in sidecars_by_path])
 
 
 def sidecar(
@@ -97,15 +97,15 @@ def write_sidecar(
     files.write_small(path, layout.to_json(sidecar(topic_id, partition, segment, outputs, replaces)))
 
 
-def read_sidecar(note: dict[str, Any] | None) -> Sidecar | None:
+def read_sidecar(body: dict[str, Any] | None) -> Sidecar | None:
     """Parses a sidecar. Returns None for any other body."""
-    if note is None or "sealed" not in note:
+    if body is None or "sealed" not in body:
         return None
     try:
         return Sidecar(
-            segment_from_json(note["segment"]),
-            [segment_from_json(output) for output in note["outputs"]],
-            [str(segment_id) for segment_id in note["replaces"]],
+            segment_from_json(body["segment"]),
+            [segment_from_json(output) for output in body["outputs"]],
+            [str(segment_id) for segment_id in body["replaces"]],
         )
     except (KeyError, TypeError, ValueError):
         return None
@@ -117,13 +117,13 @@ def base_sidecar(snapshot: TableSnapshot) -> dict[str, Any]:
 
 
 def write_base_sidecar(directory: Path, snapshot: TableSnapshot) -> None:
-    files.write_small(directory / f"{snapshot.uuid}{layout.NOTE}", layout.to_json(base_sidecar(snapshot)))
+    files.write_small(directory / f"{snapshot.uuid}{layout.JSON}", layout.to_json(base_sidecar(snapshot)))
 
 
-def read_base_sidecar(note: dict[str, Any] | None) -> TableSnapshot | None:
+def read_base_sidecar(body: dict[str, Any] | None) -> TableSnapshot | None:
     """Parses the sidecar of a base snapshot. Returns None for any other body."""
     try:
-        snapshot = TableSnapshot(*((note or {})["base"][field.name] for field in fields(TableSnapshot)))
+        snapshot = TableSnapshot(*((body or {})["base"][field.name] for field in fields(TableSnapshot)))
     except (KeyError, TypeError):
         return None
     return snapshot if is_id(snapshot.uuid) else None

@@ -69,7 +69,7 @@ class DirectorySink:
         name = uuid.uuid4().hex
         directory = self.location(topic_id, partition)
         marker = {"staged": name, "topic": topic_id, "partition": partition, "owner": owner}
-        marker_path = directory / f"{name}{layout.NOTE}"
+        marker_path = directory / f"{name}{layout.JSON}"
         admit = partial(self._space.disk_of(directory).admit, directory)
         admit(0)
         try:
@@ -93,7 +93,7 @@ class DirectorySink:
     def abandon(self, file: SealedWriter) -> None:
         with contextlib.suppress(OSError):
             file.abandon()
-            files.unlink(file.path.with_suffix(layout.NOTE))
+            files.unlink(file.path.with_suffix(layout.JSON))
 
     def offload(self, staged: Sequence[StagedFile]) -> None:
         """Files are written where they stay."""
@@ -133,7 +133,7 @@ class DirectorySink:
         for file in staged:
             if self._catalog.segment(file.uuid) is None:
                 # Other suffixes could belong to an active segment, which has no catalog row either.
-                for suffix in (layout.SEALED, layout.NOTE):
+                for suffix in (layout.SEALED, layout.JSON):
                     with contextlib.suppress(OSError):
                         files.unlink(self._path(file).with_suffix(suffix))
 
@@ -200,7 +200,7 @@ class DirectorySink:
                 )
             except WriterConflict:  # a repair would take this later manifest instead of the winner's
                 with contextlib.suppress(OSError):
-                    files.unlink(self._root / layout.MANIFESTS / f"{transaction}{layout.NOTE}")
+                    files.unlink(self._root / layout.MANIFESTS / f"{transaction}{layout.JSON}")
                     files.sync_dir(self._root / layout.MANIFESTS)
                 raise
             locks.changed()
@@ -209,7 +209,7 @@ class DirectorySink:
             self._save_topics(changes.topics)
         for file in batch.staged:  # after a crash, maintenance removes the markers
             with contextlib.suppress(OSError):
-                files.unlink(self._path(file).with_suffix(layout.NOTE))
+                files.unlink(self._path(file).with_suffix(layout.JSON))
         return Committed(positions, transaction)
 
     def _lock(self, locks: LockedPartitions, partitions: Iterable[tuple[str, int]], changes: SchemaChanges) -> None:
@@ -259,7 +259,7 @@ class DirectorySink:
                 for segment in partition_segments
             ],
         }
-        path = self._root / layout.MANIFESTS / f"{transaction}{layout.NOTE}"
+        path = self._root / layout.MANIFESTS / f"{transaction}{layout.JSON}"
         with files.translated("write", path):
             fd = files.create(path)
             try:
@@ -274,7 +274,7 @@ class DirectorySink:
         name = uuid.uuid4().hex
         directory = self.location(topic_id, partition)
         try:
-            sidecars.write_note(directory / f"{name}{layout.NOTE}", topic_id, partition)
+            sidecars.write_marker(directory / f"{name}{layout.JSON}", topic_id, partition)
             return LocalWriter(directory, name, schema, compression, partial(admit_rewrite, directory))
         except BaseException:
             with contextlib.suppress(OSError):
@@ -286,7 +286,7 @@ class DirectorySink:
         for topic_id, partition, inputs, outputs in rewrites:
             replaces = [segment.uuid for segment in inputs]
             for segment in outputs:
-                path = self.location(topic_id, partition) / f"{segment.uuid}{layout.NOTE}"
+                path = self.location(topic_id, partition) / f"{segment.uuid}{layout.JSON}"
                 sidecars_by_path[path] = sidecars.sidecar(topic_id, partition, segment, outputs, replaces)
         sidecars.persist(sidecars_by_path)
         return [list(rewrite.outputs) for rewrite in rewrites]
@@ -297,7 +297,7 @@ class DirectorySink:
         A cache keeps its writing marker, so that older versions know the file and may remove it.
         """
         snapshots_by_path = {
-            self.location(snapshot.topic_id, snapshot.partition) / f"{snapshot.uuid}{layout.NOTE}": snapshot
+            self.location(snapshot.topic_id, snapshot.partition) / f"{snapshot.uuid}{layout.JSON}": snapshot
             for snapshot in snapshots
         }
         with files.translated("sync snapshots in", self._root):
@@ -312,5 +312,5 @@ class DirectorySink:
     def discard_rewrite(self, topic_id: str, partition: int, uuids: Sequence[str]) -> None:
         """Removes rewritten files. Each marker goes last, so that a crash never leaves an unidentified data file."""
         for name in uuids:
-            for suffix in (layout.SEALED, layout.NOTE + layout.UNFINISHED, layout.NOTE):
+            for suffix in (layout.SEALED, layout.JSON + layout.UNFINISHED, layout.JSON):
                 files.unlink(self.location(topic_id, partition) / (name + suffix))

@@ -156,8 +156,8 @@ def _is_finished(key: str, entry: os.DirEntry[str], siblings: dict[str, os.DirEn
     """Whether a file can no longer grow."""
     if key.endswith(layout.SEALED):
         # Its marker is written first. Once the file is complete, the marker is removed or replaced.
-        json_file = siblings.get(entry.name.removesuffix(layout.SEALED) + layout.NOTE)
+        json_file = siblings.get(entry.name.removesuffix(layout.SEALED) + layout.JSON)
         return json_file is None or json_file.stat().st_mtime_ns > entry.stat().st_mtime_ns
-    if key.endswith(layout.NOTE):
+    if key.endswith(layout.JSON):
         return entry.stat().st_size > 0
     return layout.OBJECT_PATH.fullmatch(key) is not None

@@ -390,7 +390,7 @@ class Engine(Backend):
         self.context.release_deleted()
         rows = [row for row in self.context.catalog.topics(names) if not is_hidden(row.name)]
         for row in rows:
-            self.context.metadata(row.id).note(row)
+            self.context.metadata(row.id).cache_schema(row)
         return [open_topic(self.context, row) for row in rows]
 
     def waiting_read(self, seconds: float) -> WaitingRead:

@@ -155,7 +155,7 @@ class _Condition:
         if not self._staged_tables:
             names = list(filter(None, ("_key", self._topic.config.sequence_by))) + ["_headers"] * self._has_objects
             metadata = self._context.metadata(self._topic.id)
-            metadata.note(self._topic.row)  # or each thread would query the schema
+            metadata.cache_schema(self._topic.row)  # or each thread would query the schema
             read = functools.partial(read_staged, self._context.sink, metadata, names)
             tables: dict[int, list[pa.Table]] = {}
             for file, rows in zip(self.files, overlapped(read, self.files, 32), strict=True):

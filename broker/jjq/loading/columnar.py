@@ -41,12 +41,12 @@ def columnar_tables(
         }
         for index in sorted(names.keys() - loaded_names.keys()):
             if not pa.types.is_integer(table.field(index).type):  # integers are usually row numbers
-                source.note(f"the unnamed pandas index is not loaded; --rename {names[index]}=NAME loads it")
+                source.warn_once(f"the unnamed pandas index is not loaded; --rename {names[index]}=NAME loads it")
         last_index = table.num_columns - 1
         is_unknown = last_index in loaded_names and loaded_names[last_index] not in known_names
         if not inferring and is_unknown and table.field(last_index).metadata == FROM_INDEX:
             index_name = loaded_names.pop(last_index)
-            source.note(f"the pandas index {index_name!r} is not loaded, because the topic has no such column")
+            source.warn_once(f"the pandas index {index_name!r} is not loaded, because the topic has no such column")
         yield table.select(list(loaded_names)).rename_columns(list(loaded_names.values()))
     source.consumed = source.size or 0
 
@@ -64,9 +64,11 @@ def _read_delta(source: Source, delta: DeltaInput) -> Iterator[pa.Table]:
     flagged_names = {*source.options.rename, *source.options.drop}
     added_names = [name for name in _columns_added_by_export(delta) if name not in flagged_names]
     if added_names:
-        source.note(f"not loaded: {', '.join(added_names)}; to load such a column, use --rename {added_names[-1]}=NAME")
+        source.warn_once(
+            f"not loaded: {', '.join(added_names)}; to load such a column, use --rename {added_names[-1]}=NAME"
+        )
     rows_read = 0
-    for table in delta.tables({*added_names, *dropped_names}, source.options.batch_bytes, source.note):
+    for table in delta.tables({*added_names, *dropped_names}, source.options.batch_bytes, source.warn_once):
         rows_read += len(table)
         source.consumed = delta.size * rows_read // max(rows_read, delta.rows, 1)
         yield table
@@ -103,7 +105,9 @@ def _with_range_index(
         name, values = None, range(0)
     if name is not None and (str(name) in schema.names or len(values) != count_rows()):
         if str(name) not in schema.names:
-            source.note(f"the pandas index {name!r} is not loaded, because it describes a different number of rows")
+            source.warn_once(
+                f"the pandas index {name!r} is not loaded, because it describes a different number of rows"
+            )
         name = None
     for table in tables:
         if name is not None:
@@ -133,7 +137,7 @@ def _checked_calendar(source: Source, reader: Any) -> LegacyCalendar:
         for batch in reader.iter_batches(batch_rows, columns=calendar.columns, use_threads=False):
             calendar.convert(batch)
     if calendar.assumption:
-        source.note(calendar.assumption)
+        source.warn_once(calendar.assumption)
     return calendar
 
 

@@ -74,7 +74,7 @@ class CsvReader:
         if layout.titles:
             title = short_repr(" ".join(layout.titles[0].cells).strip())
             other_lines = f" and {counted(len(layout.titles) - 1, 'more line')}" if layout.titles[1:] else ""
-            source.note(
+            source.warn_once(
                 f"skipped the title {title}{other_lines} above line {self.header_line}; --header-line overrides this"
             )
         # A row of one null field is a blank line. CR CR LF is not: text mode on Windows writes it for CRLF.
@@ -122,16 +122,18 @@ class CsvReader:
                 line, f"the first row looks like data; use --no-header, or --header-line {line} if it names the columns"
             )
         if csv_header.is_comment(header) and " " in header.cells[0].strip():
-            source.note(f"line {line} is used as the header; if it is a comment, give the header's --header-line")
+            source.warn_once(f"line {line} is used as the header; if it is a comment, give the header's --header-line")
         elif header.numbers:
-            source.note(f"the header on line {line} contains numbers; if it is data, use --no-header")
+            source.warn_once(f"the header on line {line} contains numbers; if it is data, use --no-header")
         elif repeated_names:
-            source.note(
+            source.warn_once(
                 f"{short_repr(repeated_names[0])} in the header is also a value of its column; if line {line} is data, "
                 "use --no-header"
             )
         elif copy := next((row for row in self._sample_rows if row.cells == header.cells), None):
-            source.note(f"line {copy.line} repeats the header and is loaded as data; if both are data, use --no-header")
+            source.warn_once(
+                f"line {copy.line} repeats the header and is loaded as data; if both are data, use --no-header"
+            )
 
     def _name_columns(self, cells: list[str]) -> list[str]:
         """Name empty and repeated header cells by position, so that --rename and --drop can refer to them."""
@@ -174,20 +176,22 @@ class CsvReader:
             yield pending_block
         self._empty_row_count += self._final_blank_lines if self._blanks_are_rows else 0
         if self._empty_row_count:
-            self._source.note(f"skipped {counted(self._empty_row_count, 'empty row')}; --keep-empty-rows loads them")
+            self._source.warn_once(
+                f"skipped {counted(self._empty_row_count, 'empty row')}; --keep-empty-rows loads them"
+            )
 
     def _check_total(self, last_block: Block) -> None:
         blocks = [last_block] if self._source.size is None else self._reopen().all_blocks()
         line = last_block.line_of(last_block.rows - 1)
         if csv_totals.ends_with_sum(block.columns for block in blocks):
             raise self._source.error(line, _TOTAL_ADVICE)
-        self._source.note(f"line {line} is loaded as data; if it is a total, --skip-footer 1 omits it")
+        self._source.warn_once(f"line {line} is loaded as data; if it is a total, --skip-footer 1 omits it")
 
     def all_blocks(self) -> Iterator[Block]:
         """Yield the rows without judging whether they are data."""
         for line, data, dialect in self._read_row_runs() if self._width else ():
             if dialect.quoting == "backslash" and self._options.quoting is None:
-                self._source.note("backslashes are read as escapes inside quotes; --quoting overrides this")
+                self._source.warn_once("backslashes are read as escapes inside quotes; --quoting overrides this")
             fast_columns = self._parse_fast(data, dialect)
             first_row = 0
             for columns in [fast_columns] if fast_columns else self._parse_rows(data, dialect, line):
@@ -213,7 +217,7 @@ class CsvReader:
         problem = f"quotes join {merged_rows.lines} lines that look like rows into one"
         if self._inferring and merged_rows.lines > 2 and self._options.malformed == "fail":
             raise self._source.error(line, f"{problem}; {advice}")
-        self._source.note(f"line {line}: {problem}; {advice}")
+        self._source.warn_once(f"line {line}: {problem}; {advice}")
         self._checks_quotes = False
 
     def _align_to_lines(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
@@ -338,7 +342,9 @@ class CsvReader:
 
     def _report_blank_rows(self) -> None:
         if not self._options.keep_empty_rows:
-            self._source.note("blank lines are loaded as empty values of the only column; --skip-empty-rows omits them")
+            self._source.warn_once(
+                "blank lines are loaded as empty values of the only column; --skip-empty-rows omits them"
+            )
 
     def _parse_rows(self, data: bytes, dialect: Dialect, line: int) -> Iterator[list[pa.Array]]:
         remaining_rows = self._split_rows(data, dialect, line)

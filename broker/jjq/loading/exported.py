@@ -28,7 +28,7 @@ def warn_if_export(source: Source, line: bytes) -> None:
     A line of an export is also a valid value, so only a flag can say which is meant.
     """
     if line.startswith((b'{"value":', b'"value",', b'"value"\t')) and b'"_key"' in line:
-        source.note(
+        source.warn_once(
             "this looks like an export, but each line is stored whole; --from-export loads its keys and values, "
             "and --format lines confirms whole lines"
         )
@@ -44,7 +44,7 @@ def check_cells(source: Source, block: Block, name: str) -> None:
         )
     quoted_cells = cells.filter(pc.starts_with(cells, "'")).cast(pa.string(), safe=False)
     if pc.match_substring_regex(quoted_cells, f"^'{FORMULA_START}").true_count:
-        source.note(f"column {name!r} is loaded with the ' that an export puts before formulas; export with --raw")
+        source.warn_once(f"column {name!r} is loaded with the ' that an export puts before formulas; export with --raw")
 
 
 def as_records(source: Source, table: pa.Table, *, timestamps: bool) -> pa.Table:
@@ -53,5 +53,5 @@ def as_records(source: Source, table: pa.Table, *, timestamps: bool) -> pa.Table
     names = [name for name in names if name == "value" or table[name].null_count < len(table)]
     if "_timestamp" in names and not timestamps:
         names.remove("_timestamp")
-        source.note("the records get new timestamps; a topic with producer timestamps keeps the exported ones")
+        source.warn_once("the records get new timestamps; a topic with producer timestamps keeps the exported ones")
     return table.select(names).rename_columns([_PUSH_NAMES[name] for name in names])

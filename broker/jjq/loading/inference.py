@@ -116,7 +116,7 @@ class _InferredColumns:
                     "the first row names no column of the earlier files; if it is data, join the files with `cat`, "
                     f"or else use --header-line {line}",
                 )
-            source.note(f"line {line} is used as the header, although it names no column of the earlier files")
+            source.warn_once(f"line {line} is used as the header, although it names no column of the earlier files")
         earlier_names |= names
 
     def add_json(self, source: Source) -> None:

@@ -49,7 +49,7 @@ def target_names(source: Source, names: Sequence[str], known_names: Collection[s
         raise SchemaMismatch(f"{source.name}: two columns have the name {repeated_name!r}; use --rename or --drop")
     pairs = zip(loaded_names.values(), targets, strict=True)
     if respellings := [f"{name!r} as {target!r}" for name, target in pairs if _fold_name(name) != _fold_name(target)]:
-        source.note(f"loading {', '.join(respellings)}; --rename overrides this")
+        source.warn_once(f"loading {', '.join(respellings)}; --rename overrides this")
     return dict(zip(loaded_names, targets, strict=True))
 
 

@@ -70,7 +70,7 @@ def read_tables(
         for name, value in partition_values.items():
             if name in table.column_names:
                 if not pa.types.is_nested(value.type) and pc.any(pc.not_equal(table[name], value)).as_py():
-                    source.note(f"column {name!r} differs from the directory's name; the file's values are loaded")
+                    source.warn_once(f"column {name!r} differs from the directory's name; the file's values are loaded")
                 table = table.set_column(table.column_names.index(name), name, table[name].fill_null(value))
             else:
                 table = table.append_column(name, pa.repeat(value, len(table)))
@@ -211,7 +211,7 @@ def _read_json_rows(source: Source, schema: pa.Schema, conventions: Conventions)
             if unknown_names := sorted(row.keys() - known_names):
                 if not source.options.spark_rules:
                     raise source.error(line, describe_unknown(unknown_names, schema.names))
-                source.note(f"fields that the topic lacks are not loaded, such as {unknown_names[0]!r}")
+                source.warn_once(f"fields that the topic lacks are not loaded, such as {unknown_names[0]!r}")
         rejections = _Rejections(source, [line for line, _ in rows].__getitem__)
         columns = []
         for field in schema:
@@ -234,7 +234,7 @@ def _read_columnar(source: Source, schema: pa.Schema | None) -> Iterator[pa.Tabl
     for table in columnar_tables(source, () if schema is None else schema.names):
         if schema is not None:
             if source.options.spark_rules and (extra_names := sorted(set(table.column_names) - set(schema.names))):
-                source.note(f"columns that the topic lacks are not loaded, such as {extra_names[0]!r}")
+                source.warn_once(f"columns that the topic lacks are not loaded, such as {extra_names[0]!r}")
                 table = table.drop_columns(extra_names)
             _require_known_columns(source.name, table.column_names, schema)
             loaded_schema = pa.schema([schema.field(name) for name in table.column_names])

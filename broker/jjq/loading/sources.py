@@ -159,7 +159,7 @@ class Source:
         if self._spool is not None:
             self._spool.close()
 
-    def note(self, message: str) -> None:
+    def warn_once(self, message: str) -> None:
         """Tell the user, once, about something that was assumed or skipped."""
         if message not in self._reported_messages:
             self._reported_messages.add(message)

@@ -80,7 +80,7 @@ def _require_western(source: Source, line: int, data: bytes) -> None:
     if encoding := other_than_western(data):
         raise source.error(line, f"the text is not UTF-8; name its encoding, which may be --encoding {encoding}")
     example = non_ascii_words(data)[:30].decode("cp1252")
-    source.note(
+    source.warn_once(
         f"line {line} is not UTF-8, so the file is read as Windows-1252 ({example!r}); --encoding overrides this"
     )
 

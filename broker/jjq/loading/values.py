@@ -61,7 +61,7 @@ class ColumnParser:
         return self._field_parsers[name]
 
     def report(self) -> None:
-        self.conventions.report(self.path, self.source.note)
+        self.conventions.report(self.path, self.source.warn_once)
         for parser in self._field_parsers.values():
             parser.report()
 

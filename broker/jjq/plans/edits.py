@@ -155,7 +155,7 @@ class EditRecords(WritePlan):
         def changed_offsets() -> Iterator[Offsets]:
             with scratch.read(columns=[_OFFSET, _IS_DELETE], metadata=["_partition"], partitions=partitions) as batches:
                 for partition, rows in (run for batch in filter(len, batches) for run in partition_runs(batch)):
-                    tally.note(partition, rows[_OFFSET], rows[_OFFSET].filter(rows[_IS_DELETE]))
+                    tally.record_changes(partition, rows[_OFFSET], rows[_OFFSET].filter(rows[_IS_DELETE]))
                     yield partition, rows[_OFFSET]
 
         if is_compacted(topic):

@@ -72,7 +72,7 @@ def copy_remaining(
 
     def removed_offsets() -> Iterator[Offsets]:
         for partition, offsets in _offsets_by_partition(quiet_records.matching(where, ["_offset"])):
-            tally.note(partition, offsets, offsets)
+            tally.record_changes(partition, offsets, offsets)
             yield partition, offsets
 
     def label_records(batches: Iterable[pa.RecordBatch], new_rows: dict[int | None, pa.Table]) -> Iterable[Marked]:

@@ -158,10 +158,10 @@ class Restore:
         records = Records(self.source, self._end_positions, False, progress, skips_loss=self._reverts_incomplete_base)
         for record_range in split(records):
             copy_records(self._store, draft, record_range, files, keeps_age=self._operation == "revert")
-        self._note_backdated(draft)
+        self._record_backdated(draft)
         return Change(self._operation, self._removed_count)
 
-    def _note_backdated(self, draft: str) -> None:
+    def _record_backdated(self, draft: str) -> None:
         """Tells the draft which of the copied rows are backdated."""
         backdated_ranges = []
         for partition, start, end in self.source.row.swap.backdated:

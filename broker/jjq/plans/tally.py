@@ -21,7 +21,7 @@ class Tally:
         self.keeps_offsets = draft.row.swap.keeps_offsets
         self.is_only_marked = draft.row.swap.is_only_marked
 
-    def note(self, partition: int, changed_offsets: pa.Array, removed_offsets: pa.Array) -> None:
+    def record_changes(self, partition: int, changed_offsets: pa.Array, removed_offsets: pa.Array) -> None:
         """Records a partition's changed offsets, which include `removed_offsets`.
 
         They must be ascending, and come after those of the partition's last call.

@@ -54,7 +54,7 @@ class TopicMetadata:
         self._row_templates.clear()
         self._row_codecs.clear()
 
-    def note(self, row: TopicRow) -> None:
+    def cache_schema(self, row: TopicRow) -> None:
         """Caches the schema of a row that has just been read, which saves a later query."""
         if row.schema_version not in self._physical:
             self._physical[row.schema_version] = physical(row.schema)

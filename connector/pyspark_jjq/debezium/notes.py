@@ -55,7 +55,7 @@ class Notes(notes.Notes):
         if self.all:
             topic = self._store.create_topic(self._name, schema=_SCHEMA, exist_ok=True)
             rows = [
-                _note_to_row(warning) | {"output_id": None if output is None else output.id} for warning in self.all
+                _warning_to_row(warning) | {"output_id": None if output is None else output.id} for warning in self.all
             ]
             stage.write(topic, pa.Table.from_pylist(rows, _SCHEMA))
 
@@ -65,7 +65,7 @@ class Notes(notes.Notes):
             log.warning("%s (%s; see topic %r)", message, events, self._name)
 
 
-def _note_to_row(warning: notes.Note) -> dict[str, Any]:
+def _warning_to_row(warning: notes.Note) -> dict[str, Any]:
     event = warning.event
     key = json.dumps({name: event.row.get(name) for name in event.key_names}, default=str) if event.row else None
     value = None if warning.value is None else json.dumps(warning.value, default=str)

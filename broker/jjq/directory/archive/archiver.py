@@ -53,7 +53,7 @@ class _Upload(NamedTuple):
     subject: str
     path: Path
     sidecar: dict[str, Any]
-    note: Callable[[], None]  # records the key locally
+    record_key: Callable[[], None]  # records the key locally
     check: Callable[[], None] = lambda: None  # verifies the file, if that is still to do
     duplicate: str | None = None  # the key of an object that the bucket can copy instead
 
@@ -70,7 +70,7 @@ class _EvictionJob(NamedTuple):
     subject: str
     path: Path
     check: Callable[[], None]  # reads the object back in another thread, so it must not use the catalog
-    note: Callable[[], None]
+    record_key: Callable[[], None]
     after: Callable[[], object]
 
 
@@ -296,7 +296,7 @@ class Archiver:
 
     def _update_segment_sidecar(self, topic_id: str, partition: int, segment: Segment) -> None:
         """Adds the key to the local sidecar, from which repair rebuilds a lost catalog."""
-        path = self._segment_path(topic_id, partition, segment).with_suffix(layout.NOTE)
+        path = self._segment_path(topic_id, partition, segment).with_suffix(layout.JSON)
         sidecar = sidecars.read_sidecar(layout.read_json(path))
         if sidecar is None or sidecar.segment != segment:
             outputs, replaces = ([segment], []) if sidecar is None else (sidecar.outputs, sidecar.replaces)
@@ -382,7 +382,7 @@ class Archiver:
                     if self._uploads.finish(upload.key):  # otherwise it was dropped, and the next run aborts the upload
                         self._report.archived += 1
                         self._report.archived_bytes += job.size
-                        upload.note()
+                        upload.record_key()
 
     def _transfer(self, uploads: list[tuple[_ArchiveJob, _Upload]]) -> list[tuple[_ArchiveJob, _Upload]]:
         """Copies objects on the server where possible, and uploads the other files. Returns those that arrived."""
@@ -408,7 +408,7 @@ class Archiver:
             segment.uuid,
             self._segment_path(topic.id, partition, segment),
             check=partial(check_object, self._objects, segment),
-            note=partial(self._update_segment_sidecar, topic.id, partition, segment),
+            record_key=partial(self._update_segment_sidecar, topic.id, partition, segment),
             after=partial(self._release_files, segment.uuid),  # a mapping would keep the disk space in use
         )
 
@@ -436,7 +436,7 @@ class Archiver:
         for job, fault in zip(jobs, faults, strict=True):
             with self._report_errors(job.label):
                 if fault is None:
-                    job.note()
+                    job.record_key()
                     files.unlink(job.path)
                     files.sync_dir(job.path.parent)
                     self._uploads.set_evicted(job.subject, True)

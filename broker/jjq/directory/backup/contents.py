@@ -148,7 +148,7 @@ class Contents:
             self.metadata[str(path.relative_to(self._root))] = files.read(path)
 
     def _add_unless_evicted(self, path: Path, length: int, checksum: int | str, label: str) -> None:
-        self._add_metadata(path.with_suffix(layout.NOTE))
+        self._add_metadata(path.with_suffix(layout.JSON))
         if path.exists() or not self._catalog.uploads.live(path.stem):
             self.data[str(path.relative_to(self._root))] = DataFile(path, length, checksum, label)
         else:

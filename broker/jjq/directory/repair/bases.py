@@ -31,7 +31,7 @@ def find_base_snapshot(
 
     Without `exact`, it returns the latest one that ends there or later, since `start` may be outdated.
     """
-    sidecar_bodies = (layout.read_json(path) for path in layout.segment_files(directory) if path.suffix == layout.NOTE)
+    sidecar_bodies = (layout.read_json(path) for path in layout.segment_files(directory) if path.suffix == layout.JSON)
     snapshots = list(filter(None, map(sidecars.read_base_sidecar, sidecar_bodies)))
     for catalog in older_catalogs:  # in case its sidecar is damaged
         catalog_snapshots = (

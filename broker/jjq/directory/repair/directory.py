@@ -217,5 +217,5 @@ def _is_remnant(path: Path) -> bool:
     """Whether a file is an index without its stream file, or the sidecar of a damaged or missing sealed file."""
     if path.suffix == layout.INDEX:
         return not path.with_suffix(layout.STREAM).exists()
-    sidecar = sidecars.read_sidecar(layout.read_json(path)) if path.suffix == layout.NOTE else None
+    sidecar = sidecars.read_sidecar(layout.read_json(path)) if path.suffix == layout.JSON else None
     return sidecar is not None and not is_intact(path.parent, sidecar.segment)

@@ -200,7 +200,7 @@ class Rebuild:
         directory = self._directory(partition_id)
         for path in layout.segment_files(directory):
             candidate = None
-            if path.suffix == layout.NOTE and (sidecar := sidecars.read_sidecar(layout.read_json(path))):
+            if path.suffix == layout.JSON and (sidecar := sidecars.read_sidecar(layout.read_json(path))):
                 segment = self._with_known_schema(topic, directory, sidecar.segment)
                 candidate = Candidate(
                     segment,
@@ -259,7 +259,7 @@ class Rebuild:
                     claims.add_stream(partition_id, candidate.segment.base)
         possible_commits = []
         # Of two overlapping commits the earlier one failed, or else the later one would have started at its end.
-        manifests = [manifest for path, manifest in sidecars.manifests(self._root) if path.suffix == layout.NOTE]
+        manifests = [manifest for path, manifest in sidecars.manifests(self._root) if path.suffix == layout.JSON]
         for manifest in sorted(manifests, key=lambda manifest: manifest.at, reverse=True):
             linked_files = self._linked_files(manifest)
             if not claims.conflicts(linked_files):
@@ -517,7 +517,7 @@ class Rebuild:
 
 def _has_staging_marker(path: Path) -> bool:
     """Whether a file may never have been committed. Its schema counts only if a manifest names it."""
-    return "staged" in (layout.read_json(path.with_suffix(layout.NOTE)) or ())
+    return "staged" in (layout.read_json(path.with_suffix(layout.JSON)) or ())
 
 
 def _is_later_schema(new_schema: pa.Schema, old_schema: pa.Schema) -> bool:

@@ -191,7 +191,7 @@ def _write_topic(root: Path, topic: Body, uploads: list[Body]) -> None:
         for candidate in build_chain(candidates, end, lambda _: True):
             segment, end = candidate.segment, candidate.segment.end
             if segment.key is not None:
-                path = folder / f"{segment.uuid}{layout.NOTE}"
+                path = folder / f"{segment.uuid}{layout.JSON}"
                 sidecars.write_sidecar(path, topic["id"], partition, segment, [segment], [])
         for lineage in topic["lineages"].get(str(partition), []):
             lineage[1] = min(lineage[1], end)

@@ -417,9 +417,9 @@ class Worker:
             warnings.append(_KEEPS_DELETED)
         if warnings:
             warnings = unseen_warnings(self.pipe.notes, warnings)
-        return _DecodeOutcome(decoded, self._name_notes(), warnings, log_messages=warnings)
+        return _DecodeOutcome(decoded, self._field_name_state(), warnings, log_messages=warnings)
 
-    def _name_notes(self) -> dict[str, Any]:
+    def _field_name_state(self) -> dict[str, Any]:
         """Returns the notes that let renamed Protobuf and Avro fields keep their columns."""
         notes: dict[str, Any] = {}
         if self._decoder.field_names:

@@ -247,7 +247,7 @@ class Exporter:
             update.apply_changes()
         # `configure` also chooses the columns that get statistics, and the update may have changed the columns.
         table.configure(retention.properties)
-        for warning in retention.notes:
+        for warning in retention.warnings:
             self._warn_once(warning)
         if source.has_omitted_keys and self._metadata is None:
             self._warn_once(

@@ -33,7 +33,7 @@ class Retention(NamedTuple):
     file_hours: int
     log_hours: int
     properties: dict[str, str]
-    notes: list[str]
+    warnings: list[str]
 
 
 def choose_retention(old_properties: Mapping[str, str], grace_hours: int | None) -> Retention:

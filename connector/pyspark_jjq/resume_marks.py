@@ -21,7 +21,7 @@ JOB = "job"
 _POSITION_KEYS = ("v", "topics", "backlog", "unselected", "pattern", "assigned")
 
 
-class ResumeMark(NamedTuple):
+class ResumeToken(NamedTuple):
     """Says where a new query has started.
 
     `start` is one of the writer's source offsets, or None if it had no commit. `store` is the ID of the source's store.
@@ -32,7 +32,7 @@ class ResumeMark(NamedTuple):
     start: str | None
 
     @classmethod
-    def of(cls, offsets: Mapping[str, Any]) -> ResumeMark | None:
+    def of(cls, offsets: Mapping[str, Any]) -> ResumeToken | None:
         """Return the token in a source's offsets, if they have one. Raises InvalidArgument."""
         if RESUME not in offsets:
             return None
@@ -70,11 +70,11 @@ def job_options_in(log_line: str) -> JobOptions | None:
     return JobOptions(options["writer"], options["store"], options.get("subscribers", []))
 
 
-def mark_in(log_line: str) -> ResumeMark | None:
+def resume_token_in(log_line: str) -> ResumeToken | None:
     """Return the resume token in a line of the offset log, which may belong to any kind of source."""
     if f'"{RESUME}"' not in log_line or topics_in(log_line) is None:
         return None
-    return ResumeMark.of(json.loads(log_line))
+    return ResumeToken.of(json.loads(log_line))
 
 
 def position_in(log_line: str) -> str:

@@ -6,7 +6,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.catalog.continuations import mark_key
+from jjq.catalog.continuations import stable_offsets_key
 from jjq.engine.swaps import continuation
 from jjq.history.continuation import Continuation
 from jjq.plans import corrections
@@ -60,7 +60,7 @@ def test_a_mark_under_a_directorys_locks_makes_the_correction_repeat_too(tmp_pat
     def complete_and_mark(handover, complete=continuation.Handover.complete):
         complete(handover)
         monkeypatch.undo()
-        store.context.catalog.set_meta(mark_key(topic.row), "1")
+        store.context.catalog.set_meta(stable_offsets_key(topic.row), "1")
 
     with jjq.open(tmp_path, maintenance=False) as store:
         topic = create(store)

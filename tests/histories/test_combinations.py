@@ -67,7 +67,7 @@ def test_a_backup_has_no_push_without_the_earlier_ones(sites, monkeypatch):
 
 def test_a_correction_during_a_redaction_keeps_the_rules(sites, monkeypatch):
     with two_writers(sites("directory", shape=RAW, partitions=2)) as (owner, other):
-        before_next(monkeypatch, Redaction, "_mark", lambda: other.run_now("delete_day"))
+        before_next(monkeypatch, Redaction, "_save_state", lambda: other.run_now("delete_day"))
         owner.run_now("redact")
 
 

@@ -49,7 +49,7 @@ class Request:
 class FinishRequest(Request):
     """Finishes records and adds them to a counter. `late_bitmaps` gets those no longer leased to the consumer."""
 
-    marks: Sequence[LeaseBitmap]
+    bitmaps: Sequence[LeaseBitmap]
     counter: str = "acked"
     late: list[LeaseBitmap] = field(init=False)
 
@@ -101,9 +101,9 @@ class ChannelRequests:
         if unserved_requests := [request for request in requests if not request.is_served]:
             self._commit(unserved_requests, may_wait=True)
 
-    def lose(self, channel: ChannelState, marks: Sequence[LeaseBitmap], now: int) -> None:
+    def lose(self, channel: ChannelState, bitmaps: Sequence[LeaseBitmap], now: int) -> None:
         """Finishes records that can no longer be read."""
-        self.serve(request := FinishRequest(channel, now, marks, "lost"))
+        self.serve(request := FinishRequest(channel, now, bitmaps, "lost"))
         request.check()
 
     def try_serve(self, requests: Sequence[Request]) -> None:
@@ -211,7 +211,7 @@ def _finish_records(tx: Statements, requests: Sequence[FinishRequest]) -> None:
     subsets: list[tuple[FinishRequest, LeaseBitmap]] = []
     for request in requests:
         request.late = []
-        for bitmap in request.marks:
+        for bitmap in request.bitmaps:
             (subsets if bitmap.bits & (bitmap.bits + 1) else whole_leases).append((request, bitmap))
     values = [
         {

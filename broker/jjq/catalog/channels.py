@@ -407,15 +407,15 @@ def state_of(row: tuple[Any, ...]) -> LeaseState:
     )
 
 
-def find_leases(tx: Statements, marks: Sequence[tuple[int, LeaseBitmap]]) -> list[Lease | None]:
+def find_leases(tx: Statements, bitmaps: Sequence[tuple[int, LeaseBitmap]]) -> list[Lease | None]:
     """Returns the lease for each channel ID and bitmap, or None if it is gone or was delivered again.
 
     No two bitmaps may belong to the same lease.
     """
-    rows = tx.row_each("lease", [{"channel_id": channel_id, "id": bitmap.lease} for channel_id, bitmap in marks])
+    rows = tx.row_each("lease", [{"channel_id": channel_id, "id": bitmap.lease} for channel_id, bitmap in bitmaps])
     return [
         None if row is None or row[6] != bitmap.attempts else lease_of(row)
-        for (_, bitmap), row in zip(marks, rows, strict=True)
+        for (_, bitmap), row in zip(bitmaps, rows, strict=True)
     ]
 
 

@@ -38,7 +38,7 @@ def successor(reads: Statements | Driver, topic_id: str, name: str | None = None
     return topic if topic.continues(topic_id) else None
 
 
-def mark_key(topic: TopicRow) -> Key:
+def stable_offsets_key(topic: TopicRow) -> Key:
     """Returns the key in `meta` that gives a table stable offsets.
 
     A table has that entry once it has had a reader that stores its own positions.
@@ -46,8 +46,8 @@ def mark_key(topic: TopicRow) -> Key:
     return Meta.KEEPS_OFFSETS.key(topic.table_id)
 
 
-def is_marked(reads: Statements | Driver, topic: TopicRow) -> bool:
-    return reads.row("meta", key=mark_key(topic)) is not None
+def has_stable_offsets(reads: Statements | Driver, topic: TopicRow) -> bool:
+    return reads.row("meta", key=stable_offsets_key(topic)) is not None
 
 
 def pushed_totals(tx: Statements, topic: TopicRow) -> tuple[int, int]:

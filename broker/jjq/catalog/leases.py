@@ -478,10 +478,10 @@ class LeaseChanges:
             self._partitions[partition] = {**_EMPTY_UPDATE, "channel_id": self._channel_id, "partition": partition}
         return self._partitions[partition]
 
-    def finish(self, lease: Lease, mark: LeaseBitmap, now: int) -> int:
+    def finish(self, lease: Lease, bitmap: LeaseBitmap, now: int) -> int:
         """Finishes records of a lease. Returns the bits of `bitmap` that were unfinished."""
-        bits = mark.within(lease)
-        finished_bits = subset_of(mark, bits, lease.start - mark.base_offset).bits
+        bits = bitmap.within(lease)
+        finished_bits = subset_of(bitmap, bits, lease.start - bitmap.base_offset).bits
         lease.done |= bits
         lease.pending -= bits.bit_count()
         self.save(lease)
@@ -567,10 +567,10 @@ def runs(bits: int) -> Iterator[tuple[int, int]]:
         start = end
 
 
-def subset_of(mark: LeaseBitmap, bits: int, shift: int) -> LeaseBitmap:
+def subset_of(bitmap: LeaseBitmap, bits: int, shift: int) -> LeaseBitmap:
     """Returns the subset of `bitmap` selected by `bits`, which are relative to its lease."""
     shifted_bits = bits << shift if shift >= 0 else bits >> -shift
-    return LeaseBitmap(mark.lease, mark.attempts, mark.partition, mark.base_offset, shifted_bits)
+    return LeaseBitmap(bitmap.lease, bitmap.attempts, bitmap.partition, bitmap.base_offset, shifted_bits)
 
 
 def lease_of(row: tuple[Any, ...]) -> Lease:

@@ -54,7 +54,7 @@ _OPTIONS = [
         "Empty fields, NA and similar words are always null in columns other than text.",
         multiple=True,
     ),
-    option("--decimal", "Decimal mark.  [default: detected]", tuple(loading.DECIMAL_MARKS)),
+    option("--decimal", "Decimal mark.  [default: detected]", tuple(loading.DECIMAL_SEPARATORS)),
     option(
         "--date-format FORMAT",
         "strptime format of dates or times, such as %d/%m/%Y; repeatable.",

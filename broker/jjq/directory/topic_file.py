@@ -10,7 +10,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.catalog.base import Catalog
-from jjq.catalog.continuations import is_marked
+from jjq.catalog.continuations import has_stable_offsets
 from jjq.config import MAX_PARTITIONS, loaded_settings, stored_settings
 from jjq.directory import layout
 from jjq.errors import TopicDeleted
@@ -28,7 +28,7 @@ class TopicFile:
     schemas: dict[int, pa.Schema | None]
     offset_ranges: dict[int, tuple[int, int]]
     lineages: dict[int, list[tuple[int, int]]]
-    is_marked: bool = False  # see `continuations.stable_offsets_key`
+    has_stable_offsets: bool = False  # see `continuations.stable_offsets_key`
 
 
 def path_of(store: Path, topic_id: str) -> Path:
@@ -80,7 +80,7 @@ def _build_body(catalog: Catalog, row: TopicRow, deleted: bool) -> dict[str, Any
         "schema_version": row.schema_version,
         "created_at": row.created_at,
         "deleted": deleted,
-        **({"keeps_offsets": True} if is_marked(catalog.driver, row) else {}),
+        **({"keeps_offsets": True} if has_stable_offsets(catalog.driver, row) else {}),
         "offsets": offsets,
         "lineages": {
             str(partition): [list(lineage) for lineage in history] for partition, history in lineages.items() if history

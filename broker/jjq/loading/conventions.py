@@ -26,7 +26,7 @@ ColumnPath = tuple[str, ...]  # a column's name, followed by the lower-case name
 Scan = Callable[[], Iterable[tuple[ColumnPath, pa.Array]]]  # yields blocks of text values
 
 _DECIMAL_ADVICE = "use --decimal point or --decimal comma"
-_OTHER_MARK = {".": ",", ",": "."}
+_OTHER_SEPARATOR = {".": ",", ",": "."}
 
 
 class Finding(NamedTuple):
@@ -45,10 +45,10 @@ class Finding(NamedTuple):
 class _ColumnEvidence:
     """What a column's values prove, and the choices that ambiguous values have relied on."""
 
-    marks: set[str] = field(default_factory=set)
+    proven_separators: set[str] = field(default_factory=set)
     orders: set[str] = field(default_factory=set)
     shapes: set[str] = field(default_factory=set)
-    mark: str | None = None
+    chosen_separator: str | None = None
     order: str | None = None
     unreported: list[str] = field(default_factory=list)
 
@@ -74,10 +74,10 @@ class Conventions:
     def findings(self) -> Iterator[Finding]:
         """Yield what is known so far, for other processes that read files of this load."""
         for path, column in self._columns.items():
-            yield from (Finding(path, "mark", separator, is_choice=False) for separator in column.marks)
+            yield from (Finding(path, "mark", separator, is_choice=False) for separator in column.proven_separators)
             yield from (Finding(path, "order", order, is_choice=False) for order in column.orders)
-            if column.mark is not None:
-                yield Finding(path, "mark", column.mark, is_choice=True)
+            if column.chosen_separator is not None:
+                yield Finding(path, "mark", column.chosen_separator, is_choice=True)
             if column.order is not None:
                 yield Finding(path, "order", column.order, is_choice=True)
 
@@ -85,53 +85,60 @@ class Conventions:
         """Take over a finding of another process, before reading anything."""
         column = self._columns[finding.path]
         if not finding.is_choice:
-            (column.marks if finding.subject == "mark" else column.orders).add(finding.value)
+            (column.proven_separators if finding.subject == "mark" else column.orders).add(finding.value)
         elif finding.subject == "mark":
-            column.mark = finding.value
+            column.chosen_separator = finding.value
         else:
             column.order = finding.value
 
     def decimal_separator_of(self, path: ColumnPath) -> str | None:
         """Return the decimal separator that the column's ambiguous values have been read with, if it has any."""
-        return self._columns[path].mark
+        return self._columns[path].chosen_separator
 
-    def prove_separator(self, path: ColumnPath, mark: str) -> None:
+    def prove_separator(self, path: ColumnPath, separator: str) -> None:
         """Record a value that only this decimal separator explains."""
         column = self._columns[path]
-        column.marks.add(mark)
-        if column.mark not in (None, mark):
-            raise AmbiguousValue(f"contradicts the decimal mark {column.mark!r} of earlier values; {_DECIMAL_ADVICE}")
+        column.proven_separators.add(separator)
+        if column.chosen_separator not in (None, separator):
+            raise AmbiguousValue(
+                f"contradicts the decimal mark {column.chosen_separator!r} of earlier values; {_DECIMAL_ADVICE}"
+            )
 
     def choose_separator(self, path: ColumnPath, text: str) -> str:
         """Return the decimal separator for a value such as 1,234. Raises AmbiguousValue."""
         column = self._columns[path]
-        if column.mark is None:
-            if not column.marks:
+        if column.chosen_separator is None:
+            if not column.proven_separators:
                 self._scan_for_evidence(path)
             separator = "." if "." in text else ","
-            candidates = column.marks or self._unproven_marks(path, separator)
+            candidates = column.proven_separators or self._guess_separators(path, separator)
             if len(candidates) != 1:
                 raise AmbiguousValue(f"could have a decimal mark or a thousands separator; {_DECIMAL_ADVICE}")
-            (column.mark,) = candidates
-            if not (column.marks and separator == column.mark == "."):
-                meaning = "a decimal mark" if separator == column.mark else "a thousands separator"
+            (column.chosen_separator,) = candidates
+            if not (column.proven_separators and separator == column.chosen_separator == "."):
+                meaning = "a decimal mark" if separator == column.chosen_separator else "a thousands separator"
                 column.unreported.append(f"{short_repr(text)} is read with {meaning}; --decimal overrides this")
-        return column.mark
+        return column.chosen_separator
 
-    def _unproven_marks(self, path: ColumnPath, separator: str) -> set[str]:
+    def _guess_separators(self, path: ColumnPath, separator: str) -> set[str]:
         other_separators = self.fraction_separators(path)
         if separator == "." and "," not in other_separators and (other_separators or not self.has_semicolons):
             return {"."}
         # No decimal format writes both 980 and 1,250: it would write 980,000 or 1,25.
         is_grouped = self._columns[path].shapes == {"small integer", "final zero"}
-        return other_separators if is_grouped and other_separators == {_OTHER_MARK[separator]} else set()
+        return other_separators if is_grouped and other_separators == {_OTHER_SEPARATOR[separator]} else set()
 
     def fraction_separators(self, excluded_path: ColumnPath) -> set[str]:
         """Return the decimal separators of the other numeric columns."""
         other_columns = (
             column for path, column in self._columns.items() if path != excluded_path and "text" not in column.shapes
         )
-        return {separator for column in other_columns if "fraction" in column.shapes for separator in column.marks}
+        return {
+            separator
+            for column in other_columns
+            if "fraction" in column.shapes
+            for separator in column.proven_separators
+        }
 
     @property
     def has_semicolons(self) -> bool:
@@ -189,7 +196,7 @@ class Conventions:
         column = self._columns[path]
         for scanned_path, nested_column in self._columns.items():  # the values of a map were scanned by key
             if len(scanned_path) > len(path) and scanned_path[: len(path)] == path:
-                column.marks |= nested_column.marks
+                column.proven_separators |= nested_column.proven_separators
                 column.orders |= nested_column.orders
 
 
@@ -201,16 +208,16 @@ def _record_evidence(column: _ColumnEvidence, texts: pa.Array) -> None:
                 column.shapes.add("dotted date")
     texts = pc.utf8_trim(texts.filter(pc.match_substring_regex(texts, r"\d")), "()-−")
     fits_point, fits_comma = (pc.match_substring_regex(texts, f"^{PATTERNS[separator]}$") for separator in ".,")
-    if _proves_mark(fits_point, fits_comma):
-        column.marks.add(".")
-    if _proves_mark(fits_comma, fits_point):
-        column.marks.add(",")
+    if _proves_separator(fits_point, fits_comma):
+        column.proven_separators.add(".")
+    if _proves_separator(fits_comma, fits_point):
+        column.proven_separators.add(",")
     if pc.or_(fits_point, fits_comma).false_count:
         column.shapes.add("text")
     column.shapes.update([name for name in _SHAPES.keys() - column.shapes if any_match(texts, _SHAPES[name])])
 
 
-def _proves_mark(fits_separator: pa.Array, fits_other: pa.Array) -> bool:
+def _proves_separator(fits_separator: pa.Array, fits_other: pa.Array) -> bool:
     return bool(pc.and_not(fits_separator, fits_other).true_count)
 
 

@@ -36,16 +36,16 @@ def ends_with_sum(blocks: Iterable[Mapping[str, pa.Array]]) -> bool:
                 cells.filter(pc.match_substring_regex(cells, r"^[^a-zA-Z]*\d([eE].*)?[^a-zA-Z]*$"))
             )
             for cell, count in zip(*(array.to_pylist() for array in counts.flatten()), strict=True):
-                for separator, value in _values_by_decimal_mark(cell).items():
+                for separator, value in _values_by_separator(cell).items():
                     sums[name, separator] += value * count
     return any(
         value and math.isclose(sums[name, separator] - value, value, rel_tol=_ROUNDING)
         for name, cell in last_row.items()
-        for separator, value in _values_by_decimal_mark(cell).items()
+        for separator, value in _values_by_separator(cell).items()
     )
 
 
-def _values_by_decimal_mark(cell: bytes | None) -> dict[str, float]:
+def _values_by_separator(cell: bytes | None) -> dict[str, float]:
     with contextlib.suppress(ValueError):
         return {separator: float(text) for separator, text in readings((cell or b"").decode().strip(), ".,").items()}
     return {}

@@ -26,7 +26,7 @@ PLAIN = r"^-?(0|[1-9][0-9]*)(\.[0-9]+([eE][-+]?[0-9]{1,2})?|[eE][-+][0-9]{1,2})?
 POINT_OR_THOUSANDS = r"^[-+]?[1-9][0-9]{0,2}\.[0-9]{3}$"
 
 
-def readings(text: str, decimal_marks: str) -> dict[str, str]:
+def readings(text: str, decimal_separators: str) -> dict[str, str]:
     """Rewrite a number in Python's syntax, for each decimal separator that it could have. Raises ValueError."""
     if not text.isascii():
         text = text.translate(_PLAIN_DIGITS)
@@ -34,7 +34,7 @@ def readings(text: str, decimal_marks: str) -> dict[str, str]:
         text = f"-{match[1] or match[2]}"
     text_by_separator = {
         separator: text.translate(_TO_PLAIN[separator])
-        for separator in decimal_marks
+        for separator in decimal_separators
         if _COMPILED[separator].fullmatch(text)
     }
     if len(text_by_separator) > 1 and "e" in text.lower():  # scientific notation has no thousands separator

@@ -11,7 +11,7 @@ from jjq.errors import InvalidArgument, JjqError
 
 FORMATS = ("lines", "json", "csv", "parquet", "arrow")
 QUOTING = ("double", "backslash", "none")
-DECIMAL_MARKS = {"point": ".", "comma": ","}
+DECIMAL_SEPARATORS = {"point": ".", "comma": ","}
 
 
 class InputError(JjqError):

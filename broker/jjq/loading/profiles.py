@@ -75,7 +75,7 @@ class Profile:
         self._parser: ColumnParser | None = None
         self._examples: dict[str, str] = {}  # the first value of each spelling that is worth a warning
         self._group_counts: set[int] = set()  # of the thousands separators in each integer
-        self._decimal_marks: set[str] = set()  # the decimal separators of fractions that cannot be lists
+        self._decimal_separators: set[str] = set()  # the decimal separators of fractions that cannot be lists
         self._possible_list: tuple[str, ColumnParser, int] | None = None  # the first fraction that can, and its line
         self._fields: dict[str, Profile] = {}
         self._item_profile: Profile | None = None
@@ -100,7 +100,7 @@ class Profile:
             if kind is not None:
                 self.kinds.add(kind)
             if kind == "fraction" and not _PAIR.fullmatch(text.strip()):
-                self._decimal_marks.update(re.findall(r"[.,]", text)[-1:])
+                self._decimal_separators.update(re.findall(r"[.,]", text)[-1:])
             elif kind == "fraction" and self._possible_list is None:
                 self._possible_list = text, parser, line_of(cells.index(text.encode()).as_py())
             if kind == "text":
@@ -152,7 +152,7 @@ class Profile:
 
     def _add_fractions(self, texts: pa.Array) -> None:
         self.kinds.add("fraction")
-        self._decimal_marks.add(".")
+        self._decimal_separators.add(".")
         if contains(texts, b"e", b"E"):
             is_scientific = pc.match_substring(pc.ascii_lower(texts), "e")
             pairs = pc.split_pattern(pc.ascii_lower(texts.filter(is_scientific)), "e")
@@ -351,11 +351,16 @@ class Profile:
 
     @property
     def has_decimal_points(self) -> bool:
-        return "." in self._decimal_marks and self._choose_type() != pa.string()
+        return "." in self._decimal_separators and self._choose_type() != pa.string()
 
     def refuse_possible_lists(self) -> None:
         """Raise InputError if nothing shows that values such as 2,4 are fractions. Other columns have points."""
-        if self._possible_list is None or self._decimal_marks or self.ambiguity or self._choose_type() == pa.string():
+        if (
+            self._possible_list is None
+            or self._decimal_separators
+            or self.ambiguity
+            or self._choose_type() == pa.string()
+        ):
             return
         text, parser, line = self._possible_list
         if parser.options.decimal is None and not parser.conventions.has_semicolons:

@@ -25,7 +25,7 @@ from jjq.errors import SchemaMismatch
 from jjq.loading import times
 from jjq.loading.conventions import ColumnPath, Conventions
 from jjq.loading.numbers import POINT_OR_THOUSANDS, any_match, contains, readings
-from jjq.loading.options import DECIMAL_MARKS, AmbiguousValue
+from jjq.loading.options import DECIMAL_SEPARATORS, AmbiguousValue
 from jjq.loading.sources import Source
 
 NULL_WORDS = frozenset([*csv.ConvertOptions().null_values, "\\N", "<NA>", "NaT"])
@@ -46,7 +46,7 @@ class ColumnParser:
         self.options = source.options
         self.path: ColumnPath = path
         self.name = ".".join(path)
-        self._decimal_marks = DECIMAL_MARKS.get(self.options.decimal or "", ".,")
+        self._decimal_separators = DECIMAL_SEPARATORS.get(self.options.decimal or "", ".,")
         self._field_parsers: dict[str, ColumnParser] = {}
         self.null_words = NULL_WORDS
         if self.options.null:  # the file has its own spelling of null, so NaN is a value
@@ -67,7 +67,7 @@ class ColumnParser:
 
     def number(self, text: str) -> str:
         """Rewrite a number in Python's syntax. Raises ValueError."""
-        text_by_separator = readings(text, self._decimal_marks)
+        text_by_separator = readings(text, self._decimal_separators)
         if len(text_by_separator) == 1:
             self.conventions.prove_separator(self.path, next(iter(text_by_separator)))
         elif text_by_separator["."] != text_by_separator[","]:
@@ -85,7 +85,9 @@ class ColumnParser:
 
     def points_are_decimal(self, numbers: pa.Array) -> bool:
         """Return whether Arrow may read these plain numbers. Otherwise each one needs `normalize_number`."""
-        separator = DECIMAL_MARKS.get(self.options.decimal or "") or self.conventions.decimal_separator_of(self.path)
+        separator = DECIMAL_SEPARATORS.get(self.options.decimal or "") or self.conventions.decimal_separator_of(
+            self.path
+        )
         if separator == "." or not contains(numbers, b"."):
             return True
         if separator == ",":

@@ -30,7 +30,7 @@ from jjq.plans.losses import is_compacted
 from jjq.plans.moved_offsets import check_selected_unmoved
 from jjq.plans.overlaps import as_overwrite
 from jjq.plans.overwrites import Overwrite, check_may_overwrite
-from jjq.plans.partial_swap import KEPT, REMOVED, Marked, check_current, remaining
+from jjq.plans.partial_swap import KEPT, REMOVED, LabelledBatch, check_current, remaining
 from jjq.plans.plan import ALL_ROWS, Admitted, Append, Swap, WritePlan, WriterBatch, correcting, skip_if_repeated
 from jjq.plans.preconditions import Precondition
 from jjq.plans.provenance import Provenance
@@ -184,7 +184,7 @@ class EditRecords(WritePlan):
                 if len(rows):
                     yield rows
 
-    def _apply_edits(self, records: pa.RecordBatch, edits: pa.RecordBatch) -> Marked:
+    def _apply_edits(self, records: pa.RecordBatch, edits: pa.RecordBatch) -> LabelledBatch:
         edit_indices = pc.index_in(records["_offset"], edits[_OFFSET])
         if len(edit_indices) - edit_indices.null_count < len(edits):  # compaction has removed an edited record
             raise Precondition.NOT_TRIMMED.failed(self.read_at.topic)
@@ -216,7 +216,7 @@ def _check_deletes(records: Records, scratch: Topic) -> None:
     def deleted_offsets(partition: int) -> pa.ChunkedArray:
         return deletes[_OFFSET].filter(pc.equal(deletes["_partition"], partition))
 
-    def label_records() -> Iterator[Marked]:
+    def label_records() -> Iterator[LabelledBatch]:
         for batch in records.read(["_key", "_offset"]):
             for partition, rows in partition_runs(batch):
                 yield rows, pc.if_else(pc.is_in(rows["_offset"], deleted_offsets(partition)), REMOVED, KEPT)

@@ -29,7 +29,7 @@ from jjq.reports import no_progress
 from jjq.scans.latest import partition_runs
 
 KEPT, REMOVED, _NEW = range(3)  # what a correction does with a record
-Marked = tuple[pa.RecordBatch, pa.Array]  # records, and one of those values for each
+LabelledBatch = tuple[pa.RecordBatch, pa.Array]  # records, and one of those values for each
 _LAST_US = 2**63 - 1
 _log = logging.getLogger("jjq.topic")
 
@@ -75,7 +75,9 @@ def copy_remaining(
             tally.record_changes(partition, offsets, offsets)
             yield partition, offsets
 
-    def label_records(batches: Iterable[pa.RecordBatch], new_rows: dict[int | None, pa.Table]) -> Iterable[Marked]:
+    def label_records(
+        batches: Iterable[pa.RecordBatch], new_rows: dict[int | None, pa.Table]
+    ) -> Iterable[LabelledBatch]:
         labelled_batches = ((batch, pc.if_else(matches(where, batch), REMOVED, KEPT)) for batch in batches)
         return _merge_new_rows(labelled_batches, new_rows, order_column) if new_rows else labelled_batches
 
@@ -147,7 +149,7 @@ def _take_early_rows(
 
     In the result, `_offset` is the offset after which each row goes.
     """
-    if not early_rows or not tally.is_only_marked:  # consumers must get all new rows
+    if not early_rows or not tally.may_refill_offsets:  # consumers must get all new rows
         return {}
     insert_offsets = _choose_insert_offsets(records, where, early_rows)
     if insert_offsets is None:
@@ -234,8 +236,8 @@ def _partition_and_sort(topic: Topic, batches: Sequence[pa.RecordBatch]) -> dict
 
 
 def _merge_new_rows(
-    labelled_batches: Iterable[Marked], pending_rows: dict[int | None, pa.Table], column: str
-) -> Iterator[Marked]:
+    labelled_batches: Iterable[LabelledBatch], pending_rows: dict[int | None, pa.Table], column: str
+) -> Iterator[LabelledBatch]:
     """Put each pending record before the first one of its partition with a higher value in that column."""
     for batch, batch_actions in labelled_batches:
         for partition, old_rows in by_partition(batch):
@@ -259,7 +261,7 @@ def _merge_new_rows(
 
 
 def check_current(
-    topic: Topic, labelled_batches: Iterable[Marked], keys: pa.Array, appended_keys: Sequence[pa.Array]
+    topic: Topic, labelled_batches: Iterable[LabelledBatch], keys: pa.Array, appended_keys: Sequence[pa.Array]
 ) -> None:
     """Refuse to make an outdated value of one of these keys current.
 

@@ -19,7 +19,7 @@ class Tally:
         self._is_strict = is_strict
         self._summaries = [Copied(end, 0) for end, _ in point.places]
         self.keeps_offsets = draft.row.swap.keeps_offsets
-        self.is_only_marked = draft.row.swap.is_only_marked
+        self.may_refill_offsets = draft.row.swap.is_only_marked
 
     def record_changes(self, partition: int, changed_offsets: pa.Array, removed_offsets: pa.Array) -> None:
         """Records a partition's changed offsets, which include `removed_offsets`.

@@ -43,7 +43,7 @@ class TopicMetadata:
         self._topic_id = topic_id
         self.written_as: str | None = None  # the name under which this process appends
         self.drafted_version = 0  # of the schema, when this process last began to replace the topic
-        self.is_marked = False  # whether corrections are known to preserve the table's offsets
+        self.has_stable_offsets = False  # whether corrections are known to preserve the table's offsets
         self._physical: dict[int, pa.Schema] = {}
         self._templates: dict[int, RowsTemplate | None] = {}
         self._row_templates: dict[int, SingleRowTemplate | None] = {}

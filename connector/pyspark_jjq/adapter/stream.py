@@ -69,7 +69,9 @@ class AdapterStream(ResumingStreamReader):
         end = with_retries(lambda: self._advance(start_offsets, True, before, waits=False))
         if end == start_offsets:
             return start
-        return self._marked(start, with_selection(self._tasks.record(start_offsets, end), self.options.selection))
+        return self._with_resume_fields(
+            start, with_selection(self._tasks.record(start_offsets, end), self.options.selection)
+        )
 
 
 @dataclass(frozen=True)

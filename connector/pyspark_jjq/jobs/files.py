@@ -41,7 +41,7 @@ _LOADER_FLAGS: dict[str, dict[str, Any]] = {
     "skip_footer": {"type": int, "metavar": "N", "help": "omit the last N non-empty lines of each CSV file"},
     "keep_empty_rows": {**_SWITCH, "help": "load CSV rows of bare separators"},
     "skip_empty_rows": {**_SWITCH, "help": "omit blank lines in a CSV of one column"},
-    "decimal": {"choices": list(loader.options.DECIMAL_MARKS), "help": "decimal mark"},
+    "decimal": {"choices": list(loader.options.DECIMAL_SEPARATORS), "help": "decimal mark"},
     "date_format": {"action": "append", "metavar": "FORMAT", "help": "such as %%d/%%m/%%Y; repeatable"},
     "timezone": {"metavar": "ZONE", "help": "zone of times that have none (default: that of the Spark session)"},
     "rename": {"action": "append", "metavar": "OLD=NEW", "help": "load a column under another name; repeatable"},

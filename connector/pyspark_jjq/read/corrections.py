@@ -143,7 +143,7 @@ class SkippedCorrections:
         self.entry_positions: dict[str, TopicPositions] = {}  # by name, where the stream enters the last `unread_views`
         self.unfinished: set[str] = set()  # the IDs of those topics that come before their goal
         self._later: dict[str, TopicPositions] = {}  # by name, see `offsets_to_report`
-        self._marked: set[str] = set()  # topic IDs
+        self._stable_offset_ids: set[str] = set()  # topic IDs
         self._caught_up: dict[str, _CaughtUp] = {}  # by name
         if options.skip_change_commits and (options.change_feed or any(topic.key for topic in topics)):
             raise InvalidArgument(
@@ -157,13 +157,13 @@ class SkippedCorrections:
 
     def _keep_offsets(self, topic_id: str) -> None:
         """Give a topic stable offsets, once, so that its corrections keep them."""
-        if topic_id in self._marked:
+        if topic_id in self._stable_offset_ids:
             return
         topic = find_retained_topic(self._options.path, topic_id)
         if topic:
             with contextlib.suppress(TopicDeleted):  # the next trigger does this for its successor
                 topic.keep_offsets()
-                self._marked.add(topic_id)
+                self._stable_offset_ids.add(topic_id)
 
     def latest(self, polled_end_offsets: Offsets) -> Offsets:
         """Return the end offsets to report. While a replaced topic is read, its offsets count all unread records."""

@@ -65,7 +65,7 @@ class LegacyStreamReader(ResumingStreamReader):
         resume_token = None
         initial_offsets = None
         try:
-            resume_token = self._find_mark()
+            resume_token = self._find_resume_token()
             if resume_token is None or resume_token.start is None:
                 initial_offsets = self._resolve(self.options.starting or LATEST, end=False).to_json()
         except JjqError as error:  # a restarted query needs no start, and a new one gets the error from initialOffset

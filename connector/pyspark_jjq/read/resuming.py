@@ -20,7 +20,7 @@ from pyspark_jjq.read.progress import subscriber_names
 from pyspark_jjq.read.selection_keys import with_selection
 from pyspark_jjq.read.start_log import log_start, warn_if_unrecorded
 from pyspark_jjq.read.stream import NO_OFFSETS, BaseStreamReader
-from pyspark_jjq.resume_marks import JobOptions, ResumeMark
+from pyspark_jjq.resume_marks import JobOptions, ResumeToken
 from pyspark_jjq.stores import open_store, snapshot, with_retries
 
 Json = dict[str, object]
@@ -34,7 +34,7 @@ _START_OVER = (
 class ResumingStreamReader(BaseStreamReader):
     """A stream of micro-batches that can take its start from a writer."""
 
-    _mark: ResumeMark | None = None
+    _resume_token: ResumeToken | None = None
     _given_start: Json | None = None  # the result of `initialOffset`, if Spark has asked for it
     _run_start: Json | None = None  # the start of this run's first micro-batch
     _has_checked_writer = False
@@ -45,7 +45,7 @@ class ResumingStreamReader(BaseStreamReader):
 
     def _first_start(self) -> Json:
         try:
-            token = self._find_mark()
+            token = self._find_resume_token()
         except JjqError as error:  # deferred, because a repeat of the first micro-batch does not need the start
             self._checkpoint.asked_for_start()
             self._initial_error = error
@@ -60,15 +60,15 @@ class ResumingStreamReader(BaseStreamReader):
     def _start_from_options(self) -> Json:
         return with_selection(super().initialOffset(), self.options.selection)
 
-    def _find_mark(self) -> ResumeMark | None:
+    def _find_resume_token(self) -> ResumeToken | None:
         """Look the writer up once. Returns None without the option."""
         writer = self.options.resume_writer
-        if self._mark is None and writer is not None:
-            self._mark = with_retries(lambda: _last_position(self.options, writer))
-        return self._mark
+        if self._resume_token is None and writer is not None:
+            self._resume_token = with_retries(lambda: _last_position(self.options, writer))
+        return self._resume_token
 
     def _is_query_start(self, offsets: Offsets) -> bool:
-        if self._mark is None or self._given_start is None:
+        if self._resume_token is None or self._given_start is None:
             return super()._is_query_start(offsets)
         return offsets == Offsets.from_json(self._given_start)
 
@@ -78,15 +78,15 @@ class ResumingStreamReader(BaseStreamReader):
         self._check_writer(start)
         if end != start:
             end = with_selection(end, self.options.selection)
-        return self._marked(start, end)
+        return self._with_resume_fields(start, end)
 
-    def _marked(self, start: Json, end: Json) -> Json:
+    def _with_resume_fields(self, start: Json, end: Json) -> Json:
         """Add the job's options to a micro-batch's end, and the resume token if it begins at the query's start."""
         if end != start:
             end = self._with_job_options(end)
-        if self._mark is None or start != self._given_start:
+        if self._resume_token is None or start != self._given_start:
             return end
-        return self._mark.added_to(end)
+        return self._resume_token.added_to(end)
 
     def _with_job_options(self, offsets: Json) -> Json:
         options = self.options
@@ -105,9 +105,9 @@ class ResumingStreamReader(BaseStreamReader):
             return
         self._run_start = start
         is_new_checkpoint = start == self._given_start
-        if is_new_checkpoint and ResumeMark.of(end):
+        if is_new_checkpoint and ResumeToken.of(end):
             start = _recorded_start(start, end)
-        token = ResumeMark.of(end) or self._mark
+        token = ResumeToken.of(end) or self._resume_token
         log_start(self.options, Offsets.from_json(start), token, is_new_checkpoint=is_new_checkpoint)
 
     def _check_writer(self, start: Json) -> None:
@@ -127,10 +127,10 @@ class ResumingStreamReader(BaseStreamReader):
 
 def _recorded_start(given_start: Json, end: Json) -> Json:
     """Return the start that the first micro-batch was planned with. The writer may have moved on before a repeat."""
-    planned_token = ResumeMark.of(end)
+    planned_token = ResumeToken.of(end)
     if planned_token is not None and planned_token.start is not None:
         return planned_token.added_to(json.loads(planned_token.start))
-    current_token = ResumeMark.of(given_start)
+    current_token = ResumeToken.of(given_start)
     if current_token is None or current_token.start is None:
         return given_start
     initial_offsets = end.get(INITIAL)
@@ -139,12 +139,12 @@ def _recorded_start(given_start: Json, end: Json) -> Json:
     return NO_OFFSETS.to_json()  # the end has the start of each partition
 
 
-def _last_position(options: SourceOptions, writer: str) -> ResumeMark:
+def _last_position(options: SourceOptions, writer: str) -> ResumeToken:
     """Return where this source ended in the writer's last commit. Raises InvalidArgument unless that is exact."""
     store = open_store(options.path)
     run_id = store.backend.last_run(writer)
     if run_id is None:
-        return ResumeMark(writer, store.id, None)
+        return ResumeToken(writer, store.id, None)
     record = RunId.parse(run_id).query
     if record is None or not record.info.source_offsets:
         raise _resume_error(
@@ -169,7 +169,7 @@ def _last_position(options: SourceOptions, writer: str) -> ResumeMark:
             writer,
             f"several of its sources read {options.selection}, up to different offsets. {_manual_resume_advice(writer)}",
         )
-    return ResumeMark(writer, store.id, candidates.pop())
+    return ResumeToken(writer, store.id, candidates.pop())
 
 
 def _offsets_of_source(options: SourceOptions, source_offsets: Sequence[str]) -> set[str]:

@@ -9,7 +9,7 @@ from jjq import JjqError
 from jjq.integration import RunId
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.offsets import Offsets
-from pyspark_jjq.resume_marks import ResumeMark
+from pyspark_jjq.resume_marks import ResumeToken
 from pyspark_jjq.stores import open_store
 
 log = logging.getLogger("jjq.spark")
@@ -17,15 +17,19 @@ log = logging.getLogger("jjq.spark")
 _SHOWN_PARTITIONS = 20
 
 
-def log_start(options: SourceOptions, start: Offsets, mark: ResumeMark | None, *, is_new_checkpoint: bool) -> None:
+def log_start(
+    options: SourceOptions, start: Offsets, resume_token: ResumeToken | None, *, is_new_checkpoint: bool
+) -> None:
     if not is_new_checkpoint:
         reason = "where its checkpoint ends"
-    elif mark is None:
+    elif resume_token is None:
         reason = "by its starting options, because its checkpoint is new"
-    elif mark.start is None:
-        reason = f"by its starting options, because its checkpoint is new and writer {mark.writer!r} has no commit"
+    elif resume_token.start is None:
+        reason = (
+            f"by its starting options, because its checkpoint is new and writer {resume_token.writer!r} has no commit"
+        )
     else:
-        reason = f"after the last commit of writer {mark.writer!r}, because its checkpoint is new"
+        reason = f"after the last commit of writer {resume_token.writer!r}, because its checkpoint is new"
     # Spark's Python processes show only warnings, and Spark's own log explains a start without resumeWriter.
     level = logging.INFO if options.resume_writer is None else logging.WARNING
     log.log(level, "the stream of %s starts at %s, %s", options.selection, _format_positions(start), reason)

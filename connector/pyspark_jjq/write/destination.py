@@ -447,7 +447,7 @@ class SchemaRows(Destination):
         assert self.options.topic is not None
         topic = staging.topic(self.options.topic)
         if self.options.delete_column is not None:
-            batch = _mark_deletes(batch, self.options.delete_column)
+            batch = _flag_deletes(batch, self.options.delete_column)
         # This also attaches the Spark type details that new columns keep.
         rows = conform(pa.Table.from_batches([batch.select(self.schema.names)]), self.wanted)
         key = self.options.key_column
@@ -552,7 +552,7 @@ def _change_columns(batch: pa.RecordBatch) -> tuple[pa.Array | None, pa.Array]:
     return update_headers, is_insert.fill_null(False)
 
 
-def _mark_deletes(batch: pa.RecordBatch, column: str) -> pa.RecordBatch:
+def _flag_deletes(batch: pa.RecordBatch, column: str) -> pa.RecordBatch:
     """Set `_deleted` where the column is true. Rows that were deletes remain so."""
     is_flagged = batch.column(column).fill_null(False)
     [flag_name] = match_names([DELETED], batch.schema.names)

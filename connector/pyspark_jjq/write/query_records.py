@@ -14,7 +14,7 @@ from pyspark.sql import SparkSession
 from jjq import InvalidArgument, JjqError, StagedFile, Store, Topic, WriterConflict
 from jjq.integration import QueryInfo, QueryRecord, RunId, WrittenTopic, topics_in, unselected_in
 from pyspark_jjq.options.parse import SinkOptions
-from pyspark_jjq.resume_marks import JobOptions, job_options_in, mark_in, position_in
+from pyspark_jjq.resume_marks import JobOptions, job_options_in, position_in, resume_token_in
 from pyspark_jjq.stores import find_topic, has_store_id, open_store
 from pyspark_jjq.write.checkpoints import LoggedBatch, read_in_session
 from pyspark_jjq.write.identity import numbered_writer
@@ -60,7 +60,7 @@ def describe(
     """Return a micro-batch's record, without its output. Raises InvalidArgument if resumeWriter would not be exact."""
     info = replace(names, source_offsets=tuple(position_in(line) for line in logged_batch.offsets))
     record = QueryRecord(info, is_sink, logged_batch.location, logged_batch.has_state)
-    resume_tokens = [token for token in map(mark_in, logged_batch.offsets) if token is not None]
+    resume_tokens = [token for token in map(resume_token_in, logged_batch.offsets) if token is not None]
     jobs = [job for job in map(job_options_in, logged_batch.offsets) if job is not None]
     subscribers = tuple(name for job in jobs if has_store_id(options.path, job.store) for name in job.subscribers)
     record = replace(record, subscribers=subscribers)

@@ -16,7 +16,7 @@ import pyarrow as pa
 
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
-from jjq.catalog.continuations import is_marked, mark_key
+from jjq.catalog.continuations import has_stable_offsets, stable_offsets_key
 from jjq.catalog.rows import PartitionRow
 from jjq.catalog.versions import REPAIR_LINEAGES
 from jjq.columns.evolution import extends, merge_schemas
@@ -130,7 +130,11 @@ class Rebuild:
             None
             if file is None
             else RecoveredTopic(
-                file.row, dict(file.schemas), file.offset_ranges, file.lineages, is_marked=file.is_marked
+                file.row,
+                dict(file.schemas),
+                file.offset_ranges,
+                file.lineages,
+                has_stable_offsets=file.has_stable_offsets,
             )
         )
         partitions = layout.partition_directories(directory)
@@ -509,10 +513,10 @@ class Rebuild:
                     catalog.set_meta(key, definition)
             self._report.notes += restore_consumers(older_catalog, catalog)
         for topic in self._topics.values():
-            if topic.is_marked or any(
-                is_marked(older_catalog.driver, topic.row) for older_catalog in self._older_catalogs
+            if topic.has_stable_offsets or any(
+                has_stable_offsets(older_catalog.driver, topic.row) for older_catalog in self._older_catalogs
             ):
-                catalog.set_meta(mark_key(topic.row), "1")
+                catalog.set_meta(stable_offsets_key(topic.row), "1")
 
 
 def _has_staging_marker(path: Path) -> bool:

@@ -61,7 +61,7 @@ def _has_missed_change(target: Topic | None, event: Event, partition: int, offse
     return stored_offset is None or (stored_partition == partition and stored_offset < offset)
 
 
-def mark_after_losses(events: Sequence[Event], losses: Mapping[str, Losses], target: Topic) -> None:
+def flag_stale_events(events: Sequence[Event], losses: Mapping[str, Losses], target: Topic) -> None:
     """Sets `is_stale` where an event needs a row from before lost records, which may have changed any key.
 
     `losses` are by source topic.

@@ -128,7 +128,7 @@ class Mirror:
         try:
             changes.check_key(self._settings.target, key, events)
             if target is not None and losses:
-                gaps.mark_after_losses(events, losses, target)
+                gaps.flag_stale_events(events, losses, target)
             current_schema = declared if target is None else target.schema
             schema = self._merge_event_schemas(current_schema, events)
             alterations.check(described_events, is_ordered=is_ordered)

@@ -158,12 +158,12 @@ class Redaction:
         if match_ranges:
             if columns := self._selection.time_columns():
                 self._erased_times = [ErasedTimes(None, columns, match_ranges)]
-            self._mark(finished=False)
+            self._save_state(finished=False)
         rewritten_end_offsets: dict[int, int] = {}
         for done_count, (partition, start, end) in enumerate(match_ranges, 1):
             while (start := max(start, rewritten_end_offsets.get(partition, 0))) < end:
                 if self._erased_times and redaction_state.is_finished(self._context.topic_row(self._topic.id)):
-                    self._mark(finished=False)  # another redaction has finished meanwhile
+                    self._save_state(finished=False)  # another redaction has finished meanwhile
                 with claims.claim_topic(self._context, self._topic.row, WAIT_S) as is_locked:
                     if not is_locked:
                         raise StoreError(
@@ -178,7 +178,7 @@ class Redaction:
                     rewritten_end_offsets[partition] = plan[0].segment.end
                     yield RedactionStep(records, done_count, len(match_ranges))
                 else:  # after a failover, the segment may even be active again
-                    self._mark(finished=False)
+                    self._save_state(finished=False)
 
     def _rewrite(self, log_slice: Slice, segment: Segment) -> int | None:
         """Replaces a segment with a redacted copy.
@@ -249,7 +249,7 @@ class Redaction:
             context.catalog.objects.drop_if_unreferenced(digest, context.objects.remove)
         return records
 
-    def _mark(self, *, finished: bool) -> None:
+    def _save_state(self, *, finished: bool) -> None:
         """Saves the redaction's state and closes the active segments. Raises TopicDeleted if the topic was replaced."""
 
         def attempt() -> None:
@@ -264,7 +264,7 @@ class Redaction:
 
     def _finish(self) -> None:
         """Keeps the drafts, pipes and consumers that have read the values from passing them on."""
-        self._mark(finished=False)  # an overwrite that has no draft yet sees this instead
+        self._save_state(finished=False)  # an overwrite that has no draft yet sees this instead
         hidden_topics.erase(self._context, self._topic.name, lambda row: not is_replaced(row.name))
         pipes = PipeCatalog(self._context.catalog.driver)
         for pipe in (pipe for pipe in pipes.all() if pipe.source_id == self._topic.id):
@@ -275,7 +275,7 @@ class Redaction:
             elif pipe.target_id is not None:
                 pipes.fence_pending_commits(pipe.target_id)
         self._context.catalog.driver.rows("erase_old_pages")
-        self._mark(finished=True)
+        self._save_state(finished=True)
         time.sleep(redaction_state.RECHECK_S)
         # During the wait, a consumer could still write an old batch to the disk cache.
         self._context.hot.decoded.forget(self._replaced_segments)

@@ -144,7 +144,7 @@ class Handover:
                 )
             except CommitConflict:
                 raise Precondition.NO_NEW_RECORDS.failed(self._name) from None
-        if not self._keeps_offsets and continuations.is_marked(reads, old_topic):
+        if not self._keeps_offsets and continuations.has_stable_offsets(reads, old_topic):
             raise Precondition.SAME_READERS.failed(self._name)
 
     def _plan_tail(self) -> list[Slice]:

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from jjq.catalog.continuations import is_marked, mark_key
+from jjq.catalog.continuations import has_stable_offsets, stable_offsets_key
 from jjq.catalog.pipes import PipeCatalog
 from jjq.catalog.rows import Driver, Statements
 from jjq.catalog.versions import closed_offsets
@@ -23,17 +23,17 @@ _log = logging.getLogger("jjq.topic")
 def require_stable_offsets(context: Context, topics: Iterable[TopicRow]) -> None:
     """See `Topic.keep_offsets`. Only a process's first call for a topic uses the catalog, once for all of them."""
     unchecked_topics = [
-        row for row in topics if not context.metadata(row.id).is_marked and not row.config.get("ephemeral")
+        row for row in topics if not context.metadata(row.id).has_stable_offsets and not row.config.get("ephemeral")
     ]
     if context.read_only or not unchecked_topics:
         return
     driver = context.catalog.driver
     stored_keys = {key for (key,) in driver.rows("marks")}
-    unrecorded_topics = [row for row in unchecked_topics if mark_key(row) not in stored_keys]
+    unrecorded_topics = [row for row in unchecked_topics if stable_offsets_key(row) not in stored_keys]
 
     def save() -> None:
         with driver.scoped("marks").write(durable=True) as tx:  # a swap's transaction sees it, or precedes it
-            tx.run_many("add_meta", [{"key": mark_key(row), "value": "1"} for row in unrecorded_topics])
+            tx.run_many("add_meta", [{"key": stable_offsets_key(row), "value": "1"} for row in unrecorded_topics])
 
     try:
         if unrecorded_topics:
@@ -48,7 +48,7 @@ def require_stable_offsets(context: Context, topics: Iterable[TopicRow]) -> None
     for row in unrecorded_topics:
         context.storage.topics.save_copy(row.id)
     for row in unchecked_topics:
-        context.metadata(row.id).is_marked = True
+        context.metadata(row.id).has_stable_offsets = True
 
 
 def has_consumers(context: Context, topic: TopicRow) -> bool:
@@ -114,7 +114,7 @@ def used_end_offsets(reads: Statements | Driver, old: TopicRow, offsets: Sequenc
     The list is empty unless the topic has stable offsets.
     """
     end_offsets = [*(bounds.end for bounds in offsets), *old.swap.former_ends[len(offsets) :]]
-    return end_offsets if any(end_offsets) and is_marked(reads, old) else []
+    return end_offsets if any(end_offsets) and has_stable_offsets(reads, old) else []
 
 
 def reuses_offsets(draft: TopicRow, end_offsets: Sequence[int]) -> bool:

@@ -50,7 +50,7 @@ def revert(
         check_may_change(correction.topic)
         end_sum = sum(load.before.ends.values()) + load.rows
         return _RevertByCopy(context, correction, load.before, end_sum, force).run()
-    if row and continuations.is_marked(context.catalog.driver, row):
+    if row and continuations.has_stable_offsets(context.catalog.driver, row):
         earlier_topic = context.catalog.topic(replaced_name(name))
         if earlier_topic is not None:
             authorize(earlier_topic)
@@ -67,7 +67,7 @@ def revert(
             and sum(bounds.end for bounds in versions.closed_offsets(tx, current_topic.id)) > current_topic.swap.written
         ):
             raise _gained_records_error(name)
-        if continuations.is_marked(tx, current_topic):
+        if continuations.has_stable_offsets(tx, current_topic):
             raise Precondition.SAME_READERS.failed(name)
 
     try:

@@ -123,7 +123,7 @@ def draft(
         elif mode == CORRECT:
             if has_consumers(context, old_topic):
                 state = state._replace(keeps_offsets=True)
-            elif continuations.is_marked(context.catalog.driver, old_topic):
+            elif continuations.has_stable_offsets(context.catalog.driver, old_topic):
                 state = state._replace(keeps_offsets=True, is_only_marked=True)
         else:
             check_unused(context, name, pipes=pipes)

@@ -294,7 +294,9 @@ class _Fetch:
                 return
         if cursor.offset < read.position:  # the last records before the log are not in the base snapshot
             needs_marker = read.position >= read.offsets.end and self._version >= _MARKERS_FROM
-            self._add_chunks(cursor, read, [encode_gap(read.position, epoch, marked=needs_marker)], 1, read.position)
+            self._add_chunks(
+                cursor, read, [encode_gap(read.position, epoch, with_marker=needs_marker)], 1, read.position
+            )
 
     def _withhold_large_record(self, cursor: _Cursor) -> bool:
         """Make the large record at a cursor wait, if other responses fill the memory. Returns whether it waits."""
@@ -327,7 +329,7 @@ class _Fetch:
         for cursor in self._cursors:
             if cursor.is_moved and not cursor.failed:
                 cursor.chunks.append(
-                    encode_gap(cursor.offset, cursor.current_epoch, marked=self._version >= _MARKERS_FROM)
+                    encode_gap(cursor.offset, cursor.current_epoch, with_marker=self._version >= _MARKERS_FROM)
                 )
             cursor.reply["records"] = cursor.chunks
         reply = {"responses": self._replies}

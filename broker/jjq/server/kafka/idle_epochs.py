@@ -45,5 +45,5 @@ def add(fetch: Request, reply: Reply) -> None:
 def empty_batch(query: Any) -> bytes:
     """The records for an idle partition of a request."""
     if query.fetch_offset > 0 and is_own(query.current_leader_epoch):
-        return encode_gap(query.fetch_offset, query.current_leader_epoch, marked=False)
+        return encode_gap(query.fetch_offset, query.current_leader_epoch, with_marker=False)
     return b""

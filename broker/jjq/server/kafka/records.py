@@ -367,14 +367,14 @@ def encode_sparse(
     return encode_batches(offsets[0], epoch, near_records, append_time, max_bytes, offsets)
 
 
-def encode_gap(end: int, epoch: int, *, marked: bool) -> bytes:
+def encode_gap(end: int, epoch: int, *, with_marker: bool) -> bytes:
     """Encode a batch without records for the application, which moves a consumer to `end`.
 
     librdkafka fetches past an empty batch, but its reported position stays behind. `with_marker` adds a commit marker,
     which clients hide and count.
     """
-    run = (1, NO_TIMESTAMP, NO_TIMESTAMP, _COMMIT_MARKER) if marked else (0, NO_TIMESTAMP, NO_TIMESTAMP, b"")
-    return b"".join(_frame_batch(end - 1, epoch, (_TRANSACTIONAL | _CONTROL) * marked, run, 0))
+    run = (1, NO_TIMESTAMP, NO_TIMESTAMP, _COMMIT_MARKER) if with_marker else (0, NO_TIMESTAMP, NO_TIMESTAMP, b"")
+    return b"".join(_frame_batch(end - 1, epoch, (_TRANSACTIONAL | _CONTROL) * with_marker, run, 0))
 
 
 def _frame_batch(

@@ -388,13 +388,13 @@ def _build_view(store: Store, topic: TopicOffsets, partitions: Iterable[int]) ->
 
 # A reader keeps two files open per planned partition. That speeds up the next plan, but with many partitions it would
 # exhaust file descriptors.
-KEPT_OPEN = 64
+MAX_OPEN_PARTITIONS = 64
 
 
 def release_readers(views: Iterable[TopicView]) -> None:
     """Close the readers' files if they cover more than MAX_OPEN_PARTITIONS partitions."""
     views_by_id = {view.id: view for view in views}
-    if sum(len(view.offsets) for view in views_by_id.values()) > KEPT_OPEN:
+    if sum(len(view.offsets) for view in views_by_id.values()) > MAX_OPEN_PARTITIONS:
         for view in views_by_id.values():
             view.reader.close()
 

@@ -59,7 +59,7 @@ def first_version(store):
 @pytest.mark.slow
 @pytest.mark.parametrize(("overwrites", "kept", "deleted"), [(1, 2, 0), (2, 2, 0), (2, 0, 2)])
 def test_restore_is_complete_after_every_request(store, restored, tmp_path, monkeypatch, overwrites, kept, deleted):
-    monkeypatch.setattr("jjq.engine.swaps.hidden_topics._EARLIER_KEPT", kept)
+    monkeypatch.setattr("jjq.engine.swaps.hidden_topics._MAX_EARLIER_TOPICS", kept)
     copies, lock = [], threading.RLock()
 
     def copying(request):

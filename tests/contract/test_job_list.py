@@ -168,7 +168,7 @@ def test_occasional_write_has_its_querys_progress_but_a_copied_checkpoint_has_it
 @pytest.mark.embedded
 def test_list_keeps_the_latest_jobs(store, orders, monkeypatch):
     monkeypatch.setattr("jjq.engine.jobs.listing.MAX_LISTED", 2)
-    monkeypatch.setattr("jjq.catalog.job_list.KEPT_EXPORTS", 1)
+    monkeypatch.setattr("jjq.catalog.job_list.MAX_EXPORTS", 1)
     for name in "abc":
         commit_query(store, name, [], ["out"])
         record_export(store, "orders", f"/{name}")

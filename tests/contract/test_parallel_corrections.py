@@ -47,7 +47,7 @@ def test_a_delete_conflicts_if_its_condition_now_selects_other_rows(store, befor
 @pytest.fixture
 def load_others(store, monkeypatch):
     """Replaces the topic until the present one is due for deletion."""
-    monkeypatch.setattr(hidden_topics, "_EARLIER_KEPT", 0)
+    monkeypatch.setattr(hidden_topics, "_MAX_EARLIER_TOPICS", 0)
     monkeypatch.setattr(hidden_topics, "GRACE_US", 0)
     return lambda: [store.overwrite_topic("t", rows(3), "n = 3") for _ in range(2)]
 

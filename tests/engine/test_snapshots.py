@@ -137,7 +137,7 @@ def test_a_feeds_cost_follows_its_lag_with_few_earlier_snapshots_kept(store, log
         feed = topic.change_feed(600 - lag, 601 - lag).read_all()
         assert feed["n"].to_pylist() == [58 - lag // 10, 59 - lag // 10]
         assert sum(log_rows) <= 4 * lag + 12
-    monkeypatch.setattr(building, "KEPT_ON_DISK_US", 1)
+    monkeypatch.setattr(building, "RETAINED_ON_DISK_US", 1)
     store.maintain()
     assert usable(topic.id) == topic.table_snapshots() != []
 

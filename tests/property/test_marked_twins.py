@@ -17,7 +17,9 @@ def differences(folder, kind, seed, history):
     for name in ("unmarked", "marked"):
         with pytest.MonkeyPatch.context() as patch, jjq.open(folder / name, maintenance=False) as store:
             patch.setattr(snapshots, "MIN_TAIL_ROWS", 4)
-            patch.setattr(hidden_topics, "_EARLIER_KEPT", len(history))  # its choice depends on the speed of the run
+            patch.setattr(
+                hidden_topics, "_MAX_EARLIER_TOPICS", len(history)
+            )  # its choice depends on the speed of the run
             twin = Twin(store, kind, seed, patch)
             if name == "marked":
                 twin.topic.keep_offsets()

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from jjq.catalog.meta_keys import Meta
 from jjq.catalog.rows import Driver, transaction
 
-KEPT_EXPORTS = 100  # of each table
+MAX_EXPORTS = 100  # of each table
 
 
 class ExportRecord(NamedTuple):
@@ -79,7 +79,7 @@ class JobListCatalog:
 
         def add(exports: list[ExportRecord]) -> list[ExportRecord]:
             other_exports = [export for export in exports if export.location != record.location]
-            return [record, *other_exports][:KEPT_EXPORTS]
+            return [record, *other_exports][:MAX_EXPORTS]
 
         self._change_exports(record.origin, add)
 

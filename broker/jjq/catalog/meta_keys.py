@@ -66,7 +66,7 @@ class Meta(enum.Enum):
     PROVENANCE = "provenance", STORE, DROP, DERIVE, KEEP
     MAINTENANCE = "maintenance", STORE, DROP, DROP, KEEP
     SMALL_BATCHES = "small_batches", STORE, DROP, DROP, KEEP
-    KEPT_MANIFESTS = "kept_manifests", STORE, DROP, DROP, KEEP
+    REMAINING_MANIFESTS = "kept_manifests", STORE, DROP, DROP, KEEP
     WRITER_RESET = "writer_reset", STORE, DROP, DROP, KEEP
     SWEPT_WRITER_RESET = "swept_writer_reset", STORE, DROP, DROP, KEEP
     # Only a shared store has these, and its catalog is never rebuilt.

@@ -12,7 +12,7 @@ from jjq.config import MAX_PARTITIONS
 from jjq.errors import StagedFileMissing
 from jjq.model import TableSnapshot
 
-KEPT = 1 << 62  # added to the offset of a reference from a base snapshot's row to a large object
+BASE_REFERENCE_FLAG = 1 << 62  # added to the offset of a reference from a base snapshot's row to a large object
 
 
 def add_snapshots(tx: Statements, snapshots: Sequence[TableSnapshot]) -> None:
@@ -33,7 +33,7 @@ def drop_for_good(tx: Statements, snapshots: Sequence[TableSnapshot], due_at: in
     """Drops snapshots that nothing replaces, and releases the large objects of the bases among them."""
     drop_some(tx, snapshots, due_at, now)
     base_partitions = [
-        {"topic_id": snapshot.topic_id, "partition": snapshot.partition, "kept": KEPT}
+        {"topic_id": snapshot.topic_id, "partition": snapshot.partition, "kept": BASE_REFERENCE_FLAG}
         for snapshot in snapshots
         if snapshot.is_base
     ]

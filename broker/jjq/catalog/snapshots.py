@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from jjq.catalog.history import expire_in
 from jjq.catalog.retention import Waits
 from jjq.catalog.rows import Driver, Statements, transaction
-from jjq.catalog.snapshot_rows import KEPT, add_snapshots, drop_for_good, drop_some, snapshot_rows
+from jjq.catalog.snapshot_rows import BASE_REFERENCE_FLAG, add_snapshots, drop_for_good, drop_some, snapshot_rows
 from jjq.model import Segment, TableSnapshot
 
 
@@ -46,7 +46,8 @@ class SnapshotCatalog:
     def references(self, topic_id: str) -> dict[str, tuple[int, int]]:
         """The partition and offset of each record that refers to a large object, by reference ID."""
         return {
-            name: (p, offset % KEPT) for name, p, offset in self._driver.rows("placed_references", topic_id=topic_id)
+            name: (p, offset % BASE_REFERENCE_FLAG)
+            for name, p, offset in self._driver.rows("placed_references", topic_id=topic_id)
         }
 
     def _write(self, topic_id: str) -> contextlib.AbstractContextManager[Statements]:
@@ -86,7 +87,10 @@ class SnapshotCatalog:
             dropped_segments = expire_in(tx, topic_id, end_offsets, waits, due_at, self._driver.now_us())
             _check_starts(tx, topic_id, end_offsets)
             self._replace_snapshots(tx, base_snapshots, due_at)
-            tx.run_many("keep_reference", [{"id": name, "kept": KEPT} for name, stays in references.items() if stays])
+            tx.run_many(
+                "keep_reference",
+                [{"id": name, "kept": BASE_REFERENCE_FLAG} for name, stays in references.items() if stays],
+            )
             tx.run_many("drop_object_reference", [{"id": name} for name, stays in references.items() if not stays])
             return dropped_segments
         return None

@@ -13,7 +13,7 @@ from jjq.history.queries import QueryInfo, QueryRecord
 from jjq.history.run_ids import RunId
 from jjq.model import WriterInfo
 
-KEPT_BATCHES = 100  # batches remembered per writer
+REMEMBERED_BATCHES = 100  # batches remembered per writer
 
 
 class BatchRecord(NamedTuple):
@@ -203,4 +203,4 @@ def add_batch(
         name: {p: (*pair, topic_ids[name]) for p, pair in ranges.items()} for name, ranges in positions.items()
     }
     tx.run("add_writer_batch", writer_id=writer_id, batch_id=batch_id, positions=json.dumps(stored_ranges), run=run_id)
-    tx.run("trim_writer_batches", writer_id=writer_id, up_to=batch_id - KEPT_BATCHES)
+    tx.run("trim_writer_batches", writer_id=writer_id, up_to=batch_id - REMEMBERED_BATCHES)

@@ -14,7 +14,7 @@ from pathlib import Path
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.meta_keys import Meta
-from jjq.catalog.writers import KEPT_BATCHES, last_batch
+from jjq.catalog.writers import REMEMBERED_BATCHES, last_batch
 from jjq.config import GRACE_US
 from jjq.directory import layout, sidecars
 from jjq.directory.partitions import Logs
@@ -24,7 +24,7 @@ from jjq.system import files
 
 SWEEP_AFTER = 500  # new manifests that do not wait for the hourly pass
 _SWEPT_RESET = Meta.SWEPT_WRITER_RESET.key()
-_REMAINING_COUNT = Meta.KEPT_MANIFESTS.key()
+_REMAINING_COUNT = Meta.REMAINING_MANIFESTS.key()
 
 
 class ManifestSweep:
@@ -76,7 +76,7 @@ class ManifestSweep:
             self._sweep_folder(folder)
         if was_reset and reset is not None:
             self._catalog.set_meta(_SWEPT_RESET, reset, durable=False)
-        if len(folder_by_path) > KEPT_BATCHES:  # fewer cost less to read than to move
+        if len(folder_by_path) > REMEMBERED_BATCHES:  # fewer cost less to read than to move
             self._move_to_folders({path: folder for path, folder in folder_by_path.items() if self._can_move(path)})
 
     def _writer_folder(self, writer_id: str) -> Path:
@@ -113,7 +113,7 @@ class ManifestSweep:
         if manifest.writer is None:
             return False
         last_batch_id = self._last_batch(manifest.writer[0])
-        return last_batch_id is not None and manifest.writer[1] > last_batch_id - KEPT_BATCHES
+        return last_batch_id is not None and manifest.writer[1] > last_batch_id - REMEMBERED_BATCHES
 
     def _is_spent(self, manifest: sidecars.Manifest) -> bool:
         """Whether a commit has ended and none of its files is live."""

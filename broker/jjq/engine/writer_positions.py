@@ -10,7 +10,7 @@ from jjq.access.stage import CommitRequest
 from jjq.api.topic import Topic
 from jjq.api.writer_positions import Removal, SubscriberOwner
 from jjq.base.checks import check_int
-from jjq.catalog.writers import KEPT_BATCHES, BatchRecord, remembered_batches, writer_lookup
+from jjq.catalog.writers import REMEMBERED_BATCHES, BatchRecord, remembered_batches, writer_lookup
 from jjq.engine.jobs.queries import finished_offsets
 from jjq.engine.resuming import acceptances
 from jjq.engine.resuming.subscriber_owners import find_owners
@@ -130,7 +130,7 @@ def _source_offsets_at(batches: Sequence[BatchRecord], states: Sequence[TableSta
         pending_versions.remove(candidate_version)
         batch = _batch_at(batches, states, candidate_version)
         if batch is None:
-            reason = f"version {candidate_version} is before its first commit or its last {KEPT_BATCHES}"
+            reason = f"version {candidate_version} is before its first commit or its last {REMEMBERED_BATCHES}"
             raise _cannot_rewind(writer_id, f"{reason}. {_start_over_advice(writer_id)}")
         assert batch.target_version is not None
         undo = find_undo([state for state in states if state.version <= candidate_version], batch.target_version)

@@ -30,7 +30,7 @@ from jjq.plans.losses import is_compacted
 from jjq.plans.moved_offsets import check_selected_unmoved
 from jjq.plans.overlaps import as_overwrite
 from jjq.plans.overwrites import Overwrite, check_may_overwrite
-from jjq.plans.partial_swap import KEPT, REMOVED, LabelledBatch, check_current, remaining
+from jjq.plans.partial_swap import KEEP_RECORD, REMOVED, LabelledBatch, check_current, remaining
 from jjq.plans.plan import ALL_ROWS, Admitted, Append, Swap, WritePlan, WriterBatch, correcting, skip_if_repeated
 from jjq.plans.preconditions import Precondition
 from jjq.plans.provenance import Provenance
@@ -203,7 +203,7 @@ class EditRecords(WritePlan):
                         "was written; delete the record and insert another"
                     )
                 records = records.set_column(index, field, column)
-        return records, pc.if_else(is_delete.fill_null(False), REMOVED, KEPT)
+        return records, pc.if_else(is_delete.fill_null(False), REMOVED, KEEP_RECORD)
 
 
 def _check_deletes(records: Records, scratch: Topic) -> None:
@@ -219,7 +219,7 @@ def _check_deletes(records: Records, scratch: Topic) -> None:
     def label_records() -> Iterator[LabelledBatch]:
         for batch in records.read(["_key", "_offset"]):
             for partition, rows in partition_runs(batch):
-                yield rows, pc.if_else(pc.is_in(rows["_offset"], deleted_offsets(partition)), REMOVED, KEPT)
+                yield rows, pc.if_else(pc.is_in(rows["_offset"], deleted_offsets(partition)), REMOVED, KEEP_RECORD)
 
     keys = pa.chunked_array(
         [rows["_key"].filter(pc.equal(actions, REMOVED)) for rows, actions in label_records()], pa.binary()

@@ -28,7 +28,7 @@ from jjq.plans.vacated_offsets import EarlyRows, choose_offsets, find_early_rows
 from jjq.reports import no_progress
 from jjq.scans.latest import partition_runs
 
-KEPT, REMOVED, _NEW = range(3)  # what a correction does with a record
+KEEP_RECORD, REMOVED, _NEW = range(3)  # what a correction does with a record
 LabelledBatch = tuple[pa.RecordBatch, pa.Array]  # records, and one of those values for each
 _LAST_US = 2**63 - 1
 _log = logging.getLogger("jjq.topic")
@@ -78,7 +78,7 @@ def copy_remaining(
     def label_records(
         batches: Iterable[pa.RecordBatch], new_rows: dict[int | None, pa.Table]
     ) -> Iterable[LabelledBatch]:
-        labelled_batches = ((batch, pc.if_else(matches(where, batch), REMOVED, KEPT)) for batch in batches)
+        labelled_batches = ((batch, pc.if_else(matches(where, batch), REMOVED, KEEP_RECORD)) for batch in batches)
         return _merge_new_rows(labelled_batches, new_rows, order_column) if new_rows else labelled_batches
 
     def rewrite(old_records: Records) -> Iterator[pa.RecordBatch]:
@@ -290,7 +290,7 @@ def check_current(
         .aggregate([("before", "last"), ("after", "last")])
     )
     stale_keys = last_actions["key"].filter(
-        pc.xor(pc.equal(last_actions["before_last"], KEPT), pc.equal(last_actions["after_last"], KEPT))
+        pc.xor(pc.equal(last_actions["before_last"], KEEP_RECORD), pc.equal(last_actions["after_last"], KEEP_RECORD))
     )
     if len(stale_keys):
         raise _outdated_value_error(topic, stale_keys[0].as_py())

@@ -36,7 +36,7 @@ class Gap(enum.Enum):
     """Each value says what has happened to a table since an earlier state."""
 
     REPLACED = "was corrected or replaced"
-    NOT_KEPT = "was replaced, and no topic of that time is kept"
+    NOT_RETAINED = "was replaced, and no topic of that time is kept"
     NOT_CREATED = "did not exist yet"
     EMPTIED = "was emptied"
     TRIMMED = "had records removed"
@@ -48,7 +48,7 @@ class Gap(enum.Enum):
 
 
 INCOMPLETE = frozenset(Gap) - {Gap.REPLACED, Gap.NOT_CREATED}
-_TOPIC_GAPS = frozenset({Gap.NOT_KEPT, Gap.NOT_CREATED})
+_TOPIC_GAPS = frozenset({Gap.NOT_RETAINED, Gap.NOT_CREATED})
 _OFFSET_GAPS = frozenset({Gap.TRIMMED, Gap.EXPIRED, Gap.LOST})
 
 
@@ -288,7 +288,7 @@ def _locate_readable_version(topic: Source, version: Version) -> Past[Source]:
 
 def _locate_time(topic: Source, time_us: int, gaps: Collection[Gap]) -> Past[Source]:
     if (source := _topic_at(topic, time_us)) is None:
-        return Past(topic, gap=Gap.NOT_KEPT)
+        return Past(topic, gap=Gap.NOT_RETAINED)
     if Gap.NOT_CREATED in gaps and source is not topic:
         swap = source.row.swap
         if swap.current_during and not swap.was_current(time_us):  # an overwrite from an empty result would erase it

@@ -176,7 +176,9 @@ class TableSource(TopicState):
                 result = call()
             except JjqError as error:
                 if isinstance(error, TopicDeleted) and (
-                    may_switch or self._switches == "to consume" or (or_with_offsets and self._has_kept_offsets())
+                    may_switch
+                    or self._switches == "to consume"
+                    or (or_with_offsets and self._successor_has_stable_offsets())
                 ):
                     self._switch(log)
                 if self._log is log:
@@ -193,7 +195,7 @@ class TableSource(TopicState):
             if self.partitions == count:
                 return result
 
-    def _has_kept_offsets(self) -> bool:
+    def _successor_has_stable_offsets(self) -> bool:
         return (row := self.successor_row()) is not None and row.keeps_offsets_of(self.id)
 
     def _metadata_of(self, metadata: Sequence[str] | None) -> tuple[str, ...]:

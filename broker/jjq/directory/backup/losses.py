@@ -9,7 +9,7 @@ from pathlib import Path
 from jjq.base.names import DRAFT, visible_name
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow
-from jjq.catalog.snapshot_rows import KEPT
+from jjq.catalog.snapshot_rows import BASE_REFERENCE_FLAG
 from jjq.directory import layout, provenance
 from jjq.directory.outdated import last_entry
 from jjq.directory.provenance import COPIED, REBUILT, RESUMED, Event
@@ -125,8 +125,8 @@ def _records_without_objects(backup: Catalog, catalog: Catalog) -> Iterator[tupl
     for digest, *_ in backup.objects.all():
         if not catalog.objects.has(digest):
             for topic_id, partition, offset in backup.driver.rows("records_of_object", hash=digest):
-                if offset % KEPT >= start_offsets.get((topic_id, partition), 0):
-                    yield layout.partition_key(topic_id, partition), offset % KEPT
+                if offset % BASE_REFERENCE_FLAG >= start_offsets.get((topic_id, partition), 0):
+                    yield layout.partition_key(topic_id, partition), offset % BASE_REFERENCE_FLAG
 
 
 def _is_forgotten(topic: TopicRow, backup_events: set[Event], events: set[Event]) -> bool:

@@ -24,7 +24,7 @@ from jjq.catalog.rows import (
     unpack_positions,
     update_partition,
 )
-from jjq.catalog.writers import KEPT_BATCHES, add_batch, batch_record
+from jjq.catalog.writers import REMEMBERED_BATCHES, add_batch, batch_record
 from jjq.directory.sqlite import SqliteDriver
 from jjq.model import Segment, TopicRow, WriterInfo
 
@@ -100,7 +100,7 @@ def restore_writer(catalog: Catalog, writer: WriterInfo, batches: Mapping[int, K
     """Adds a writer with the batches it is known to have committed."""
     with catalog.driver.write(durable=True) as tx:
         for batch, (positions, topic_ids, run_id) in batches.items():
-            if batch <= writer.last_batch - KEPT_BATCHES:
+            if batch <= writer.last_batch - REMEMBERED_BATCHES:
                 continue
             if topic_ids.keys() >= positions.keys():
                 add_batch(tx, (writer.id, batch, writer.query_id), positions, run_id, writer.updated_at, topic_ids)

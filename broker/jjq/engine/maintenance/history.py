@@ -186,7 +186,7 @@ class History:
         *,
         has_deletes: bool = False,
     ) -> None:
-        deletes_from = self._tombstones.kept_from(topic)
+        deletes_from = self._tombstones.first_retained_offsets(topic)
         if has_deletes or deletes_from or moved_keys.can_hide(open_topic(self._context, topic)):
             # A cache beyond the new base would keep the keys that the base erases. An earlier one may lack its deletes.
             end_offsets = {part.partition: 0 if deletes_from else part.end for part in parts}

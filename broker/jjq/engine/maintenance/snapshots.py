@@ -33,8 +33,8 @@ TAIL_SHARE = 0.5
 MIN_TAIL_ROWS = 4096
 _UPLOAD_BYTES = 128 << 20  # of finished files that wait in the temporary directory
 # How long a cache stays after the next one was built. Space on a disk is scarcer than in a bucket.
-KEPT_ON_DISK_US = 60 * MINUTE_US
-KEPT_IN_BUCKET_US = 24 * 60 * MINUTE_US
+RETAINED_ON_DISK_US = 60 * MINUTE_US
+RETAINED_IN_BUCKET_US = 24 * 60 * MINUTE_US
 _SPACING = 4  # the gap between kept caches may be this many times their distance from the newest
 
 
@@ -104,7 +104,7 @@ class Snapshots:
 
     def _find_superseded_caches(self, snapshots: Iterable[TableSnapshot]) -> list[TableSnapshot]:
         """The earlier caches to drop: old ones, and those too near the next. The kept ones thin out with age."""
-        default_us = KEPT_IN_BUCKET_US if self._housekeeping.writes_to_bucket else KEPT_ON_DISK_US
+        default_us = RETAINED_IN_BUCKET_US if self._housekeeping.writes_to_bucket else RETAINED_ON_DISK_US
         retention_us = default_us if self._run.grace_us is None else self._run.grace_us
         superseded_caches = []
         for _, group in itertools.groupby(

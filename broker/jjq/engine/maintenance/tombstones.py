@@ -83,7 +83,7 @@ class Tombstones:
             self._save(self._ages)
         return due_bases
 
-    def kept_from(self, topic: TopicRow) -> Mapping[int, int] | None:
+    def first_retained_offsets(self, topic: TopicRow) -> Mapping[int, int] | None:
         """The offset from which a new base must keep deletes, by partition. None if the topic keeps none."""
         if not TopicConfig.from_dict(topic.config).delete_retention_us:
             return None

@@ -27,10 +27,10 @@ from jjq.plans.preconditions import discarded_draft
 from jjq.storage.context import Context
 from jjq.storage.upkeep import STAGED_US
 
-KEPT_US = DAY_US  # how long a replaced topic is kept
+RETAINED_US = DAY_US  # how long a replaced topic is kept
 _PLANNING_US = 10 * 10**6  # allowed between a load's read point and the creation of its draft
 _MAX_CHECKED = 64  # retired topics that a swap considers; loads may still need the oldest
-_EARLIER_KEPT = 2  # replaced topics of a name, besides the latest
+_MAX_EARLIER_TOPICS = 2  # replaced topics of a name, besides the latest
 _DISCARDED_KEY = Meta.DISCARDED_DRAFTS.key()
 _MAX_DISCARDED = 200
 
@@ -100,7 +100,13 @@ def describe(context: Context, name: str) -> dict[str, Any]:
         entries["drafts"] = [report for report in statistics(context, name)["hidden"] if report["kind"] == "draft"]
     for row, records, size in sorted(hidden_topics, key=lambda entry: -_hidden_at(entry[0])):
         hidden_at = _hidden_at(row)
-        report = {"id": row.id, "at": hidden_at, "kept_until": hidden_at + KEPT_US, "records": records, "bytes": size}
+        report = {
+            "id": row.id,
+            "at": hidden_at,
+            "kept_until": hidden_at + RETAINED_US,
+            "records": records,
+            "bytes": size,
+        }
         if row.name == replaced_name(name):
             entries["replaced"] = report
         elif is_replaced(row.name):
@@ -155,7 +161,7 @@ def delete_retired(context: Context, topic_id: str) -> bool:
 
 def _is_needed_by_a_load(context: Context, row: TopicRow) -> bool:
     """Whether a running load started from this topic. It compares the rows that it replaces with the topic's."""
-    if context.now_us() - _hidden_at(row) >= KEPT_US:  # the load has probably been killed
+    if context.now_us() - _hidden_at(row) >= RETAINED_US:  # the load has probably been killed
         return False
     drafts = [
         draft for draft, _, _ in _find_hidden(context, visible_name(row.name)) if draft.swap.mode in (CORRECT, HOLD)
@@ -176,13 +182,13 @@ def _find_surplus_topics(context: Context, name: str, now: int) -> list[TopicRow
     usable_topics = [
         row
         for row in earlier_topics
-        if row.table_id == table_id and _time_as_current_us(row) and now - _hidden_at(row) < KEPT_US
+        if row.table_id == table_id and _time_as_current_us(row) and now - _hidden_at(row) < RETAINED_US
     ]
     usable_topics.sort(key=_time_as_current_us, reverse=True)
-    if len(usable_topics) > _EARLIER_KEPT:
+    if len(usable_topics) > _MAX_EARLIER_TOPICS:
         possible_copies = [*rows, *filter(None, [context.catalog.topic(name)])]
         usable_topics.sort(key=lambda row: any(other.swap.reverted_topic(row.id) for other in possible_copies))
-    retained_topics = usable_topics[:_EARLIER_KEPT]
+    retained_topics = usable_topics[:_MAX_EARLIER_TOPICS]
     return [row for row in earlier_topics if row not in retained_topics]
 
 
@@ -252,7 +258,7 @@ def erase_after_rename(context: Context, old_name: str, renamed: TopicRow) -> No
 def reap(context: Context, row: TopicRow, now: int) -> None:
     """Deletes a hidden topic if it was replaced, or abandoned as a draft, long enough ago."""
     if is_replaced(row.name):
-        is_due = now - _hidden_at(row) >= KEPT_US
+        is_due = now - _hidden_at(row) >= RETAINED_US
         if (
             not is_due
             and row.name == earlier_name(row)

@@ -16,7 +16,7 @@ from jjq.catalog.rows import Statements, topic_row
 from jjq.engine import topics
 from jjq.engine.swaps import swap
 from jjq.engine.swaps.drafts import OpenTopic
-from jjq.engine.swaps.hidden_topics import KEPT_US
+from jjq.engine.swaps.hidden_topics import RETAINED_US
 from jjq.engine.swaps.lost_ranges import split_at_gaps
 from jjq.engine.swaps.overwrites import last_load
 from jjq.engine.swaps.swap_state import SwapState, check_state
@@ -45,7 +45,7 @@ def revert(
 ) -> TopicRow:
     """See `Store.revert_topic`. `authorize` gets the replaced topic, and may raise."""
     row = context.catalog.topic(name)
-    if row and (load := last_load(context, row, context.now_us() - KEPT_US)):
+    if row and (load := last_load(context, row, context.now_us() - RETAINED_US)):
         correction = _begin_correction(context, open_topic, store, row)
         check_may_change(correction.topic)
         end_sum = sum(load.before.ends.values()) + load.rows

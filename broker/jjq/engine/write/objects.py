@@ -21,7 +21,7 @@ from jjq.access.objects import HEADER, ObjectRecord
 from jjq.base.checks import counted
 from jjq.base.shortages import raise_if_shortage
 from jjq.catalog.continuations import successor
-from jjq.catalog.snapshot_rows import KEPT
+from jjq.catalog.snapshot_rows import BASE_REFERENCE_FLAG
 from jjq.columns import compute as pc
 from jjq.errors import DamagedSegment, InvalidArgument, JjqError, StoreClosed, StoreError
 from jjq.format.sealed import BATCH_BYTES
@@ -208,7 +208,7 @@ def _find_records(
                     if header["key"] == HEADER and digest in digests:
                         offset = row["_offset"]
                         if offset < offsets.start:  # only the partition's base still has this record
-                            offset += KEPT
+                            offset += BASE_REFERENCE_FLAG
                         yield {"hash": digest, "partition": partition, "record_offset": offset}
 
 

@@ -11,7 +11,7 @@ import json
 
 from jjq.access.stage import CommitRequest
 from jjq.catalog.meta_keys import Meta
-from jjq.catalog.writers import KEPT_BATCHES, topic_ids_in
+from jjq.catalog.writers import REMEMBERED_BATCHES, topic_ids_in
 from jjq.history.run_ids import PER_TABLE
 from jjq.model import TopicRow
 from jjq.storage.context import Context
@@ -63,13 +63,13 @@ def _is_stored_under_app(context: Context, app: str, batch: int, topic: TopicRow
     table_batches = [number for number in nonempty_batches if went_to_this_table(batches[number])]
     if not table_batches:
         # The table of a forgotten batch is unknown, so that batch is refused.
-        return not nonempty_batches and bool(batch <= max(batches) - KEPT_BATCHES)
+        return not nonempty_batches and bool(batch <= max(batches) - REMEMBERED_BATCHES)
     last_in_table: int = max(table_batches)
     if len(table_batches) < len(nonempty_batches):  # an older version has written several tables
         return batch <= last_in_table
     if batch <= max(batches):
         return True
-    shows_table = has_rows or last_in_table > batch - KEPT_BATCHES
+    shows_table = has_rows or last_in_table > batch - REMEMBERED_BATCHES
     return shows_table and not _writer_exists(context, table_writer)
 
 

@@ -50,7 +50,7 @@ class Partitions:
 
     def _load_offsets(self, names: list[str]) -> None:
         if names:
-            self._offsets |= self._client.state.kept_offsets(names)
+            self._offsets |= self._client.state.stable_offsets(names)
 
     def _try_for_topic(self, name: str, call: Callable[..., object], *arguments: object) -> bool:
         try:

@@ -158,7 +158,7 @@ class ServerState:
         """Recent handles for those of the topics that exist."""
         return self._topics.get_all(names, internals(self.store).topics_named)
 
-    def kept_offsets(self, names: list[str]) -> dict[str, TopicOffsets]:
+    def stable_offsets(self, names: list[str]) -> dict[str, TopicOffsets]:
         """Return the topics' offsets.
 
         They are first made stable, so that no correction renumbers what a client stores.

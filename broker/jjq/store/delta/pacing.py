@@ -19,10 +19,10 @@ class Pacer:
         self.resume_at = -math.inf
         self._repaid_at = -math.inf  # when a steady rate would have replaced as much as the export has
 
-    def record(self, now: float, replaced_bytes: int, table_bytes: int, kept_s: float) -> None:
+    def record(self, now: float, replaced_bytes: int, table_bytes: int, retained_s: float) -> None:
         table_bytes = max(table_bytes, replaced_bytes)  # the update may have shrunk it
         budget = max(TABLES * table_bytes, MIN_BUDGET_BYTES)
         # One table is the allowance, and one more is for the update that exceeds it.
-        seconds_per_byte = kept_s / (budget - 2 * table_bytes)
+        seconds_per_byte = retained_s / (budget - 2 * table_bytes)
         self._repaid_at = max(self._repaid_at, now) + replaced_bytes * seconds_per_byte
         self.resume_at = self._repaid_at - table_bytes * seconds_per_byte

@@ -66,7 +66,7 @@ def _offsets_at(topic: TableSource, point: ReadPoint, log: LogAccess) -> dict[in
     if past.gap is Gap.REPLACED and not any(point.ends.values()) and history.is_first_load(topic):
         return dict.fromkeys(range(topic.partitions), 0)
     if past.gap is not None:
-        log.lost(history.feed_gap(topic, f"{past.gap.value} since the read point", past.partition))
+        log.lost(history.feed_gap_error(topic, f"{past.gap.value} since the read point", past.partition))
     return past.end_offsets or "earliest"
 
 

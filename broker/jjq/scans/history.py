@@ -129,7 +129,7 @@ def check_rollbacks(topic: TableSource, positions: Iterable[object]) -> None:
             raise loss
 
 
-def feed_gap(topic: TopicState, event: str, partition: int = 0) -> DataLoss:
+def feed_gap_error(topic: TopicState, event: str, partition: int = 0) -> DataLoss:
     return DataLoss(
         f"topic {topic.name!r} {event}, and its change feed has no deletes for the removed rows; discard what was "
         "computed from the feed, and start at 'earliest'",
@@ -219,7 +219,7 @@ def check_feed_start(topic: TableSource, start: Any, partitions: Iterable[int]) 
         position.us for position in start_positions.values() if isinstance(position, At) and position.us <= replaced_at
     ]
     if replaced_at and early_times and not is_first_load(topic, min(early_times)):
-        raise feed_gap(topic, f"was corrected or replaced at {iso(replaced_at)}")
+        raise feed_gap_error(topic, f"was corrected or replaced at {iso(replaced_at)}")
     if EMPTIED not in topic.row.config:
         return
     for partition in partitions:

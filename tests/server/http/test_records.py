@@ -479,7 +479,7 @@ def test_followers_share_one_feed_and_need_no_threads(front: RunningServer) -> N
     ready.wait(60)
     hub = front.http._state.hub
     assert len(hub.streams) == streams
-    assert len(hub._feeds) == 1
+    assert len(hub._broadcasters) == 1
     assert sum(each.name.startswith("jjq-http") for each in threading.enumerate()) <= 26
     front.store.topic("t").push(b"x")
     for each in followers:

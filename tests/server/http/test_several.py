@@ -439,7 +439,7 @@ def test_streams_share_one_feed_per_topic_and_need_no_threads(front: RunningServ
     front.store.topic("a").push(b"x")
     ready.wait(60)
     hub = front.http._state.hub
-    assert len(hub._feeds) == 3
+    assert len(hub._broadcasters) == 3
     assert sum(each.name.startswith("jjq-http") for each in threading.enumerate()) <= 26
     front.store.topic("b").push(b"y")
     for each in followers:

@@ -261,14 +261,14 @@ class FollowHandle:
 
     def __init__(self, call: Call, topic: Topic, positions: Any, columns: Any, new_partitions: bool) -> None:
         self.topic = topic
-        self.feed = Fetcher(topic, positions, columns, new_partitions=new_partitions, shared=True)
+        self.fetcher = Fetcher(topic, positions, columns, new_partitions=new_partitions, shared=True)
         self.listener = internals(call.store).listen(lambda: [topic])
         self.closed = False
 
     def take(self, wait: Wait | None) -> list[Record]:
         if self.closed:
             raise StoreClosed("this handle was closed")
-        return self.feed.take_many(_FOLLOW_ROWS, RESPONSE_BYTES, wait)
+        return self.fetcher.take_many(_FOLLOW_ROWS, RESPONSE_BYTES, wait)
 
     def close(self) -> None:
         self.closed = True
@@ -298,7 +298,7 @@ def follow(
         records = wait_for_records(follower.take, seconds, follower.listener) or []
     return {
         "records": wire.pack_records(records),
-        "places": [[partition, *position] for partition, position in follower.feed.positions().items()],
+        "places": [[partition, *position] for partition, position in follower.fetcher.positions().items()],
     }
 
 

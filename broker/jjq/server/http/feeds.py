@@ -176,7 +176,7 @@ class Chunk:
         return b"".join([b"%b%d%b%b" % (id_prefix, self.offsets[i] + 1, id_suffix, self.frames[i]) for i in rows])
 
 
-class TopicFeed:
+class TopicBroadcaster:
     """Sends one topic to all streams that use one encoding. Used from the event loop; reads run in threads."""
 
     def __init__(self, store: Store, topic: Topic, encoding: Encoding, forget: Callable[[], object]) -> None:
@@ -427,23 +427,23 @@ class Hub:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._feeds: dict[tuple[str, ...], TopicFeed] = {}
+        self._broadcasters: dict[tuple[str, ...], TopicBroadcaster] = {}
         self.streams: set[OpenStream] = set()
         self.watcher = TopicWatcher(store)
 
-    def feed(self, topic: Topic, encoding: Encoding) -> TopicFeed:
+    def broadcaster_for(self, topic: Topic, encoding: Encoding) -> TopicBroadcaster:
         key = topic.id, topic.name, encoding.name
-        broadcaster = self._feeds.get(key)
+        broadcaster = self._broadcasters.get(key)
         if broadcaster is None or broadcaster.ended:
-            broadcaster = self._feeds[key] = TopicFeed(
+            broadcaster = self._broadcasters[key] = TopicBroadcaster(
                 self._store, topic, encoding, functools.partial(self._forget, key)
             )
         return broadcaster
 
     def _forget(self, key: tuple[str, ...]) -> None:
-        broadcaster = self._feeds.get(key)
+        broadcaster = self._broadcasters.get(key)
         if broadcaster is not None and broadcaster.ended:
-            del self._feeds[key]
+            del self._broadcasters[key]
 
 
 def _covers_offset(chunk_future: asyncio.Future[Chunk], offset: int) -> bool:

@@ -20,7 +20,7 @@ from jjq.errors import JjqError, TopicDeleted
 from jjq.model import LogPosition
 from jjq.server.http.cursors import around_offsets, check_position, offsets_of
 from jjq.server.http.errors import body_of
-from jjq.server.http.feeds import Chunk, Encoding, RecordFilter, TopicFeed
+from jjq.server.http.feeds import Chunk, Encoding, RecordFilter, TopicBroadcaster
 from jjq.server.http.outbox import Outbox
 from jjq.server.http.requests import Receive, Request, Scope, Send
 from jjq.server.http.state import HttpState
@@ -266,7 +266,7 @@ class TopicSource:
         self._move_to(topic, positions)
         self.history_partition = -1
         self._stream: Stream | None = None
-        self._feed: TopicFeed | None = None
+        self._broadcaster: TopicBroadcaster | None = None
 
     def _move_to(self, topic: Topic, positions: Mapping[int, LogPosition]) -> None:
         self._topic, self.positions = topic, offsets_of(positions)
@@ -283,23 +283,23 @@ class TopicSource:
                 return await self._catch_up(stream)
             except TopicDeleted:
                 self.leave(stream)
-                self._feed = None
+                self._broadcaster = None
                 if (successor := await asyncio.to_thread(in_successor, self._topic, self.positions)) is None:
                     raise
                 self._move_to(*successor)
 
     async def _catch_up(self, stream: Stream) -> None:
-        if self._feed is not None:
-            self._feed.suspend(self)
-        broadcaster = self._feed = stream.request.state.hub.feed(self._topic, self._encoding)
+        if self._broadcaster is not None:
+            self._broadcaster.suspend(self)
+        broadcaster = self._broadcaster = stream.request.state.hub.broadcaster_for(self._topic, self._encoding)
         await broadcaster.start(self)
         while stream.outbox.end is None and not broadcaster.join(self):
             await self.send_history(stream)
 
     async def send_history(self, stream: Stream) -> None:
         """Send the next chunk of history, if any. Raises DataLoss if records that the client has are gone."""
-        assert self._feed is not None
-        chunk = await self._feed.history(self, self.record_filter)
+        assert self._broadcaster is not None
+        chunk = await self._broadcaster.history(self, self.record_filter)
         if chunk is None:
             return
         partition = chunk.partition
@@ -325,8 +325,8 @@ class TopicSource:
 
     def again(self) -> None:
         assert self._stream is not None
-        assert self._feed is not None
-        self._feed.suspend(self)
+        assert self._broadcaster is not None
+        self._broadcaster.suspend(self)
         self._stream.begin_again()
 
     def finish(self, reason: dict[str, Any]) -> None:
@@ -336,8 +336,8 @@ class TopicSource:
             self._stream.outbox.finish(reason)
 
     def leave(self, stream: Stream) -> None:
-        if self._feed is not None:
-            self._feed.leave(self)
+        if self._broadcaster is not None:
+            self._broadcaster.leave(self)
 
     def _around(self) -> tuple[str, str]:
         """Return the prefix and suffix of the positions in an event ID."""

@@ -41,7 +41,7 @@ class ChangedKeys:
     @classmethod
     def read(cls, source: ExportSource, saved_position: ExportPosition) -> ChangedKeys | None:
         """Read the keys of the feed. Returns None if the topic has no such feed, or they are too many for memory."""
-        if not source.has_feed:
+        if not source.has_change_feed:
             return None
         partition = source.layout.partition
         key = source.layout.select(source.key)

@@ -56,7 +56,7 @@ class ExportSource:
         self.schema = self.layout.schema
         self.key = list(topic.key or ())
         self.has_base_snapshots = has_bases(topic.row.config)
-        self.has_feed = CHANGE_TYPE not in map(str.lower, self.schema.names)
+        self.has_change_feed = CHANGE_TYPE not in map(str.lower, self.schema.names)
         self.has_omitted_keys = False
         self._omits_keys = not self.key and "_key" not in self.schema.names
         self._partition_by = partition_by

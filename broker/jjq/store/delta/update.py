@@ -70,7 +70,7 @@ class Update:
         elif not self._new_position.extends(self._old_position):
             self._reconcile()
         elif self._source.key:
-            self._apply_feed()
+            self._apply_change_feed()
         elif self._source.has_base_snapshots and self._new_position.starts != self._old_position.starts:
             self._reconcile()  # a base snapshot retains some of the records
         elif self._new_position.expired_since(self._old_position):
@@ -155,7 +155,7 @@ class Update:
         self._table.replace(position, self._write_other_rows(matches), list(matches))
         self._outcome.action = "rewrite"
 
-    def _apply_feed(self) -> None:
+    def _apply_change_feed(self) -> None:
         if (
             self._new_position.starts == self._old_position.starts
             and self._new_position.ends == self._old_position.ends

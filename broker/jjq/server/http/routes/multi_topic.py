@@ -22,7 +22,7 @@ from jjq.scans.planning import omitted_base_rows
 from jjq.server.http import cursors
 from jjq.server.http.cursors import LogPositions, format_cursor
 from jjq.server.http.errors import RequestError
-from jjq.server.http.feeds import Chunk, TopicFeed
+from jjq.server.http.feeds import Chunk, TopicBroadcaster
 from jjq.server.http.long_poll import poll_listener
 from jjq.server.http.parameters import LAST_EVENT_ID, TICKET, TIMEOUT, max_records
 from jjq.server.http.records import RecordEncoding, record_json, start_of
@@ -188,13 +188,13 @@ class _Member(TopicSource):
 
     async def start(self, stream: Stream) -> None:
         await self.enter(stream)
-        self._feed = stream.request.state.hub.feed(self.topic, self._encoding)
-        await self._feed.start(self)
+        self._broadcaster = stream.request.state.hub.broadcaster_for(self.topic, self._encoding)
+        await self._broadcaster.start(self)
 
     @property
-    def feed(self) -> TopicFeed:
-        assert self._feed is not None
-        return self._feed
+    def broadcaster(self) -> TopicBroadcaster:
+        assert self._broadcaster is not None
+        return self._broadcaster
 
     def again(self) -> None:
         self._parent.again()
@@ -239,9 +239,9 @@ class _MultiTopicSource:
         await self._request.state.hub.watcher.start(self)
 
     async def begin(self, stream: Stream) -> None:
-        self._suspend_feeds()
+        self._suspend_live_delivery()
         self._stale = True
-        while stream.outbox.end is None and (self._stale or not self._join_feeds()):
+        while stream.outbox.end is None and (self._stale or not self._join_broadcasters()):
             if self._stale:
                 self._stale = False
                 await self._refresh_topics(stream)
@@ -288,20 +288,20 @@ class _MultiTopicSource:
             raise
         return member
 
-    def _join_feeds(self) -> bool:
+    def _join_broadcasters(self) -> bool:
         """Join all broadcasters or none. No record can arrive in between, because this never yields."""
-        if not all(member.feed.reached(member) for member in self._members.values()):
+        if not all(member.broadcaster.reached(member) for member in self._members.values()):
             return False
-        return all(member.feed.join(member) for member in self._members.values())
+        return all(member.broadcaster.join(member) for member in self._members.values())
 
-    def _suspend_feeds(self) -> None:
+    def _suspend_live_delivery(self) -> None:
         for member in self._members.values():
-            member.feed.suspend(member)
+            member.broadcaster.suspend(member)
 
     def again(self) -> None:
         assert self._stream is not None
         self._stale = True
-        self._suspend_feeds()
+        self._suspend_live_delivery()
         self._stream.begin_again()
 
     def topics_changed(self, created: Collection[str], deleted: Collection[str]) -> None:

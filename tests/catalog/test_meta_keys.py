@@ -22,7 +22,7 @@ def keys(store, kinds, name="t"):
     catalog, row = store.context.catalog, store.topic(name).row
     ids = {Owner.TABLE: row.table_id, Owner.TOPIC: row.id, Owner.SUBSCRIBER: catalog.subscriber(name).id}
     ids |= {Owner.CHANNEL: catalog.channel(row.id, "c").id, Owner.WRITER: name, Owner.STORE: "name"}
-    return {kind: kind.key(*["gone"] * (kind is Meta.LETTERS), ids[kind.owner]) for kind in kinds}
+    return {kind: kind.key(*["gone"] * (kind is Meta.DEAD_LETTER_ROUTE), ids[kind.owner]) for kind in kinds}
 
 
 def fill(store, kinds, name="t"):
@@ -101,7 +101,7 @@ def test_repair_keeps_the_declared_kinds_of_remaining_owners(tmp_path):
 
 def test_repair_links_dead_letters_to_their_source_after_both_were_corrected(tmp_path):
     def link():
-        return Meta.LETTERS.key(store.topic("t").id, store.topic("dead").id)
+        return Meta.DEAD_LETTER_ROUTE.key(store.topic("t").id, store.topic("dead").id)
 
     with jjq.open(tmp_path, maintenance=False) as store:
         for name in ("t", "dead"):

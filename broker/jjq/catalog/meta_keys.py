@@ -43,8 +43,8 @@ class Meta(enum.Enum):
     WRITERS_LOST = "writers lost {}", STORE, KEEP, KEEP, KEEP  # by table; a repair cannot tell which tables remain
     RETIRED = "retired {}", TOPIC, KEEP, DROP, DROP  # maintenance retires the surplus again
     DEAD_LETTERS = "dead letters {}", TOPIC, KEEP, KEEP, KEEP
-    CHANNEL_LETTERS = "channel letters {}", TOPIC, KEEP, KEEP, KEEP
-    LETTERS = "letters {} {}", TOPIC, KEEP, KEEP, KEEP  # a redaction needs it even after the source is gone
+    CHANNEL_DEAD_LETTERS = "channel letters {}", TOPIC, KEEP, KEEP, KEEP
+    DEAD_LETTER_ROUTE = "letters {} {}", TOPIC, KEEP, KEEP, KEEP  # a redaction needs it even after the source is gone
     APPEND_ONLY = "append only {}", CHANNEL, KEEP, KEEP, KEEP
     SWITCHES = "follows {}", SUBSCRIBER, KEEP, KEEP, KEEP
     SEEKS = "seeks {}", SUBSCRIBER, DROP, DROP, KEEP  # it fences only open handles

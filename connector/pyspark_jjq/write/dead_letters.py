@@ -32,7 +32,7 @@ from pyspark_jjq.write.destination import Destination, Staging
 _HEADER_PREFIX = "jjq-dead-"
 _EPOCH = datetime.fromtimestamp(0, UTC)
 _TRUNCATED_BYTES = 64 << 10  # of a dead letter that is too large
-_LETTER_OVERHEAD_BYTES = 64  # a generous allowance for offsets, of which each header has more
+_RECORD_OVERHEAD_BYTES = 64  # a generous allowance for offsets, of which each header has more
 _HEADER_OVERHEAD_BYTES = 16
 
 Headers = list[tuple[str, bytes | None]]
@@ -55,7 +55,7 @@ class _DeadLetter(NamedTuple):
     def size(self) -> int:
         """An upper bound of the size that the store counts."""
         headers = sum(_HEADER_OVERHEAD_BYTES + len(name.encode()) + len(value or b"") for name, value in self.headers)
-        return _LETTER_OVERHEAD_BYTES + len(self.value or b"") + len(self.key or b"") + headers
+        return _RECORD_OVERHEAD_BYTES + len(self.value or b"") + len(self.key or b"") + headers
 
 
 def takes_dead_letters(target: Destination) -> bool:

@@ -143,7 +143,7 @@ def find_or_create(context: Context, topic: Topic, channel: ChannelRow) -> Topic
         )
     except TopicExists:
         existing_topic = find_topic(context, channel.dead_letter)
-        if context.catalog.meta(key := Meta.CHANNEL_LETTERS.key(existing_topic.id)) is None:
+        if context.catalog.meta(key := Meta.CHANNEL_DEAD_LETTERS.key(existing_topic.id)) is None:
             context.catalog.set_meta(key, "")
         record_source(context, topic.row, existing_topic.row)
         return existing_topic
@@ -156,5 +156,5 @@ def find_or_create(context: Context, topic: Topic, channel: ChannelRow) -> Topic
 
 def record_source(context: Context, source: TopicRow, target: TopicRow) -> None:
     """Lets a redaction find a topic's dead letters after their channel or pipe has been deleted."""
-    if context.catalog.meta(key := Meta.LETTERS.key(source.id, target.id)) is None:
+    if context.catalog.meta(key := Meta.DEAD_LETTER_ROUTE.key(source.id, target.id)) is None:
         context.catalog.set_meta(key, source.name)

@@ -209,7 +209,7 @@ def revive(context: Context, topic: Topic, channel: ChannelRow, state: ChannelSt
             topic, channel, dead_letter_topic.records(dead_letter_topic.plan(0, start, end, skip_lost=True))
         )
         revivals = [
-            (source.partition, source.offset, key_hash(source.letter.key) if channel.ordered else None)
+            (source.partition, source.offset, key_hash(source.dead_letter.key) if channel.ordered else None)
             for source in letter_origins.remaining(topic, source_positions)
         ]
         guard = position[1] & REVIVAL_GUARD if end < bounds.end else 0

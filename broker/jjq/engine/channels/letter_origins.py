@@ -12,18 +12,18 @@ from jjq.model import ChannelRow, Record
 
 
 class SourcePosition(NamedTuple):
-    letter: Record
+    dead_letter: Record
     topic_id: str
     partition: int
     offset: int
     timestamp: int
 
 
-def source_positions(topic: Topic, channel: ChannelRow, letters: Iterable[Record]) -> list[SourcePosition]:
+def source_positions(topic: Topic, channel: ChannelRow, dead_letters: Iterable[Record]) -> list[SourcePosition]:
     """Returns the source positions of the dead letters that are from this channel."""
     positions = []
     continuation = topic.row.swap.continuation
-    for dead_letter in letters:
+    for dead_letter in dead_letters:
         headers = {name: value.decode(errors="replace") for name, value in source_headers_of(dead_letter).items()}
         topic_id = headers.get("topic-id", "")
         is_own = topic_id == topic.id
@@ -71,7 +71,7 @@ def remaining(topic: Topic, candidates: Sequence[SourcePosition]) -> list[Source
 
 
 def _is_copy(position: SourcePosition, record: Record) -> bool:
-    dead_letter = position.letter
+    dead_letter = position.dead_letter
     if record.offset < position.offset or (record.timestamp, record.key) != (position.timestamp, dead_letter.key):
         return False
     return _is_same(record.value, dead_letter.value)

@@ -43,7 +43,7 @@ class PipeOutput(NamedTuple):
 
     settings: PipeSettings
     table: Topic | None
-    letters: Topic | None
+    dead_letter_topic: Topic | None
 
     @property
     def columns(self) -> dict[str, pa.DataType]:
@@ -55,7 +55,7 @@ class PipeOutput(NamedTuple):
 
     def summary(self) -> dict[str, Any]:
         rows = _count_current(self.table)
-        dead_letters = _count_current(self.letters)
+        dead_letters = _count_current(self.dead_letter_topic)
         return {"rows": rows, "dead": dead_letters, "columns": {name: str(kind) for name, kind in self.columns.items()}}
 
 
@@ -106,13 +106,15 @@ class Comparison:
         """Describes everything that replacing the old output would lose or undo."""
         new_names = {name.lower() for name in self.new.columns}
         losses = [f"remove the column {name!r}" for name in self.old.columns if name.lower() not in new_names]
-        dead_letters = self._read_letter_identities(self.old.letters)
+        dead_letters = self._read_dead_letter_identities(self.old.dead_letter_topic)
         if self.old.table is not None and self.new.table is not None and has_source_columns(self.old.table.schema):
             pending_dead_letters = (
-                self._read_letter_identities(self.old.letters, self.retried) if self.retried else dead_letters
+                self._read_dead_letter_identities(self.old.dead_letter_topic, self.retried)
+                if self.retried
+                else dead_letters
             )
             losses += self._row_losses(self.old.table, self.new.table, pending_dead_letters["origin"].combine_chunks())
-        lost_count = self._count_lost_letters(dead_letters)
+        lost_count = self._count_lost_dead_letters(dead_letters)
         if lost_count:
             losses.append(f"remove {counted(lost_count, 'dead letter')} that the source lacks")
         return losses
@@ -228,7 +230,7 @@ class Comparison:
             )
         return change_counts
 
-    def _read_letter_identities(self, topic: Topic | None, start: int = 0) -> pa.Table:
+    def _read_dead_letter_identities(self, topic: Topic | None, start: int = 0) -> pa.Table:
         """Returns the `_identities` of a topic's dead letters from the offset `start` on."""
         metadata = ["_partition", "_timestamp", "_headers"]
         batches = () if topic is None else stored_rows(self.context, topic, ["value"], metadata)
@@ -236,25 +238,25 @@ class Comparison:
             with_source_columns(batch.filter(pc.greater_equal(batch["_offset"], start)), "") for batch in batches
         )
 
-    def _count_lost_letters(self, letters: pa.Table) -> int:
+    def _count_lost_dead_letters(self, dead_letters: pa.Table) -> int:
         """Counts the old dead letters with a value that are neither dead letters nor rows after the rebuild.
 
         The timestamp tells a dead letter from a later record that reuses its offset.
         """
-        if self.old.letters is None:
+        if self.old.dead_letter_topic is None:
             return 0
-        letters = letters.filter(letters["has_value"])
-        if not len(letters):
+        dead_letters = dead_letters.filter(dead_letters["has_value"])
+        if not len(dead_letters):
             return 0
         rows = (
             () if self.new.table is None else stored_rows(self.context, self.new.table, SOURCE_POSITION, ["_timestamp"])
         )
-        survivors = pa.concat_tables([self._read_letter_identities(self.new.letters), _identities(rows)])
-        survivors = survivors.filter(pc.is_in(survivors["origin"], letters["origin"]))
-        times = survivors["time"].take(pc.index_in(letters["origin"], survivors["origin"]))
-        has_times = self.old.letters.config.timestamps == "producer"
-        has_survived = pc.equal(times, letters["time"]) if has_times else times.is_valid()
-        return len(letters) - _count_true(has_survived)
+        survivors = pa.concat_tables([self._read_dead_letter_identities(self.new.dead_letter_topic), _identities(rows)])
+        survivors = survivors.filter(pc.is_in(survivors["origin"], dead_letters["origin"]))
+        times = survivors["time"].take(pc.index_in(dead_letters["origin"], survivors["origin"]))
+        has_times = self.old.dead_letter_topic.config.timestamps == "producer"
+        has_survived = pc.equal(times, dead_letters["time"]) if has_times else times.is_valid()
+        return len(dead_letters) - _count_true(has_survived)
 
 
 def _read_current_rows(topic: Topic, **options: Any) -> pa.RecordBatchReader:

@@ -40,11 +40,11 @@ from jjq.errors import InvalidArgument, SchemaMismatch
 from jjq.pipe_settings import PipeSettings
 
 _OWN_COLUMNS = (DELETED, RESCUED.name, *SOURCE.names)
-_AFTER_LETTER = (
+_AFTER_DEAD_LETTER = (
     "an unchanged value may be that of an earlier dead letter of this key; first retry the dead letters with a pipe "
     "from their topic, or set on_error to dead_letter and take a new snapshot"
 )
-_LetterPositions = Mapping[bytes | None, tuple[int, int]]  # see `DeadLetterKeys.latest_positions`
+_DeadLetterPositions = Mapping[bytes | None, tuple[int, int]]  # see `DeadLetterKeys.latest_positions`
 
 
 class Blocked(Exception):
@@ -92,7 +92,7 @@ class Mirror:
         state: Mapping[str, Any],
         *,
         is_ordered: bool,
-        letters: Callable[[], _LetterPositions],
+        read_dead_letter_positions: Callable[[], _DeadLetterPositions],
         losses: Mapping[str, gaps.Losses],
     ) -> Mirrored:
         """Turns change events into rows and deletes. Raises BlockingEvent if one would make the table wrong.
@@ -111,7 +111,9 @@ class Mirror:
         notes = Notes()
         events = list(self._decode_events(self._decoder, records, rejections))
         events = gaps.without_outdated(events, target, self._settings.source)
-        skipped_positions = self._check_gaps(records, events, rejections, target, state.get("skipped", {}), letters)
+        skipped_positions = self._check_gaps(
+            records, events, rejections, target, state.get("skipped", {}), read_dead_letter_positions
+        )
         events = [event for event in events if event.index not in rejections]
         key = target.key if target else self._settings.key
         if not key:
@@ -185,7 +187,7 @@ class Mirror:
         rejections: dict[int, str],
         target: Topic | None,
         skipped_positions: dict[str, list[int]],
-        read_dead_letter_positions: Callable[[], _LetterPositions],
+        read_dead_letter_positions: Callable[[], _DeadLetterPositions],
     ) -> dict[str, list[int]]:
         """Finds the events whose stored row has missed a change. Adds such updates to `rejections`, and marks deletes.
 
@@ -212,7 +214,7 @@ class Mirror:
                     if event.is_delete:
                         event.is_stale = True
                     else:
-                        rejections[event.index] = _AFTER_LETTER
+                        rejections[event.index] = _AFTER_DEAD_LETTER
         new_positions = {}
         if self._settings.on_rejection == "stop":
             for index, key_digest in rejected_keys().items():

@@ -434,7 +434,9 @@ def _compare_outputs(
         old_output.table and catalog.inherited(pipe.source_id, old_output.table.id)
     )
     retries = (
-        catalog.inherited(old_output.letters.id, old_output.table.id) if old_output.letters and old_output.table else {}
+        catalog.inherited(old_output.dead_letter_topic.id, old_output.table.id)
+        if old_output.dead_letter_topic and old_output.table
+        else {}
     )
     retried_end = retries.get(0, Progress()).offset
     described_columns = _newly_described_columns(pipe, hidden_pipe)

@@ -42,7 +42,7 @@ def without_superseded(
         return decoded
     dead_letters = records.select([*SOURCE.names, "_timestamp"]).take(decoded.indices)
     if not target.key:
-        keep = pc.or_(pc.invert(is_retry), _mask_new_letters(context, target, dead_letters))
+        keep = pc.or_(pc.invert(is_retry), _mask_new_dead_letters(context, target, dead_letters))
         return decoded.only(keep, reason=None)
     if not has_source_columns(target.schema):
         return decoded
@@ -77,17 +77,17 @@ def without_superseded(
     return decoded.only(remaining_are_known, reason=_FORGOTTEN)
 
 
-def _mask_new_letters(context: Context, target: Topic, letters: pa.RecordBatch) -> pa.Array:
+def _mask_new_dead_letters(context: Context, target: Topic, dead_letters: pa.RecordBatch) -> pa.Array:
     """Marks the dead letters that are neither in the target nor earlier in this batch, by source position and time."""
     seen_identities = set[tuple[Any, ...]]()
     is_new = []
     if has_source_columns(target.schema):
         for batch in stored_rows(context, target, SOURCE.names, ["_timestamp"]):
-            candidates = batch.select(letters.schema.names).filter(
-                pc.is_in(batch[SOURCE_OFFSET], letters[SOURCE_OFFSET])
+            candidates = batch.select(dead_letters.schema.names).filter(
+                pc.is_in(batch[SOURCE_OFFSET], dead_letters[SOURCE_OFFSET])
             )
             seen_identities.update(tuple(row.values()) for row in with_microseconds(candidates))
-    for dead_letter in with_microseconds(letters):
+    for dead_letter in with_microseconds(dead_letters):
         identity = tuple(dead_letter.values())
         is_new.append(identity not in seen_identities)
         seen_identities.add(identity)

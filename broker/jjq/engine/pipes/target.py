@@ -380,7 +380,7 @@ def _restore_source_columns(source_columns: list[pa.Array], headers: pa.Array) -
     return [pa.array(values, kind) for values, kind in zip(columns, kinds, strict=True)]
 
 
-def dead_letters(records: pa.RecordBatch, reasons: Mapping[int, str], pipe: str) -> dict[str, pa.Array]:
+def dead_letter_columns(records: pa.RecordBatch, reasons: Mapping[int, str], pipe: str) -> dict[str, pa.Array]:
     """Returns the columns to write to the dead-letter topic for the records whose indices are in `reasons`."""
     order = sorted(reasons)
     rejects = records.take(order)

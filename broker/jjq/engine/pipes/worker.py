@@ -94,7 +94,7 @@ class Worker:
         self._creation_warnings: list[str] = []  # from choosing the columns of a new target, which happens only once
         self._mirror = Mirror(self._settings, registry_wait_s) if self._settings.mirrors else None
         self._placeholder = Placeholder(self._settings.placeholder)
-        self._letter_keys = DeadLetterKeys(with_ids=bool(self._mirror and self._settings.registry))
+        self._dead_letter_keys = DeadLetterKeys(with_ids=bool(self._mirror and self._settings.registry))
         # A rebuild or retry must choose the same columns as the table's pipe.
         if self._settings.format in (PROTOBUF, "avro"):
             for other in (*PipeCatalog(context.catalog.driver).all(), pipe):
@@ -237,7 +237,7 @@ class Worker:
                 return False
             keep_objects = None
             if decoded.rejected:
-                keep_objects = self._stage_letters(stage, records, decoded.rejected)
+                keep_objects = self._stage_dead_letters(stage, records, decoded.rejected)
 
             def in_same_transaction(tx: Statements, positions: Positions) -> None:
                 move.apply(tx)
@@ -307,14 +307,16 @@ class Worker:
 
     def _deletes_to_keep(self, records: pa.RecordBatch, decoded: Decoded) -> dict[int, str]:
         """Returns the deletes that found no row but must follow a dead letter of their key, as reasons by index."""
-        if not (decoded.rejected or self._may_have_letters()):
+        if not (decoded.rejected or self._may_have_dead_letters()):
             return {}
         is_original = pc.equal(records[SOURCE_TOPIC], self._settings.source)  # a retried row may be superseded
         candidates = pc.indices_nonzero(pc.or_(is_original, records["value"].is_null())).to_pylist()
         unused_indices = set(candidates).difference(decoded.indices.to_pylist(), decoded.rejected)
-        return self._letter_keys.deletes_to_keep(self._dead_letter_topic(), records, unused_indices, decoded.rejected)
+        return self._dead_letter_keys.deletes_to_keep(
+            self._dead_letter_topic(), records, unused_indices, decoded.rejected
+        )
 
-    def _may_have_letters(self) -> bool:
+    def _may_have_dead_letters(self) -> bool:
         return bool(self.pipe.rebuild or self._context.catalog.topic(str(self._settings.dead_letter)))
 
     def _dead_letter_topic(self) -> Topic:
@@ -362,7 +364,7 @@ class Worker:
             self._columns_of(target).declared,
             self.pipe.notes,
             is_ordered=self.pipe.partitions == 1,
-            letters=self._latest_letters,
+            read_dead_letter_positions=self._read_dead_letter_positions,
             losses={pipe.settings.source: pipe.notes[gaps.LOST] for pipe in pipes if gaps.LOST in pipe.notes},
         )
         if key and not self._settings.key:
@@ -372,11 +374,11 @@ class Worker:
             rows = without_superseded(self._context, target, rows, records, self._settings.source)
         return _DecodeOutcome(rows, state, warnings, log_messages)
 
-    def _latest_letters(self) -> Mapping[bytes | None, tuple[int, int]]:
+    def _read_dead_letter_positions(self) -> Mapping[bytes | None, tuple[int, int]]:
         """Returns the source partition and offset of each key's last dead letter."""
-        if not self._may_have_letters():
+        if not self._may_have_dead_letters():
             return {}
-        return self._letter_keys.latest(self._dead_letter_topic())
+        return self._dead_letter_keys.latest(self._dead_letter_topic())
 
     def _decode(self, records: pa.RecordBatch, target: Topic | None, rejections: Mapping[int, str]) -> _DecodeOutcome:
         """Decodes JSON, Avro or Protobuf into rows with the `SOURCE` columns. Records in `rejections` give no row."""
@@ -472,7 +474,7 @@ class Worker:
         target_id = None if target is None else target.id
         return Move(self.pipe, old_progress, new_progress, problem, target_id)
 
-    def _stage_letters(
+    def _stage_dead_letters(
         self, stage: Stage, records: pa.RecordBatch, rejected: Mapping[int, str]
     ) -> Callable[[Statements, Positions], None] | None:
         """Stages the rejected records as dead letters.
@@ -481,7 +483,7 @@ class Worker:
         """
         topic = self._dead_letter_topic()
         record_source(self._context, self._source_row(), topic.row)
-        columns = targets.dead_letters(records, rejected, self.pipe.visible_name)
+        columns = targets.dead_letter_columns(records, rejected, self.pipe.visible_name)
         if topic.config.timestamps != "producer":
             del columns["timestamp"]
         stage.write(topic, pa.table(columns), partition=0)

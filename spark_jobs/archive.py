@@ -53,11 +53,13 @@ def pipeline(spark: SparkSession, topic: jjq.Topic, options: argparse.Namespace)
         raise jobs.Refused(f"--date: the topic already has a column {options.date!r}; choose another name")
     require_same_date(spark, options)
     check_types(spark, records.schema, options)
-    dated_records = records.withColumn(options.date, F.to_date(F.col(quoted(time))))
+    dated_records = records.withColumn(options.date, F.to_date(F.col(quote_name(time))))
     if options.format == "delta":
         enable_delta_features(spark, dated_records.schema, options)
     return (
-        dated_records.repartition(quoted(options.date))  # one file per date and micro-batch, instead of one per task
+        dated_records.repartition(
+            quote_name(options.date)
+        )  # one file per date and micro-batch, instead of one per task
         .writeStream.format(options.format)
         .partitionBy(options.date)
         .option("mergeSchema", True)
@@ -65,14 +67,14 @@ def pipeline(spark: SparkSession, topic: jjq.Topic, options: argparse.Namespace)
     )
 
 
-def quoted(name: str) -> str:
+def quote_name(name: str) -> str:
     return f"`{name.replace('`', '``')}`"
 
 
 def enable_delta_features(spark: SparkSession, schema: T.StructType, options: argparse.Namespace) -> None:
     """Enable only the table features that the columns need, because each one excludes some older readers."""
     leaves = list(leaf_types(schema))
-    table = f"delta.{quoted(options.output)}"
+    table = f"delta.{quote_name(options.output)}"
     for name, kind in leaves:
         if isinstance(kind, T.DayTimeIntervalType):
             raise jobs.Refused(f"--format: Delta has no type for the duration column {name!r}; use --format parquet")
@@ -205,7 +207,7 @@ def last_delta_batch(spark: SparkSession, options: argparse.Namespace, is_new: b
     checkpoint = options.checkpoint
     if last_batch(spark, f"{output}/_delta_log", ".json") < 0:
         return -1
-    history = spark.sql(f"DESCRIBE HISTORY delta.{quoted(output)}")
+    history = spark.sql(f"DESCRIBE HISTORY delta.{quote_name(output)}")
     rows = history.select("version", "operationParameters").collect()
     commits = {version: parameters or {} for version, parameters in rows}
     query_id = json.loads(read_text(spark, f"{checkpoint}/metadata") or "{}").get("id", "")

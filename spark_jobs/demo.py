@@ -30,7 +30,7 @@ import pyarrow as pa
 import jjq
 from spark_jobs import nyc2013, reference
 from spark_jobs.picture import draw
-from spark_jobs.submit import ROOT, Figures, Job, JobError
+from spark_jobs.submit import ROOT, DelaysJob, Figures, JobError
 
 PUSH_ROWS = 16_384  # about 3 MB of flights; each push is synced to disk
 ROWS_PER_BATCH = {False: 30_000, True: 5_000}  # without and with --fast; both give about a dozen micro-batches
@@ -39,13 +39,13 @@ JOB_SECONDS = 600  # a job that takes longer is assumed to hang
 WORST_DEPARTURES = 10  # hours with fewer are not ranked, because one very late flight would decide their mean
 
 # The columns to print, and their headings with units.
-SHOWN = {
+COLUMN_HEADINGS = {
     "hour": "hour", "origin": "origin", "flights": "flights", "cancelled": "cancelled", "mean_delay": "mean_delay (min)",
     "share_late": "share_late (of 1)", "wind_speed": "wind_speed (mph)", "visib": "visib (miles)", "precip": "precip (in)",
 }  # fmt: skip
 
 
-class Different(Exception):
+class CheckFailed(Exception):
     """Two results differ, or a store is damaged. The message has the details."""
 
 
@@ -61,8 +61,8 @@ class Workspace:
         return cls(directory / "store", directory / "checkpoint")
 
 
-def inputs(sources: nyc2013.Sources, until: datetime | None, *, sort: bool) -> dict[str, pa.Table]:
-    flights, weather = nyc2013.closed(
+def read_inputs(sources: nyc2013.CsvFiles, until: datetime | None, *, sort: bool) -> dict[str, pa.Table]:
+    flights, weather = nyc2013.with_closing_records(
         nyc2013.read_flights(sources.flights, until, sort=sort), nyc2013.read_weather(sources.weather, until, sort=sort)
     )
     return {"flights": flights, "weather": weather}
@@ -80,13 +80,13 @@ def push(workspace: Workspace, tables: dict[str, pa.Table], report: Callable[[st
                 report(name, start + chunk.num_rows, table.num_rows, time.monotonic() - began_at)
 
 
-def result(workspace: Workspace) -> pa.Table:
+def read_result(workspace: Workspace) -> pa.Table:
     """Return the topic `delays`, sorted by hour and airport."""
     with jjq.open(workspace.store, read_only=True) as store:
         return store.topic("delays").read().read_all().sort_by([("hour", "ascending"), ("origin", "ascending")])
 
 
-def expected(sources: nyc2013.Sources, until: datetime | None, schema: pa.Schema) -> pa.Table:
+def expected_result(sources: nyc2013.CsvFiles, until: datetime | None, schema: pa.Schema) -> pa.Table:
     """Return the pandas result with the topic's types. NaN becomes null."""
     frame = reference.hourly_delays(sources.flights, sources.weather, until)
     return pa.Table.from_pandas(frame, schema=schema, preserve_index=False)
@@ -106,13 +106,13 @@ def require_same(actual: pa.Table, expected_rows: pa.Table, label: str) -> None:
     expected_counts = row_counts(expected_rows)
     surplus_rows = actual_counts - expected_counts
     missing_rows = expected_counts - actual_counts
-    lines = [f"{label}: {counted(actual.num_rows, 'row')}, {expected_rows.num_rows:,} expected"]
+    lines = [f"{label}: {format_count(actual.num_rows, 'row')}, {expected_rows.num_rows:,} expected"]
     if actual.schema != expected_rows.schema:
         lines += [f"columns {actual.schema.to_string()}", f"instead of {expected_rows.schema.to_string()}"]
     for name, rows in (("surplus", surplus_rows), ("missing", missing_rows)):
         lines.append(f"{rows.total():,} {name}")
         lines += [f"  {row}" for row in list(rows)[:5]]
-    raise Different("\n".join(lines))
+    raise CheckFailed("\n".join(lines))
 
 
 def require_intact(workspace: Workspace) -> str:
@@ -121,10 +121,10 @@ def require_intact(workspace: Workspace) -> str:
         report = store.verify()
         rows = {topic.name: sum(bounds.end - bounds.start for bounds in topic.offsets()) for topic in store.topics()}
     if not report.ok:
-        raise Different(str(report))
+        raise CheckFailed(str(report))
     by_topic = ", ".join(f"{number:,} in {name}" for name, number in rows.items())
-    records = counted(report.records, "record")
-    segments = counted(report.segments, "segment")
+    records = format_count(report.records, "record")
+    segments = format_count(report.segments, "segment")
     return f"{records} ({by_topic}) in {segments}, all checksums valid"
 
 
@@ -143,7 +143,7 @@ def run_killed(
             except jjq.TopicNotFound:
                 return 0
 
-        with Job(workspace.store, workspace.checkpoint, rows_per_batch, log) as job:
+        with DelaysJob(workspace.store, workspace.checkpoint, rows_per_batch, log) as job:
             job.kill_when(lambda: count_rows() >= kill_at_rows, JOB_SECONDS)
         store_batch_count = max(writer.last_batch for writer in store.writers()) + 1
         row_count = count_rows()
@@ -151,13 +151,13 @@ def run_killed(
         return row_count, store_batch_count, len(commits)
 
 
-def counted(number: int, singular: str, plural: str | None = None) -> str:
+def format_count(number: int, singular: str, plural: str | None = None) -> str:
     plural = plural or f"{singular}s"
     noun = singular if number == 1 else plural
     return f"{number:,} {noun}"
 
 
-def heading(number: int, text: str) -> None:
+def show_heading(number: int, text: str) -> None:
     print(f"\n{number}  {text}", flush=True)
 
 
@@ -172,12 +172,12 @@ def show_push(topic: str, rows: int, total: int, seconds: float) -> None:
 
 def show_run(figures: Figures, seconds: float) -> None:
     rate = figures.rows / figures.seconds
-    work = f"{counted(figures.rows, 'record')} in {counted(figures.batches, 'micro-batch', 'micro-batches')}"
+    work = f"{format_count(figures.rows, 'record')} in {format_count(figures.batches, 'micro-batch', 'micro-batches')}"
     print(f"   {work}, {figures.seconds:.1f} s, {rate:,.0f}/s; {seconds:.1f} s including Spark's startup")
 
 
 def show_table(title: str, frame: pd.DataFrame) -> None:
-    shown_columns = frame[list(SHOWN)].rename(columns=SHOWN)
+    shown_columns = frame[list(COLUMN_HEADINGS)].rename(columns=COLUMN_HEADINGS)
     text = shown_columns.to_string(index=False, header=True, na_rep="-", float_format="{:.2f}".format)
     print(f"   {title}")
     print("\n".join(f"     {line}" for line in text.splitlines()))
@@ -205,36 +205,38 @@ def demo(directory: Path, fast: bool, picture: Path, workspace: Callable[[Path],
 
     print("This takes a few minutes. Spark starts three times, and is silent until its first micro-batch ends.")
     period = f"the first {FAST_MONTHS} months of 2013" if fast else "2013"
-    heading(1, f"Push the flights and hourly weather of New York's airports in {period}, in time order")
-    push(first_run, inputs(sources, until, sort=True), show_push)
+    show_heading(1, f"Push the flights and hourly weather of New York's airports in {period}, in time order")
+    push(first_run, read_inputs(sources, until, sort=True), show_push)
 
-    heading(2, "Stream both topics through spark_jobs/delays.py, which joins them by hour into the topic delays")
+    show_heading(2, "Stream both topics through spark_jobs/delays.py, which joins them by hour into the topic delays")
     began_at = time.monotonic()
-    with Job(first_run.store, first_run.checkpoint, per_batch) as job:
+    with DelaysJob(first_run.store, first_run.checkpoint, per_batch) as job:
         figures = job.wait(JOB_SECONDS)
     show_run(figures, time.monotonic() - began_at)
 
-    heading(3, "Read the topic delays, which has one row per airport and hour")
-    delays = result(first_run)
+    show_heading(3, "Read the topic delays, which has one row per airport and hour")
+    delays = read_result(first_run)
     frame = show_result(delays)
     draw(frame, picture)
-    print(f"\n   {counted(delays.num_rows, 'row')}; plot of delay against wind and visibility: {picture}")
+    print(f"\n   {format_count(delays.num_rows, 'row')}; plot of delay against wind and visibility: {picture}")
 
-    heading(4, "Replay the unsorted records, as they were published, kill the job halfway and restart it")
-    push(second_run, inputs(sources, until, sort=False), lambda *_: None)
+    show_heading(4, "Replay the unsorted records, as they were published, kill the job halfway and restart it")
+    push(second_run, read_inputs(sources, until, sort=False), lambda *_: None)
     rows, in_log, in_checkpoint = run_killed(second_run, per_batch, delays.num_rows // 2)
-    batches = counted(in_log, "micro-batch", "micro-batches")
-    print(f"   SIGKILL with {counted(rows, 'row')} in delays: {batches} in the log, {in_checkpoint} in the checkpoint")
+    batches = format_count(in_log, "micro-batch", "micro-batches")
+    print(
+        f"   SIGKILL with {format_count(rows, 'row')} in delays: {batches} in the log, {in_checkpoint} in the checkpoint"
+    )
     print("   restarting from the first batch that the checkpoint has not committed", flush=True)
-    with Job(second_run.store, second_run.checkpoint, per_batch) as job:
+    with DelaysJob(second_run.store, second_run.checkpoint, per_batch) as job:
         job.wait(JOB_SECONDS)
-    require_same(result(second_run), delays, "the restarted job")
-    print(f"   the same {counted(delays.num_rows, 'row')}; the store is intact: {require_intact(second_run)}")
+    require_same(read_result(second_run), delays, "the restarted job")
+    print(f"   the same {format_count(delays.num_rows, 'row')}; the store is intact: {require_intact(second_run)}")
 
-    heading(5, "Compute the result with pandas from the CSV files")
+    show_heading(5, "Compute the result with pandas from the CSV files")
     began_at = time.monotonic()
-    require_same(delays, expected(sources, until, delays.schema), "Spark's result against pandas'")
-    print(f"   the same {counted(delays.num_rows, 'row')}, {time.monotonic() - began_at:.1f} s")
+    require_same(delays, expected_result(sources, until, delays.schema), "Spark's result against pandas'")
+    print(f"   the same {format_count(delays.num_rows, 'row')}, {time.monotonic() - began_at:.1f} s")
 
 
 @contextlib.contextmanager
@@ -305,7 +307,7 @@ def main() -> int:
             if not (options.keep or options.store or options.shared):
                 advice = "; the stores are removed unless you pass --keep"
             print(f"The plot is in {options.picture.resolve()}{advice}.")
-    except Different as error:
+    except CheckFailed as error:
         print(f"\nThe check failed.\n{error}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:

@@ -94,14 +94,16 @@ def is_table_copy(source: jjq.Topic, target: jjq.Topic) -> bool:
     return bool(source.key) and source.key == target.key
 
 
-def filter_table_changes(changes: DataFrame, copied: DataFrame, condition: str, source: jjq.Topic) -> DataFrame:
+def filter_table_changes(changes: DataFrame, copied_rows: DataFrame, condition: str, source: jjq.Topic) -> DataFrame:
     """Return the changes of each key that has matched, here or in the output. Those that do not match become deletes."""
-    key = [quoted(name) for name in source.key or ["key"]]
-    matched_keys = changes.where(condition).select(*key).union(copied.where(condition).select(*key))
+    key = [quote_name(name) for name in source.key or ["key"]]
+    matched_keys = changes.where(condition).select(*key).union(copied_rows.where(condition).select(*key))
     matches = F.coalesce(F.expr(condition), F.lit(False))
     if source.key:
         retained_names = {*source.key, source.config.sequence_by, "_partition", "_offset"}
-        values = {name: F.when(matches, F.col(quoted(name))) for name in changes.columns if name not in retained_names}
+        values = {
+            name: F.when(matches, F.col(quote_name(name))) for name in changes.columns if name not in retained_names
+        }
         order = ["_partition", "_offset"]
         new_columns = values | {"_deleted": F.col("_deleted") | ~matches}
     else:
@@ -115,7 +117,7 @@ def filter_table_changes(changes: DataFrame, copied: DataFrame, condition: str, 
     return rows.drop("_partition", "_offset")
 
 
-def quoted(column: str) -> str:
+def quote_name(column: str) -> str:
     return "`" + column.replace("`", "``") + "`"
 
 

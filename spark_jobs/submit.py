@@ -44,7 +44,7 @@ class Figures:
     seconds: float
 
 
-class Submitted:
+class SubmittedJob:
     """One run of spark-submit, from the root of the repository. Leaving the `with` block kills its processes.
 
     The output goes to `log`, or else to this process's output.
@@ -121,7 +121,7 @@ class Submitted:
                     sys.stderr.write(line.decode(errors="replace"))
 
 
-class Job(Submitted):
+class DelaysJob(SubmittedJob):
     """One run of delays.py, on separate executor processes if the store is shared."""
 
     def __init__(self, store: str | Path, checkpoint: Path, rows_per_batch: int, log: Path | None = None) -> None:

@@ -74,11 +74,11 @@ from jjq.plans.edits import EditRecords
 from jjq.plans.losses import check_losses, warn_of_unknown_read
 from jjq.plans.overwrites import Overwrite, plan_overwrite
 from jjq.plans.partition_values import PartitionColumn, matching_values
-from jjq.plans.plan import ALL_ROWS, Admitted, Append, ChangeRows, Swap, WritePlan, WriterBatch, plan_append
+from jjq.plans.plan import ALL_ROWS, Append, ChangeRows, RowSummary, Swap, WritePlan, WriterBatch, plan_append
 from jjq.plans.preconditions import APPEND_ONLY, Precondition, check_may_change
 from jjq.plans.provenance import Provenance
 from jjq.plans.rebasing import rebase
-from jjq.plans.target import DATABASE_BYTES, Owner
+from jjq.plans.target import DATABASE_BYTES, StageOwner
 from jjq.scans.as_of import end_offsets_as_of
 from jjq.scans.backdated import OffsetInterval, count_older_rows, offset_ranges_by_time
 from jjq.scans.change_feed import CHANGE_TYPE, INSERT, check_feed, read_feed
@@ -142,7 +142,6 @@ __all__ = [
     "SEALED_BATCH_BYTES",
     "TRUNCATED_HEADER",
     "UNKNOWN_REPLACEMENT",
-    "Admitted",
     "Append",
     "AppendingStage",
     "Backoff",
@@ -170,7 +169,6 @@ __all__ = [
     "OffsetInterval",
     "OneOf",
     "Overwrite",
-    "Owner",
     "Part",
     "PartitionColumn",
     "Precondition",
@@ -180,9 +178,11 @@ __all__ = [
     "QueryInfo",
     "QueryRecord",
     "RemovalWatch",
+    "RowSummary",
     "Rules",
     "RunId",
     "Scan",
+    "StageOwner",
     "SubscriberOwner",
     "Swap",
     "TablePart",

@@ -102,7 +102,7 @@ def decode(
     decoding = with_compiled_proto(decoding, declared_columns, ignore_new=schema is not None and on_error != "rescue")
     call = _Call(decoding, on_error, schema is not None, subject)
     key_names = (key,) if isinstance(key, str) else tuple(key or ())
-    columns = _columns(frame, call, declared_columns, Rules(key_names))
+    columns = _resolve_columns(frame, call, declared_columns, Rules(key_names))
     if key:
         columns, key_names = declare(columns, key_names)
     rules = Rules(key_names, declared=columns) if call.has_schema else Rules(key_names)
@@ -155,7 +155,7 @@ def _with_time_type(field: pa.Field, time_type: pa.DataType) -> pa.Field:
     return field.with_type(kind)
 
 
-def _columns(frame: DataFrame, call: _Call, declared_columns: pa.Schema, rules: Rules) -> pa.Schema:
+def _resolve_columns(frame: DataFrame, call: _Call, declared_columns: pa.Schema, rules: Rules) -> pa.Schema:
     import pyarrow as pa
     from pyspark.sql import functions
 
@@ -208,7 +208,7 @@ def _columns(frame: DataFrame, call: _Call, declared_columns: pa.Schema, rules: 
     return declared_columns if call.has_schema else inferred_columns
 
 
-def _headers(batch: pa.RecordBatch) -> pa.Array | None:
+def _kafka_headers(batch: pa.RecordBatch) -> pa.Array | None:
     """The column `_headers`, if it has Kafka's form."""
     import pyarrow as pa
 
@@ -225,7 +225,7 @@ def _extract_prefixes(call: _Call, batches: Iterator[pa.RecordBatch]) -> Iterato
     import pyarrow as pa
 
     for batch in batches:
-        prefixes = _cached_decoder(call, infers=True).prefixes(batch["value"].cast(pa.binary()), _headers(batch))
+        prefixes = _cached_decoder(call, infers=True).prefixes(batch["value"].cast(pa.binary()), _kafka_headers(batch))
         yield pa.record_batch({"prefix": prefixes, "topic": batch["topic"]})
 
 
@@ -260,7 +260,7 @@ def _decode_batches(
             values, keys = batch["value"].cast(pa.binary()), batch["_key"].cast(pa.binary()) if key else None
             topics = batch["_topic"].cast(pa.string()) if "_topic" in passed_names else None
             reported_count = len(reader.history.changes)
-            decoded_batch = reader.decode(values, columns, rules, keys, topics=topics, headers=_headers(batch))
+            decoded_batch = reader.decode(values, columns, rules, keys, topics=topics, headers=_kafka_headers(batch))
             reader.end_batch()
             for change in reader.history.changes[reported_count:]:
                 log.warning("%s", change)

@@ -22,7 +22,7 @@ class message_first(ContextDecorator):  # noqa: N801 - used like a function
             os.environ["SPARK_HIDE_TRACEBACK"] = "1"  # the worker exits after it has reported the error
 
 
-def describe(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """The error's class and message. A traceback follows if it is not one of jjq's errors."""
     details = [] if _reword(error) else traceback.format_exception(error)
     return "".join([*traceback.format_exception_only(error), *details])

@@ -88,7 +88,7 @@ class BatchFunction:
         from pyspark_jjq.write.identity import run_of_thread
 
         if self._caller is not None:
-            return self._caller.run(self._options.get("queryname"))
+            return self._caller.find_run(self._options.get("queryname"))
         if _is_connect(frame):
             raise InvalidArgument(
                 "on Spark Connect, call write_batches before the query starts, and use its result only in foreachBatch"

@@ -41,13 +41,13 @@ def _arrow_field(field: StructField) -> pa.Field:
     return pa.field(field.name, versions.arrow_type(spark_type), metadata=metadata)
 
 
-def resolve(names: Iterable[str], fields: Fields) -> tuple[Column, StructField]:
-    column = filter_columns.resolve(names, ArrowFields(fields))[0]
+def resolve_column(names: Iterable[str], fields: Fields) -> tuple[Column, StructField]:
+    column = filter_columns.resolve_column(names, ArrowFields(fields))[0]
     field = fields[column.path[0]]
     for name in column.path[1:]:
         field = cast(StructType, field.dataType)[name]
     return column, field
 
 
-def comparable(names: Iterable[str], fields: Fields) -> Column:
+def comparable_column(names: Iterable[str], fields: Fields) -> Column:
     return filter_columns.comparable(names, ArrowFields(fields))

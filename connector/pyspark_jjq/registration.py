@@ -193,20 +193,20 @@ def register_catalog(spark: SparkSession, name: str = "jjq", **options: Any) -> 
     require_spark_4()
 
     from jjq import InvalidArgument
-    from pyspark_jjq.adapter.options import Connection
-    from pyspark_jjq.options.parse import local, with_named_address
+    from pyspark_jjq.adapter.options import CatalogOptions
+    from pyspark_jjq.options.parse import to_local_path, with_named_address
 
     if not re.fullmatch(r"\w+", name, re.ASCII) or name.lower() == "spark_catalog":
         raise InvalidArgument(f"a catalog's name is letters, digits and underscores, and not spark_catalog: {name!r}")
     store_options = with_named_address({key.lower(): str(value) for key, value in options.items() if value is not None})
-    Connection(store_options).location()
+    CatalogOptions(store_options).location()
     setting = f"spark.sql.catalog.{name}"
     existing_class = spark.conf.get(setting, None)
     if existing_class not in (None, CATALOG_CLASS):
         raise InvalidArgument(f"the session already has another catalog named {name!r}; choose another name")
     is_connect = is_remote(spark)
     if store_options.get("path") and not is_connect:
-        store_options["path"] = os.path.abspath(local(store_options["path"]))
+        store_options["path"] = os.path.abspath(to_local_path(store_options["path"]))
     public_prefix = f"{setting}."
     secret_prefix = f"{_SECRET_PREFIX}.{name}."
     settings = {

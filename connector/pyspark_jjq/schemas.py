@@ -116,29 +116,34 @@ def _user_defined_type(column: str, name: str) -> UserDefinedType | None:
     return None
 
 
-def check_details(given: pa.Field, stored: pa.Field) -> None:
+def check_details(given_field: pa.Field, stored_field: pa.Field) -> None:
     """Raise SchemaMismatch if the stored field's Spark type would reinterpret or truncate the given values.
 
     A column's collation applies to any text, as in a table.
     """
-    if pa.types.is_null(given.type):
+    if pa.types.is_null(given_field.type):
         return
     given_type, stored_type = (
-        _spark_details(field).get("udt") or _spark_details(field).get("type") for field in (given, stored)
+        _spark_details(field).get("udt") or _spark_details(field).get("type") for field in (given_field, stored_field)
     )
     # A time(3) fits a time(6).
-    finer_time = pa.types.is_time(given.type) and given_type and stored_type and given_type < stored_type
+    finer_time = pa.types.is_time(given_field.type) and given_type and stored_type and given_type < stored_type
     if stored_type is not None and given_type != stored_type and not finer_time:
         raise SchemaMismatch(
-            f"{given.name!r} is {given_type or spark_field(given).dataType.simpleString()}, but the topic has it as {stored_type}; convert it to that type"
+            f"{given_field.name!r} is {given_type or spark_field(given_field).dataType.simpleString()}, but the topic has it as {stored_type}; convert it to that type"
         )
     # A variant is stored as a struct, but its fields are not data.
-    if given_type and not stored_type and pa.types.is_struct(given.type) and given.type != stored.type:
+    if (
+        given_type
+        and not stored_type
+        and pa.types.is_struct(given_field.type)
+        and given_field.type != stored_field.type
+    ):
         raise SchemaMismatch(
-            f"{given.name!r} is {given_type}, but the topic has it as {spark_field(stored).dataType.simpleString()}; convert it to that type"
+            f"{given_field.name!r} is {given_type}, but the topic has it as {spark_field(stored_field).dataType.simpleString()}; convert it to that type"
         )
-    stored_children = _child_fields(stored.type)
-    for name, child in _child_fields(given.type).items():
+    stored_children = _child_fields(stored_field.type)
+    for name, child in _child_fields(given_field.type).items():
         if name in stored_children:
             check_details(child, stored_children[name])
 

@@ -20,7 +20,7 @@ from pyspark.sql.types import DataType, StructField, StructType
 
 from jjq import InvalidArgument
 from jjq.integration import without_password
-from pyspark_jjq.options.parse import COLUMN_OPTIONS, SINK_OPTIONS, SOURCE_OPTIONS, local, parse_source
+from pyspark_jjq.options.parse import COLUMN_OPTIONS, SINK_OPTIONS, SOURCE_OPTIONS, parse_source, to_local_path
 from pyspark_jjq.options.selection import OPTIONS as SELECTION_OPTIONS
 
 log = logging.getLogger("jjq.spark")
@@ -39,13 +39,13 @@ def is_definition(options: Mapping[str, str]) -> bool:
     return options.get("provider", "").lower() == "jjq"
 
 
-def defined(options: Mapping[str, str]) -> dict[str, str]:
+def extract_table_options(options: Mapping[str, str]) -> dict[str, str]:
     """Extract the options from a table's OPTIONS, LOCATION and TBLPROPERTIES."""
     table_options = {
         name.removeprefix("option."): value for name, value in options.items() if name.startswith("option.")
     }
     table_options |= {name: value for name, value in options.items() if name.lower() in _OPTION_NAMES}
-    location = local(table_options.get("path", ""))
+    location = to_local_path(table_options.get("path", ""))
     if location:  # absolute, because the table may be read from another working directory
         table_options["path"] = location if "://" in location else os.path.abspath(location)
     if any(name.lower() == "token" for name in table_options):
@@ -117,7 +117,7 @@ def warn_about_read(options: Mapping[str, str], schema: StructType) -> None:
         )
 
 
-def to_read(options: Mapping[str, str], schema: StructType) -> Mapping[str, str]:
+def options_for_read(options: Mapping[str, str], schema: StructType) -> Mapping[str, str]:
     """Merge a read's options with the table's, unless they name a store themselves. Raises InvalidArgument."""
     if options.get("path") or options.get("broker") or options.get("url"):
         return options
@@ -132,7 +132,7 @@ def to_read(options: Mapping[str, str], schema: StructType) -> Mapping[str, str]
     return {name: value for name, value in saved_options.items() if name.lower() not in dropped_names} | dict(options)
 
 
-def to_write(options: Mapping[str, str], schema: StructType) -> Mapping[str, str]:
+def options_for_write(options: Mapping[str, str], schema: StructType) -> Mapping[str, str]:
     """Return a write's options. Raises InvalidArgument, with advice for tables, if they name no destination."""
     if any(name.lower() in ("path", "broker", "url", "topic") or name.lower().startswith("kafka.") for name in options):
         return options  # parse_sink reports anything that is still missing

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from jjq import Topic
     from pyspark_jjq.options.parse import SourceOptions
-    from pyspark_jjq.read.rows import Rows
+    from pyspark_jjq.read.rows import RowFormat
 
 _OLD_REQUEST_OPTION = "jjq.catalog"  # holds the requests of the jars up to 0.10.0
 
@@ -44,11 +44,11 @@ class DefaultSource(DataSource):
     @message_first()
     def schema(self) -> StructType:
         from pyspark_jjq.read.rows import spark_schema
-        from pyspark_jjq.session_tables import defined, is_definition, with_options
+        from pyspark_jjq.session_tables import extract_table_options, is_definition, with_options
         from pyspark_jjq.stores import open_topics
 
         self._refuse_old_jar()
-        table_options = defined(self.options) if is_definition(self.options) else None
+        table_options = extract_table_options(self.options) if is_definition(self.options) else None
         options = self._parse_options(self.options if table_options is None else table_options)
         schema = spark_schema(open_topics(options.path, options.selection), options)
         self._inferred = True
@@ -58,17 +58,17 @@ class DefaultSource(DataSource):
     def reader(self, schema: StructType) -> DataSourceReader:
         from pyspark_jjq import versions
         from pyspark_jjq.read.reader import BatchReader
-        from pyspark_jjq.read.rows import Rows
-        from pyspark_jjq.session_tables import to_read, warn_about_read
+        from pyspark_jjq.read.rows import RowFormat
+        from pyspark_jjq.session_tables import options_for_read, warn_about_read
         from pyspark_jjq.stores import open_topics
 
-        options = self._parse_options(to_read(self.options, schema))
+        options = self._parse_options(options_for_read(self.options, schema))
         warn_about_read(self.options, schema)
-        rows = Rows.of(open_topics(options.path, options.selection), schema, options)
+        rows = RowFormat.of(open_topics(options.path, options.selection), schema, options)
         if not options.push_down_predicate:  # Spark rejects a reader with pushFilters unless its own setting is on
             return BatchReader(options, rows)
         if not versions.FILTER_PUSHDOWN:
-            raise versions.unsupported("pushDownPredicate", "4.1")
+            raise versions.unsupported_option_error("pushDownPredicate", "4.1")
         from pyspark_jjq.read.pushdown import FilteringReader
 
         return FilteringReader(options, rows)
@@ -84,14 +84,14 @@ class DefaultSource(DataSource):
 
         return StreamReader(*self.stream_arguments(schema))
 
-    def stream_arguments(self, schema: StructType) -> tuple[SourceOptions, Rows, list[Topic]]:
+    def stream_arguments(self, schema: StructType) -> tuple[SourceOptions, RowFormat, list[Topic]]:
         """Check a stream's options and columns. The adapter calls this too."""
         from jjq import InvalidArgument
-        from pyspark_jjq.read.rows import Rows
-        from pyspark_jjq.session_tables import to_read
+        from pyspark_jjq.read.rows import RowFormat
+        from pyspark_jjq.session_tables import options_for_read
         from pyspark_jjq.stores import open_topics
 
-        options = self._parse_options(to_read(self.options, schema))
+        options = self._parse_options(options_for_read(self.options, schema))
         topics = open_topics(options.path, options.selection)
         if options.latest_by_key:
             # Spark asks for the schema without saying that it is for a stream, so it cannot gain `_deleted` by itself.
@@ -103,7 +103,7 @@ class DefaultSource(DataSource):
                     option="latestByKey",
                 )
             options = replace(options, include_deletes=True)
-        return options, Rows.of(topics, schema, options, inferred=self._inferred), topics
+        return options, RowFormat.of(topics, schema, options, is_schema_inferred=self._inferred), topics
 
     @message_first()
     def writer(self, schema: StructType, overwrite: bool) -> DataSourceWriter:
@@ -130,7 +130,7 @@ class DefaultSource(DataSource):
 
         options = parse_source(raw_options)
         if not self._warned:
-            warn_ignored(options.ignored)
+            warn_ignored(options.ignored_names)
             self._warned = True
         return options
 

@@ -85,7 +85,7 @@ def open_store(path: str, *, create: bool = False) -> Store:
 
 def has_store_id(path: str, store_id: str | None) -> bool:
     """Return whether a location has this store. A match with a cached shared store costs no round trip."""
-    cache_entry = store_cache.find(path.full) if isinstance(path, SharedUrl) else None
+    cache_entry = store_cache.find(path.full_url) if isinstance(path, SharedUrl) else None
     if cache_entry is not None and cache_entry.store.id == store_id:
         return True
     try:
@@ -173,12 +173,12 @@ def not_visible_error(path: str) -> StoreNotFound:
 
 def polled_store(path: str) -> Store:
     """Like `open_store`, without the round trip that checks whether a shared store was replaced."""
-    cache_entry = store_cache.find(path.full) if isinstance(path, SharedUrl) else None
+    cache_entry = store_cache.find(path.full_url) if isinstance(path, SharedUrl) else None
     return open_store(path) if cache_entry is None else cache_entry.store
 
 
 def _open_shared(url: SharedUrl, create: bool) -> Store:
-    key = url.full
+    key = url.full_url
     if (cache_entry := store_cache.find(key)) is not None:
         store = cache_entry.store
         try:
@@ -190,8 +190,8 @@ def _open_shared(url: SharedUrl, create: bool) -> Store:
             store_cache.retire(key, cache_entry, close=True)
     # A worker needs the database only for moments, so it gives up its one connection when that is idle.
     in_task = TaskContext.get() is not None
-    limits = f"{'&' if '?' in url.full else '?'}pool_size=1&idle_s=1" if in_task else ""
-    store = jjq.open(url.full + limits, data=url.data, create=create, maintenance=not in_task)
+    limits = f"{'&' if '?' in url.full_url else '?'}pool_size=1&idle_s=1" if in_task else ""
+    store = jjq.open(url.full_url + limits, data=url.data, create=create, maintenance=not in_task)
     return _cache_store(key, None, store)
 
 
@@ -226,7 +226,7 @@ def _interim_connection(
         return cache_entry.store
     old_authorities = broker.authorities
     if not old_authorities and cache_entry is not None:
-        old_authorities = trust.last_working(broker, broker.access.tls_ca)
+        old_authorities = trust.last_working_authorities(broker, broker.access.tls_ca)
     if old_authorities and old_authorities != authorities:
         with contextlib.suppress(JjqError, OSError), trust.combined_file(old_authorities, authorities) as ca_file:
             return _cache_connection(broker, cache_entry, identity, _new_connection(broker, ca_file))
@@ -289,7 +289,7 @@ def open_topics(path: str, selection: Selection) -> list[Topic]:
         selected_topics = [store.topic(name) for name in selection.names]
     else:
         topics = store.topics()
-        selected_topics = [topic for topic in topics if selection.wants(topic.name)]
+        selected_topics = [topic for topic in topics if selection.selects(topic.name)]
         if not selected_topics:
             selection.check_no_glob([topic.name for topic in topics])
     if selection.ending_time is None:
@@ -318,7 +318,7 @@ def view_of(topic: Topic, offsets: Iterable[PartitionOffsets]) -> TopicView:
     return TopicView(topic.id, topic.name, {bounds.partition: bounds for bounds in offsets}, topic.reader)
 
 
-def snapshot(path: str, selection: Selection, *, must_exist: bool = False) -> dict[str, TopicView]:
+def fetch_views(path: str, selection: Selection, *, must_exist: bool = False) -> dict[str, TopicView]:
     """Fetch the selected topics' views in one request. With `must_exist`, a missing topic raises TopicNotFound."""
     if selection.version is not None:
         [name] = selection.names
@@ -346,7 +346,9 @@ def _fetch_offsets(path: str, selection: Selection) -> tuple[Store, dict[str, To
     """Return the current store at a path, and the offsets of its selected topics by name."""
 
     def read_offsets(store: Store) -> dict[str, TopicOffsets]:
-        return store.offsets(selection.names) if selection.pattern is None else store.offsets(matching=selection.wants)
+        return (
+            store.offsets(selection.names) if selection.pattern is None else store.offsets(matching=selection.selects)
+        )
 
     if not isinstance(path, SharedUrl):
         store = open_store(path)
@@ -354,7 +356,7 @@ def _fetch_offsets(path: str, selection: Selection) -> tuple[Store, dict[str, To
     # A shared store that still has the topics of the last poll cannot have been replaced.
     cached_store = polled_store(path)
     key = (selection.names, selection.pattern)
-    cache_entry = store_cache.find(path.full)
+    cache_entry = store_cache.find(path.full_url)
     polled_ids = cache_entry.polled_ids if cache_entry else {}
     try:
         offsets = read_offsets(cached_store)
@@ -373,7 +375,7 @@ def _fetch_offsets(path: str, selection: Selection) -> tuple[Store, dict[str, To
     return store, offsets
 
 
-def snapshot_named(path: str, names: Sequence[str]) -> dict[str, TopicView]:
+def fetch_views_by_name(path: str, names: Sequence[str]) -> dict[str, TopicView]:
     """Fetch the views of the named topics that exist, with all their partitions."""
     store = open_store(path)
     return {

@@ -12,7 +12,7 @@ from pathlib import Path
 
 _MAX_BYTES = 16 << 10  # a larger file is a bundle of public authorities, which is too much to send with each task
 
-_working: dict[tuple[str, str | None], bytes] = {}  # by broker URL and file
+_working_authorities: dict[tuple[str, str | None], bytes] = {}  # by broker URL and file
 
 
 def read_authorities(path: str | None) -> bytes:
@@ -29,18 +29,18 @@ def remember(url: str, path: str | None, authorities: bytes) -> None:
     """Record the contents of a file with which a connection has succeeded, if they are fit to be sent."""
     if len(authorities) > _MAX_BYTES or b"PRIVATE KEY" in authorities:
         authorities = b""
-    _working[str(url), path] = authorities
+    _working_authorities[str(url), path] = authorities
 
 
-def last_working(url: str, path: str | None) -> bytes:
+def last_working_authorities(url: str, path: str | None) -> bytes:
     """Return the remembered contents of a file, or no bytes."""
-    return _working.get((str(url), path), b"")
+    return _working_authorities.get((str(url), path), b"")
 
 
 @contextlib.contextmanager
-def combined_file(earlier: bytes, current: bytes) -> Iterator[str]:
+def combined_file(old_authorities: bytes, new_authorities: bytes) -> Iterator[str]:
     """Yield the path of a temporary file that has both sets of authorities."""
     with tempfile.NamedTemporaryFile(prefix="jjq-", suffix=".pem") as file:
-        file.write(earlier + b"\n" + current)
+        file.write(old_authorities + b"\n" + new_authorities)
         file.flush()
         yield file.name

@@ -35,7 +35,7 @@ def arrow_type(kind: DataType) -> pa.DataType:
     return to_arrow_type(kind, **_UTC)
 
 
-def unsupported(option: str, version: str) -> InvalidArgument:
+def unsupported_option_error(option: str, version: str) -> InvalidArgument:
     return InvalidArgument(
         f"{option} needs Spark {version} or later, but this is {pyspark.__version__}; call pyspark_jjq.register(spark) "
         "before load(), or upgrade Spark",

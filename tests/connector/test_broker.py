@@ -18,7 +18,7 @@ from jjq.server.auth.guard import Guard
 from jjq.server.flight.server import FlightServer
 from jjq.server.settings import ServerSettings
 from pyspark_jjq import DefaultSource
-from pyspark_jjq.options.parse import Access, BrokerUrl, parse_sink, parse_source
+from pyspark_jjq.options.parse import BrokerAccess, BrokerUrl, parse_sink, parse_source
 from pyspark_jjq.read import idle_wait
 from pyspark_jjq.read.admission_stream import StreamReader
 from pyspark_jjq.read.pushdown import FilteringReader
@@ -228,7 +228,7 @@ def test_connection_options_are_used_and_the_token_is_never_shown() -> None:
     )
     assert isinstance(options.path, BrokerUrl)
     assert options.path == url
-    assert options.path.access == Access("secret", "/ca.pem", "/me.pem", "/me.key", 120.0, "/data")
+    assert options.path.access == BrokerAccess("secret", "/ca.pem", "/me.pem", "/me.key", 120.0, "/data")
     assert pickle.loads(pickle.dumps(options)).path.access == options.path.access
     assert "secret" not in repr(options) + repr(options.path) + repr(options.path.access)
     assert parse_sink({"broker": url, "topic": "t"}).path == url
@@ -251,15 +251,15 @@ def test_unset_broker_options_come_from_the_environment(monkeypatch: pytest.Monk
     for name in ("JJQ_TOKEN", "JJQ_TLS_CA", "JJQ_CLIENT_CERT", "JJQ_CLIENT_KEY"):
         monkeypatch.setenv(name, f"the {name}")
 
-    def access(**options: str) -> Access:
+    def access(**options: str) -> BrokerAccess:
         path = parse_source({"topic": "t", **options}).path
         assert isinstance(path, BrokerUrl)
         return path.access
 
-    assert access(broker="jjq+tls://host") == Access(
+    assert access(broker="jjq+tls://host") == BrokerAccess(
         "the JJQ_TOKEN", "the JJQ_TLS_CA", "the JJQ_CLIENT_CERT", "the JJQ_CLIENT_KEY"
     )
-    assert access(broker="jjq://host", token="mine") == Access("mine")
+    assert access(broker="jjq://host", token="mine") == BrokerAccess("mine")
     assert parse_source({"topic": "t", "path": "/data"}).path == "/data"
 
 

@@ -22,7 +22,7 @@ from pyspark.sql.types import (
 import jjq
 from jjq.errors import InvalidArgument, JjqError, SchemaMismatch, StoreNotFound, TopicNotFound
 from pyspark_jjq.options.parse import parse_sink
-from pyspark_jjq.write.destination import Destination, destination
+from pyspark_jjq.write.destination import Destination, resolve_destination
 from pyspark_jjq.write.writer import BatchWriter, store_for_stream
 from tests.support.readers import close_stores
 
@@ -62,7 +62,7 @@ def test_extra_columns_are_refused_for_a_topic_without_a_schema(store: jjq.Store
     for options in ({"topic": "values"}, {}):
         given = [*fields, StructField("topic", StringType())]
         with pytest.raises(SchemaMismatch, match=r"carrier, delay.*to_json"):
-            destination(parse_sink({"path": str(store.path)} | options), StructType(given), streaming=False)
+            resolve_destination(parse_sink({"path": str(store.path)} | options), StructType(given), streaming=False)
     into(store, "values", StructType([fields[0], fields[2]]))  # metadata columns from a read are allowed
 
 
@@ -109,7 +109,7 @@ def test_refused_write_creates_neither_topic_nor_store(
     path = tmp_path / "store"
     for streaming in (False, True):
         with pytest.raises(InvalidArgument, match=says):
-            destination(
+            resolve_destination(
                 parse_sink({"path": str(path), "topic": "t"} | options), StructType(fields), streaming=streaming
             )
     assert not path.exists()
@@ -135,7 +135,7 @@ def test_kafka_column_with_another_spelling_is_not_dropped(store: jjq.Store, nam
     fields += [] if name == "Value" else [StructField("value", StringType())]
     for options in ({"topic": "t"}, {}):
         with pytest.raises(SchemaMismatch, match=rf"'{name}'.*'{name.lower()}'"):
-            destination(parse_sink({"path": str(store.path)} | options), StructType(fields), streaming=False)
+            resolve_destination(parse_sink({"path": str(store.path)} | options), StructType(fields), streaming=False)
 
 
 # --- topics of streams
@@ -145,7 +145,7 @@ def of_stream(path: Path, **options: str) -> Destination:
     schema = StructType(
         [TEXT] if "topic" in options else [StructField(name, StringType()) for name in ("topic", "value")]
     )
-    return destination(parse_sink({"path": str(path)} | options), schema, streaming=True)
+    return resolve_destination(parse_sink({"path": str(path)} | options), schema, streaming=True)
 
 
 def test_first_micro_batch_creates_the_topic_and_the_store(tmp_path: Path) -> None:
@@ -155,9 +155,9 @@ def test_first_micro_batch_creates_the_topic_and_the_store(tmp_path: Path) -> No
     for _ in range(2):  # two tasks, or a retried one
         made = store_for_stream(target, 0).topic("t")
         assert (made.partitions, made.schema) == (3, pa.schema([("text", pa.string())]))
-    assert of_stream(tmp_path / "other").new
+    assert of_stream(tmp_path / "other").is_new
     store_for_stream(of_stream(tmp_path / "other"), 0)
-    assert not of_stream(tmp_path / "other").new
+    assert not of_stream(tmp_path / "other").is_new
     close_stores()
 
 

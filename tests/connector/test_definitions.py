@@ -28,7 +28,10 @@ def test_a_stream_must_have_the_columns_with_defaults(store):
     table = adapter.create("t", ID, column)["table"]
     with pytest.raises(jjq.SchemaMismatch):
         adapter.writer(StructType([ID]), streaming=True, table=table)
-    assert adapter.writer(StructType([ID, column]), streaming=True, table=table).target.wanted.names == ["id", "n"]
+    assert adapter.writer(StructType([ID, column]), streaming=True, table=table).target.target_schema.names == [
+        "id",
+        "n",
+    ]
 
 
 def test_the_default_of_a_char_column_is_padded_only_for_writes(store):

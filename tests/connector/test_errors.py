@@ -18,7 +18,7 @@ from jjq.errors import (
     TopicNotFound,
     WriterConflict,
 )
-from pyspark_jjq.errors import describe, message_first
+from pyspark_jjq.errors import describe_error, message_first
 
 
 @message_first()
@@ -45,13 +45,13 @@ def worker(monkeypatch: pytest.MonkeyPatch) -> None:
 )
 def test_a_jjq_error_is_one_line(worker: None, error: type[JjqError]) -> None:
     expected = [f"jjq.errors.{error.__name__}: what is wrong"]
-    assert shown_by_spark(error("what is wrong")) == describe(error("what is wrong")).splitlines() == expected
+    assert shown_by_spark(error("what is wrong")) == describe_error(error("what is wrong")).splitlines() == expected
 
 
 def test_other_errors_keep_their_traceback(worker: None) -> None:
     error = KeyError("x")
     assert any("in fail" in line for line in shown_by_spark(error))
-    lines = describe(error).splitlines()
+    lines = describe_error(error).splitlines()
     assert (lines[0], any("in fail" in line for line in lines)) == ("KeyError: 'x'", True)
 
 

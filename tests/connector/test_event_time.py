@@ -10,7 +10,7 @@ import jjq
 from jjq.storage.reader import LogReader
 from pyspark_jjq import DefaultSource
 from pyspark_jjq.read.event_time.blocks import TopicTimes
-from pyspark_jjq.read.offsets import Offsets
+from pyspark_jjq.read.offsets import StreamOffsets
 from tests.support.connector_broker import broker  # noqa: F401 - a fixture
 from tests.support.readers import ALL, adapter_stream, advance, drain, rows, stream
 from tests.support.replays import COUNT, LIMIT, MINUTE, SORTED, START, TIME, ids, replay
@@ -181,7 +181,7 @@ def test_start_offsets_advance_so_that_read_records_may_expire(store):
     for _ in range(7):
         start, batch = advance(reader, start)
         batches.append(batch)
-    read = {p: at.offset for p, at in Offsets.from_json(start).topics["t"].partitions.items()}
+    read = {p: at.offset for p, at in StreamOffsets.from_json(start).topics["t"].partitions.items()}
     assert len(ids(batches)) - LIMIT / 2 <= sum(read.values()) <= len(ids(batches))
     topic.trim(read)
     assert_in_order(batches + drain(ordered(store), start)[1], SORTED)
@@ -261,7 +261,7 @@ def test_watermark_on_a_divided_raw_backlog_warns_once(store, caplog, limit, has
 def test_warning_samples_every_topic_of_a_large_backlog(store, caplog, monkeypatch, later, expected):
     size = load(store, [START] * 1000, "a", sealed=0).describe()["bytes"]
     load(store, [START + later] * 1000, "b", sealed=0)
-    monkeypatch.setattr("pyspark_jjq.read.event_time.disorder._BYTES", size * 3 // 4)
+    monkeypatch.setattr("pyspark_jjq.read.event_time.disorder._MAX_SAMPLE_BYTES", size * 3 // 4)
     replay(ordered(store, subscribe="a,b", eventTimeOrder=None))
     assert [record.args[-1] for record in caplog.records if record.module == "disorder"] == expected
 

@@ -49,9 +49,9 @@ class Query:
     def __init__(self, store: jjq.Store, monkeypatch: pytest.MonkeyPatch, poll_s: float = 0.001) -> None:
         self.topic, self.now = store.create_topic("t"), 0.0
         self.reader = stream(store)
-        self.reader._idle = idle_wait.IdleWait(self.reader.options.path, lambda: self.now)
-        schedule = self.reader._idle.schedule
-        monkeypatch.setattr(self.reader._idle, "schedule", lambda _, **options: schedule(poll_s, **options))
+        self.reader._idle_wait = idle_wait.IdleWait(self.reader.options.path, lambda: self.now)
+        schedule = self.reader._idle_wait.schedule
+        monkeypatch.setattr(self.reader._idle_wait, "schedule", lambda _, **options: schedule(poll_s, **options))
         self.at = json_round_trip(self.reader.initialOffset())
         monkeypatch.setattr(jjq.Store, "await_records", lambda _, __, seconds: setattr(self, "now", self.now + seconds))
 

@@ -8,7 +8,7 @@ from pyspark.sql.types import StringType, StructField, StructType, VariantType
 
 import jjq
 from jjq.plans import deletes
-from pyspark_jjq.session_tables import defined
+from pyspark_jjq.session_tables import extract_table_options
 from tests.support import readers
 from tests.support.writers import LATE_TASK, micro_batch, run_tasks, sink
 
@@ -137,7 +137,7 @@ def test_a_null_key_fails_the_whole_batch(store, task):
 
 
 def test_a_table_property_called_key_is_not_an_option():
-    assert defined({"provider": "jjq", "option.topic": "t", "key": "value"}) == {"topic": "t"}
+    assert extract_table_options({"provider": "jjq", "option.topic": "t", "key": "value"}) == {"topic": "t"}
 
 
 def test_complete_mode_appends_each_result(store):
@@ -190,7 +190,7 @@ def test_the_table_equals_the_last_complete_result(tmp_path_factory, steps):
             for batch_id, (result, pushed, event) in enumerate(steps):
                 topic.push_table(users(*pushed, name="pushed"))
                 if event == "restart":
-                    deletes._superseded.clear()
+                    deletes._superseded_points.clear()
                 elif event == "replay" and batch_id:
                     micro_batch(sink(store), [users()], batch_id - 1, complete=True)
                 elif event == "empty":

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from jjq.errors import InvalidArgument
 from pyspark_jjq.options.parse import SourceOptions, parse_source
-from pyspark_jjq.read.limits import Rows, Runs, TopicPartition, TriggerLimits
+from pyspark_jjq.read.limits import RowCounts, SizeRuns, TopicPartition, TriggerLimits
 from pyspark_jjq.read.planning import divide_bytes
 
 runs = st.lists(st.tuples(st.integers(1, 1000), st.integers(1, 10**9)), max_size=4)
@@ -97,9 +97,9 @@ class RunsOf:
 
     def __init__(self, size: int | dict[TopicPartition, int]) -> None:
         self.size = size
-        self.asked: list[Rows] = []
+        self.asked: list[RowCounts] = []
 
-    def __call__(self, rows: Rows) -> Runs:
+    def __call__(self, rows: RowCounts) -> SizeRuns:
         self.asked.append(rows)
         return {key: [(count, count * self.size_in(key))] if count else [] for key, count in rows.items()}
 

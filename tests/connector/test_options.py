@@ -10,7 +10,7 @@ import pytest
 
 from jjq.errors import InvalidArgument
 from pyspark_jjq.options import parse as options
-from pyspark_jjq.options.boundaries import ByTopic, Edge, Instant, TimesByTopic
+from pyspark_jjq.options.boundaries import Edge, Instant, OffsetsByTopic, TimesByTopic
 from pyspark_jjq.options.parse import parse_sink, parse_source, warn_ignored
 
 BASE = {"path": "/data/jjq", "subscribe": "flights"}
@@ -78,11 +78,11 @@ def test_missing_topic_or_path_is_refused_with_advice() -> None:
 def test_checkpoint_location_of_a_read_causes_a_warning(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(options, "_warned", set())
+    monkeypatch.setattr(options, "_warned_options", set())
     given = {"path": "p", "topic": "t", "checkpointlocation": "c"}
-    warn_ignored(parse_sink(given).ignored)
+    warn_ignored(parse_sink(given).ignored_names)
     assert caplog.messages == []
-    warn_ignored(parse_source(given).ignored)
+    warn_ignored(parse_source(given).ignored_names)
     [message] = caplog.messages
     assert "checkpointLocation" in message
 
@@ -90,11 +90,11 @@ def test_checkpoint_location_of_a_read_causes_a_warning(
 def test_kafka_only_options_are_ignored_with_one_warning(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(options, "_warned", set())
+    monkeypatch.setattr(options, "_warned_options", set())
     kafka = BASE | {"kafka.bootstrap.servers": "h:1", "kafka.security.protocol": "SSL", "fetchOffset.numRetries": "3"}
     with caplog.at_level(logging.WARNING, logger="jjq.spark"):
         for _ in range(2):
-            warn_ignored(parse_source(kafka).ignored)
+            warn_ignored(parse_source(kafka).ignored_names)
     assert [record.getMessage() for record in caplog.records] == [
         ("ignoring Kafka client options: fetchOffset.numRetries, kafka.bootstrap.servers, kafka.security.protocol")
     ]
@@ -168,7 +168,7 @@ def test_offsets_by_partition_and_earliest_or_latest_by_topic() -> None:
     found = parse_source(
         {"path": "p", "subscribe": "a,b", "startingOffsets": '{"a":{"0":23,"1":-1,"2":-2},"b":"earliest"}'}
     )
-    assert found.starting == ByTopic({"a": {0: 23, 1: -1, 2: -2}, "b": Edge("earliest")})
+    assert found.starting == OffsetsByTopic({"a": {0: 23, 1: -1, 2: -2}, "b": Edge("earliest")})
 
 
 @pytest.mark.parametrize(
@@ -202,7 +202,7 @@ def test_an_end_is_never_earliest() -> None:
     for text in ("earliest", '{"flights":"earliest"}', '{"flights":{"0":-2}}'):
         with pytest.raises(InvalidArgument, match=r"endingOffsets.*earliest"):
             source(endingOffsets=text)
-    assert source(endingOffsets='{"flights":{"0":-1}}').ending == ByTopic({"flights": {0: -1}})
+    assert source(endingOffsets='{"flights":{"0":-1}}').ending == OffsetsByTopic({"flights": {0: -1}})
 
 
 def test_global_time_overrides_partition_times_which_override_offsets() -> None:

@@ -244,7 +244,7 @@ def test_real_time_streams_table_is_protected(store, exists):
     if exists:
         store.create_topic("t", schema=SCHEMA)
     schema = from_arrow_schema(LOADED.schema).jsonValue()
-    task = real_time.sink({"format": True, "options": dict(sink(store).options), "schema": schema, "batch": 0})
+    task = real_time.create_sink({"format": True, "options": dict(sink(store).options), "schema": schema, "batch": 0})
     task.begin(0)
     task.write(LOADED.schema.serialize().to_pybytes() + LOADED.serialize().to_pybytes())
     check_backfill_needs_columns(store, store)

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pyspark_jjq.read.planning import FILE_OPEN_BYTES, OBJECT_OPEN_BYTES, cut, cut_rows, divide_rows, tasks
+from pyspark_jjq.read.planning import FILE_OPEN_BYTES, OBJECT_OPEN_BYTES, cut_bytes, cut_rows, divide_rows, plan_tasks
 
 LONG_MAX = 2**63 - 1
 amounts = st.dictionaries(st.integers(0, 50), st.integers(0, LONG_MAX), min_size=1, max_size=20)
@@ -90,7 +90,7 @@ def covered(pieces: Iterable[Piece]) -> list[int]:
 
 @given(chains(), st.integers(1, 3000))
 def test_parts_hold_every_record_once_and_in_order(chain: list[Piece], task_bytes: int) -> None:
-    flat = [piece for part in cut(chain, task_bytes) for piece in part]
+    flat = [piece for part in cut_bytes(chain, task_bytes) for piece in part]
     assert all(piece.start < piece.end for piece in flat)
     assert covered(flat) == covered(chain)
     assert sum(piece.bytes for piece in flat) == sum(piece.bytes for piece in chain)
@@ -99,13 +99,13 @@ def test_parts_hold_every_record_once_and_in_order(chain: list[Piece], task_byte
 @given(chains(), st.integers(100, 3000))
 def test_no_part_is_much_over_the_target(chain: list[Piece], task_bytes: int) -> None:
     largest_row = max((math.ceil(piece.bytes / (piece.end - piece.start)) for piece in chain), default=0)
-    for part in cut(chain, task_bytes):
+    for part in cut_bytes(chain, task_bytes):
         assert sum(piece.bytes for piece in part) <= task_bytes + 2 * largest_row + 2
 
 
 def test_large_slices_are_cut_evenly() -> None:
-    assert cut([Piece(0, 10, 5), Piece(10, 20, 5)], 100) == [(Piece(0, 10, 5), Piece(10, 20, 5))]
-    assert [part[0].bytes for part in cut([Piece(0, 1000, 1000)], 400)] == [334, 333, 333]
+    assert cut_bytes([Piece(0, 10, 5), Piece(10, 20, 5)], 100) == [(Piece(0, 10, 5), Piece(10, 20, 5))]
+    assert [part[0].bytes for part in cut_bytes([Piece(0, 1000, 1000)], 400)] == [334, 333, 333]
 
 
 @given(chains(), st.integers(1, 700))
@@ -120,7 +120,7 @@ def test_parts_respect_the_row_limit_and_lose_nothing(chain: list[Piece], most: 
 def test_tasks_hold_every_record_of_every_partition_once_and_in_order(
     ranges: list[list[Piece]], open_bytes: int, at_least: int, max_rows: int | None
 ) -> None:
-    made = tasks(ranges, lambda _: open_bytes, at_least, max_rows)
+    made = plan_tasks(ranges, lambda _: open_bytes, at_least, max_rows)
     assert sorted(covered(piece for task in made for piece in task)) == sorted(covered(itertools.chain(*ranges)))
     assert all(len(covered(task)) <= (max_rows or 10**9) for task in made)
 
@@ -129,7 +129,7 @@ MB = 1 << 20
 
 
 def sizes(ranges: list[list[Piece]], open_bytes: int = FILE_OPEN_BYTES, at_least: int = 1) -> list[float]:
-    return [sum(piece.bytes for piece in task) / MB for task in tasks(ranges, lambda _: open_bytes, at_least)]
+    return [sum(piece.bytes for piece in task) / MB for task in plan_tasks(ranges, lambda _: open_bytes, at_least)]
 
 
 def test_small_partitions_share_a_task() -> None:
@@ -152,7 +152,7 @@ def test_the_task_count_follows_the_data_and_its_partitions() -> None:
 @pytest.mark.parametrize("sizes", [[(3, 100)], [(7, 0)], [(1, MB), (9, 90)], [(5, 11), (2, 3), (1, 1)]])
 def test_minimum_task_count_holds_despite_rounding_and_uneven_rows(sizes, at_least):
     ranges = [[Piece(10 * number, 10 * number + rows, size)] for number, (rows, size) in enumerate(sizes)]
-    planned = tasks(ranges, lambda _: 0, at_least)
+    planned = plan_tasks(ranges, lambda _: 0, at_least)
     offsets = [offset for task in planned for piece in task for offset in range(piece.start, piece.end)]
     assert sorted(offsets) == [offset for (piece,) in ranges for offset in range(piece.start, piece.end)]
     assert min(at_least, len(offsets)) <= len(planned) <= len(offsets)
@@ -161,13 +161,13 @@ def test_minimum_task_count_holds_despite_rounding_and_uneven_rows(sizes, at_lea
 @pytest.mark.parametrize(("cores", "count"), [(1, 2), (2, 2), (4, 4), (64, 4)])
 def test_a_small_driver_reads_two_similar_partitions_in_two_tasks(cores: int, count: int) -> None:
     ranges = [[Piece(0, 1000, 99 * MB)], [Piece(0, 1000, 101 * MB)]]
-    assert len(tasks(ranges, lambda _: FILE_OPEN_BYTES, driver_cores=cores)) == count
-    assert len(tasks([[Piece(0, 10_000, 1023 * MB)]], lambda _: 0, driver_cores=cores)) == 8
+    assert len(plan_tasks(ranges, lambda _: FILE_OPEN_BYTES, driver_cores=cores)) == count
+    assert len(plan_tasks([[Piece(0, 10_000, 1023 * MB)]], lambda _: 0, driver_cores=cores)) == 8
 
 
 @pytest.mark.parametrize(("share", "count"), [(1, 30), (0.5, 17), (0.25, 10)])
 def test_a_read_of_fewer_columns_has_fewer_tasks(share: float, count: int) -> None:
-    assert len(tasks([[Piece(0, 10_000, 3800 * MB)]], lambda _: 0, driver_cores=2, read_share=share)) == count
+    assert len(plan_tasks([[Piece(0, 10_000, 3800 * MB)]], lambda _: 0, driver_cores=2, read_share=share)) == count
 
 
 def test_many_small_objects_are_spread_over_tasks() -> None:

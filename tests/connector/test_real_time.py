@@ -11,7 +11,7 @@ from pyspark.sql.pandas.types import from_arrow_schema
 import jjq
 from jjq.integration import AppendingStage
 from pyspark_jjq.adapter import real_time
-from pyspark_jjq.adapter.table import Table
+from pyspark_jjq.adapter.table import CatalogTable
 from pyspark_jjq.real_time import source as source_module
 from tests.support import losses
 from tests.support.costs import counting
@@ -23,7 +23,7 @@ from tests.support.writers import sink as micro_batch_sink
 
 
 def request(store, options):
-    table = Table.of(store.topic("t"), changes=True).to_json()
+    table = CatalogTable.of(store.topic("t"), changes=True).to_json()
     return {"store": location_option(store), "table": table, "options": {k: str(v) for k, v in options.items()}}
 
 
@@ -35,7 +35,7 @@ class Query:
     """Does what the Java adapter does for a source."""
 
     def __init__(self, store, **options):
-        self.source = loaded(real_time.source(request(store, options))[1])
+        self.source = loaded(real_time.create_source(request(store, options))[1])
         self.driver = stream(store, startingOffsets="earliest", **options)
         self.at = json_round_trip(self.driver.initialOffset())
 
@@ -200,13 +200,13 @@ def test_options_of_micro_batches_are_refused(store):
     given = {"latestByKey": True, "readChangeFeed": True, "maxOffsetsPerTrigger": 5, "endingOffsets": "latest"}
     for name, value in (given | {"eventTimeOrder": "_timestamp", "writerId": "w"}).items():
         with pytest.raises(jjq.InvalidArgument) as raised:
-            (real_time.sink if name == "writerId" else real_time.source)(request(store, {name: value}))
+            (real_time.create_sink if name == "writerId" else real_time.create_source)(request(store, {name: value}))
         assert raised.value.details["option"] == name
 
 
 def sink_for(store, batch, **options):
     schema = from_arrow_schema(batch.schema).jsonValue()
-    return real_time.sink(request(store, options) | {"schema": schema, "aggregates": False})
+    return real_time.create_sink(request(store, options) | {"schema": schema, "aggregates": False})
 
 
 def message(batch):
@@ -275,7 +275,7 @@ def test_round_trips_do_not_grow_with_the_partitions(shared):
 def test_resumed_sink_warns_of_a_table_without_earlier_rows(store, caplog, resumes, rows, warnings):
     store.create_topic("t", schema={"id": int}, partitions=2).push_many([{"id": 1}] * rows)
     schema = from_arrow_schema(pa.schema({"id": pa.int64()})).jsonValue()
-    real_time.sink(request(store, {}) | {"schema": schema, "aggregates": False, "resumes": resumes})
+    real_time.create_sink(request(store, {}) | {"schema": schema, "aggregates": False, "resumes": resumes})
     assert [each.args for each in caplog.records if each.name == "jjq.spark"] == [("t",)] * warnings
 
 
@@ -298,6 +298,6 @@ def test_sink_resets_a_writer_only_for_its_own_unfinished_micro_batch(store, que
         "query_id": query,
         "batch": batch,
     }
-    real_time.sink(request(store, {}) | run)
+    real_time.create_sink(request(store, {}) | run)
     micro_batch(micro_batch_sink(store), [pa.record_batch({"id": [2]})], 3)
     assert topic.read().read_all()["id"].to_pylist() == written

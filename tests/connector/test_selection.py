@@ -8,7 +8,7 @@ import pytest
 import jjq
 from jjq.errors import InvalidArgument
 from pyspark_jjq.options.parse import parse_source
-from pyspark_jjq.options.selection import Selection, compiled, parse_selection
+from pyspark_jjq.options.selection import Selection, compile_java_pattern, parse_selection
 from pyspark_jjq.stores import open_topics
 from tests.support.readers import close_stores
 
@@ -42,7 +42,7 @@ def test_pattern_uses_java_syntax_and_matches_whole_names(
     expression: str, matches: list[str], others: list[str]
 ) -> None:
     chosen = pattern(expression)
-    assert [name for name in matches + others if chosen.wants(name)] == matches
+    assert [name for name in matches + others if chosen.selects(name)] == matches
 
 
 @pytest.mark.parametrize(
@@ -65,12 +65,12 @@ def test_invalid_or_java_only_pattern_is_refused(expression: str, says: str) -> 
 
 
 def test_pattern_is_compiled_once() -> None:
-    assert compiled("flights-.*") is compiled("flights-.*")
+    assert compile_java_pattern("flights-.*") is compile_java_pattern("flights-.*")
 
 
 def test_assigned_partitions() -> None:
     found = parse_selection({"assign": '{"a":[2,0],"b":[1]}'})
-    assert found == Selection(names=("a", "b"), assigned={"a": (0, 2), "b": (1,)})
+    assert found == Selection(names=("a", "b"), assignment={"a": (0, 2), "b": (1,)})
     assert found.partitions("a", 3) == (0, 2)
     with pytest.raises(InvalidArgument, match=r"assign.*2.*'a'"):
         found.partitions("a", 2)

@@ -126,7 +126,7 @@ def test_task_in_a_new_process_reads_while_the_authority_is_ahead_of_the_broker(
                 tasks = pickle.dumps(stream.partitions(start, stream.latestOffset(start, ALL)))
                 with monkeypatch.context() as new_process:
                     new_process.setattr(store_cache, "_entries", {})
-                    new_process.setattr(trust, "_working", {})
+                    new_process.setattr(trust, "_working_authorities", {})
                     assert values(pickle.loads(sent_once), pickle.loads(tasks)) == [b"one"]
                     close_stores()
                 in_use = open_store(stream.options.path)
@@ -144,7 +144,7 @@ def test_task_in_a_new_process_reads_while_the_authority_is_ahead_of_the_broker(
 
 
 def test_file_with_a_private_key_is_never_sent_to_tasks(monkeypatch):
-    monkeypatch.setattr(trust, "_working", {})
+    monkeypatch.setattr(trust, "_working_authorities", {})
     url = parse_source({"broker": "jjq+tls://localhost:1", "tlsCa": "both.pem", "topic": "t"}).path
     trust.remember(url, "both.pem", b"-----BEGIN CERTIFICATE-----\n-----BEGIN PRIVATE KEY-----")
     assert b"BEGIN" not in pickle.dumps(url)

@@ -32,68 +32,76 @@ NOTED = session_tables.with_options(COLUMNS, OPTIONS)
 def test_options_are_separated_from_other_properties() -> None:
     assert session_tables.is_definition(PROPERTIES)
     assert not session_tables.is_definition(OPTIONS)
-    assert session_tables.defined(PROPERTIES) == OPTIONS
+    assert session_tables.extract_table_options(PROPERTIES) == OPTIONS
 
 
 def test_misspelt_option_is_kept_for_validation_and_a_property_is_dropped() -> None:
-    assert session_tables.defined({"option.topik": "t", "team": "ops"}) == {"topik": "t"}
+    assert session_tables.extract_table_options({"option.topik": "t", "team": "ops"}) == {"topik": "t"}
 
 
 @pytest.mark.parametrize("name", ["token", "option.token", "option.TOKEN"])
 def test_token_is_never_stored_in_a_table(name: str) -> None:
     with pytest.raises(InvalidArgument, match="token"):
-        session_tables.defined({"provider": "jjq", "option.broker": "jjq://localhost", name: "jjq_secret"})
+        session_tables.extract_table_options(
+            {"provider": "jjq", "option.broker": "jjq://localhost", name: "jjq_secret"}
+        )
 
 
 def test_read_options_override_table_options() -> None:
-    assert session_tables.to_read({}, NOTED) == OPTIONS
-    assert session_tables.to_read({"startingoffsets": "latest"}, NOTED) == OPTIONS | {"startingoffsets": "latest"}
+    assert session_tables.options_for_read({}, NOTED) == OPTIONS
+    assert session_tables.options_for_read({"startingoffsets": "latest"}, NOTED) == OPTIONS | {
+        "startingoffsets": "latest"
+    }
     expected = {"path": OPTIONS["path"], "startingoffsets": "earliest", "subscribepattern": "f.*"}
-    assert session_tables.to_read({"subscribepattern": "f.*"}, NOTED) == expected
+    assert session_tables.options_for_read({"subscribepattern": "f.*"}, NOTED) == expected
 
 
 def test_table_schema_selects_columns_unless_the_read_does() -> None:
     noted = session_tables.with_options(
         COLUMNS, OPTIONS | {"columns": "carrier", "METADATA": "_key", "includeHeaders": "true"}
     )
-    assert session_tables.to_read({}, noted) == OPTIONS
-    assert session_tables.to_read({"columns": "delay"}, noted) == OPTIONS | {"columns": "delay"}
+    assert session_tables.options_for_read({}, noted) == OPTIONS
+    assert session_tables.options_for_read({"columns": "delay"}, noted) == OPTIONS | {"columns": "delay"}
 
 
 def test_options_that_name_a_store_ignore_table_options() -> None:
     given = {"path": "/other", "topic": "t"}
-    assert session_tables.to_read(given, NOTED) == given
-    assert session_tables.to_write(given, NOTED) == given
+    assert session_tables.options_for_read(given, NOTED) == given
+    assert session_tables.options_for_write(given, NOTED) == given
 
 
 def test_read_without_options_explains_how_to_create_the_table() -> None:
     with pytest.raises(InvalidArgument, match="CREATE TABLE flights USING jjq OPTIONS"):
-        session_tables.to_read({}, COLUMNS)
+        session_tables.options_for_read({}, COLUMNS)
 
 
 @pytest.mark.parametrize("given", [{}, {"checkpointlocation": "/c"}, {"writerid": "w", "batchid": "1"}])
 def test_write_never_uses_saved_options_but_quotes_them_in_its_error(given: dict[str, str]) -> None:
     schema = session_tables.with_options(COLUMNS, OPTIONS | {"path": "/data/o'clock"})
     with pytest.raises(InvalidArgument, match=r"WITH \(path '/data/o\\'clock', topic 'flights'\)"):
-        session_tables.to_write(given, schema)
+        session_tables.options_for_write(given, schema)
 
 
 @pytest.mark.parametrize("name", ["my 100% store", "a%20b", "a%25", "plus+é"])
 def test_path_is_taken_literally(tmp_path: Path, name: str) -> None:
     (tmp_path / name).mkdir()
     for written in (f"file:{tmp_path}/{name}", f"file:{quote(str(tmp_path / name))}", f"file://{tmp_path}/{name}"):
-        assert session_tables.defined({"provider": "jjq", "path": written})["path"] == str(tmp_path / name)
+        assert session_tables.extract_table_options({"provider": "jjq", "path": written})["path"] == str(
+            tmp_path / name
+        )
 
 
 def test_relative_path_is_resolved_where_the_table_was_created(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     for written in ("data/jjq", "./data/jjq/", "data/../data/jjq"):
-        assert session_tables.defined({"provider": "jjq", "path": written})["path"] == str(tmp_path / "data" / "jjq")
+        assert session_tables.extract_table_options({"provider": "jjq", "path": written})["path"] == str(
+            tmp_path / "data" / "jjq"
+        )
 
 
 def test_tilde_path_is_refused_when_the_table_is_created() -> None:
     with pytest.raises(InvalidArgument, match="~"):
-        session_tables.defined({"provider": "jjq", "path": "~/jjq"})
+        session_tables.extract_table_options({"provider": "jjq", "path": "~/jjq"})
 
 
 def without(*keys: str) -> StructType:
@@ -109,13 +117,13 @@ MARKERS = ("__file_source_constant_metadata_col", "identity.step")
 @pytest.mark.parametrize("given", [{}, {"topic": "other"}])
 def test_options_copied_from_another_table_are_not_used(given: dict[str, str], removed: str) -> None:
     with pytest.raises(InvalidArgument):
-        session_tables.to_read(given, without(removed))
+        session_tables.options_for_read(given, without(removed))
 
 
 def test_a_table_of_an_older_release_is_read_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     older = without(*MARKERS, "jjq.options.marked")
     assert list(older[0].metadata) == ["jjq.options"]
-    assert session_tables.to_read({}, older) == OPTIONS
+    assert session_tables.options_for_read({}, older) == OPTIONS
     session_tables.warn_about_read({}, older)
     assert len(caplog.records) == 1
 

@@ -108,7 +108,7 @@ def test_a_released_broker_takes_merged_rows(tmp_path):
 
 
 def test_the_driver_receives_a_bounded_amount():
-    smallest = len(task_output._serialised([pa.record_batch({"a": [True]})]))
-    allowances = [task_output.allowance(task) for task in range(200_000)]
+    smallest = len(task_output._serialize_batches([pa.record_batch({"a": [True]})]))
+    allowances = [task_output.message_allowance(task) for task in range(200_000)]
     assert sum(each for each in allowances if each >= smallest) < 180 << 20
     assert allowances[-1] < smallest

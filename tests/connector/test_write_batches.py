@@ -220,7 +220,7 @@ def test_on_connect_the_caller_is_the_query_that_stays_blocked(monkeypatch):
         advances.lastProgress, stops.isActive = {"batchId": 0, "timestamp": "now"}, False
 
     monkeypatch.setattr(identity, "time", SimpleNamespace(sleep=pause, monotonic=lambda: 0))
-    assert caller.run(None) == ("caller", "run of caller")
+    assert caller.find_run(None) == ("caller", "run of caller")
 
 
 def test_on_connect_an_ambiguous_caller_needs_a_name(monkeypatch):
@@ -228,5 +228,5 @@ def test_on_connect_an_ambiguous_caller_needs_a_name(monkeypatch):
     caller = connect_caller([], [query("a"), query("b")])
     for name in (None, "c"):
         with pytest.raises(jjq.InvalidArgument):
-            caller.run(name)
-    assert caller.run("b").query_id == "b"
+            caller.find_run(name)
+    assert caller.find_run("b").query_id == "b"

@@ -237,7 +237,7 @@ def test_stream_warns_without_a_subject_and_with_one_follows_a_rename_in_any_typ
 
     def read(subject):
         call = spark_decoding._Call(settings, "fail", True, subject)
-        columns = spark_decoding._columns(SimpleNamespace(isStreaming=True), call, schema, Rules())
+        columns = spark_decoding._resolve_columns(SimpleNamespace(isStreaming=True), call, schema, Rules())
         [batch] = spark_decoding._decode_batches(call, columns, Rules(), [], [pa.record_batch({"value": values})])
         return batch.to_pydict()
 

@@ -24,7 +24,7 @@ class DecodedStream:
         self._call = spark_decoding._Call(Decoding(format=kind, registry=registry.url), on_error, bool(schema), subject)
         self._rules = Rules(declared=pa.schema(schema))
         stream = SimpleNamespace(isStreaming=True)
-        self._columns = spark_decoding._columns(stream, self._call, pa.schema(schema), Rules())
+        self._columns = spark_decoding._resolve_columns(stream, self._call, pa.schema(schema), Rules())
         if on_error == "rescue":
             self._columns = self._columns.append(pa.field("_rescued", pa.string()))
 

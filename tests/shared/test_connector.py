@@ -21,10 +21,10 @@ def _close_stores():
 
 def test_options_keep_the_password_but_do_not_show_it():
     options = pickle.loads(pickle.dumps(parse_source({"url": URL, "topic": "t"})))
-    assert options.path.full == URL
+    assert options.path.full_url == URL
     assert "s3cret" not in f"{options} {options.path}"
     with pytest.raises(jjq.InvalidArgument, match="PGPASSWORD"):
-        session_tables.defined({"option.url": URL})
+        session_tables.extract_table_options({"option.url": URL})
 
 
 @pytest.mark.parametrize(

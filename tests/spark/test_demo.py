@@ -9,7 +9,7 @@ from chispa import assert_df_equality
 from pyspark.sql import SparkSession
 
 from spark_jobs import delays, demo, nyc2013, reference
-from spark_jobs.submit import Job, JobError
+from spark_jobs.submit import DelaysJob, JobError
 
 TEN = datetime(2013, 1, 1, 10, tzinfo=UTC)
 UNTIL = datetime(2013, 1, 15, tzinfo=UTC)
@@ -51,7 +51,7 @@ def test_flights_are_aggregated_by_hour_and_joined_with_the_weather(spark: Spark
 def workspace(tmp_path: Path) -> demo.Workspace:
     """A store with two weeks of unsorted flights and weather."""
     workspace = demo.Workspace.under(tmp_path / "run")
-    demo.push(workspace, demo.inputs(nyc2013.find_sources(), UNTIL, sort=False), lambda *_: None)
+    demo.push(workspace, demo.read_inputs(nyc2013.find_sources(), UNTIL, sort=False), lambda *_: None)
     return workspace
 
 
@@ -86,12 +86,12 @@ def test_killed_and_restarted_job_matches_pandas(
         # The log is never behind the checkpoint, and at most one micro-batch ahead of it.
         assert 0 <= in_log - counted <= 1
 
-    with Job(workspace.store, workspace.checkpoint, ROWS_PER_BATCH, log) as job:
+    with DelaysJob(workspace.store, workspace.checkpoint, ROWS_PER_BATCH, log) as job:
         assert job.wait(JOB_SECONDS).batches >= 1
 
     # Compare through the library first, because its message lists the differing rows.
-    written = demo.result(workspace)
-    wanted = demo.expected(sources, UNTIL, written.schema)
+    written = demo.read_result(workspace)
+    wanted = demo.expected_result(sources, UNTIL, written.schema)
     demo.require_same(written, wanted, "Spark's result against pandas'")
     actual = spark.read.format("jjq").option("path", str(workspace.store)).option("topic", "delays").load()
     assert_df_equality(actual, spark.createDataFrame(wanted), ignore_row_order=True, ignore_nullable=True)
@@ -99,7 +99,7 @@ def test_killed_and_restarted_job_matches_pandas(
     # All windows are written, so a run in another Spark session adds nothing.
     again = ["--store", str(workspace.store), "--checkpoint", str(workspace.checkpoint), "--rows", str(ROWS_PER_BATCH)]
     delays.main(again, spark)
-    demo.require_same(demo.result(workspace), written, "after another run")
+    demo.require_same(demo.read_result(workspace), written, "after another run")
     demo.require_intact(workspace)
 
 
@@ -107,7 +107,7 @@ def test_killed_and_restarted_job_matches_pandas(
 @pytest.mark.timeout(JOB_SECONDS)
 def test_failed_job_reports_its_exit_code_and_cause(tmp_path: Path, log: Path) -> None:
     with (
-        Job(tmp_path / "no store", tmp_path / "checkpoint", ROWS_PER_BATCH, log) as job,
+        DelaysJob(tmp_path / "no store", tmp_path / "checkpoint", ROWS_PER_BATCH, log) as job,
         pytest.raises(JobError, match="failed with exit code 1"),
     ):
         job.wait(JOB_SECONDS)

@@ -35,19 +35,19 @@ SEVEN = datetime(2013, 3, 10, 7, tzinfo=UTC)
 
 
 @pytest.fixture
-def sources(tmp_path: Path) -> nyc2013.Sources:
+def sources(tmp_path: Path) -> nyc2013.CsvFiles:
     flights, weather = tmp_path / "flights.csv.zip", tmp_path / "weather.csv"
     with zipfile.ZipFile(flights, "w") as archive:
         archive.writestr("flights.csv", FLIGHTS)
     weather.write_text(WEATHER)
-    return nyc2013.Sources(flights, weather)
+    return nyc2013.CsvFiles(flights, weather)
 
 
 def rows(frame: pd.DataFrame) -> list[tuple[object, ...]]:
     return [tuple(None if pd.isna(value) else value for value in row) for row in frame.itertuples(index=False)]
 
 
-def test_each_airport_and_hour_has_one_row_with_its_weather(sources: nyc2013.Sources) -> None:
+def test_each_airport_and_hour_has_one_row_with_its_weather(sources: nyc2013.CsvFiles) -> None:
     assert rows(reference.hourly_delays(sources.flights, sources.weather)) == [
         # Two of four were on time (15 minutes is not late), one was late, one was cancelled; no gust was measured.
         (SEVEN - timedelta(hours=1), "JFK", 1, 0, 0, -1, -1, -1.0, 0.0, None, None, None, None, None),
@@ -59,13 +59,13 @@ def test_each_airport_and_hour_has_one_row_with_its_weather(sources: nyc2013.Sou
     ]
 
 
-def test_reference_excludes_the_end_hour(sources: nyc2013.Sources) -> None:
+def test_reference_excludes_the_end_hour(sources: nyc2013.CsvFiles) -> None:
     assert rows(reference.hourly_delays(sources.flights, sources.weather, until=SEVEN)) == [
         (SEVEN - timedelta(hours=1), "JFK", 1, 0, 0, -1, -1, -1.0, 0.0, None, None, None, None, None)
     ]
 
 
-def test_flights_are_sorted_stably_by_scheduled_time(sources: nyc2013.Sources) -> None:
+def test_flights_are_sorted_stably_by_scheduled_time(sources: nyc2013.CsvFiles) -> None:
     table = nyc2013.read_flights(sources.flights)
     assert table["flight"].to_pylist() == [2, 1, 5, 3, 4, 6, 7]
     assert table["scheduled"].to_pylist()[:3] == [
@@ -76,7 +76,7 @@ def test_flights_are_sorted_stably_by_scheduled_time(sources: nyc2013.Sources) -
     assert nyc2013.read_flights(sources.flights, until=SEVEN + timedelta(minutes=5))["flight"].to_pylist() == [2]
 
 
-def test_na_is_null_in_number_and_text_columns(sources: nyc2013.Sources) -> None:
+def test_na_is_null_in_number_and_text_columns(sources: nyc2013.CsvFiles) -> None:
     table = nyc2013.read_flights(sources.flights)
     assert table.schema == nyc2013.FLIGHTS
     assert table["tailnum"].to_pylist() == ["N2", "N1", "N5", None, "N4", "N6", "N7"]
@@ -87,8 +87,10 @@ def test_na_is_null_in_number_and_text_columns(sources: nyc2013.Sources) -> None
     assert weather["wind_speed"].to_pylist() == [12.65858, None, 10.357019999999999]
 
 
-def test_closing_records_are_later_than_all_other_records(sources: nyc2013.Sources) -> None:
-    flights, weather = nyc2013.closed(nyc2013.read_flights(sources.flights), nyc2013.read_weather(sources.weather))
+def test_closing_records_are_later_than_all_other_records(sources: nyc2013.CsvFiles) -> None:
+    flights, weather = nyc2013.with_closing_records(
+        nyc2013.read_flights(sources.flights), nyc2013.read_weather(sources.weather)
+    )
     closes = SEVEN + timedelta(hours=1) + nyc2013.CLOSES_AFTER
     for table, time in ((flights, "scheduled"), (weather, "time_hour")):
         last = table.slice(table.num_rows - 1).to_pylist()[0]
@@ -132,15 +134,15 @@ def test_the_reference_imports_neither_spark_nor_jjq() -> None:
 def test_comparison_lists_missing_and_surplus_rows() -> None:
     wanted = pa.table({"hour": [1, 2, 3], "mean_delay": [0.5, None, 2.0]})
     demo.require_same(wanted, pa.concat_tables([wanted]), "equal")
-    with pytest.raises(demo.Different, match=r"1 surplus\n  \(3, 2\.5\)\n1 missing\n  \(3, 2\.0\)"):
+    with pytest.raises(demo.CheckFailed, match=r"1 surplus\n  \(3, 2\.5\)\n1 missing\n  \(3, 2\.0\)"):
         demo.require_same(pa.table({"hour": [1, 2, 3], "mean_delay": [0.5, None, 2.5]}), wanted, "another value")
-    with pytest.raises(demo.Different, match=r"4 rows, 3 expected\n1 surplus\n  \(1, 0\.5\)\n0 missing"):
+    with pytest.raises(demo.CheckFailed, match=r"4 rows, 3 expected\n1 surplus\n  \(1, 0\.5\)\n0 missing"):
         demo.require_same(pa.concat_tables([wanted, wanted.slice(0, 1)]), wanted, "a row twice")
-    with pytest.raises(demo.Different, match="instead of hour: int64"):
+    with pytest.raises(demo.CheckFailed, match="instead of hour: int64"):
         demo.require_same(wanted.cast(pa.schema([("hour", pa.int32()), ("mean_delay", pa.float64())])), wanted, "types")
 
 
-def test_table_headings_show_units(sources: nyc2013.Sources, capsys: pytest.CaptureFixture[str]) -> None:
+def test_table_headings_show_units(sources: nyc2013.CsvFiles, capsys: pytest.CaptureFixture[str]) -> None:
     frame = reference.hourly_delays(sources.flights, sources.weather)
     demo.show_result(pa.Table.from_pandas(frame, preserve_index=False))
     head = capsys.readouterr().out.splitlines()[1]
@@ -148,7 +150,7 @@ def test_table_headings_show_units(sources: nyc2013.Sources, capsys: pytest.Capt
         assert each in head
 
 
-def test_picture_is_drawn_with_empty_intervals(sources: nyc2013.Sources, tmp_path: Path) -> None:
+def test_picture_is_drawn_with_empty_intervals(sources: nyc2013.CsvFiles, tmp_path: Path) -> None:
     path = tmp_path / "made" / "delays.png"
     picture.draw(reference.hourly_delays(sources.flights, sources.weather), path)
     assert path.read_bytes().startswith(b"\x89PNG")

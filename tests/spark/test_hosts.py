@@ -219,7 +219,7 @@ def test_results_are_exact_after_a_worker_and_a_broker_are_cut_off(hosts, spark_
     master = start_spark(hosts, spark_home, jvm)
     start_brokers(hosts)
     sources, workspace = nyc2013.find_sources(), demo.Workspace(STORE, Path())
-    flights, weather = nyc2013.closed(
+    flights, weather = nyc2013.with_closing_records(
         nyc2013.read_flights(sources.flights, UNTIL), nyc2013.read_weather(sources.weather, UNTIL)
     )
     driver.call(demo.push, workspace, {"flights": flights, "weather": weather}, print)
@@ -256,8 +256,8 @@ def test_results_are_exact_after_a_worker_and_a_broker_are_cut_off(hosts, spark_
     driver.write(f"{WORK}/stop", "")
     job.finish(WAIT_S)
 
-    delays = driver.call(demo.result, workspace)
-    demo.require_same(delays, demo.expected(sources, UNTIL, delays.schema), "Spark's result against pandas'")
+    delays = driver.call(demo.read_result, workspace)
+    demo.require_same(delays, demo.expected_result(sources, UNTIL, delays.schema), "Spark's result against pandas'")
     (finished,), acknowledged, received = (events(kafka, each) for each in ("finished", "acknowledged", "received"))
     assert events(kafka, "error") == []
     assert sorted(each["value"] for each in acknowledged) == list(range(finished["sent"]))

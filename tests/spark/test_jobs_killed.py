@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import jjq
-from spark_jobs.submit import JobError, Submitted
+from spark_jobs.submit import JobError, SubmittedJob
 from tests.support.example_jobs import (  # noqa: F401 - collected here, too
     commands,
     test_archive_holds_every_record_once_under_its_date,
@@ -90,7 +90,7 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         if "--checkpoint" in words or "--name" in words:  # otherwise a restart writes everything again
             progress = Progress(data, words)
             for moment in progress.moments():
-                with Submitted(words, log) as job:
+                with SubmittedJob(words, log) as job:
                     try:
                         job.kill_when(moment, WAIT_TIMEOUT_S)
                         killed += 1
@@ -98,7 +98,7 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
                         job.finish(0)
                 in_batch += progress.in_batch()
         for _ in range(2 if "--checkpoint" in words else 1):  # a second time, with nothing left to do
-            with Submitted(words, log) as job:
+            with SubmittedJob(words, log) as job:
                 job.finish(WAIT_TIMEOUT_S)
     assert killed >= 15
     assert in_batch >= 8  # twelve kills aim at a micro-batch that Spark has not committed

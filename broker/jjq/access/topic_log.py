@@ -37,7 +37,7 @@ class KeyRead(NamedTuple):
 
     definition: TopicRow  # from which `user_schema` was chosen
     keys: pa.Array  # distinct record keys
-    user: pa.Schema
+    user_schema: pa.Schema
     metadata: tuple[str, ...]
     skip: bool
 

@@ -538,7 +538,7 @@ class Topic(HidesInternals, TableSource):
         rows = lookup.table()
         row_of_each_key = pc.index_in(record_keys, rows["_key"])
         rows = rows.take(row_of_each_key.drop_null())
-        return rows.select([*lookup.user.names, *metadata_names])
+        return rows.select([*lookup.user_schema.names, *metadata_names])
 
     def plan_read(
         self,

@@ -28,7 +28,7 @@ from jjq.filters.pruning import Filter
 from jjq.loading.conventions import Conventions
 from jjq.loading.options import ReadOptions
 from jjq.model import check_name
-from jjq.plans.copies import Records
+from jjq.plans.copies import RecordScan
 from jjq.plans.corrections import EVERY_ROW, Correction
 from jjq.plans.restoring import Restore
 
@@ -110,8 +110,8 @@ def overwrite(
             load.advance(len(table))
         if not load.records:  # probably the output of a failed export
             raise UsageError("the input has no rows, so nothing was changed; `jjq topic delete-rows` only deletes")
-        stored_records = Records(handle, correction.point._end_positions(), bool(handle.key))
-        round_trip.check(lambda names: stored_records.matching(row_filter, names))
+        stored_records = RecordScan(handle, correction.point._end_positions(), bool(handle.key))
+        round_trip.check(lambda names: stored_records.read_matching(row_filter, names))
         # The JSON reader fills in missing fields.
         if blank_columns and any(source.file_format == "json" for source in sources):
             output.warn(

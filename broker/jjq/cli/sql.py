@@ -54,7 +54,7 @@ def sql(
     A keyed topic has its current rows, and changes.NAME its records. A printed table ends after 1,000 rows. With FILE,
     --format or --json, all rows are written as by `jjq export`.
     """
-    from jjq.store.sql.query import quoted, require_duckdb
+    from jjq.store.sql.query import quote_name, require_duckdb
 
     duckdb = require_duckdb()
     export = Export(file, file_format, raw=raw, overwrite=overwrite)
@@ -68,7 +68,7 @@ def sql(
                 f"#{index}::text" if _needs_text(kind) else f"#{index}" for index, kind in enumerate(relation.types, 1)
             )
             relation = relation.project(
-                ", ".join(f"{cast} AS {quoted(name)}" for cast, name in zip(casts, names, strict=True))
+                ", ".join(f"{cast} AS {quote_name(name)}" for cast, name in zip(casts, names, strict=True))
             )
         # A sum of integers has 128 bits, which Arrow holds as a decimal.
         integers = [name for name, kind in zip(names, relation.types, strict=True) if kind.id == "hugeint"]

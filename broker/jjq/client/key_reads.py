@@ -19,7 +19,7 @@ def read_keys(session: Session, request: KeyRead) -> list[pa.RecordBatch] | None
     """See `TopicLog.read_keys`."""
     if not session.features.lookups:
         return None
-    schema = output_schema(request.user, request.metadata)
+    schema = output_schema(request.user_schema, request.metadata)
     batches = []
     for keys in _key_groups(request.keys):
         _, key_offsets, key_bytes = keys.buffers()
@@ -32,7 +32,7 @@ def read_keys(session: Session, request: KeyRead) -> list[pa.RecordBatch] | None
                 schema_version=request.definition.schema_version,
                 keys=key_bytes or b"",
                 key_offsets=key_offsets[: 4 * (len(keys) + 1)],
-                columns=request.user.names,
+                columns=request.user_schema.names,
                 metadata=request.metadata,
                 skip=request.skip,
             )

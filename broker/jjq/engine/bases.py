@@ -59,13 +59,13 @@ def _open_base(topic: Topic, base_snapshot: TableSnapshot) -> Iterator[SnapshotF
 
 
 def rows_of(
-    topic: Topic, base_snapshot: TableSnapshot, offset: int, user: pa.Schema, metadata: Sequence[str]
+    topic: Topic, base_snapshot: TableSnapshot, offset: int, user_schema: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[pa.RecordBatch]:
     """The rows from an offset on. `_offset` is added to `metadata`. Raises BaseReplaced or DamagedSegment."""
     with _open_base(topic, base_snapshot) as file:
         metadata = tuple(dict.fromkeys((*metadata, "_offset")))
         yield from _drop_hashed_deletes(
-            topic, file.rows([(offset, base_snapshot.end)], user, metadata, is_consumer=True)
+            topic, file.rows([(offset, base_snapshot.end)], user_schema, metadata, is_consumer=True)
         )
 
 

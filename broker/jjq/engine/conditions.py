@@ -111,7 +111,7 @@ class _Condition:
         if not (topic.key or isinstance(point, OverwritePoint)):
             raise InvalidArgument(f"read_at compares keys, but topic {topic.name!r} has no declared key")
         if not topic.key and len(point.places) < topic.partitions:
-            raise Precondition.SAME_DEFINITION.failed(topic.name)
+            raise Precondition.SAME_DEFINITION.conflict(topic.name)
         if len(point.places) != topic.partitions:
             raise InvalidArgument(f"the read point does not fit topic {topic.name!r}; create it with ReadPoint.of")
         self.files = [file for file in staged if file.topic_id == topic.id]
@@ -178,20 +178,20 @@ class _Condition:
             for partition, rows in _group_by_partition(batches):
                 fewer_keys, more_keys = sorted((rows["_key"], self._staged_changes(partition)["_key"]), key=len)
                 if (i := pc.index(pc.is_in(more_keys, fewer_keys), True).as_py()) >= 0:
-                    raise Precondition.KEYS_UNCHANGED.failed(self._topic.name, key=_format_value(more_keys[i]))
+                    raise Precondition.KEYS_UNCHANGED.conflict(self._topic.name, key=_format_value(more_keys[i]))
         except DataLoss as error:
-            raise Precondition.HISTORY_KEPT.failed(self._topic.name) from error
+            raise Precondition.HISTORY_KEPT.conflict(self._topic.name) from error
         self._validated_end_offsets.update({log_slice.partition: log_slice.end for log_slice in slices})
 
     def _plan_new_records(self) -> list[Slice]:
         if last_emptied(self._context.topic_row(self._topic.id)) != self._point.emptied_at:
-            raise Precondition.NOT_EMPTIED.failed(self._topic.name)
+            raise Precondition.NOT_EMPTIED.conflict(self._topic.name)
         reader = log_reader(self._topic)
         ranges = []
         for offsets in reader.source.offsets(sorted(self._validated_end_offsets)):
             start = self._validated_end_offsets[offsets.partition]
             if offsets.lineage != self._point._end_position(offsets.partition).lineage or offsets.end < start:
-                raise Precondition.SAME_LINEAGE.failed(self._topic.name)
+                raise Precondition.SAME_LINEAGE.conflict(self._topic.name)
             if start < offsets.end and self._topic.key:
                 ranges.append(OffsetRange(offsets.partition, start, offsets.end))
         plans = reader.plan_intact(ranges)

@@ -15,7 +15,7 @@ Fields = Mapping[str, pa.Field]
 INCOMPARABLE = b"jjq.incomparable"  # field metadata: the name of a caller's type that is not compared by its bytes
 
 
-def resolve(names: Iterable[str], fields: Fields) -> tuple[Column, pa.Field]:
+def resolve_column(names: Iterable[str], fields: Fields) -> tuple[Column, pa.Field]:
     """Find a column or nested field, in any case. Raises ValueError."""
     path: list[pa.Field] = []
     for name in names:
@@ -30,7 +30,7 @@ def resolve(names: Iterable[str], fields: Fields) -> tuple[Column, pa.Field]:
 
 def comparable(names: Iterable[str], fields: Fields) -> Column:
     """Find a column whose values Arrow compares as Spark does. Raises ValueError."""
-    column, field = resolve(names, fields)
+    column, field = resolve_column(names, fields)
     declared_type = (field.metadata or {}).get(INCOMPARABLE, b"").decode()
     if declared_type or pa.types.is_nested(column.type) or pa.types.is_null(column.type):
         raise ValueError(

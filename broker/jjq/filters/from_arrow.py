@@ -12,7 +12,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.filters.sql_text import literal, quoted
+from jjq.filters.sql_text import literal, quote_name
 
 _COMPARISONS = {"equal": "=", "not_equal": "!=", "less": "<", "less_equal": "<=", "greater": ">", "greater_equal": ">="}
 
@@ -40,9 +40,9 @@ def _parse_operands(nodes: Iterator[tuple[str, ...]], constants: pa.Table) -> It
         if kind == "call":
             yield [text, *_parse_operands(nodes, constants)]
         elif kind == "field_ref":
-            yield quoted(text)
+            yield quote_name(text)
         elif kind == "nested_field_ref":
-            yield ".".join(quoted(next(nodes)[1]) for _ in range(int(text)))
+            yield ".".join(quote_name(next(nodes)[1]) for _ in range(int(text)))
         elif kind in ("literal", "options"):
             yield constants.column(int(text))[0]
         else:

@@ -12,7 +12,7 @@ from typing import Any
 
 import polars as pl
 
-from jjq.filters.sql_text import literal, quoted
+from jjq.filters.sql_text import literal, quote_name
 
 _COMPARISONS = {
     "=": operator.eq,
@@ -49,7 +49,7 @@ def _translate_node(node: Any, types: Mapping[str, Any]) -> str | None:
     if not subject.meta.is_column() or not all(argument.meta.is_literal() for argument in arguments):
         return None
     name = subject.meta.output_name()
-    column = quoted(name)
+    column = quote_name(name)
     dtype = types[name]
     values = [pl.select(argument).to_series() for argument in arguments]
     if not arguments:

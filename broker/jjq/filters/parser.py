@@ -16,7 +16,7 @@ from sqlglot.tokenizer_core import Token, TokenType
 
 from jjq.base.checks import short_repr
 from jjq.errors import InvalidArgument
-from jjq.filters.columns import Fields, comparable, resolve
+from jjq.filters.columns import Fields, comparable, resolve_column
 from jjq.filters.literals import (
     MAX_DIGITS,
     check_escapes,
@@ -114,7 +114,9 @@ def _round_to_floats(root: Any, fields: Fields) -> tuple[str, ...]:
     changed_literals = []
     for comparison in list(root.find_all(exp.Predicate)):
         operands = list(comparison.iter_expressions())
-        if all(resolve(_column_path(node), fields)[0].type != pa.float32() for node in filter(_is_column, operands)):
+        if all(
+            resolve_column(_column_path(node), fields)[0].type != pa.float32() for node in filter(_is_column, operands)
+        ):
             continue
         values = [(node, literal(node)) for node in operands if not _is_column(node)]
         doubles = (node.find(exp.Cast) for node, value in values if isinstance(value, float))
@@ -162,7 +164,7 @@ def _build_predicate(node: Any, negated: bool, fields: Fields) -> Predicate:
 def _build_null_safe(left: Any, right: Any, negated: bool, fields: Fields) -> Predicate:
     def null_test(node: Any, is_negated: bool) -> Predicate:
         if _is_column(node):
-            return IsNull(resolve(_column_path(node), fields)[0], is_negated)
+            return IsNull(resolve_column(_column_path(node), fields)[0], is_negated)
         return Junction((literal(node) is None) ^ is_negated)
 
     if isinstance(right, exp.Null):

@@ -4,7 +4,7 @@ import datetime as dt
 from decimal import Decimal
 
 
-def quoted(name: str) -> str:
+def quote_name(name: str) -> str:
     return "`" + name.replace("`", "``") + "`"
 
 

@@ -18,19 +18,19 @@ from jjq.model import Slice
 _CACHED_ROWS = 1 << 15  # constant columns up to this length are cached
 
 
-def output_schema(user: pa.Schema, metadata: Sequence[str]) -> pa.Schema:
+def output_schema(user_schema: pa.Schema, metadata: Sequence[str]) -> pa.Schema:
     if not metadata:
-        return user.remove_metadata()  # much faster than listing the fields
-    return pa.schema([*user, *(pa.field(name, METADATA_TYPES[name]) for name in metadata)])
+        return user_schema.remove_metadata()  # much faster than listing the fields
+    return pa.schema([*user_schema, *(pa.field(name, METADATA_TYPES[name]) for name in metadata)])
 
 
-def columns_of(physical: pa.Schema, user: pa.Schema, metadata: Sequence[str]) -> Columns | None:
+def columns_of(physical: pa.Schema, user_schema: pa.Schema, metadata: Sequence[str]) -> Columns | None:
     """The fields to read (at least one), or None for all. A struct in `user_schema` may omit some of its fields."""
     layout = layout_of(physical)
-    names = {*user.names, *metadata}
+    names = {*user_schema.names, *metadata}
     columns = [number for number, path in enumerate(layout.paths) if path[0] in names]
     if layout.has_structs:
-        used_paths = {path for path, _ in walk(narrowed(physical, [*leaf_paths(user), *zip(metadata)]))}
+        used_paths = {path for path, _ in walk(narrowed(physical, [*leaf_paths(user_schema), *zip(metadata)]))}
         columns = [number for number in columns if layout.paths[number] in used_paths]
     return None if len(columns) == len(layout.paths) else tuple(columns) or (0,)
 
@@ -40,7 +40,7 @@ def project(
     physical: pa.Schema,
     base_offset: int,
     log_slice: Slice,
-    user: pa.Schema,
+    user_schema: pa.Schema,
     metadata: Sequence[str],
     output: pa.Schema,
 ) -> pa.RecordBatch:
@@ -51,7 +51,7 @@ def project(
     indexes = {name: i for i, name in enumerate(batch.schema.names)}
     columns = [
         as_version(batch.column(indexes[field.name]), field) if field.name in indexes else pa.nulls(rows, field.type)
-        for field in user
+        for field in user_schema
     ]
     for name in metadata:
         if name == "_offset" and name not in indexes:  # a snapshot stores it

@@ -16,7 +16,7 @@ from jjq.model import visible_name
 _log = logging.getLogger("jjq.topic")
 
 
-def checking_nan(
+def warn_of_lost_nan(
     tables: Iterable[pa.Table], schema: pa.Schema, read_old: Callable[[list[str]], Iterable[pa.RecordBatch]]
 ) -> Iterator[pa.Table]:
     """Yield the tables, and then warn of columns that had NaN, but now have nulls and no NaN."""
@@ -44,7 +44,7 @@ def _has_nan(column: pa.Array | pa.ChunkedArray) -> bool:
 
 
 @contextlib.contextmanager
-def checking_columns(draft: Topic, open_topic: Callable[[str], Topic]) -> Iterator[None]:
+def warning_of_lost_columns(draft: Topic, open_topic: Callable[[str], Topic]) -> Iterator[None]:
     """After a swap, warns of columns that have lost all values, as when a stale handle has read the rows."""
     lost_columns = set[str]()
     with contextlib.suppress(JjqError):  # the old topic may be missing or unreadable

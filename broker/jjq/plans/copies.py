@@ -27,11 +27,11 @@ from jjq.scans.reading import read_parts
 from jjq.scans.scan import Scan
 from jjq.scans.source import LogAccess
 
-CARRIED = ("_partition", "_timestamp", "_key", "_headers")
+COPIED_METADATA = ("_partition", "_timestamp", "_key", "_headers")
 _STAGE_BYTES = 64 << 20
 
 
-class Records(NamedTuple):
+class RecordScan(NamedTuple):
     """Reads a topic up to `end_positions`.
 
     With `reads_current_rows`, it reads the table. Otherwise, it reads the base snapshot's rows and then the records.
@@ -39,14 +39,14 @@ class Records(NamedTuple):
 
     topic: Topic
     end_positions: Mapping[int, LogPosition]
-    current: bool = False
+    reads_current_rows: bool = False
     progress: Progress = no_progress
     tasks: Sequence[Divided] | None = None  # some slices from `plan`, to which reads are limited
     start_offsets: Mapping[int, int] = {}  # for the partitions that are not read from their beginning
     skips_loss: bool = False
 
     @classmethod
-    def at(cls, topic: Topic, point: ReadPoint, progress: Progress = no_progress) -> Records:
+    def at_point(cls, topic: Topic, point: ReadPoint, progress: Progress = no_progress) -> RecordScan:
         """Return a scan of the table's rows at a read point."""
         return cls(topic, point._end_positions(), bool(topic.key), progress)
 
@@ -63,7 +63,7 @@ class Records(NamedTuple):
             self.topic,
             columns=columns,
             metadata=metadata,
-            current=self.current,
+            current=self.reads_current_rows,
             with_base=True,
             starts=self.start_offsets,
             ends=self.end_positions,
@@ -81,16 +81,16 @@ class Records(NamedTuple):
             rows_read += len(batch)
             self.progress(rows_read, total_rows, counted(rows_read, "row"))
 
-    def read_whole(self, extra_columns: Iterable[str] = ()) -> Iterator[pa.RecordBatch]:
+    def read_for_copy(self, extra_columns: Iterable[str] = ()) -> Iterator[pa.RecordBatch]:
         """Read all columns, and the metadata that a copy needs."""
-        return self.read((*self.topic.select(None).names, *CARRIED, *extra_columns))
+        return self.read((*self.topic.select(None).names, *COPIED_METADATA, *extra_columns))
 
-    def matching(self, where: Filter, names: Sequence[str] = ()) -> Iterator[pa.RecordBatch]:
+    def read_matching(self, where: Filter, names: Sequence[str] = ()) -> Iterator[pa.RecordBatch]:
         batches = self.read((*where.stored.values(), *names), where)
-        return filter(len, (batch.filter(matches(where, batch)) for batch in batches))
+        return filter(len, (batch.filter(match_mask(where, batch)) for batch in batches))
 
     def has_match(self, where: Filter) -> bool:
-        return next(self.matching(where), None) is not None
+        return next(self.read_matching(where), None) is not None
 
 
 def filter_of(predicate: Predicate) -> Filter:
@@ -98,7 +98,7 @@ def filter_of(predicate: Predicate) -> Filter:
     return Filter(predicate, {path[0]: path[0] for path in paths(predicate)})
 
 
-def matches(where: Filter, batch: pa.RecordBatch) -> pa.Array:
+def match_mask(where: Filter, batch: pa.RecordBatch) -> pa.Array:
     """Return whether the condition is true for each row. `where` must map all of its columns to stored names."""
     filter_columns = (
         batch.select(list(where.stored.values())).rename_columns(list(where.stored)) if where.stored else batch
@@ -120,7 +120,7 @@ def stage_records(
         stage = stack.enter_context(new_stage())
         size = 0
         previous_partition = None
-        for partition, rows in (run for batch in batches for run in by_partition(batch)):
+        for partition, rows in (run for batch in batches for run in split_by_partition(batch)):
             # A stage buffers rows for each of its partitions.
             if partition != previous_partition and size > _STAGE_BYTES:
                 files += stage.finish()
@@ -141,7 +141,7 @@ def stage_records(
         files += stage.finish()
 
 
-def by_partition(batch: pa.RecordBatch) -> Iterator[tuple[int | None, pa.RecordBatch]]:
+def split_by_partition(batch: pa.RecordBatch) -> Iterator[tuple[int | None, pa.RecordBatch]]:
     if "_partition" not in batch.schema.names:
         yield None, batch
         return

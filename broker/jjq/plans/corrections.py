@@ -21,18 +21,23 @@ from jjq.filters.pruning import Filter
 from jjq.format.projection import output_schema
 from jjq.history.versions import Change
 from jjq.model import StagedFile
-from jjq.plans.blanks import checking_nan
-from jjq.plans.copies import Records, filter_of
+from jjq.plans.blanks import warn_of_lost_nan
+from jjq.plans.copies import RecordScan, filter_of
 from jjq.plans.holds import retaining_topic
 from jjq.plans.losses import check_losses
 from jjq.plans.moved_offsets import check_offsets_unmoved
 from jjq.plans.new_rows import with_all_columns
 from jjq.plans.overwrites import check_may_overwrite, plan_overwrite
 from jjq.plans.partial_swap import copy_remaining
-from jjq.plans.plan import ALL_ROWS, Append, Swap, WriterBatch, correcting
+from jjq.plans.plan import ALL_ROWS, Append, Swap, WriterBatch, correction_mode
 from jjq.plans.preconditions import check_same_table, warn_of_unknown_trim
 from jjq.plans.provenance import Provenance
-from jjq.plans.repeating import latest, losing_as_conflict, removal_as_conflict, repeating
+from jjq.plans.repeating import (
+    current_topic_and_point,
+    removal_as_conflict,
+    repeat_on_conflict,
+    replacement_as_conflict,
+)
 from jjq.plans.target import WriteStore, topic_at
 from jjq.reports import Progress, no_progress
 
@@ -47,7 +52,7 @@ class Correction:
         self, store: WriteStore, topic: Topic, read_at: ReadPoint | None = None, *, is_strict: bool = False
     ) -> None:
         self.store = store
-        self.topic, self.point = latest(topic) if read_at is None else (topic._fixed(), read_at)
+        self.topic, self.point = current_topic_and_point(topic) if read_at is None else (topic._fixed(), read_at)
         check_same_table(self.topic, self.point)
         self._provenance = Provenance("elsewhere" if read_at is None else "itself", self.point, is_strict=is_strict)
 
@@ -60,12 +65,12 @@ class Correction:
         predicate = parse_where(where, {field.name: field for field in schema}, strict=True, exact=True)
         return filter_of(predicate)
 
-    def _records(self, progress: Progress = no_progress) -> Records:
-        return Records.at(self.topic, self.point, progress)
+    def _record_scan(self, progress: Progress = no_progress) -> RecordScan:
+        return RecordScan.at_point(self.topic, self.point, progress)
 
     def count(self, where: Filter, progress: Progress = no_progress) -> int:
-        with losing_as_conflict(self.topic.name), removal_as_conflict(self.store, self.point):
-            return sum(map(len, self._records(progress).matching(where)))
+        with replacement_as_conflict(self.topic.name), removal_as_conflict(self.store, self.point):
+            return sum(map(len, self._record_scan(progress).read_matching(where)))
 
     def delete(self, where: Filter, progress: Progress = no_progress, batch: WriterBatch | None = None) -> int:
         """Deletes the matching rows, and returns their number."""
@@ -78,10 +83,10 @@ class Correction:
         # After another correction, the same offsets may belong to other rows.
         may_repeat = not (self.topic.key or self._provenance.is_strict or "_offset" in where.stored.values())
         rebase_predicate = where.predicate if may_repeat else None
-        return repeating(self.store, self.point, rebase_predicate, attempt, accepts_appends=True)
+        return repeat_on_conflict(self.store, self.point, rebase_predicate, attempt, accepts_appends=True)
 
     def _delete(self, where: Filter, progress: Progress, batch: WriterBatch | None) -> int:
-        if not self.topic.key and not self._records().has_match(where):
+        if not self.topic.key and not self._record_scan().has_match(where):
             if batch is not None:
                 Append().commit(self.store, [], batch)
             return 0
@@ -89,7 +94,7 @@ class Correction:
         if self.topic.key:
             return self._delete_keys(where, provenance, batch)
         check_may_overwrite(self.topic, self.point, provenance)
-        mode = "overwrite" if where.predicate == ALL_ROWS else correcting(self.store)
+        mode = "overwrite" if where.predicate == ALL_ROWS else correction_mode(self.store)
 
         plan = Swap.begin(self.store, self.topic.name, mode, provenance.read_at)
         with plan.aborting(self.store, files := list[StagedFile]()):
@@ -97,7 +102,7 @@ class Correction:
                 removed_count = self.count(where, progress)
             else:
                 removed_count = copy_remaining(
-                    self.store, plan.draft, self._records(progress), where, files, plan.tally(self.store)
+                    self.store, plan.draft, self._record_scan(progress), where, files, plan.tally(self.store)
                 )
             replace(plan, change=Change("delete", removed_count)).commit(self.store, files, batch)
         return removed_count
@@ -130,7 +135,10 @@ class Correction:
         """
         name = self.topic.name
         retains_topic = is_lazy and not self.topic.key and where.predicate != ALL_ROWS
-        with losing_as_conflict(name), retaining_topic(self.store, name) if retains_topic else contextlib.nullcontext():
+        with (
+            replacement_as_conflict(name),
+            retaining_topic(self.store, name) if retains_topic else contextlib.nullcontext(),
+        ):
             self._overwrite(tables, where, key, progress, is_lazy)
 
     def _overwrite(
@@ -143,8 +151,8 @@ class Correction:
         warn_of_unknown_trim(topic, self.point)
         new_tables = with_all_columns(topic, tables)
         if self._provenance.source == "itself":
-            new_tables = checking_nan(
-                new_tables, topic.select(None), lambda names: self._records().matching(where, names)
+            new_tables = warn_of_lost_nan(
+                new_tables, topic.select(None), lambda names: self._record_scan().read_matching(where, names)
             )
         first_tables = list(itertools.islice(new_tables, 1))
         provenance = (

@@ -28,12 +28,12 @@ from jjq.scans.source import LogAccess
 
 # By topic ID, the point that this process read before its last complete result. That commit rewrote or deleted every
 # key, so no earlier record is current, and the next commit need not read the whole history.
-_superseded: dict[str, ReadPoint] = {}
+_superseded_points: dict[str, ReadPoint] = {}
 
 
 def record_superseded(point: ReadPoint) -> None:
     """Record that every row of the table at `point` has been rewritten or deleted."""
-    _superseded[point.topic_id] = point
+    _superseded_points[point.topic_id] = point
 
 
 def find_deletes(topic: Topic, point: ReadPoint, where: Predicate, written_keys: Sequence[pa.Array]) -> pa.Table:
@@ -44,7 +44,7 @@ def find_deletes(topic: Topic, point: ReadPoint, where: Predicate, written_keys:
     except DataLoss as error:
         if last_emptied(topic._log.row()) == point.emptied_at:
             raise
-        raise Precondition.NOT_EMPTIED.failed(topic.name) from error
+        raise Precondition.NOT_EMPTIED.conflict(topic.name) from error
     keys = pa.chunked_array(written_keys, pa.binary()).cast(pa.large_binary()).combine_chunks()
     deletes = table.filter(pc.invert(pc.is_in(table["_key"].cast(pa.large_binary()), keys))).drop_columns("_key")
     return deletes.append_column(DELETED, pa.repeat(True, len(deletes)))
@@ -62,7 +62,7 @@ def _read_matching_keys(topic: Topic, point: ReadPoint, where: Predicate) -> pa.
     offsets = topic.offsets()
     if any(bounds.start > point._end_position(bounds.partition).offset for bounds in offsets):
         was_emptied = last_emptied(topic.row) != point.emptied_at
-        raise (Precondition.NOT_EMPTIED if was_emptied else Precondition.HISTORY_KEPT).failed(topic.name)
+        raise (Precondition.NOT_EMPTIED if was_emptied else Precondition.HISTORY_KEPT).conflict(topic.name)
     snapshots = topic.table_snapshots() if any(bounds.start for bounds in offsets) else []
     base_partitions = {snapshot.partition for snapshot in snapshots if snapshot.is_base}
     start_offsets = {
@@ -83,7 +83,7 @@ def _read_matching_keys(topic: Topic, point: ReadPoint, where: Predicate) -> pa.
 
 
 def _first_current_offset(point: ReadPoint, offsets: PartitionOffsets, has_base: bool) -> int | str:
-    if (superseded_point := _superseded.get(point.topic_id)) is not None:
+    if (superseded_point := _superseded_points.get(point.topic_id)) is not None:
         end, lineage = superseded_point.places[offsets.partition]
         if lineage == offsets.lineage and offsets.start <= end <= point._end_position(offsets.partition).offset:
             return end

@@ -24,17 +24,17 @@ from jjq.format.projection import output_schema
 from jjq.history.continuation import CORRECT
 from jjq.history.versions import Change
 from jjq.model import Commit, StagedFile, is_hidden
-from jjq.plans.copies import Records, by_partition
-from jjq.plans.keeping import Offsets, copy_records
+from jjq.plans.copies import RecordScan, split_by_partition
+from jjq.plans.keeping import ChangedOffsets, copy_records
 from jjq.plans.losses import is_compacted
 from jjq.plans.moved_offsets import check_selected_unmoved
 from jjq.plans.overlaps import as_overwrite
 from jjq.plans.overwrites import Overwrite, check_may_overwrite
-from jjq.plans.partial_swap import KEEP_RECORD, REMOVED, LabelledBatch, check_current, remaining
-from jjq.plans.plan import ALL_ROWS, Admitted, Append, Swap, WritePlan, WriterBatch, correcting, skip_if_repeated
+from jjq.plans.partial_swap import KEEP_RECORD, REMOVE_RECORD, LabelledBatch, check_no_stale_values, remaining_records
+from jjq.plans.plan import ALL_ROWS, Append, RowSummary, Swap, WritePlan, WriterBatch, correction_mode, skip_if_repeated
 from jjq.plans.preconditions import Precondition
 from jjq.plans.provenance import Provenance
-from jjq.plans.repeating import losing_as_conflict
+from jjq.plans.repeating import replacement_as_conflict
 from jjq.plans.target import WriteStore, topic_at
 from jjq.scans.latest import partition_runs
 
@@ -51,7 +51,7 @@ class EditRecords(WritePlan):
     read_at: ReadPoint
     columns: pa.Schema  # those of an updated row
     schema_version: int
-    scratch: str | None = None
+    scratch_topic: str | None = None
     refusal: JjqError | None = None  # why there is no scratch topic, which matters only if there are edits
     selected_by: Sequence[str] = ()  # the columns that the caller tested to choose the edited records, if it knows them
     operation: str = "update"  # of the version
@@ -64,7 +64,7 @@ class EditRecords(WritePlan):
         """
         require(store.backend.features().loads, "change the rows of a topic without a key")
         topic = topic_at(store, point)
-        with losing_as_conflict(topic.name):
+        with replacement_as_conflict(topic.name):
             check_may_overwrite(topic, point, Provenance("itself"))
         columns = output_schema(topic.select(None), metadata)
         numbered_fields = (field.with_name(f"c{number}").with_nullable(True) for number, field in enumerate(columns))
@@ -83,35 +83,37 @@ class EditRecords(WritePlan):
 
     @property
     def hidden_topic(self) -> str | None:
-        return self.scratch
+        return self.scratch_topic
 
-    def stage_edits(self, stage: Stage, open_topic: Callable[[str], Topic], edits: Sequence[pa.Array]) -> Admitted:
+    def stage_edits(self, stage: Stage, open_topic: Callable[[str], Topic], edits: Sequence[pa.Array]) -> RowSummary:
         """Stage a batch of edits for the scratch topic.
 
         `edits` has the records' partitions and offsets, whether they are deleted, and their new `columns`. The commit
         must get the edits of each partition in the order of their offsets. `open_topic` opens a topic.
         """
-        if self.scratch is not None:
-            scratch = open_topic(self.scratch)
-            for partition, rows in by_partition(pa.record_batch(edits, ["_partition", *scratch.select(None).names])):
+        if self.scratch_topic is not None:
+            scratch = open_topic(self.scratch_topic)
+            for partition, rows in split_by_partition(
+                pa.record_batch(edits, ["_partition", *scratch.select(None).names])
+            ):
                 if partition is not None and "_offset" in self.selected_by:
                     first_offset = pc.min(rows[_OFFSET]).as_py()
                     check_selected_unmoved(
                         open_topic(self.read_at.topic).row, self.selected_by, partition, first_offset
                     )
                 stage.write(scratch, rows.drop_columns("_partition"), partition=partition)
-        return Admitted(edit_counts=[len(edits[0])])
+        return RowSummary(edit_counts=[len(edits[0])])
 
     def commit(
         self,
         store: WriteStore,
         files: Sequence[StagedFile],
         batch: WriterBatch | None = None,
-        admitted: Sequence[Admitted] = (),
+        admitted: Sequence[RowSummary] = (),
     ) -> Commit:
         point = self.read_at
         topic = topic_at(store, self.read_at)
-        if edit_count := sum(Admitted.joined(admitted).edit_counts):
+        if edit_count := sum(RowSummary.combine(admitted).edit_counts):
             if self.refusal is not None:  # a repeat may update the rows that its first commit appended
                 return skip_if_repeated(store, files, batch, as_overwrite(point, point.ends), self.refusal)
             commit = self._swap(store, topic, files, batch, edit_count)
@@ -127,32 +129,34 @@ class EditRecords(WritePlan):
     ) -> Commit:
         @functools.cache
         def commit_edits() -> list[int]:
-            return list(store.commit([file for file in files if is_hidden(file.topic)]).positions[str(self.scratch)])
+            return list(
+                store.commit([file for file in files if is_hidden(file.topic)]).positions[str(self.scratch_topic)]
+            )
 
         def copy_and_swap(plan: Swap) -> Commit:
             with Append().aborting(store, copies := list[StagedFile]()):
                 topic.refresh()  # the swap notices later changes
                 check_may_overwrite(topic, self.read_at, Provenance("itself"))
                 if topic.schema_version != self.schema_version:
-                    raise Precondition.SAME_DEFINITION.failed(topic.name)
-                self._copy_to_draft(store, plan, Records.at(topic, self.read_at), commit_edits(), copies)
+                    raise Precondition.SAME_DEFINITION.conflict(topic.name)
+                self._copy_to_draft(store, plan, RecordScan.at_point(topic, self.read_at), commit_edits(), copies)
                 return plan.commit(store, [*copies, *(file for file in files if not is_hidden(file.topic))], batch)
 
-        first_plan = Swap.begin(store, topic.name, correcting(store), self.read_at)
+        first_plan = Swap.begin(store, topic.name, correction_mode(store), self.read_at)
         with first_plan.aborting(store):
             return replace(first_plan, change=Change(self.operation, edit_count)).repeating(store, copy_and_swap)
 
     def _copy_to_draft(
-        self, store: WriteStore, plan: Swap, records: Records, partitions: list[int], copies: list[StagedFile]
+        self, store: WriteStore, plan: Swap, records: RecordScan, partitions: list[int], copies: list[StagedFile]
     ) -> None:
         topic = records.topic
-        scratch = store.topic(str(self.scratch))
+        scratch = store.topic(str(self.scratch_topic))
         tally = plan.tally(store)
         pending_edits: dict[int | None, _PendingEdits] = {
             partition: _PendingEdits(scratch, partition) for partition in partitions
         }
 
-        def changed_offsets() -> Iterator[Offsets]:
+        def changed_offsets() -> Iterator[ChangedOffsets]:
             with scratch.read(columns=[_OFFSET, _IS_DELETE], metadata=["_partition"], partitions=partitions) as batches:
                 for partition, rows in (run for batch in filter(len, batches) for run in partition_runs(batch)):
                     tally.record_changes(partition, rows[_OFFSET], rows[_OFFSET].filter(rows[_IS_DELETE]))
@@ -164,14 +168,14 @@ class EditRecords(WritePlan):
         send_tally = functools.partial(tally.send, records)
         copy_records(store, plan.draft, records, copies, changed_offsets(), rewrite, before_fill=send_tally)
         if any(edits.peek() for edits in pending_edits.values()):
-            raise Precondition.NOT_TRIMMED.failed(topic.name)
+            raise Precondition.NOT_TRIMMED.conflict(topic.name)
 
     def _read_edited_records(
-        self, pending_edits: Mapping[int | None, _PendingEdits], old_records: Records
+        self, pending_edits: Mapping[int | None, _PendingEdits], old_records: RecordScan
     ) -> Iterator[pa.RecordBatch]:
         """Yield the records with their updates, and without the deleted ones. One batch of each side is in memory."""
-        for batch in old_records.read_whole(["_offset"]):
-            for partition, records in by_partition(batch):
+        for batch in old_records.read_for_copy(["_offset"]):
+            for partition, records in split_by_partition(batch):
                 rows = records
                 while (
                     partition in pending_edits
@@ -179,7 +183,7 @@ class EditRecords(WritePlan):
                     and (edits := pending_edits[partition].take(rows["_offset"][-1]))
                 ):
                     count = pc.less_equal(rows["_offset"], edits[_OFFSET][-1]).true_count
-                    yield remaining(*self._apply_edits(rows[:count], edits))
+                    yield remaining_records(*self._apply_edits(rows[:count], edits))
                     rows = rows[count:]
                 if len(rows):
                     yield rows
@@ -187,7 +191,7 @@ class EditRecords(WritePlan):
     def _apply_edits(self, records: pa.RecordBatch, edits: pa.RecordBatch) -> LabelledBatch:
         edit_indices = pc.index_in(records["_offset"], edits[_OFFSET])
         if len(edit_indices) - edit_indices.null_count < len(edits):  # compaction has removed an edited record
-            raise Precondition.NOT_TRIMMED.failed(self.read_at.topic)
+            raise Precondition.NOT_TRIMMED.conflict(self.read_at.topic)
         is_delete = edits[_IS_DELETE].take(edit_indices)
         if is_delete.false_count:
             value_indices = pc.if_else(
@@ -203,10 +207,10 @@ class EditRecords(WritePlan):
                         "was written; delete the record and insert another"
                     )
                 records = records.set_column(index, field, column)
-        return records, pc.if_else(is_delete.fill_null(False), REMOVED, KEEP_RECORD)
+        return records, pc.if_else(is_delete.fill_null(False), REMOVE_RECORD, KEEP_RECORD)
 
 
-def _check_deletes(records: Records, scratch: Topic) -> None:
+def _check_deletes(records: RecordScan, scratch: Topic) -> None:
     """Refuse deletes that would make an older record of a key current. An update cannot change a record key."""
     edits = scratch.read(columns=[_OFFSET, _IS_DELETE], metadata=["_partition"]).read_all()
     if not len(deletes := edits.filter(edits[_IS_DELETE])):
@@ -219,12 +223,15 @@ def _check_deletes(records: Records, scratch: Topic) -> None:
     def label_records() -> Iterator[LabelledBatch]:
         for batch in records.read(["_key", "_offset"]):
             for partition, rows in partition_runs(batch):
-                yield rows, pc.if_else(pc.is_in(rows["_offset"], deleted_offsets(partition)), REMOVED, KEEP_RECORD)
+                yield (
+                    rows,
+                    pc.if_else(pc.is_in(rows["_offset"], deleted_offsets(partition)), REMOVE_RECORD, KEEP_RECORD),
+                )
 
     keys = pa.chunked_array(
-        [rows["_key"].filter(pc.equal(actions, REMOVED)) for rows, actions in label_records()], pa.binary()
+        [rows["_key"].filter(pc.equal(actions, REMOVE_RECORD)) for rows, actions in label_records()], pa.binary()
     )
-    check_current(records.topic, label_records(), keys.drop_null().unique(), ())
+    check_no_stale_values(records.topic, label_records(), keys.drop_null().unique(), ())
 
 
 class _PendingEdits:

@@ -34,7 +34,7 @@ def new_keys(changes: Sequence[pa.Array]) -> pa.ChunkedArray:
 
 
 def find_collision(
-    topic: Topic, point: ReadPoint, inserted_keys: pa.ChunkedArray, replaced: Predicate = NEVER
+    topic: Topic, point: ReadPoint, inserted_keys: pa.ChunkedArray, replaced_rows: Predicate = NEVER
 ) -> str | None:
     """Return an inserted key that had a row at `point`, other than one of the `replaced_rows`.
 
@@ -43,8 +43,10 @@ def find_collision(
     if not len(inserted_keys):
         return None
     end_offsets = pa.array(point.ends.values(), pa.int64())
-    batches = _read_current_rows(topic, inserted_keys, sorted({path[0] for path in paths(replaced)}))
-    for rows in _group_into_tables(batch.filter(pc.invert(replaced.mask(batch).fill_null(False))) for batch in batches):
+    batches = _read_current_rows(topic, inserted_keys, sorted({path[0] for path in paths(replaced_rows)}))
+    for rows in _group_into_tables(
+        batch.filter(pc.invert(replaced_rows.mask(batch).fill_null(False))) for batch in batches
+    ):
         old_keys = (
             rows["_key"].filter(pc.less(rows["_offset"], end_offsets.take(rows["_partition"]))).cast(pa.large_binary())
         )

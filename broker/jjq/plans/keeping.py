@@ -16,11 +16,11 @@ import pyarrow as pa
 from jjq.base.checks import counted
 from jjq.config import DAY_US, TopicConfig
 from jjq.model import Slice, StagedFile, visible_name
-from jjq.plans.copies import Records, stage_records
+from jjq.plans.copies import RecordScan, stage_records
 from jjq.plans.target import WriteStore
 from jjq.scans.dividing import Divided
 
-Offsets = tuple[int, pa.Array]  # a partition, and ascending offsets in it
+ChangedOffsets = tuple[int, pa.Array]  # a partition, and ascending offsets in it
 Item = TypeVar("Item")
 # These limits keep each request to a broker short.
 _REQUEST_FILES = 2000
@@ -31,10 +31,10 @@ _log = logging.getLogger("jjq.topic")
 def copy_records(
     store: WriteStore,
     draft: str,
-    records: Records,
+    records: RecordScan,
     files: list[StagedFile],
-    changed_offsets: Iterable[Offsets] = (),
-    rewrite: Callable[[Records], Iterable[pa.RecordBatch]] = Records.read_whole,
+    changed_offsets: Iterable[ChangedOffsets] = (),
+    rewrite: Callable[[RecordScan], Iterable[pa.RecordBatch]] = RecordScan.read_for_copy,
     *,
     keeps_age: bool = True,
     before_fill: Callable[[Counter[int]], None] | None = None,
@@ -46,7 +46,7 @@ def copy_records(
     """
     tasks = records.plan()
     target = store.topic(draft)
-    can_reuse = store.backend.features().keeps_segments and not records.current
+    can_reuse = store.backend.features().keeps_segments and not records.reads_current_rows
     keeps_age = keeps_age and can_reuse and store.backend.features().keeps_ages
     if not keeps_age and target.config.retention_us is not None:
         _log.warning(
@@ -70,7 +70,7 @@ def copy_records(
     initial_file_count = len(files)
     source_end_offsets = dict[str, int]()
     group = functools.partial(age_group, target.config if keeps_age else None)
-    for reused_slices, runs in passes(
+    for reused_slices, runs in plan_copy_passes(
         [task.pieces for task in tasks], lambda log_slice: group(log_slice) if log_slice in changed_slices else None
     ):
         draft_files += reused_slices
@@ -91,7 +91,7 @@ def copy_records(
             row_counts[file.partition] += file.end - file.start if isinstance(file, Slice) else file.rows
         before_fill(row_counts)
     if len(draft_files) > len(files) - initial_file_count or (keeps_age and draft_files):
-        for request in _requests(draft_files):
+        for request in _split_into_requests(draft_files):
             store.backend.fill_draft(target.id, records.topic.id, request, source_end_offsets if keeps_age else None)
         del files[initial_file_count:]
 
@@ -110,7 +110,7 @@ def age_group(config: TopicConfig | None, log_slice: Slice) -> int:
     return log_slice.segment.appended_at // DAY_US
 
 
-def passes(
+def plan_copy_passes(
     partitions: Sequence[Sequence[Item]], group: Callable[[Item], int | None]
 ) -> Iterator[tuple[list[Item], list[list[Item]]]]:
     """Yield the next items to reuse, whose `group` is None, and then each partition's next run of one group to rewrite.
@@ -132,7 +132,7 @@ def passes(
         yield [item for reused_items, _ in step for item in reused_items], [run for _, run in step]
 
 
-def _find_changed_slices(tasks: Sequence[Divided], changed_offsets: Iterable[Offsets]) -> set[Slice]:
+def _find_changed_slices(tasks: Sequence[Divided], changed_offsets: Iterable[ChangedOffsets]) -> set[Slice]:
     """Return the slices that have one of the offsets, and those of base snapshots, which are not segments."""
     changed_slices = {log_slice for task in tasks for log_slice in task.pieces if log_slice.start < task.log_start}
     slices_by_partition = {task.part.rows.partition: task.pieces for task in tasks}
@@ -148,7 +148,7 @@ def _find_changed_slices(tasks: Sequence[Divided], changed_offsets: Iterable[Off
     return changed_slices
 
 
-def _requests(draft_files: Sequence[StagedFile | Slice]) -> Iterator[list[StagedFile | Slice]]:
+def _split_into_requests(draft_files: Sequence[StagedFile | Slice]) -> Iterator[list[StagedFile | Slice]]:
     """Split files into requests. Partitions alternate, because a pack is copied only if one request has all of it."""
     files_by_partition: dict[int, list[StagedFile | Slice]] = {}
     for file in draft_files:

@@ -16,7 +16,7 @@ from jjq.columns import compute as pc
 from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import DamagedSegment, DataLoss, Forbidden, Hint, InvalidArgument
 from jjq.filters.predicates import Predicate
-from jjq.plans.copies import Records, filter_of
+from jjq.plans.copies import RecordScan, filter_of
 from jjq.plans.provenance import Provenance
 
 _log = logging.getLogger("jjq.topic")
@@ -119,7 +119,9 @@ def _read_replaced_rows(
     """Read some metadata columns of the replaced rows. Unreadable rows are left out, so that they can be replaced."""
     with contextlib.suppress(Forbidden):
         try:
-            yield from Records.at(topic, provenance.read_at or ReadPoint.of(topic)).matching(filter_of(where), names)
+            yield from RecordScan.at_point(topic, provenance.read_at or ReadPoint.of(topic)).read_matching(
+                filter_of(where), names
+            )
         except (DataLoss, DamagedSegment):
             needed_names = {*names, *filter_of(where).stored}
             columns = sorted(needed_names - METADATA_TYPES.keys())

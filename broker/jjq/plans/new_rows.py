@@ -19,7 +19,7 @@ from jjq.columns.headers import check_headers, headers_array
 from jjq.columns.rows import rows_to_table
 from jjq.columns.schema import METADATA_TYPES, match_names
 from jjq.errors import InvalidArgument, SchemaMismatch
-from jjq.plans.copies import by_partition
+from jjq.plans.copies import split_by_partition
 
 _CLOCK_SKEW_US = 60_000_000  # between the caller and the store
 _log = logging.getLogger("jjq.topic")
@@ -77,14 +77,14 @@ def with_all_columns(topic: Topic, tables: Iterable[pa.Table]) -> Iterator[pa.Ta
         yield table
 
 
-def checking_times(
+def with_checked_times(
     topic: Topic, batches: Iterable[pa.RecordBatch], *, are_sorted_later: bool
 ) -> Iterator[pa.RecordBatch]:
     """Checks the timestamps that new records bring to a topic with broker timestamps."""
     last_times: dict[int | None, int] = {}
     is_ordered = True
     for batch in filter(len, batches):
-        for partition, rows in by_partition(batch):
+        for partition, rows in split_by_partition(batch):
             times = rows["_timestamp"].cast(pa.int64())
             if (max_time := pc.max(times).as_py()) > topic._source.now_us() + _CLOCK_SKEW_US:
                 raise InvalidArgument(

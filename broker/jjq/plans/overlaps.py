@@ -65,4 +65,4 @@ def _has_match(topic: Topic, ranges: Sequence[Sequence[int]], where: Predicate) 
             rows = (batch.filter(pc.invert(batch[DELETED])) for batch in records) if topic.key else records
             return any(where.mask(batch).true_count for batch in rows)
     except DataLoss as error:
-        raise Precondition.HISTORY_KEPT.failed(topic.name) from error
+        raise Precondition.HISTORY_KEPT.conflict(topic.name) from error

@@ -15,7 +15,7 @@ from jjq.api.topic import Topic
 from jjq.errors import Forbidden, TopicInUse
 from jjq.filters.predicates import Predicate
 from jjq.model import Commit, StagedFile, is_hidden
-from jjq.plans.copies import Records, filter_of
+from jjq.plans.copies import RecordScan, filter_of
 from jjq.plans.holds import create_retaining_draft
 from jjq.plans.losses import check_losses, is_compacted
 from jjq.plans.overlaps import as_overwrite, commit_overwrite, has_later_match
@@ -23,19 +23,19 @@ from jjq.plans.partial_swap import required_keys
 from jjq.plans.partition_values import PartitionColumn, distinct_values, matching_values
 from jjq.plans.plan import (
     ALL_ROWS,
-    Admitted,
     ChangeRows,
+    RowSummary,
     Swap,
     WritePlan,
     WriterBatch,
-    check_within,
+    check_rows_match,
     commit_files,
-    correcting,
+    correction_mode,
     skip_if_repeated,
 )
 from jjq.plans.preconditions import Precondition, check_may_change, check_same_table, may_expire, was_trimmed
 from jjq.plans.provenance import Provenance
-from jjq.plans.repeating import latest, losing_as_conflict, repeating
+from jjq.plans.repeating import current_topic_and_point, repeat_on_conflict, replacement_as_conflict
 from jjq.plans.target import WriteStore, topic_at
 
 Result = TypeVar("Result")
@@ -81,12 +81,12 @@ def _plan_with_retries(
     run: Callable[[Topic, ReadPoint], Result],
 ) -> Result:
     """Calls `run` with the topic and the read point, and again with a successor if the overwrite may switch to it."""
-    topic, first_point = latest(topic) if provenance.read_at is None else (topic, provenance.read_at)
+    topic, first_point = current_topic_and_point(topic) if provenance.read_at is None else (topic, provenance.read_at)
 
     def attempt(point: ReadPoint) -> Result:
         return run(topic if point is first_point and not is_hidden(topic.name) else topic_at(store, point), point)
 
-    return repeating(store, first_point, _rebase_predicate(topic, provenance, where), attempt)
+    return repeat_on_conflict(store, first_point, _rebase_predicate(topic, provenance, where), attempt)
 
 
 def _choose_plan(
@@ -103,11 +103,11 @@ def _choose_plan(
         return ChangeRows(point, where)
     brings_times = topic.config.timestamps == "broker" and not topic.key and "_timestamp" in provenance.metadata
     may_append = where != ALL_ROWS and not brings_times and store.backend.features().loads
-    if may_append and not Records.at(topic, point).has_match(filter_of(where)):
+    if may_append and not RecordScan.at_point(topic, point).has_match(filter_of(where)):
         if provenance.source == "itself" and not store.backend.features().continues and was_trimmed(topic, point):
-            raise Precondition.NOT_TRIMMED.failed(topic.name)
+            raise Precondition.NOT_TRIMMED.conflict(topic.name)
         return Overwrite(point, provenance, where, is_compacted=is_compacted(topic), matches_nothing=True)
-    mode = "overwrite" if where == ALL_ROWS or definition else correcting(store)
+    mode = "overwrite" if where == ALL_ROWS or definition else correction_mode(store)
     plan = replace(Swap.begin(store, topic.name, mode, point, **definition), may_read_later=provenance.may_read_later)
     plan = replace(plan, may_rebase=_rebase_predicate(topic, provenance, where) is not None)
     return replace(
@@ -130,7 +130,7 @@ def check_may_overwrite(topic: Topic, point: ReadPoint, provenance: Provenance) 
         and (provenance.is_strict or not may_expire(topic.row))
         and was_trimmed(topic, point)
     ):
-        raise Precondition.NOT_TRIMMED.failed(topic.name)
+        raise Precondition.NOT_TRIMMED.conflict(topic.name)
     _check_not_redacted(topic, point, provenance)
 
 
@@ -138,7 +138,7 @@ def _check_not_redacted(topic: Topic, point: ReadPoint, provenance: Provenance) 
     if provenance.source == "itself" and point.redacted_at is not None:
         topic.refresh()  # once there is a draft, a redaction discards it
         if point.redacted_at != last_redacted(topic.row):
-            raise Precondition.NOT_REDACTED.failed(topic.name)
+            raise Precondition.NOT_REDACTED.conflict(topic.name)
 
 
 @dataclass(frozen=True)
@@ -166,8 +166,8 @@ class Overwrite(WritePlan):
         columns: Sequence[PartitionColumn | str] = (),
     ) -> Overwrite:
         """Return a plan whose commit chooses between appending, changing rows and swapping."""
-        topic, point = latest(topic) if provenance.read_at is None else (topic, provenance.read_at)
-        with losing_as_conflict(topic.name):
+        topic, point = current_topic_and_point(topic) if provenance.read_at is None else (topic, provenance.read_at)
+        with replacement_as_conflict(topic.name):
             check_may_overwrite(topic, point, provenance)
         partitioning = tuple(PartitionColumn(column) if isinstance(column, str) else column for column in columns)
         return cls(point, replace(provenance, read_at=point), where, partitioning, bool(topic.key), is_compacted(topic))
@@ -180,35 +180,35 @@ class Overwrite(WritePlan):
     def hidden_topic(self) -> str | None:
         return self.held_by
 
-    def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> Admitted:
-        check_within(rows, self.replaces)
+    def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> RowSummary:
+        check_rows_match(rows, self.replaces)
         keys = ChangeRows(self.read_at, ALL_ROWS).admit(rows, key).keys if self.is_keyed else ()
         if self.is_compacted:
             keys = required_keys(self.read_at.topic, rows, key)
         values = [distinct_values(rows, self.columns, self.is_keyed)] if self.columns else []
-        return Admitted(() if self.matches_nothing else keys, partition_values=values)
+        return RowSummary(() if self.matches_nothing else keys, partition_values=values)
 
     def commit(
         self,
         store: WriteStore,
         files: Sequence[StagedFile],
         batch: WriterBatch | None = None,
-        admitted: Sequence[Admitted] = (),
+        admitted: Sequence[RowSummary] = (),
     ) -> Commit:
         commit = self._commit(store, files, batch, admitted)
         self.abort(store)  # deletes the retaining draft
         return commit
 
     def _commit(
-        self, store: WriteStore, files: Sequence[StagedFile], batch: WriterBatch | None, summaries: Sequence[Admitted]
+        self, store: WriteStore, files: Sequence[StagedFile], batch: WriterBatch | None, summaries: Sequence[RowSummary]
     ) -> Commit:
         where = self.replaces
         if self.columns:
-            where = matching_values(Admitted.joined(summaries).partition_values, self.columns)
-        with losing_as_conflict(self.read_at.topic):
+            where = matching_values(RowSummary.combine(summaries).partition_values, self.columns)
+        with replacement_as_conflict(self.read_at.topic):
             topic = store.topic_by_id(self.read_at.topic_id)
         if self.matches_nothing:
-            return repeating(
+            return repeat_on_conflict(
                 store,
                 self.read_at,
                 _rebase_predicate(topic, self.rows, where),

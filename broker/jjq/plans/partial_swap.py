@@ -19,16 +19,16 @@ from jjq.errors import InvalidArgument
 from jjq.filters.pruning import Filter
 from jjq.history.swap_record import Backdated
 from jjq.model import StagedFile, visible_name
-from jjq.plans.copies import Records, by_partition, matches, stage_records
-from jjq.plans.keeping import Offsets, copy_records
+from jjq.plans.copies import RecordScan, match_mask, split_by_partition, stage_records
+from jjq.plans.keeping import ChangedOffsets, copy_records
 from jjq.plans.losses import is_compacted, missing_record_keys
-from jjq.plans.tally import Tally
+from jjq.plans.tally import ChangeTally
 from jjq.plans.target import WriteStore
 from jjq.plans.vacated_offsets import EarlyRows, choose_offsets, find_early_rows, find_removed
 from jjq.reports import no_progress
 from jjq.scans.latest import partition_runs
 
-KEEP_RECORD, REMOVED, _NEW = range(3)  # what a correction does with a record
+KEEP_RECORD, REMOVE_RECORD, _ADD_RECORD = range(3)  # what a correction does with a record
 LabelledBatch = tuple[pa.RecordBatch, pa.Array]  # records, and one of those values for each
 _LAST_US = 2**63 - 1
 _log = logging.getLogger("jjq.topic")
@@ -45,10 +45,10 @@ def required_keys(name: str, rows: pa.Table, key: Sequence[str]) -> list[pa.Arra
 def copy_remaining(
     store: WriteStore,
     draft: str,
-    records: Records,
+    records: RecordScan,
     where: Filter,
     files: list[StagedFile],
-    tally: Tally,
+    tally: ChangeTally,
     appended_keys: Sequence[pa.Array] = (),
     dated_batches: Sequence[pa.RecordBatch] = (),
 ) -> int:
@@ -70,32 +70,38 @@ def copy_remaining(
         is_in_order = True
         insertions = _insertion_points(quiet_records, pending_rows, tally)
 
-    def removed_offsets() -> Iterator[Offsets]:
-        for partition, offsets in _offsets_by_partition(quiet_records.matching(where, ["_offset"])):
+    def removed_offsets() -> Iterator[ChangedOffsets]:
+        for partition, offsets in _offsets_by_partition(quiet_records.read_matching(where, ["_offset"])):
             tally.record_changes(partition, offsets, offsets)
             yield partition, offsets
 
     def label_records(
         batches: Iterable[pa.RecordBatch], new_rows: dict[int | None, pa.Table]
     ) -> Iterable[LabelledBatch]:
-        labelled_batches = ((batch, pc.if_else(matches(where, batch), REMOVED, KEEP_RECORD)) for batch in batches)
+        labelled_batches = (
+            (batch, pc.if_else(match_mask(where, batch), REMOVE_RECORD, KEEP_RECORD)) for batch in batches
+        )
         return _merge_new_rows(labelled_batches, new_rows, order_column) if new_rows else labelled_batches
 
-    def rewrite(old_records: Records) -> Iterator[pa.RecordBatch]:
+    def rewrite(old_records: RecordScan) -> Iterator[pa.RecordBatch]:
         nonlocal removed_count
-        batches_to_rewrite = old_records.read_whole([order_column, *where.stored.values()])
+        batches_to_rewrite = old_records.read_for_copy([order_column, *where.stored.values()])
         for batch, actions in label_records(batches_to_rewrite, pending_rows):
-            removed_count += pc.equal(actions, REMOVED).true_count
-            yield remaining(batch, actions)
+            removed_count += pc.equal(actions, REMOVE_RECORD).true_count
+            yield remaining_records(batch, actions)
 
     if is_compacted(topic):
-        keys = pa.chunked_array([batch["_key"] for batch in quiet_records.matching(where, ["_key"])], pa.binary())
+        keys = pa.chunked_array([batch["_key"] for batch in quiet_records.read_matching(where, ["_key"])], pa.binary())
         new_rows = dict(pending_rows)
         merged_batches = label_records(
             quiet_records.read(["_key", *[order_column] * bool(new_rows), *where.stored.values()]), new_rows
         )
-        last_batches = ((batch, pa.repeat(_NEW, len(batch))) for batch in _trailing_batches(appended_rows or new_rows))
-        check_current(topic, itertools.chain(merged_batches, last_batches), keys.drop_null().unique(), appended_keys)
+        last_batches = (
+            (batch, pa.repeat(_ADD_RECORD, len(batch))) for batch in _trailing_batches(appended_rows or new_rows)
+        )
+        check_no_stale_values(
+            topic, itertools.chain(merged_batches, last_batches), keys.drop_null().unique(), appended_keys
+        )
         if not is_in_order:
             _check_none_outdated(quiet_records, where, pa.concat_tables(appended_rows.values()))
     changed_offsets = itertools.chain(removed_offsets(), insertions)
@@ -129,21 +135,21 @@ def _stage_trailing_rows(
         )
 
 
-def remaining(batch: pa.RecordBatch, actions: pa.Array) -> pa.RecordBatch:
-    stays = pc.not_equal(actions, REMOVED)
+def remaining_records(batch: pa.RecordBatch, actions: pa.Array) -> pa.RecordBatch:
+    stays = pc.not_equal(actions, REMOVE_RECORD)
     return batch.filter(stays) if stays.false_count else batch
 
 
-def _offsets_by_partition(batches: Iterable[pa.RecordBatch]) -> Iterator[Offsets]:
+def _offsets_by_partition(batches: Iterable[pa.RecordBatch]) -> Iterator[ChangedOffsets]:
     return ((partition, rows["_offset"]) for batch in batches for partition, rows in partition_runs(batch))
 
 
 def _take_early_rows(
-    records: Records,
+    records: RecordScan,
     where: Filter,
     early_rows: dict[int, EarlyRows],
     dated_rows: dict[int | None, pa.Table],
-    tally: Tally,
+    tally: ChangeTally,
 ) -> dict[int | None, pa.Table]:
     """Take the rows out of `dated_rows` that go among the records of a topic that keeps its offsets.
 
@@ -164,7 +170,7 @@ def _take_early_rows(
 
 
 def _choose_insert_offsets(
-    records: Records, where: Filter, early_rows: dict[int, EarlyRows]
+    records: RecordScan, where: Filter, early_rows: dict[int, EarlyRows]
 ) -> dict[int, list[int]] | None:
     """Return the offsets for each partition's rows, or None if any lacks room, so that readers then get all rows."""
     removed_records = find_removed(records, where)
@@ -178,7 +184,7 @@ def _choose_insert_offsets(
 
 
 def _early_rows_by_partition(
-    records: Records, where: Filter, dated_rows: dict[int | None, pa.Table]
+    records: RecordScan, where: Filter, dated_rows: dict[int | None, pa.Table]
 ) -> dict[int, EarlyRows]:
     early_rows = {}
     for task in records.plan() if dated_rows else ():
@@ -188,7 +194,7 @@ def _early_rows_by_partition(
     return {partition: rows for partition, rows in early_rows.items() if rows.times}
 
 
-def _refilled_offsets(inserted_rows: dict[int | None, pa.Table], tally: Tally) -> Iterator[Offsets]:
+def _refilled_offsets(inserted_rows: dict[int | None, pa.Table], tally: ChangeTally) -> Iterator[ChangedOffsets]:
     """Yield the offsets of the records before which `_take_early_rows` has put a row."""
     for partition, rows in inserted_rows.items():
         assert partition is not None
@@ -197,7 +203,9 @@ def _refilled_offsets(inserted_rows: dict[int | None, pa.Table], tally: Tally) -
         yield partition, offsets
 
 
-def _insertion_points(records: Records, pending_rows: dict[int | None, pa.Table], tally: Tally) -> Iterator[Offsets]:
+def _insertion_points(
+    records: RecordScan, pending_rows: dict[int | None, pa.Table], tally: ChangeTally
+) -> Iterator[ChangedOffsets]:
     """Yield the offsets of the records before which `_merge_new_rows` may put a pending one."""
     for task in records.plan() if pending_rows else ():
         if (new_rows := pending_rows.get(task.part.rows.partition)) is None:
@@ -224,7 +232,7 @@ def _trailing_batches(pending_rows: dict[int | None, pa.Table]) -> Iterator[pa.R
 
 def _partition_and_sort(topic: Topic, batches: Sequence[pa.RecordBatch]) -> dict[int | None, pa.Table]:
     routed_batches: dict[int, list[pa.RecordBatch]] = {}
-    for given_partition, rows in (run for batch in batches for run in by_partition(batch)):
+    for given_partition, rows in (run for batch in batches for run in split_by_partition(batch)):
         table = pa.Table.from_batches([rows if given_partition is None else rows.drop_columns("_partition")])
         fixed_partition = None if given_partition is None else topic.check_partition(given_partition)
         for partition, batch in split(topic, table, fixed_partition, 0):
@@ -240,7 +248,7 @@ def _merge_new_rows(
 ) -> Iterator[LabelledBatch]:
     """Put each pending record before the first one of its partition with a higher value in that column."""
     for batch, batch_actions in labelled_batches:
-        for partition, old_rows in by_partition(batch):
+        for partition, old_rows in split_by_partition(batch):
             actions = batch_actions.filter(pc.equal(batch["_partition"], partition))
             running_max = pc.cumulative_max(old_rows[column].cast(pa.int64()))
             new_rows = pending_rows.get(partition)
@@ -257,10 +265,10 @@ def _merge_new_rows(
             # The sort is stable.
             order = pc.sort_indices(pa.concat_arrays([running_max, *new_rows[column].cast(pa.int64()).chunks]))
             all_rows = pa.concat_batches([old_rows, *new_rows.to_batches()])
-            yield all_rows.take(order), pa.concat_arrays([actions, pa.repeat(_NEW, due_count)]).take(order)
+            yield all_rows.take(order), pa.concat_arrays([actions, pa.repeat(_ADD_RECORD, due_count)]).take(order)
 
 
-def check_current(
+def check_no_stale_values(
     topic: Topic, labelled_batches: Iterable[LabelledBatch], keys: pa.Array, appended_keys: Sequence[pa.Array]
 ) -> None:
     """Refuse to make an outdated value of one of these keys current.
@@ -272,7 +280,8 @@ def check_current(
 
     def collect_actions(record_keys: pa.Array, actions: pa.Array) -> None:
         old_actions, new_actions = (
-            pc.if_else(pc.equal(actions, skipped_action), None, actions) for skipped_action in (_NEW, REMOVED)
+            pc.if_else(pc.equal(actions, skipped_action), None, actions)
+            for skipped_action in (_ADD_RECORD, REMOVE_RECORD)
         )
         action_tables.append(
             pa.table({"key": record_keys, "before": old_actions, "after": new_actions}).filter(
@@ -283,7 +292,7 @@ def check_current(
     for batch, actions in labelled_batches:
         collect_actions(batch["_key"], actions)
     for chunk in (*appended_keys, keys[:0]):
-        collect_actions(chunk, pa.repeat(_NEW, len(chunk)))
+        collect_actions(chunk, pa.repeat(_ADD_RECORD, len(chunk)))
     last_actions = (
         pa.concat_tables(action_tables)
         .group_by("key", use_threads=False)
@@ -296,13 +305,13 @@ def check_current(
         raise _outdated_value_error(topic, stale_keys[0].as_py())
 
 
-def _check_none_outdated(records: Records, where: Filter, trailing_rows: pa.Table) -> None:
+def _check_none_outdated(records: RecordScan, where: Filter, trailing_rows: pa.Table) -> None:
     """Refuse rows that go last if they would hide a remaining record of their key with a later timestamp."""
     newest_by_key = trailing_rows.group_by("_key", use_threads=False).aggregate([("_timestamp", "max")])
     keys = newest_by_key["_key"].combine_chunks()
     times = newest_by_key["_timestamp_max"].combine_chunks().cast(pa.int64())
     for batch in records.read(["_key", "_timestamp", *where.stored.values()]):
-        remaining_rows = batch.filter(pc.invert(matches(where, batch)))
+        remaining_rows = batch.filter(pc.invert(match_mask(where, batch)))
         new_times = times.take(pc.index_in(remaining_rows["_key"], keys))
         hidden_keys = remaining_rows["_key"].filter(
             pc.greater(remaining_rows["_timestamp"].cast(pa.int64()), new_times)

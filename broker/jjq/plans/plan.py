@@ -27,10 +27,10 @@ from jjq.filters.predicates import Junction, Predicate, paths
 from jjq.history.continuation import CORRECT
 from jjq.history.versions import Change
 from jjq.model import Commit, PartitionOffsets, StagedFile, TopicOffsets, is_hidden, visible_name
-from jjq.plans.copies import Records, filter_of, stage_records
+from jjq.plans.copies import RecordScan, filter_of, stage_records
 from jjq.plans.deletes import find_deletes, record_superseded
 from jjq.plans.inserts import find_collision, inserts_and_deletes, new_keys
-from jjq.plans.new_rows import checking_times
+from jjq.plans.new_rows import with_checked_times
 from jjq.plans.overlaps import as_overwrite, commit_overwrite, has_later_match
 from jjq.plans.partial_swap import copy_remaining, required_keys
 from jjq.plans.preconditions import (
@@ -41,9 +41,9 @@ from jjq.plans.preconditions import (
     may_expire,
     was_trimmed,
 )
-from jjq.plans.repeating import losing_as_conflict, repeating
-from jjq.plans.tally import Tally
-from jjq.plans.target import DATABASE_BYTES, Owner, WriteStore, topic_at
+from jjq.plans.repeating import repeat_on_conflict, replacement_as_conflict
+from jjq.plans.tally import ChangeTally
+from jjq.plans.target import DATABASE_BYTES, StageOwner, WriteStore, topic_at
 from jjq.reports import Progress, no_progress
 
 Result = TypeVar("Result")
@@ -63,7 +63,7 @@ class WriterBatch:
     retry: Callable[[Callable[[], Commit]], Commit] | None = None
 
     @property
-    def owner(self) -> Owner:
+    def owner(self) -> StageOwner:
         return self.writer_id, self.batch_id
 
     @property
@@ -71,7 +71,7 @@ class WriterBatch:
         return {name: getattr(self, name) for name in ("writer_id", "batch_id", "query_id", "run_id")}
 
 
-class Admitted(NamedTuple):
+class RowSummary(NamedTuple):
     """What a commit needs to know about some staged rows."""
 
     keys: Sequence[pa.Array] = ()  # their record keys
@@ -80,18 +80,18 @@ class Admitted(NamedTuple):
     edit_counts: Sequence[int] = ()  # from `EditRecords.stage_edits`
 
     @classmethod
-    def joined(cls, admissions: Sequence[Admitted]) -> Admitted:
-        return cls(*([item for items in field for item in items] for field in zip(*admissions, strict=True)))
+    def combine(cls, summaries: Sequence[RowSummary]) -> RowSummary:
+        return cls(*([item for items in field for item in items] for field in zip(*summaries, strict=True)))
 
 
 class WritePlan(abc.ABC):
-    def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> Admitted:
+    def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> RowSummary:
         """Check rows before they are staged, and return their summary. Raises InvalidArgument for a forbidden row.
 
         Call this for all staged rows, and give the results to `commit`. `key` names the columns that give their record
         keys. `is_insert` tells the inserts of a merge from its updates.
         """
-        return Admitted()
+        return RowSummary()
 
     @property
     def hidden_topic(self) -> str | None:
@@ -103,16 +103,16 @@ class WritePlan(abc.ABC):
     ) -> Commit:
         """Admit, stage and commit records in this process. They have the columns that `stage_records` takes."""
         files = list[StagedFile]()
-        summaries = list[Admitted]()
+        summaries = list[RowSummary]()
         with self.aborting(store, files):
             stage_records(store.stage, topic, self._admit_tables(topic, records, summaries), files)
             return self.commit(store, files, None, summaries)
 
     def _admit_tables(
-        self, topic: Topic, records: Iterable[pa.Table], admitted: list[Admitted]
+        self, topic: Topic, records: Iterable[pa.Table], summaries: list[RowSummary]
     ) -> Iterator[pa.RecordBatch]:
         for table in records:
-            admitted.append(self.admit(table, topic.key or ("_key",)))
+            summaries.append(self.admit(table, topic.key or ("_key",)))
             yield from table.to_batches()
 
     @abc.abstractmethod
@@ -121,7 +121,7 @@ class WritePlan(abc.ABC):
         store: WriteStore,
         files: Sequence[StagedFile],
         batch: WriterBatch | None = None,
-        admitted: Sequence[Admitted] = (),
+        admitted: Sequence[RowSummary] = (),
     ) -> Commit:
         """Make the write visible in one transaction. Raises CommitConflict if a precondition fails."""
 
@@ -158,7 +158,7 @@ class Append(WritePlan):
         store: WriteStore,
         files: Sequence[StagedFile],
         batch: WriterBatch | None = None,
-        admitted: Sequence[Admitted] = (),
+        admitted: Sequence[RowSummary] = (),
     ) -> Commit:
         return commit_files(store, files, batch)
 
@@ -177,24 +177,24 @@ class ChangeRows(WritePlan):
     may_delete: bool = True
     change: Change | None = None  # the label of the version, unless the plan `replaces` rows
 
-    def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> Admitted:
+    def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> RowSummary:
         if self.replaces is None and not self.checks_inserts:
-            return Admitted()
+            return RowSummary()
         keys, _ = KeyFormat(rows.schema, tuple(key)).apply(rows.columns)
         if self.replaces is not None:
-            check_within(rows, self.replaces)
-            return Admitted(keys.chunks)
+            check_rows_match(rows, self.replaces)
+            return RowSummary(keys.chunks)
         is_delete = rows[DELETED].fill_null(False)
         if not self.may_delete and pc.any(is_delete).as_py():
             raise InvalidArgument(f"a topic with the property {APPEND_ONLY} takes no deletes; set it to false first")
-        return Admitted(changes=[inserts_and_deletes(keys, is_delete, inserted)])
+        return RowSummary(changes=[inserts_and_deletes(keys, is_delete, inserted)])
 
     def commit(
         self,
         store: WriteStore,
         files: Sequence[StagedFile],
         batch: WriterBatch | None = None,
-        admitted: Sequence[Admitted] = (),
+        admitted: Sequence[RowSummary] = (),
     ) -> Commit:
         if self.replaces is None and not self.checks_inserts:
             only_deletes = self.change == Change("delete")
@@ -202,7 +202,7 @@ class ChangeRows(WritePlan):
             return commit_files(store, files, batch, self.read_at, label)
         topic = store.topic(self.topic) if self.read_at is None else store.topic_by_id(self.read_at.topic_id)
         point = self.read_at or ReadPoint.of(topic)
-        summary = Admitted.joined(admitted)
+        summary = RowSummary.combine(admitted)
         if (error := self._find_collision_error(topic, point, summary)) is not None:
             return skip_if_repeated(store, files, batch, point, error)
         if self.replaces is None:
@@ -219,7 +219,7 @@ class ChangeRows(WritePlan):
             record_superseded(point)
         return commit
 
-    def _find_collision_error(self, topic: Topic, point: ReadPoint, summary: Admitted) -> InvalidArgument | None:
+    def _find_collision_error(self, topic: Topic, point: ReadPoint, summary: RowSummary) -> InvalidArgument | None:
         if self.replaces == ALL_ROWS:
             return None
         if self.replaces is None:
@@ -276,31 +276,31 @@ class Swap(WritePlan):
                 and old_topic.id == read_at.topic_id  # otherwise the commit reports the replacement
                 and was_trimmed(old_topic.pinned(), read_at)
             ):
-                raise Precondition.NOT_TRIMMED.failed(name)
+                raise Precondition.NOT_TRIMMED.conflict(name)
         return plan
 
     @property
     def hidden_topic(self) -> str:
         return self.draft
 
-    def tally(self, store: WriteStore) -> Tally:
+    def tally(self, store: WriteStore) -> ChangeTally:
         assert self.read_at is not None
-        return Tally(store.topic(self.draft), self.read_at, self.is_strict)
+        return ChangeTally(store.topic(self.draft), self.read_at, self.is_strict)
 
-    def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> Admitted:
-        check_within(rows, self.replaces)
+    def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> RowSummary:
+        check_rows_match(rows, self.replaces)
         keys = required_keys(visible_name(self.draft), rows, key) if self.is_compacted else []
-        return Admitted(() if self.replaces == ALL_ROWS else keys)
+        return RowSummary(() if self.replaces == ALL_ROWS else keys)
 
     def write(
         self, store: WriteStore, topic: Topic, records: Iterable[pa.Table], progress: Progress = no_progress
     ) -> Commit:
         files = list[StagedFile]()
-        summaries = list[Admitted]()
+        summaries = list[RowSummary]()
         with self.aborting(store, files):
             rows, is_partial = self._admit_tables(topic, records, summaries), self.replaces != ALL_ROWS
             if self.brings_times:
-                rows = checking_times(topic, rows, are_sorted_later=is_partial)
+                rows = with_checked_times(topic, rows, are_sorted_later=is_partial)
             dated_batches = list(rows) if self.brings_times and is_partial else []
             stage_records(store.stage, store.topic(self.draft), rows, files)
             return self._copy_and_commit(
@@ -312,7 +312,7 @@ class Swap(WritePlan):
         store: WriteStore,
         files: Sequence[StagedFile],
         batch: WriterBatch | None = None,
-        admitted: Sequence[Admitted] = (),
+        admitted: Sequence[RowSummary] = (),
     ) -> Commit:
         return self._copy_and_commit(store, files, batch, admitted, (), no_progress)
 
@@ -321,7 +321,7 @@ class Swap(WritePlan):
         store: WriteStore,
         files: Sequence[StagedFile],
         batch: WriterBatch | None,
-        summaries: Sequence[Admitted],
+        summaries: Sequence[RowSummary],
         dated_batches: Sequence[pa.RecordBatch],
         progress: Progress,
     ) -> Commit:
@@ -335,7 +335,7 @@ class Swap(WritePlan):
                 return plan._swap(store, [*copies, *files], change, batch)
 
         if self.replaces == ALL_ROWS:  # the caller has made any copy
-            with losing_as_conflict(self.draft):
+            with replacement_as_conflict(self.draft):
                 return copy_and_swap(self)
         return self.repeating(store, copy_and_swap)
 
@@ -356,20 +356,20 @@ class Swap(WritePlan):
             return outcome
 
         where = self.replaces if self.continues and self.may_rebase else None
-        return repeating(store, self.read_at, where, attempt, self.draft)
+        return repeat_on_conflict(store, self.read_at, where, attempt, self.draft)
 
     def _find_append_conflict(self, store: WriteStore) -> CommitConflict | None:
         """Return a conflict if a record could be both among the finished new rows and carried over."""
         if self.continues and self.may_read_later and (point := self.read_at) is not None:
             topic = topic_at(store, point)
             if has_later_match(topic, point, self.replaces):
-                return Precondition.NO_NEW_RECORDS.failed(topic.name)
+                return Precondition.NO_NEW_RECORDS.conflict(topic.name)
         return None
 
     def _copy_remaining(
         self,
         store: WriteStore,
-        summaries: Sequence[Admitted],
+        summaries: Sequence[RowSummary],
         dated_batches: Sequence[pa.RecordBatch],
         progress: Progress,
     ) -> tuple[list[StagedFile], Change | None]:
@@ -381,8 +381,8 @@ class Swap(WritePlan):
         copies: list[StagedFile] = []
         with Append().aborting(store, copies):  # the draft may hold the new rows
             if self.read_at is not None and self.replaces != ALL_ROWS:
-                records = Records.at(topic_at(store, self.read_at), self.read_at, progress)
-                keys = Admitted.joined(summaries).keys
+                records = RecordScan.at_point(topic_at(store, self.read_at), self.read_at, progress)
+                keys = RowSummary.combine(summaries).keys
                 removed_count = copy_remaining(
                     store, self.draft, records, filter_of(self.replaces), copies, self.tally(store), keys, dated_batches
                 )
@@ -418,7 +418,7 @@ class Swap(WritePlan):
         return Commit({topic.name: ranges}, transaction=draft_commit.transaction)
 
 
-def correcting(store: WriteStore) -> str:
+def correction_mode(store: WriteStore) -> str:
     """Return the mode of a draft for a change of some rows. An older broker can only replace the topic."""
     features = store.backend.features()  # with the last two, the whole copy is committed before the swap
     return CORRECT if features.continues and features.keeps_segments and features.keeps_ages else "overwrite"
@@ -431,7 +431,7 @@ def plan_append(topic: Topic) -> Append | ChangeRows:
     return Append()
 
 
-def check_within(rows: pa.Table, where: Predicate) -> None:
+def check_rows_match(rows: pa.Table, where: Predicate) -> None:
     """Raise InvalidArgument unless every new row matches the overwrite's condition.
 
     A new row outside the condition would replace a row that the write does not name, or be added by each repeat.

@@ -42,7 +42,7 @@ class Precondition(enum.Enum):
     SAME_DEFINITION = "had its columns or settings changed"
     SAME_LINEAGE = "may have lost records in a failover, restore or power cut"
 
-    def failed(self, topic: str, hint: Hint = _READ_AGAIN, **values: str) -> CommitConflict:
+    def conflict(self, topic: str, hint: Hint = _READ_AGAIN, **values: str) -> CommitConflict:
         topic = visible_name(topic)
         return CommitConflict(
             f"topic {topic!r} {self.value.format(**values)} after it was read, so nothing was written",
@@ -55,9 +55,9 @@ class Precondition(enum.Enum):
         return isinstance(error, CommitConflict) and error.details.get("precondition") == self.name.lower()
 
 
-def discarded_draft(topic: str) -> CommitConflict:
+def discarded_draft_error(topic: str) -> CommitConflict:
     hint = Hint("a redaction, erasure, rename or deletion has discarded the draft; write the replacement again")
-    return Precondition.SAME_TOPIC.failed(topic, hint)
+    return Precondition.SAME_TOPIC.conflict(topic, hint)
 
 
 def may_copy_again(error: BaseException) -> bool:
@@ -69,9 +69,9 @@ def may_copy_again(error: BaseException) -> bool:
 def check_same_table(topic: Topic, point: ReadPoint) -> None:
     """Raises CommitConflict if the topic has been replaced or emptied, or has gained partitions, since the point."""
     if (gap := locate(topic, point, (Gap.REPLACED, Gap.EMPTIED)).gap) is not None:
-        raise (Precondition.SAME_TOPIC if gap is Gap.REPLACED else Precondition.NOT_EMPTIED).failed(topic.name)
+        raise (Precondition.SAME_TOPIC if gap is Gap.REPLACED else Precondition.NOT_EMPTIED).conflict(topic.name)
     if len(point.places) != topic.partitions:
-        raise Precondition.SAME_DEFINITION.failed(topic.name)
+        raise Precondition.SAME_DEFINITION.conflict(topic.name)
 
 
 def was_trimmed(topic: Topic, point: ReadPoint) -> bool:

@@ -12,7 +12,7 @@ from jjq.api.topic import Topic
 from jjq.columns.casting import conform
 from jjq.errors import DataLoss, OffsetOutOfRange, SchemaMismatch, TopicDeleted
 from jjq.filters.predicates import Predicate, paths
-from jjq.plans.copies import CARRIED, Records, by_partition, filter_of
+from jjq.plans.copies import COPIED_METADATA, RecordScan, filter_of, split_by_partition
 from jjq.plans.preconditions import was_trimmed
 
 
@@ -58,8 +58,10 @@ def _is_unchanged(
 
 def _read_matches(topic: Topic, point: ReadPoint, where: Predicate) -> Iterator[pa.Table]:
     """Yield the matching rows, in tables of one partition each."""
-    for batch in Records.at(topic, point).matching(filter_of(where), (*topic.select(None).names, *CARRIED)):
-        for _, rows in by_partition(batch):
+    for batch in RecordScan.at_point(topic, point).read_matching(
+        filter_of(where), (*topic.select(None).names, *COPIED_METADATA)
+    ):
+        for _, rows in split_by_partition(batch):
             yield pa.table(rows)
 
 

@@ -16,7 +16,7 @@ from jjq.errors import CommitConflict, DataLoss, TopicDeleted, TopicNotFound
 from jjq.filters.predicates import Predicate
 from jjq.model import visible_name
 from jjq.plans.gaps import advising_a_copy
-from jjq.plans.preconditions import Precondition, discarded_draft, may_copy_again, was_trimmed
+from jjq.plans.preconditions import Precondition, discarded_draft_error, may_copy_again, was_trimmed
 from jjq.plans.rebasing import rebase
 from jjq.plans.target import WriteStore, topic_at
 
@@ -25,7 +25,7 @@ _ATTEMPTS = 100
 
 
 @contextlib.contextmanager
-def losing_as_conflict(name: str) -> Iterator[None]:
+def replacement_as_conflict(name: str) -> Iterator[None]:
     """Raises CommitConflict if the topic is replaced or deleted while the block uses it, or if its draft is discarded.
 
     An older broker does not say that a missing topic was a draft, so pass the draft's name if it is known.
@@ -36,11 +36,11 @@ def losing_as_conflict(name: str) -> Iterator[None]:
     except TopicDeleted as error:
         if error.outcome is not None or visible_name(error.details.get("topic", topic)) != topic:
             raise
-        raise Precondition.SAME_TOPIC.failed(topic) from error
+        raise Precondition.SAME_TOPIC.conflict(topic) from error
     except TopicNotFound as error:
         if name == topic and error.details.get("draft_of") != topic:
             raise
-        raise discarded_draft(topic) from error
+        raise discarded_draft_error(topic) from error
 
 
 @contextlib.contextmanager
@@ -52,11 +52,11 @@ def removal_as_conflict(store: WriteStore, point: ReadPoint) -> Iterator[None]:
     except DataLoss as error:
         topic = topic_at(store, point)  # raises the conflict for an emptied topic
         if was_trimmed(topic, point):
-            raise Precondition.NOT_TRIMMED.failed(topic.name) from error
+            raise Precondition.NOT_TRIMMED.conflict(topic.name) from error
         raise
 
 
-def latest(topic: Topic) -> tuple[Topic, ReadPoint]:
+def current_topic_and_point(topic: Topic) -> tuple[Topic, ReadPoint]:
     """Returns a topic or its successor, with its current point. This suits a write that has read nothing yet."""
     while True:
         try:
@@ -66,11 +66,11 @@ def latest(topic: Topic) -> tuple[Topic, ReadPoint]:
         except TopicDeleted:
             pass
         if (row := topic.successor_row()) is None:
-            raise Precondition.SAME_TOPIC.failed(visible_name(topic.name))
+            raise Precondition.SAME_TOPIC.conflict(visible_name(topic.name))
         topic = Topic(topic._log.for_topic(row), row)
 
 
-def repeating(
+def repeat_on_conflict(
     store: WriteStore,
     point: ReadPoint,
     where: Predicate | None,
@@ -86,14 +86,14 @@ def repeating(
     """
     for _ in range(_ATTEMPTS - 1):
         try:
-            with losing_as_conflict(draft or point.topic), removal_as_conflict(store, point):
+            with replacement_as_conflict(draft or point.topic), removal_as_conflict(store, point):
                 return attempt(point)
         except CommitConflict as error:
             next_point = _next_point(store, point, where, error, accepts_appends)
             if next_point is None or not _draft_exists(store, draft):
                 raise
             point = next_point
-    with losing_as_conflict(draft or point.topic), removal_as_conflict(store, point):
+    with replacement_as_conflict(draft or point.topic), removal_as_conflict(store, point):
         return attempt(point)
 
 
@@ -106,7 +106,7 @@ def _next_point(
         return None
     with contextlib.suppress(TopicNotFound, TopicDeleted):
         old_topic = store.topic_by_id(point.topic_id)
-        topic, current_point = latest(old_topic)
+        topic, current_point = current_topic_and_point(old_topic)
         is_same = (old_topic.partitions, old_topic.schema_version, old_topic.config) == (
             topic.partitions,
             topic.schema_version,

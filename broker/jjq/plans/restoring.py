@@ -23,7 +23,7 @@ from jjq.format.sealed import rebatch
 from jjq.history.swap_record import Backdated
 from jjq.history.versions import Change
 from jjq.model import LogPosition, StagedFile, TableRead, TopicRow
-from jjq.plans.copies import CARRIED, Records, stage_records
+from jjq.plans.copies import COPIED_METADATA, RecordScan, stage_records
 from jjq.plans.corrections import Correction
 from jjq.plans.gaps import advising_a_copy
 from jjq.plans.keeping import copy_records
@@ -39,7 +39,7 @@ from jjq.start import At, parse
 _CHUNK_BYTES = 64 << 20  # each comparison with the changed keys visits all of them
 _LOOKUP_KEYS = 1000  # more keys are found by a scan
 _STRUCTURAL_SETTINGS = ("key", "sequence_by", "cleanup_policy", "timestamps")
-LIMITS = ("retention_us", "retention_bytes", "retention_segments", "history_us")
+RETENTION_LIMITS = ("retention_us", "retention_bytes", "retention_segments", "history_us")
 _log = logging.getLogger("jjq.topic")
 
 
@@ -89,7 +89,7 @@ class Restore:
             partition: LogPosition(snapshots[partition].end if partition in snapshots else 0, lineage)
             for partition, (_, lineage) in self._end_positions.items()
         }
-        records = Records(self.source, end_positions, skips_loss=self._reverts_incomplete_base)
+        records = RecordScan(self.source, end_positions, skips_loss=self._reverts_incomplete_base)
         return sum(snapshot.rows for snapshot in snapshots.values()) - sum(map(len, records.read(())))
 
     @functools.cached_property
@@ -99,7 +99,7 @@ class Restore:
         return any(snapshot.intact_from > snapshot.start for snapshot in snapshots)
 
     @functools.cached_property
-    def forgotten(self) -> str:
+    def forgotten_state_warning(self) -> str:
         """A warning about what the source knows and its copy would not. It is empty if nothing is forgotten."""
         source = self.source
         subject = f"a {self._operation} of topic {self._topic.name!r} forgets"
@@ -122,7 +122,7 @@ class Restore:
         if self.changes_nothing:
             return
         check_may_change(self._topic)
-        self.warn_of_forgotten()
+        self.warn_of_forgotten_state()
         store = self._store
         files = list[StagedFile]()
         plan = self._begin_swap() if self.replaces_topic else ChangeRows(self._point)
@@ -137,9 +137,9 @@ class Restore:
         if limits := self.shortened_retention:
             _log.warning("the restore of topic %r lowered %s; `jjq topic alter` changes that", self._topic.name, limits)
 
-    def warn_of_forgotten(self) -> None:
-        if self.forgotten:
-            _log.warning("%s", self.forgotten)
+    def warn_of_forgotten_state(self) -> None:
+        if self.forgotten_state_warning:
+            _log.warning("%s", self.forgotten_state_warning)
 
     def copy_to(
         self,
@@ -147,7 +147,7 @@ class Restore:
         files: list[StagedFile],
         progress: Progress = no_progress,
         *,
-        split: Callable[[Records], Iterable[Records]] = lambda records: [records],
+        split: Callable[[RecordScan], Iterable[RecordScan]] = lambda records: [records],
     ) -> Change:
         """Copies the earlier records to a draft, as `copy_records` does. Returns the label for its version.
 
@@ -155,7 +155,9 @@ class Restore:
         """
         if self.source is self._topic:
             self._removed_count = sum(self._point.ends.values()) - sum(self.end_offsets.values())
-        records = Records(self.source, self._end_positions, False, progress, skips_loss=self._reverts_incomplete_base)
+        records = RecordScan(
+            self.source, self._end_positions, False, progress, skips_loss=self._reverts_incomplete_base
+        )
         for record_range in split(records):
             copy_records(self._store, draft, record_range, files, keeps_age=self._operation == "revert")
         self._record_backdated(draft)
@@ -185,14 +187,14 @@ class Restore:
             return source.config
         swapped_at = source.row.swap.swapped_at
         changed_settings = {name for name in source.config.to_dict() if topic.row.swap.has_changed(name, swapped_at)}
-        if not changed_settings.isdisjoint(LIMITS):  # some of them exclude each other
-            changed_settings.update(LIMITS)
+        if not changed_settings.isdisjoint(RETENTION_LIMITS):  # some of them exclude each other
+            changed_settings.update(RETENTION_LIMITS)
         return replace(topic.config, **{name: getattr(source.config, name) for name in changed_settings})
 
     @property
     def shortened_retention(self) -> str:
         """Describes the limits that the restore lowers, if there are any."""
-        return lowered_limits(self._topic.config, self._config)
+        return describe_lowered_limits(self._topic.config, self._config)
 
     def definition(self) -> tuple[str, pa.Schema | None, dict[str, Any]]:
         """Returns the mode, columns and settings of a draft for the earlier state."""
@@ -218,14 +220,14 @@ class Restore:
         """Reads the earlier rows of these record keys. The result may include other keys."""
         topic = self._topic
         if len(keys) > _LOOKUP_KEYS or not topic.uses_snapshots():
-            return Records(topic, self._end_positions, True, progress).read_whole()
+            return RecordScan(topic, self._end_positions, True, progress).read_for_copy()
         lookups = [
             lookup._replace(
                 end=self.end_offsets[lookup.partition], lineage=self._end_positions[lookup.partition].lineage
             )
             for lookup in lookup_parts(topic, keys.to_pylist())
         ]
-        return topic.read_table(TableRead(lookups, topic.select(None), CARRIED))
+        return topic.read_table(TableRead(lookups, topic.select(None), COPIED_METADATA))
 
     def _reversed_changes(self, progress: Progress) -> Iterator[pa.RecordBatch]:
         """Yields the earlier row of each key that has changed, or a delete if it had none."""
@@ -248,7 +250,7 @@ def raised_limits(current_topic: TopicRow, replaced_topic: TopicRow) -> dict[str
     """The limits that only `alter_topic` has raised or removed since the replacement. A revert keeps them."""
     return {
         name: current_topic.config.get(name)
-        for name in LIMITS
+        for name in RETENTION_LIMITS
         if (current_topic.config.get(name) or math.inf) > (replaced_topic.config.get(name) or math.inf)
         and not current_topic.swap.has_changed(name, _replaced_at(replaced_topic))
     }
@@ -259,8 +261,8 @@ def _replaced_at(topic: TopicRow) -> int:
     return periods[-1][1] if periods else 0
 
 
-def lowered_limits(old_config: TopicConfig, new_config: TopicConfig) -> str:
-    limits = ((name, getattr(old_config, name), getattr(new_config, name)) for name in LIMITS)
+def describe_lowered_limits(old_config: TopicConfig, new_config: TopicConfig) -> str:
+    limits = ((name, getattr(old_config, name), getattr(new_config, name)) for name in RETENTION_LIMITS)
     return ", ".join(
         f"{name.removesuffix('_us')} from {written(name, old_limit)} to {written(name, new_limit)}"
         for name, old_limit, new_limit in limits

@@ -9,10 +9,10 @@ import pyarrow as pa
 from jjq.access.read_point import ReadPoint
 from jjq.api.topic import Topic
 from jjq.history.continuation import CORRECT, Copied
-from jjq.plans.copies import Records
+from jjq.plans.copies import RecordScan
 
 
-class Tally:
+class ChangeTally:
     def __init__(self, draft: Topic, point: ReadPoint, is_strict: bool) -> None:
         self._draft = draft
         self._point = point
@@ -56,13 +56,13 @@ class Tally:
         first_offset = min(first_offset, summary.first_removed)
         self._summaries[partition] = summary._replace(first_removed=first_offset, removed=summary.removed - count)
 
-    def send(self, records: Records, rows: Counter[int]) -> None:
+    def send(self, records: RecordScan, row_counts: Counter[int]) -> None:
         if self._draft.row.swap.mode != CORRECT:
             return
         summaries = []
         base_snapshots = records.topic._base_snapshots()
         for summary, offsets in zip(self._summaries, records.topic.offsets(), strict=False):
-            count = rows[offsets.partition]
+            count = row_counts[offsets.partition]
             # The copy closes the gaps between the rows of a base, and retention may have passed the read point.
             floor = max(summary.floor, offsets.start) if offsets.partition in base_snapshots else summary.floor
             summaries.append(

@@ -15,7 +15,7 @@ from jjq.plans.preconditions import Precondition, check_same_table
 
 DATABASE_BYTES = 8 << 20  # of one commit; a shared store gets larger ones as objects
 
-Owner = tuple[str, int] | None  # the writer and batch, by which maintenance recognises abandoned files
+StageOwner = tuple[str, int] | None  # the writer and batch, by which maintenance recognises abandoned files
 
 
 class WriteStore(Protocol):
@@ -27,7 +27,7 @@ class WriteStore(Protocol):
     def topic_by_id(self, topic_id: str) -> Topic: ...
     def delete_topic(self, name: str) -> None: ...
     def draft_topic(self, name: str, *, mode: str, **definition: Any) -> Topic: ...
-    def stage(self, *, owner: Owner = None, inline_bytes: int = 0) -> Stage: ...
+    def stage(self, *, owner: StageOwner = None, inline_bytes: int = 0) -> Stage: ...
     def discard(self, staged: Sequence[StagedFile]) -> None: ...
     def commit(
         self,
@@ -60,8 +60,8 @@ def topic_at(store: WriteStore, point: ReadPoint) -> Topic:
     try:
         topic = store.topic_by_id(point.topic_id)
     except TopicDeleted as error:
-        raise Precondition.SAME_TOPIC.failed(point.topic) from error
+        raise Precondition.SAME_TOPIC.conflict(point.topic) from error
     if is_hidden(topic.name):
-        raise Precondition.SAME_TOPIC.failed(point.topic)
+        raise Precondition.SAME_TOPIC.conflict(point.topic)
     check_same_table(topic, point)
     return topic

@@ -20,7 +20,7 @@ import pyarrow as pa
 from jjq.base.checks import MAX_INT
 from jjq.columns import compute as pc
 from jjq.filters.pruning import Filter
-from jjq.plans.copies import Records, matches
+from jjq.plans.copies import RecordScan, match_mask
 from jjq.scans.dividing import Divided
 from jjq.scans.latest import numbers_of, partition_runs
 
@@ -47,7 +47,7 @@ class RemovedRecords(NamedTuple):
         return count == end - start
 
 
-def find_early_rows(records: Records, task: Divided, where: Filter, new_rows: pa.Table) -> EarlyRows:
+def find_early_rows(records: RecordScan, task: Divided, where: Filter, new_rows: pa.Table) -> EarlyRows:
     """Compares a partition's new rows, which are sorted by time, with its records. Those that match are being removed."""
     times = new_rows["_timestamp"].cast(pa.int64()).to_pylist()
     slices = [log_slice for log_slice in task.pieces if log_slice.start < task.log_start]
@@ -68,7 +68,7 @@ def find_early_rows(records: Records, task: Divided, where: Filter, new_rows: pa
         first_offsets += [offsets[bisect.bisect_left(running_max, time)] for time in reached_times]
         passed_times = times[len(later_offsets) : bisect.bisect_left(times, running_max[-1])]
         later_offsets += [offsets[bisect.bisect_right(running_max, time)] for time in passed_times]
-        remaining_times = timestamps.filter(pc.invert(matches(where, batch)))
+        remaining_times = timestamps.filter(pc.invert(match_mask(where, batch)))
         if len(remaining_times):
             count = max(count, bisect.bisect_left(times, pc.max(remaining_times).as_py()))
         if count == len(times):
@@ -76,10 +76,10 @@ def find_early_rows(records: Records, task: Divided, where: Filter, new_rows: pa
     return EarlyRows(times[:count], first_offsets[:count], later_offsets[:count])
 
 
-def find_removed(records: Records, where: Filter) -> dict[int, RemovedRecords]:
+def find_removed(records: RecordScan, where: Filter) -> dict[int, RemovedRecords]:
     """Returns the matching records of each partition that has any."""
     removed_by_partition: dict[int, RemovedRecords] = {}
-    for batch in records.matching(where, ["_offset", "_timestamp"]):
+    for batch in records.read_matching(where, ["_offset", "_timestamp"]):
         for partition, rows in partition_runs(batch):
             offsets = numbers_of(rows["_offset"])
             times = numbers_of(rows["_timestamp"].cast(pa.int64()))

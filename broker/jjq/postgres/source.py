@@ -39,7 +39,7 @@ class _NoLiveSegments:
         return []
 
     def tail(
-        self, partition: int, offset: int, rows: int, user: pa.Schema, metadata: Sequence[str], target_bytes: int
+        self, partition: int, offset: int, rows: int, user_schema: pa.Schema, metadata: Sequence[str], target_bytes: int
     ) -> pa.RecordBatch | None:
         return None
 

@@ -42,8 +42,8 @@ CHANGE_TYPE = "_change_type"
 INSERT = "insert"
 
 
-def feed_schema(user: pa.Schema, metadata: Sequence[str]) -> pa.Schema:
-    return output_schema(user.append(pa.field(CHANGE_TYPE, pa.string())), metadata)
+def feed_schema(user_schema: pa.Schema, metadata: Sequence[str]) -> pa.Schema:
+    return output_schema(user_schema.append(pa.field(CHANGE_TYPE, pa.string())), metadata)
 
 
 def check_feed(topic: TableSource) -> None:
@@ -66,7 +66,7 @@ def _offsets_at(topic: TableSource, point: ReadPoint, log: LogAccess) -> dict[in
     if past.gap is Gap.REPLACED and not any(point.ends.values()) and history.is_first_load(topic):
         return dict.fromkeys(range(topic.partitions), 0)
     if past.gap is not None:
-        log.lost(history.feed_gap_error(topic, f"{past.gap.value} since the read point", past.partition))
+        log.report_loss(history.feed_gap_error(topic, f"{past.gap.value} since the read point", past.partition))
     return past.end_offsets or "earliest"
 
 

@@ -204,10 +204,12 @@ def starting_offsets(log: LogAccess, number: int) -> dict[int, int] | str:
     current_offsets = topic.offsets()
     start_offsets = {bounds.partition: bounds.start for bounds in current_offsets}
     if _may_be_another_tables(topic, previous_version):
-        log.lost(_changes_gone_error(topic, f"version {number}", "was renamed into the place of another since then"))
+        log.report_loss(
+            _changes_gone_error(topic, f"version {number}", "was renamed into the place of another since then")
+        )
         return "earliest"
     if not _has_all_changes_since(topic, previous_version):
-        log.lost(
+        log.report_loss(
             _changes_gone_error(
                 topic, f"version {number}", "was emptied, corrected or replaced since then, without deletes"
             )
@@ -216,7 +218,7 @@ def starting_offsets(log: LogAccess, number: int) -> dict[int, int] | str:
     offsets = {p: previous_version.end(p) if previous_version else 0 for p in start_offsets}
     is_known = _is_end_known(topic, number - 1, previous_version, later_versions)
     if not is_known or any(offsets[p] < start for p, start in start_offsets.items()):
-        log.lost(_changes_gone_error(topic, f"version {number}", "no longer has the changes of that version"))
+        log.report_loss(_changes_gone_error(topic, f"version {number}", "no longer has the changes of that version"))
     elif previous_version is not None:
         warn_of_removals(topic, current_offsets, offsets, Seen(time=previous_version.time))
         if previous_version.time < topic.row.swap.at:
@@ -367,7 +369,7 @@ class CommitColumns:
             return False
         # The rows of a base are not the changes of their versions anyway.
         if inexact_ends and any(inexact_ends.get(bounds.partition, 0) > bounds.start for bounds in topic.offsets()):
-            self._log.lost(
+            self._log.report_loss(
                 _changes_gone_error(topic, "the commits of its oldest changes", "has dropped their versions")
             )
         for partition, offset, time in sorted(commit for commit in times if commit[0] in next_offsets):

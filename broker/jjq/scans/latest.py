@@ -190,12 +190,12 @@ def partition_runs(batch: pa.RecordBatch) -> Iterator[tuple[int, pa.RecordBatch]
 
 
 def _read_buffered(
-    batches: Sequence[pa.RecordBatch], slices: Sequence[Slice], user: pa.Schema, metadata: Sequence[str]
+    batches: Sequence[pa.RecordBatch], slices: Sequence[Slice], user_schema: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[pa.RecordBatch]:
     """Reads slices from one partition's batches in memory."""
     for batch in batches:
         numbers = numbers_of(batch.column("_offset"))
-        projected_batch = batch.select([*user.names, *metadata])
+        projected_batch = batch.select([*user_schema.names, *metadata])
         for log_slice in slices:
             start_row = bisect.bisect_left(numbers, log_slice.start)
             end_row = bisect.bisect_left(numbers, log_slice.end)
@@ -210,10 +210,10 @@ def numbers_of(offsets: pa.Array) -> Sequence[int]:
     )
 
 
-def with_marker(topic: TopicState, user: pa.Schema) -> pa.Schema:
+def with_marker(topic: TopicState, user_schema: pa.Schema) -> pa.Schema:
     """Adds the column that shows whether a record is a delete, if the topic can have deletes."""
     marker = pa.field(DELETED, pa.bool_()) if topic.key else RAW.field(0) if topic.schema is None else None
-    return user if marker is None or marker.name in user.names else user.append(marker)
+    return user_schema if marker is None or marker.name in user_schema.names else user_schema.append(marker)
 
 
 def integer_key(topic: TopicState) -> pa.Field | None:
@@ -287,7 +287,7 @@ def deduplicated(changes: Sequence[Changes]) -> Changes:
 
 
 def records_at(
-    offsets: pa.Array, slices: Sequence[Slice], read: Read, user: pa.Schema, metadata: Sequence[str]
+    offsets: pa.Array, slices: Sequence[Slice], read: Read, user_schema: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[pa.RecordBatch]:
     """The records of the slices that are at the sorted `offsets`. `metadata` must have `_offset`."""
     numbers = numbers_of(offsets)
@@ -295,7 +295,7 @@ def records_at(
     if needed_slices := [
         log_slice.part(numbers[first], numbers[last - 1] + 1) for log_slice, first, last in index_ranges if first < last
     ]:
-        yield from rows_at(offsets, read(needed_slices, user, metadata))
+        yield from rows_at(offsets, read(needed_slices, user_schema, metadata))
 
 
 def _index_range(numbers: Sequence[int], start: int, end: int) -> tuple[int, int]:

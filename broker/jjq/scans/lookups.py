@@ -22,12 +22,12 @@ from jjq.scans.source import TableSource
 class CurrentRows(NamedTuple):
     """At most one row for each key, in any order. The batches have the columns of `user_schema`, then `metadata`."""
 
-    user: pa.Schema
+    user_schema: pa.Schema
     metadata: tuple[str, ...]
     batches: list[pa.RecordBatch]
 
     def table(self) -> pa.Table:
-        return pa.Table.from_batches(self.batches, output_schema(self.user, self.metadata))
+        return pa.Table.from_batches(self.batches, output_schema(self.user_schema, self.metadata))
 
 
 class AlignedRows(NamedTuple):

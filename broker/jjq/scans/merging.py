@@ -33,7 +33,7 @@ class SnapshotRows(Protocol):
     snapshot: TableSnapshot
 
     def rows(
-        self, offset_ranges: Sequence[tuple[int, int]], user: pa.Schema, metadata: Sequence[str]
+        self, offset_ranges: Sequence[tuple[int, int]], user_schema: pa.Schema, metadata: Sequence[str]
     ) -> Iterator[pa.RecordBatch]: ...
 
 
@@ -104,7 +104,7 @@ def merged(
     tail: Sequence[Slice],
     read: latest.Read,
     offset_ranges: Sequence[tuple[int, int]],
-    user: pa.Schema,
+    user_schema: pa.Schema,
     metadata: Sequence[str],
     *,
     for_snapshot: bool = False,
@@ -126,7 +126,7 @@ def merged(
         return keyless_chunks
 
     def read_from_tail(offsets: pa.Array) -> Iterator[pa.RecordBatch]:
-        rows = latest.records_at(offsets, wanted_slices, read, user, metadata)
+        rows = latest.records_at(offsets, wanted_slices, read, user_schema, metadata)
         return (_erase_deletes(topic, batch) for batch in rows) if for_snapshot else rows
 
     wanted_slices = intersect(tail, offset_ranges)
@@ -158,13 +158,13 @@ def merged(
                 ranges = [
                     (max(start, low), min(end, high)) for start, end in offset_ranges if start < high and low < end
                 ]
-                yield from latest.rows_at(offsets, file.rows(ranges, user, metadata))
+                yield from latest.rows_at(offsets, file.rows(ranges, user_schema, metadata))
             yield from read_from_tail(offsets)
         return
     changes = _TailWinners(topic, tail_winners)
     keyless_offsets = keyless_to_include()
     if file is not None:
-        yield from changes.unreplaced(file.rows(offset_ranges, user, metadata))
+        yield from changes.unreplaced(file.rows(offset_ranges, user_schema, metadata))
         if rival_ranges != offset_ranges:
             for _ in changes.unreplaced(file.rows(rival_ranges, *working_columns(topic, pa.schema([]), ()))):
                 pass
@@ -212,12 +212,16 @@ def _digest_keys(keys: pa.Array) -> pa.Array:
     return pa.array(map(erased, keys.to_pylist()), keys.type)
 
 
-def working_columns(topic: TopicState, user: pa.Schema, metadata: Sequence[str]) -> tuple[pa.Schema, tuple[str, ...]]:
+def working_columns(
+    topic: TopicState, user_schema: pa.Schema, metadata: Sequence[str]
+) -> tuple[pa.Schema, tuple[str, ...]]:
     """Adds the columns that decide which record of a key wins, and whether it is a delete."""
-    user = latest.with_marker(topic, user)
-    if (field := latest.sequence_field(topic) or integer_key(topic)) is not None and field.name not in user.names:
-        user = user.append(field)
-    return user, tuple(dict.fromkeys((*metadata, "_key", "_offset")))
+    user_schema = latest.with_marker(topic, user_schema)
+    if (
+        field := latest.sequence_field(topic) or integer_key(topic)
+    ) is not None and field.name not in user_schema.names:
+        user_schema = user_schema.append(field)
+    return user_schema, tuple(dict.fromkeys((*metadata, "_key", "_offset")))
 
 
 def _erase_deletes(topic: TopicState, rows: pa.RecordBatch) -> pa.RecordBatch:

@@ -133,7 +133,7 @@ def _resolve_ranges(
             )
             history.check_history(topic, tables, scan.start, scan.end, lambda: resolved_starts)
         except DataLoss as error:
-            log.lost(error)
+            log.report_loss(error)
     if scan.changes:
         if not scan.from_point:
             _warn_of_feed_start(scan, offsets, resolved_starts)
@@ -150,7 +150,7 @@ def _resolve_ranges(
                 ],
             )
         except DataLoss as error:
-            log.lost(error)
+            log.report_loss(error)
     ranges = {}
     for partition in needed_partitions:
         end, lineage = scan.ends.get(partition) or (
@@ -296,7 +296,7 @@ def stream_starts(log: LogAccess, start: Any, partitions: Iterable[int]) -> dict
     try:
         history.check_bases(log.topic, bases, start, "latest")
     except DataLoss as error:
-        log.lost(error)
+        log.report_loss(error)
     return {snapshot.partition: snapshot.start for snapshot in bases if is_earliest(snapshot.partition)}
 
 

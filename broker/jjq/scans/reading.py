@@ -135,7 +135,7 @@ def check_base_stays(log: LogAccess, part: Part, end: int) -> None:
     """Reports a loss if the base that ends at `end` has replaced records of a fixed part."""
     if part.is_fixed and (planned_end := part.base_end or 0) < end and part.rows.spans and part.first < end:
         consequence = "after the DataFrame's first use, so their changes are gone; call load() again"
-        log.lost(_history_expired_error(log, part, planned_end, end, consequence))
+        log.report_loss(_history_expired_error(log, part, planned_end, end, consequence))
 
 
 def _history_expired_error(
@@ -164,7 +164,7 @@ def _switch_to_base(log: LogAccess, part: Part, end: int, *, is_forced: bool) ->
     if not part.is_first and max(replaced_start, part.deletes_from) < replaced_end:
         if not is_forced:
             return part
-        log.lost(
+        log.report_loss(
             _history_expired_error(
                 log,
                 part,
@@ -209,7 +209,7 @@ def read_latest(
     topic: TopicState,
     slices: Sequence[Slice],
     read: latest.Read,
-    user: pa.Schema,
+    user_schema: pa.Schema,
     metadata: Sequence[str] = (),
     *,
     candidates: Sequence[Slice] | None = None,
@@ -223,7 +223,7 @@ def read_latest(
     be: only the survivors in those slices are read. A record without a key raises InvalidArgument, or is left out with
     a warning if `skip_keyless` is set. With `keep_deletes`, the result is each key's last change.
     """
-    merge_schema = columns = latest.with_marker(topic, user)
+    merge_schema = columns = latest.with_marker(topic, user_schema)
     for field in filter(None, (latest.integer_key(topic), latest.sequence_field(topic))):
         columns = columns if field.name in columns.names else columns.append(field)
     slice_runs = itertools.groupby(slices if candidates is None else candidates, lambda log_slice: log_slice.partition)
@@ -242,4 +242,4 @@ def read_latest(
             on_keyless=report,
         )
         result_batches = (batch if keep_deletes else latest.without_deletes(topic, batch) for batch in rows)
-        yield from rebatch((batch.select([*user.names, *metadata]) for batch in result_batches), target_bytes)
+        yield from rebatch((batch.select([*user_schema.names, *metadata]) for batch in result_batches), target_bytes)

@@ -248,7 +248,7 @@ class LogAccess:
         """The same access without `skip`."""
         return LogAccess(self.topic, False)
 
-    def lost(self, error: DataLoss) -> None:
+    def report_loss(self, error: DataLoss) -> None:
         if not self.skip:
             raise error
         _logger.warning("%s", error.message)
@@ -283,9 +283,11 @@ class LogAccess:
         """Whether planning again may find the rows of missing records, which must then not be skipped."""
         return False
 
-    def read(self, slices: Sequence[Slice], user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
+    def read(
+        self, slices: Sequence[Slice], user_schema: pa.Schema, metadata: Sequence[str]
+    ) -> Iterator[pa.RecordBatch]:
         def read_strictly(slices: Sequence[Slice]) -> Iterator[pa.RecordBatch]:
-            return self.topic.reader.read(slices, user, metadata, SEALED_BATCH_BYTES)
+            return self.topic.reader.read(slices, user_schema, metadata, SEALED_BATCH_BYTES)
 
         return (
             read_skipping_loss(self.topic, slices, read_strictly, self._can_recover)

@@ -170,7 +170,7 @@ class LiveSegments(Protocol):
         """A list with the last known active segment, if any. Only its ID and base offset are filled in."""
 
     def tail(
-        self, partition: int, offset: int, rows: int, user: pa.Schema, metadata: Sequence[str], target_bytes: int
+        self, partition: int, offset: int, rows: int, user_schema: pa.Schema, metadata: Sequence[str], target_bytes: int
     ) -> pa.RecordBatch | None:
         """Up to `rows` records at `offset`. After None there may still be records, which a planned read finds."""
 

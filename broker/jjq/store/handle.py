@@ -60,12 +60,12 @@ from jjq.model import (
     check_topic,
 )
 from jjq.pipe_settings import PipeInfo, PipeSettings
-from jjq.plans.blanks import checking_columns
+from jjq.plans.blanks import warning_of_lost_columns
 from jjq.plans.corrections import EVERY_ROW, Correction
 from jjq.plans.new_rows import is_in_memory, tables_of
 from jjq.plans.provenance import read_point_of
-from jjq.plans.repeating import losing_as_conflict
-from jjq.plans.restoring import Restore, lowered_limits
+from jjq.plans.repeating import replacement_as_conflict
+from jjq.plans.restoring import Restore, describe_lowered_limits
 from jjq.plans.target import WriteStore
 from jjq.reports import BrokerInfo, DeltaExport, MaintenanceReport, Progress, VerifyReport
 
@@ -329,7 +329,7 @@ class Store(AsyncClosing, HidesInternals):
             raise InvalidArgument(f"expected must be a value from Store.offsets, not {short_repr(expected)}")
         batch = check_commit(staged, writer_id, batch_id, query_id, run_id, rows_may_differ=True, change=change)
         if isinstance(draft, Topic):
-            with checking_columns(draft, self._open().topic):
+            with warning_of_lost_columns(draft, self._open().topic):
                 return self._open(write=True).swap_topic(name, expected, batch)
         return self._open(write=True).swap_topic(name, expected, batch)
 
@@ -347,7 +347,7 @@ class Store(AsyncClosing, HidesInternals):
             old_config = backend.topic(check_name(name, "topic")).config
         topic = backend.revert_topic(self, name, flag(force, "force"))
         if old_config is not None:
-            limits = lowered_limits(old_config, topic.config)
+            limits = describe_lowered_limits(old_config, topic.config)
             if limits:
                 _log.warning("the revert of topic %r lowered %s; `jjq topic alter` changes that", name, limits)
         return topic
@@ -424,7 +424,7 @@ class Store(AsyncClosing, HidesInternals):
         replaces the topic, as does one with `sequence_by`. Raises DataLoss if the history does not reach back that far.
         Returns a new handle.
         """
-        with losing_as_conflict(name):
+        with replacement_as_conflict(name):
             Restore(self._start_correction(name), time, version).run()
         return self._open().topic(name)
 

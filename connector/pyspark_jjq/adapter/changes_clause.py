@@ -16,7 +16,7 @@ _CLAUSE_OPTIONS = frozenset(
 )
 
 
-def without_parsed(options: Mapping[str, str]) -> dict[str, str]:
+def without_clause_options(options: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in options.items() if name not in _CLAUSE_OPTIONS}
 
 

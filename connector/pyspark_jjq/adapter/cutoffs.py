@@ -34,9 +34,9 @@ from jjq.integration import (
     read_parts,
 )
 from jjq.integration import compute as pc
-from pyspark_jjq.predicate_columns import comparable
+from pyspark_jjq.predicate_columns import comparable_column
 from pyspark_jjq.read.conversion import Converter
-from pyspark_jjq.read.rows import METADATA_TYPES, Rows
+from pyspark_jjq.read.rows import METADATA_TYPES, RowFormat
 
 # These bound the driver's work: the orders of one scan, the rows of a limit, and the batches to read for each.
 _MAX_ORDERS = 8
@@ -63,9 +63,9 @@ class _Candidate(NamedTuple):
     bounds: Bounds
 
 
-def cutoff(
+def find_cutoff(
     topic: Topic,
-    rows: Rows,
+    rows: RowFormat,
     orders: Sequence[FirstRows],
     slice_groups: Sequence[Sequence[Slice]],
     table_scans: Sequence[Divided],
@@ -78,7 +78,7 @@ def cutoff(
         return None
     scans = [*table_scans, *(Divided(Part.of_records(slices), slices) for slices in slice_groups if slices)]
     try:
-        cutoffs = list(overlapped(lambda order: _CutoffSearch(topic, rows, order, scans).cutoff(), orders))
+        cutoffs = list(overlapped(lambda order: _CutoffSearch(topic, rows, order, scans).find_cutoff(), orders))
     except (JjqError, ValueError, OverflowError):  # the scan reports a loss; Python cannot compare every value
         return None
     return None if None in cutoffs else Junction(False, tuple(filter(None, cutoffs)))
@@ -87,16 +87,16 @@ def cutoff(
 class _CutoffSearch:
     """Finds the cutoff of one order."""
 
-    def __init__(self, topic: Topic, rows: Rows, order: FirstRows, scans: Sequence[Divided]) -> None:
+    def __init__(self, topic: Topic, rows: RowFormat, order: FirstRows, scans: Sequence[Divided]) -> None:
         self._topic = topic
         self._order = order
         self._scans = {scan.part.rows.partition: scan for scan in scans if scan.pieces}
-        self._column = comparable(order.column, {field.name: field for field in rows.schema})
+        self._column = comparable_column(order.column, {field.name: field for field in rows.schema})
         top_name, *nested_names = self._column.path
         self._name = name_of((rows.stored_names(topic).get(top_name, top_name), *nested_names))
         self._rows = _select_column(rows, self._column)
 
-    def cutoff(self) -> Predicate | None:
+    def find_cutoff(self) -> Predicate | None:
         order = self._order
         by_partition = dict[int, list[tuple[int, int]]]()
         for batch in self._choose_best(self._candidate_batches()):
@@ -186,7 +186,7 @@ class _CutoffSearch:
         converter = Converter(self._rows, self._topic)
         scans = [scan.only(slices)] if (slices := intersect(scan.pieces, offset_ranges)) else []
         stored_batches = read_parts(
-            LogAccess(self._topic, False), scans, converter.user, converter.metadata, SEALED_BATCH_BYTES
+            LogAccess(self._topic, False), scans, converter.user_schema, converter.metadata, SEALED_BATCH_BYTES
         )
         return [self._first_values(self._column.values(converter.convert(batch))) for batch in stored_batches]
 
@@ -197,7 +197,7 @@ class _CutoffSearch:
         return values.take(order[: self._order.limit])
 
 
-def _select_column(rows: Rows, column: Column) -> Rows:
+def _select_column(rows: RowFormat, column: Column) -> RowFormat:
     """Return the row format with only this column, and those that its filter reads."""
     needed_names = {column.path[0], *(path[0] for path in paths(rows.where or Junction(True)))}
     arrow_schema = pa.schema([field for field in rows.arrow_schema if field.name in needed_names])

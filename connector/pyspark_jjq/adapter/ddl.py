@@ -20,10 +20,10 @@ from jjq.integration import Swap, merge_schemas
 from pyspark_jjq.adapter.definition import LENGTH_KEY, accepted_format, own_properties, stored_columns, topic_arguments
 from pyspark_jjq.adapter.description import describe
 from pyspark_jjq.adapter.messages import CatalogRequest
-from pyspark_jjq.adapter.names import is_changes, name_of, renamed, store_of, topic_of
-from pyspark_jjq.adapter.options import Connection
+from pyspark_jjq.adapter.names import is_changes, name_of, store_of, topic_of, with_new_name
+from pyspark_jjq.adapter.options import CatalogOptions
 from pyspark_jjq.adapter.properties import PROVIDER, settings_of
-from pyspark_jjq.adapter.table import Table
+from pyspark_jjq.adapter.table import CatalogTable
 from pyspark_jjq.adapter.views import check_no_view, view_of
 from pyspark_jjq.schemas import DETAILS, check_details, spark_field
 from pyspark_jjq.write.columns import looks_like_kafka
@@ -31,9 +31,9 @@ from pyspark_jjq.write.partition_columns import (
     PARTITIONED_BY,
     PERIODS,
     SESSION_MODE,
-    declared_in,
     is_dynamic,
     is_partitioned,
+    partitioning_in,
     property_text,
     resolve_columns,
 )
@@ -63,7 +63,7 @@ def _creation_arguments(request: CatalogRequest) -> dict[str, Any]:
     arguments = topic_arguments(_parse_schema(request), request["properties"], request["options"], changes=changes)
     properties = arguments.get("properties", {})
     options = {name.lower(): value for name, value in request["options"].items()}
-    partitioning = _partition_clause(request) or declared_in(properties) or options.get("partitionedby", "")
+    partitioning = _partition_clause(request) or partitioning_in(properties) or options.get("partitionedby", "")
     if columns := resolve_columns(partitioning, arguments["schema"]):
         arguments["properties"] = properties | {PARTITIONED_BY: property_text(columns)}
     return arguments
@@ -71,7 +71,7 @@ def _creation_arguments(request: CatalogRequest) -> dict[str, Any]:
 
 def _provider_property(request: CatalogRequest) -> dict[str, str]:
     """The property that makes a table report the format that it was created as."""
-    name = accepted_format(request["properties"], Connection(request["store"]).formats)
+    name = accepted_format(request["properties"], CatalogOptions(request["store"]).formats)
     return {} if name is None else {PROVIDER: name}
 
 
@@ -134,7 +134,7 @@ def prepare(request: CatalogRequest) -> dict[str, Any]:
         is_save = _is_save_as_table(request)
         session_mode = request.get("session", {}).get(SESSION_MODE) if request["loaded"] else None
         dynamic = is_dynamic(options.get("partitionoverwritemode", session_mode))
-        partitioning = declared_in(arguments.get("properties", {}))
+        partitioning = partitioning_in(arguments.get("properties", {}))
         if options.get("overwriteschema") == "true" and not partitioning and "partitionoverwritemode" not in options:
             dynamic = False  # as in Delta Lake, where such a write defines a table without partitions
         is_partial = "replacewhere" in options or (dynamic and (partitioning or is_partitioned(old_topic)))
@@ -149,7 +149,7 @@ def prepare(request: CatalogRequest) -> dict[str, Any]:
         if is_dynamic(options.get("partitionoverwritemode")):
             check_no_format_stream(store_of(request), old_topic)
         if is_save:
-            resolve_columns(partitioning or declared_in(dict(old_topic.config.properties)), arguments["schema"])
+            resolve_columns(partitioning or partitioning_in(dict(old_topic.config.properties)), arguments["schema"])
             mode = "overwrite"
     name = name_of(request) if old_topic is None else old_topic.name
     store = store_of(request, create=True)
@@ -167,7 +167,10 @@ def _has_definition(topic: Topic, request: CatalogRequest, arguments: dict[str, 
     settings = {name: value for name, value in arguments.items() if name not in ("schema", "partitions")}
     old_types, new_types = (
         {field.name: field.dataType for field in schema.toNullable()}
-        for schema in (Table.of(topic, changes=False).schema, StructType(list(map(spark_field, arguments["schema"]))))
+        for schema in (
+            CatalogTable.of(topic, changes=False).schema,
+            StructType(list(map(spark_field, arguments["schema"]))),
+        )
     )
     return (
         (old_types == new_types if topic.schema is not None else looks_like_kafka(_parse_schema(request)))
@@ -196,7 +199,7 @@ def discard(request: CatalogRequest) -> None:
 def alter(request: CatalogRequest) -> dict[str, Any]:
     """Apply changed properties, and the columns that Spark has derived from the statement."""
     store = store_of(request)
-    table = Table.from_json(request["table"])
+    table = CatalogTable.from_json(request["table"])
     topic = store.topic(table.topic)
     settings = settings_of(own_properties(request["properties"]))
     table.check_same(topic.id)
@@ -207,7 +210,7 @@ def alter(request: CatalogRequest) -> dict[str, Any]:
             column.metadata.pop(LENGTH_KEY, None)
     old_columns = stored_columns(table.schema, required_names)
     new_columns = stored_columns(new_schema, required_names)
-    partitioning = declared_in(dict(topic.config.properties) | settings.get("properties", {}))
+    partitioning = partitioning_in(dict(topic.config.properties) | settings.get("properties", {}))
     resolve_columns(partitioning, new_columns if table.typed else None)
     try:
         return describe(request, store.alter_topic(topic.name, **_column_changes(old_columns, new_columns), **settings))
@@ -247,7 +250,7 @@ def _column_changes(old_columns: pa.Schema, new_columns: pa.Schema) -> dict[str,
 def rename(request: CatalogRequest) -> dict[str, Any]:
     """Rename a table, and return its description from before."""
     store = store_of(request)
-    target = renamed(request)
+    target = with_new_name(request)
     topic = topic_of(request) or store.topic(name_of(request))
     old_description = describe(request, topic)
     if (other_topic := topic_of(target)) is not None and other_topic.id != topic.id:

@@ -8,7 +8,7 @@ from pyspark_jjq.adapter.filters import translate_exactly
 from pyspark_jjq.adapter.messages import WriteRequest
 from pyspark_jjq.adapter.names import store_of
 from pyspark_jjq.adapter.rewrites import check_columns
-from pyspark_jjq.adapter.table import Table
+from pyspark_jjq.adapter.table import CatalogTable
 from pyspark_jjq.adapter.writes import batch_of, target_of
 from pyspark_jjq.read.rows import METADATA_TYPES
 
@@ -18,14 +18,14 @@ NOT_EXACT = "this jar cannot run such a DELETE on a table without a key; write i
 def truncate(request: WriteRequest) -> None:
     """Remove all rows. With `sequence_by`, deletes would hide later rows with lower values, so swap the topic."""
     store = store_of(request)
-    topic = target_of(request, Table.from_json(request["table"]))
+    topic = target_of(request, CatalogTable.from_json(request["table"]))
     plan = Swap.begin(store, topic.name, "overwrite") if topic.config.sequence_by else plan_overwrite(store, topic)
     with plan.aborting(store):
         plan.commit(store, [], batch_of(request))
 
 
 def delete(request: WriteRequest) -> None:
-    table = Table.from_json(request["table"])
+    table = CatalogTable.from_json(request["table"])
     correction = Correction(store_of(request), target_of(request, table))
     check_columns(table, correction.topic)
     if (where := _exact_filter(request)) is None:
@@ -39,7 +39,7 @@ def can_delete(request: WriteRequest) -> bool:
 
 def _exact_filter(request: WriteRequest) -> Filter | None:
     """Return a delete's condition as a filter, or None if only Spark can evaluate it exactly."""
-    table = Table.from_json(request["table"])
+    table = CatalogTable.from_json(request["table"])
     predicate = translate_exactly(request["where"], {field.name: field for field in (*table.schema, *table.metadata)})
     columns = table.schema.names if table.typed else ["value"]
     stored_names = {name: name for name in columns}

@@ -15,10 +15,10 @@ from pyspark_jjq.adapter import views
 from pyspark_jjq.adapter.definition import DEFAULT_KEY, LENGTH_KEY
 from pyspark_jjq.adapter.messages import CatalogRequest
 from pyspark_jjq.adapter.names import CHANGES, is_changes, topic_of
-from pyspark_jjq.adapter.options import Connection, merges_schema, reads_change_feed
+from pyspark_jjq.adapter.options import CatalogOptions, merges_schema, reads_change_feed
 from pyspark_jjq.adapter.properties import PROVIDER, properties_of
 from pyspark_jjq.adapter.scan import is_counted
-from pyspark_jjq.adapter.table import Table, topic_as_of
+from pyspark_jjq.adapter.table import CatalogTable, topic_as_of
 from pyspark_jjq.options.parse import has_feed_versions, parse_version
 from pyspark_jjq.write.destination import CHANGE_COLUMNS
 from pyspark_jjq.write.edits import EDIT_COLUMNS, ROW_ID
@@ -39,7 +39,9 @@ def describe(request: CatalogRequest, topic: Topic, future_name: str | None = No
     is_feed = not request.get("privileges") and reads_change_feed(request.get("options", {}))
     changes = is_changes(request["namespace"])
     by_version = is_feed and (has_feed_versions(request["options"]) or "changes_clause" in request)
-    table = Table.of(topic, changes=changes, as_of_us=request.get("timestamp"), feed=is_feed, by_version=by_version)
+    table = CatalogTable.of(
+        topic, changes=changes, as_of_us=request.get("timestamp"), feed=is_feed, by_version=by_version
+    )
     table = replace(table, topic=future_name or topic.name, version=version)
     name = table.topic if table.topic.isidentifier() else f"`{table.topic}`"
     privileges = set(request.get("privileges", ()))
@@ -58,7 +60,7 @@ def describe(request: CatalogRequest, topic: Topic, future_name: str | None = No
         metadata = StructType(list(({field.name: field for field in metadata} | row_id).values()))
     properties = properties_of(topic)
     stored_format = properties.pop(PROVIDER, None)
-    properties["provider"] = stored_format if stored_format in Connection(request["store"]).formats else "jjq"
+    properties["provider"] = stored_format if stored_format in CatalogOptions(request["store"]).formats else "jjq"
     partitioning = _partitioning(topic)
     return {
         "name": ".".join([request["catalog"], *([CHANGES] if table.changes else []), name]),
@@ -94,7 +96,7 @@ def _partitioning(topic: Topic) -> list[PartitionColumn]:
         return []
 
 
-def _describe_row_changes(table: Table, topic: Topic) -> dict[str, Any]:
+def _describe_row_changes(table: CatalogTable, topic: Topic) -> dict[str, Any]:
     """Describe how DELETE, UPDATE and MERGE become records. A delete has its row's sequence value, so it wins."""
     key = topic.key or ()
     (headers_name, flag_name) = CHANGE_COLUMNS

@@ -8,9 +8,9 @@ from __future__ import annotations
 import json
 
 from jjq import InvalidArgument
-from pyspark_jjq.adapter.changes_clause import range_options, without_parsed
+from pyspark_jjq.adapter.changes_clause import range_options, without_clause_options
 from pyspark_jjq.adapter.messages import CatalogRequest
-from pyspark_jjq.adapter.options import CLAUSE
+from pyspark_jjq.adapter.options import CLAUSE_OPTION
 
 _SUFFIX = "$feed"
 _WRITES = ("writer", "begin", "truncate", "delete", "real_time_sink")
@@ -20,8 +20,10 @@ def with_feed_option(text: str) -> str:
     """Translate a request about a feed's table or a CHANGES clause. Raises InvalidArgument unless it only reads."""
     request: CatalogRequest = json.loads(text)
     if "changes_clause" in request:
-        options = without_parsed({option.lower(): value for option, value in request.get("options", {}).items()})
-        bounds = {CLAUSE: json.dumps(range_options(request["changes_clause"])), "readchangefeed": "true"}
+        options = without_clause_options(
+            {option.lower(): value for option, value in request.get("options", {}).items()}
+        )
+        bounds = {CLAUSE_OPTION: json.dumps(range_options(request["changes_clause"])), "readchangefeed": "true"}
         return json.dumps(request | {"options": options | bounds})
     if request.get("name", "").lower().endswith(_SUFFIX):
         name = request["name"] = request["name"][: -len(_SUFFIX)]

@@ -15,7 +15,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.integration import NEVER, Column, Compare, IsNull, Junction, Matches, OneOf, Predicate
-from pyspark_jjq.predicate_columns import Fields, comparable, resolve
+from pyspark_jjq.predicate_columns import Fields, comparable_column, resolve_column
 
 Node = Mapping[str, Any]
 
@@ -82,14 +82,14 @@ def _translate_node(node: Node, negated: bool, fields: Fields) -> Predicate:
 def _translate_comparison(
     name: str, path: Sequence[str], literals: Sequence[Node], negated: bool, fields: Fields
 ) -> Predicate:
-    path_column, field = resolve(path, fields)
+    path_column, field = resolve_column(path, fields)
     if name in ("IS_NULL", "IS_NOT_NULL"):
         return IsNull(path_column, negated ^ (name == "IS_NOT_NULL"))
     if name not in ("=", "<>", "<=>", "IN", *_ORDERINGS, *_MATCHES):
         return ALWAYS
     if any(json.loads(literal.get("type", "null")) != field.dataType.jsonValue() for literal in literals):
         return ALWAYS  # an operand is not a literal of the column's own type
-    column = comparable(path, fields)
+    column = comparable_column(path, fields)
     constants = tuple(_parse_constant(literal["value"], column) for literal in literals if literal["value"] is not None)
     if name == "<=>" and not constants:
         return IsNull(path_column, negated)

@@ -24,7 +24,7 @@ class FixedTopic:
     end: Sequence[int]
     is_past: bool  # an earlier version, with which an overwrite is meant to undo the later ones
 
-    def point(self) -> ReadPoint:
+    def read_point(self) -> ReadPoint:
         end_positions = tuple((offsets.end, offsets.lineage) for offsets in self.offsets)
         start_sum = sum(offsets.start for offsets in self.offsets)
         return ReadPoint(
@@ -53,9 +53,9 @@ class FirstUse:
         layout = [[OffsetRun(*run) for run in task] for task in moment.get("layout", ())]
         return replace(cls(**moment), topics=topics, layout=layout)
 
-    def points(self, topic: Topic) -> list[ReadPoint | None]:
+    def read_points(self, topic: Topic) -> list[ReadPoint | None]:
         """Return where the DataFrame has read a topic, or None if that is not known."""
         if topic.row.table_id in self.without_point:
             return [None]
         table_reads = (read for read in self.topics if read.origin == topic.row.table_id)
-        return [ReadPoint.of(topic) if read.is_past else read.point() for read in table_reads]
+        return [ReadPoint.of(topic) if read.is_past else read.read_point() for read in table_reads]

@@ -26,11 +26,11 @@ from pyspark_jjq.options.boundaries import Boundary, Instant
 from pyspark_jjq.options.parse import SourceOptions, parse_source, warn_ignored
 from pyspark_jjq.read import ranges, scans
 from pyspark_jjq.read.layouts import layout_of, of_sizes
-from pyspark_jjq.read.offsets import Position, TopicPositions
-from pyspark_jjq.read.reader import BatchReader, filled_tasks
-from pyspark_jjq.read.rows import Rows
-from pyspark_jjq.session_tables import to_read, warn_about_read
-from pyspark_jjq.stores import TopicView, open_store, open_topics, pinned_topic, snapshot, view_of, with_retries
+from pyspark_jjq.read.offsets import StreamPosition, TopicPositions
+from pyspark_jjq.read.reader import BatchReader, fill_tasks
+from pyspark_jjq.read.rows import RowFormat
+from pyspark_jjq.session_tables import options_for_read, warn_about_read
+from pyspark_jjq.stores import TopicView, fetch_views, open_store, open_topics, pinned_topic, view_of, with_retries
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _NO_COLUMNS = StructType().json()
@@ -42,9 +42,9 @@ _SMALL_ROWS = 200_000
 class FormatRead:
     """The options and columns of a `load()`, or of a table in Spark's own catalog."""
 
-    given: Mapping[str, str]
+    raw_options: Mapping[str, str]
     schema: StructType
-    inferred: bool  # Spark has asked the source for the schema
+    is_schema_inferred: bool  # Spark has asked the source for the schema
 
     @classmethod
     def of(cls, request: ReadRequest) -> FormatRead:
@@ -52,7 +52,7 @@ class FormatRead:
         return cls(options_of(request), StructType.fromJson(json.loads(format_info["schema"])), format_info["inferred"])
 
     def options(self) -> SourceOptions:
-        return parse_source(to_read(self.given, self.schema))
+        return parse_source(options_for_read(self.raw_options, self.schema))
 
     def select(self, names: Sequence[str]) -> StructType:
         """Return the schema of these columns, without duplicates."""
@@ -107,9 +107,9 @@ class FormatReader(_FixedReader, QueryReader):
         else:
             topics = open_topics(options.path, options.selection)
         if not request["moment"]:
-            warn_ignored(() if read.inferred else options.ignored)
-            warn_about_read(read.given, read.schema)
-            unpruned_rows = Rows.of(topics, read.schema, options)
+            warn_ignored(() if read.is_schema_inferred else options.ignored_names)
+            warn_about_read(read.raw_options, read.schema)
+            unpruned_rows = RowFormat.of(topics, read.schema, options)
             self.first_use = with_retries(lambda: _fix_first_use(options, topics, unpruned_rows))
         starting = Instant(self.first_use.starting) if self.first_use.starting else None
         ending = Instant(self.first_use.ending) if self.first_use.ending else None
@@ -120,9 +120,9 @@ class FormatReader(_FixedReader, QueryReader):
         names = {fixed_topic.id: fixed_topic.name for fixed_topic in self.first_use.topics} if topics else {}
         rows = replace(rows, where=None if where == ALWAYS else where, topic_names=names)
         QueryReader.__init__(self, options, rows, list(names), topics)
-        self._pushed = pushed_filter if options.push_down_predicate else None
+        self._pushed_filter = pushed_filter if options.push_down_predicate else None
         if options.live_read:
-            self._declared = Rows.of(topics, read.schema, without_column_options(options), pruned=True)
+            self._declared_rows = RowFormat.of(topics, read.schema, without_column_options(options), is_pruned=True)
             self._read_share = 1.0
 
     def _tasks(
@@ -132,8 +132,8 @@ class FormatReader(_FixedReader, QueryReader):
             return super()._tasks(options, slices, table_scans)
         layout = self.first_use.layout
         if not (self.exact_tasks or self.numbered_tasks):  # only the order of rows must stay
-            layout = layouts.in_order(of_sizes(options, slices, table_scans, self._read_share), like=layout)
-        return [*filled_tasks(options, layout, slices, table_scans, exact=self.exact_tasks)]
+            layout = layouts.in_order(of_sizes(options, slices, table_scans, self._read_share), reference_layout=layout)
+        return [*fill_tasks(options, layout, slices, table_scans, exact=self.exact_tasks)]
 
     def _scan(self, view: TopicView, partitions: Sequence[int], policy: ranges.LossPolicy) -> list[Divided]:
         """Plan a scan, and report rows that were removed since the first use.
@@ -147,7 +147,7 @@ class FormatReader(_FixedReader, QueryReader):
                 message = (
                     f"records of topic {view.name!r} were removed after the DataFrame's first use; call load() again"
                 )
-                policy.lost(message, topic=view.name)
+                policy.report_loss(message, topic=view.name)
         return table_scans
 
 
@@ -166,7 +166,7 @@ def _has_lost_rows(options: SourceOptions, fixed_topic: FixedTopic, view: TopicV
     )
 
 
-def _pruned_rows(request: ReadRequest, read: FormatRead, topics: Sequence[Topic], options: SourceOptions) -> Rows:
+def _pruned_rows(request: ReadRequest, read: FormatRead, topics: Sequence[Topic], options: SourceOptions) -> RowFormat:
     pruned_structs = {
         field.name: field for field in StructType.fromJson(json.loads(request.get("structs", _NO_COLUMNS)))
     }
@@ -176,10 +176,10 @@ def _pruned_rows(request: ReadRequest, read: FormatRead, topics: Sequence[Topic]
     fields = [pruned_structs.get(field.name, field) for field in read.select(names)]
     if not fields:  # a batch needs a column to have rows
         fields = [StructField("partition" if topics[0].schema is None else "_partition", IntegerType())]
-    return Rows.of(topics, StructType(fields), without_column_options(options), pruned=True)
+    return RowFormat.of(topics, StructType(fields), without_column_options(options), is_pruned=True)
 
 
-def _fix_first_use(options: SourceOptions, topics: Sequence[Topic], unpruned_rows: Rows) -> FirstUse:
+def _fix_first_use(options: SourceOptions, topics: Sequence[Topic], unpruned_rows: RowFormat) -> FirstUse:
     """Fix a read's topics, times and offsets at its first use, so that later uses get the same rows."""
     table_ids = [topic.row.table_id for topic in topics]
     if options.live_read:
@@ -197,7 +197,7 @@ def _fix_first_use(options: SourceOptions, topics: Sequence[Topic], unpruned_row
             topic_id for topic_id in topic_rows if is_hidden(open_store(options.path).topic_by_id(topic_id).row.name)
         }
     fixed_topics = []
-    for view, start, end in ranges.batch_ranges(options, snapshot(options.path, options.selection, must_exist=True)):
+    for view, start, end in ranges.batch_ranges(options, fetch_views(options.path, options.selection, must_exist=True)):
         row = topic_rows.get(view.id) or pinned_topic(options.path, view.id).row
         fixed_topic = FixedTopic(
             id=view.id,
@@ -213,14 +213,14 @@ def _fix_first_use(options: SourceOptions, topics: Sequence[Topic], unpruned_row
         fixed_topics.append(fixed_topic)
     first_use = FirstUse(
         topics=fixed_topics,
-        without_point=table_ids if options.selection.assigned else (),
+        without_point=table_ids if options.selection.assignment else (),
         starting=starting.text if starting else None,
         ending=ending.text if ending else None,
     )
     return _with_layout(first_use, options, unpruned_rows)
 
 
-def _with_layout(first_use: FirstUse, options: SourceOptions, unpruned_rows: Rows) -> FirstUse:
+def _with_layout(first_use: FirstUse, options: SourceOptions, unpruned_rows: RowFormat) -> FirstUse:
     """Add the tasks that the DataFrame would have without the adapter."""
     reader = _FixedReader(options, unpruned_rows)
     reader.first_use = first_use
@@ -255,7 +255,9 @@ def _absolute_time(options: SourceOptions, boundary: Boundary | None) -> Instant
 
 def _topic_positions(view: TopicView, offsets: Sequence[int]) -> TopicPositions:
     pairs = zip(view.offsets.values(), offsets, strict=True)
-    return TopicPositions(view.id, {offsets.partition: Position(offset, offsets.lineage) for offsets, offset in pairs})
+    return TopicPositions(
+        view.id, {offsets.partition: StreamPosition(offset, offsets.lineage) for offsets, offset in pairs}
+    )
 
 
 def _fixed_topics(options: SourceOptions, first_use: FirstUse) -> list[Topic]:
@@ -266,7 +268,9 @@ def _fixed_topics(options: SourceOptions, first_use: FirstUse) -> list[Topic]:
         try:
             topics.append(pinned_topic(options.path, read.id))
         except TopicDeleted:
-            ranges.LossPolicy(options.fail_on_data_loss).lost(f"topic {read.name!r} was deleted", topic=read.name)
+            ranges.LossPolicy(options.fail_on_data_loss).report_loss(
+                f"topic {read.name!r} was deleted", topic=read.name
+            )
     return topics
 
 
@@ -274,5 +278,5 @@ def points_of(moments: Sequence[Mapping[str, Any] | None], topic: Topic) -> list
     """Return where each of a write's reads has read this topic, or None if that is not known."""
     points: list[ReadPoint | None] = []
     for moment in moments:
-        points += [None] if moment is None else FirstUse.from_json(moment).points(topic)
+        points += [None] if moment is None else FirstUse.from_json(moment).read_points(topic)
     return points

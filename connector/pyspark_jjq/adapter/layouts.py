@@ -11,19 +11,19 @@ from jjq import Slice
 from jjq.integration import Divided
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.layouts import TABLE_DIVISOR, Layout, layout_of, partition_of
-from pyspark_jjq.read.planning import tasks
+from pyspark_jjq.read.planning import plan_tasks
 
 # Without sizes, the number of tasks is the square root of the offsets, divided by this. A million records get 5 tasks,
 # and ten billion get 500.
 _RECORDS_DIVISOR = 200
 
 
-def in_order(layout: Layout, like: Layout = ()) -> Layout:
+def in_order(layout: Layout, reference_layout: Layout = ()) -> Layout:
     """Sort the rows by partition and offset, with the partitions in the order of `reference_layout` if it has them.
 
     This splits a task whose partitions are not adjacent.
     """
-    rank = {partition_of(run): index for index, run in enumerate(itertools.chain(*like))}
+    rank = {partition_of(run): index for index, run in enumerate(itertools.chain(*reference_layout))}
     task_of = {run: index for index, task in enumerate(layout) for run in task}
     sorted_runs = sorted(task_of, key=lambda run: (rank.get(partition_of(run), math.inf), run))
     return [list(runs) for _, runs in itertools.groupby(sorted_runs, task_of.get)]
@@ -41,5 +41,5 @@ def by_offsets(options: SourceOptions, ranges: Sequence[Slice], table_scans: Seq
     divisor = TABLE_DIVISOR if options.latest_by_key else _RECORDS_DIVISOR
     record_count = sum(bounds.bytes for (bounds,) in slice_groups)
     task_count = max(options.min_partitions or 1, math.ceil(math.sqrt(record_count) / divisor))
-    planned_tasks = tasks(slice_groups, lambda _: 0, task_count, options.max_records_per_partition)
+    planned_tasks = plan_tasks(slice_groups, lambda _: 0, task_count, options.max_records_per_partition)
     return in_order(layout_of(planned_tasks))

@@ -8,7 +8,7 @@ from jjq import ReadPoint, Topic
 from jjq.integration import last_emptied
 from pyspark_jjq.adapter.messages import Request
 from pyspark_jjq.adapter.scan import current_offsets
-from pyspark_jjq.adapter.table import Table, topic_as_of
+from pyspark_jjq.adapter.table import CatalogTable, topic_as_of
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.stores import open_store, pinned_topic
 
@@ -21,14 +21,14 @@ class _TablePoint(TypedDict):
 Moment = dict[str, _TablePoint]  # by `_moment_key`
 
 
-def topic_in(request: Request, table: Table, options: SourceOptions) -> Topic:
+def topic_in(request: Request, table: CatalogTable, options: SourceOptions) -> Topic:
     """Return the topic that the statement reads. It stays the same if the table is replaced between two scans."""
     if (table_point := request.get("moment", {}).get(_moment_key(table, options))) is not None:
         return pinned_topic(options.path, ReadPoint.from_json(table_point["point"]).topic_id)
     return topic_as_of(open_store(options.path).topic(table.topic), table.as_of_us, table.version)
 
 
-def point_in(request: Request, table: Table, topic: Topic, options: SourceOptions) -> tuple[ReadPoint, Moment]:
+def point_in(request: Request, table: CatalogTable, topic: Topic, options: SourceOptions) -> tuple[ReadPoint, Moment]:
     """Return where the statement reads the table, and the request's moment with that in it. Raises TopicDeleted."""
     # A past time has its own end offsets, as it waits for the commits that it includes.
     moment = Moment(request["moment"])
@@ -43,10 +43,10 @@ def point_in(request: Request, table: Table, topic: Topic, options: SourceOption
     return point, moment
 
 
-def removed_in(moment: Moment, table: Table, options: SourceOptions) -> int:
+def removed_count_in(moment: Moment, table: CatalogTable, options: SourceOptions) -> int:
     """Return the sum of the table's start offsets in a moment that `point_in` has returned."""
     return moment[_moment_key(table, options)]["removed"]
 
 
-def _moment_key(table: Table, options: SourceOptions) -> str:
+def _moment_key(table: CatalogTable, options: SourceOptions) -> str:
     return f"{table.topic} {table.as_of_us} {table.version} {options.path}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from jjq import InvalidName, Store, StoreNotFound, Topic
 from jjq.integration import check_name, table_names
 from pyspark_jjq.adapter.messages import CatalogRequest, Request
-from pyspark_jjq.adapter.options import Connection
+from pyspark_jjq.adapter.options import CatalogOptions
 from pyspark_jjq.stores import check_new_store, find_topic, open_store, starts_among_artifacts
 
 CHANGES = table_names.CHANGES
@@ -15,7 +15,7 @@ prefix_of = table_names.prefix_of
 
 
 def store_of(request: Request, *, create: bool = False) -> Store:
-    location = Connection(request["store"]).location()
+    location = CatalogOptions(request["store"]).location()
     if starts_among_artifacts(location):
         check_new_store(location)  # callers treat StoreNotFound as an empty catalog, but this store may exist elsewhere
     return open_store(location, create=create)
@@ -25,7 +25,7 @@ def name_of(request: CatalogRequest) -> str:
     return check_name(prefix_of(request["namespace"]) + request["name"], "topic")
 
 
-def renamed(request: CatalogRequest) -> CatalogRequest:
+def with_new_name(request: CatalogRequest) -> CatalogRequest:
     """Return the request about the new name of a RENAME."""
     namespace = request["new_namespace"]
     if namespace and namespace != request["namespace"] and namespace[0].lower() == request["catalog"].lower():

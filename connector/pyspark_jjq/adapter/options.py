@@ -11,12 +11,14 @@ from pyspark_jjq.options.parse import BROKER_OPTIONS, COLUMN_OPTIONS, parse_sink
 from pyspark_jjq.options.selection import OPTIONS as SELECTION_OPTIONS
 from pyspark_jjq.options.values import suggest_name
 
-CONNECTION = ("path", "url", "data", *(option.name for option in BROKER_OPTIONS))
-CLAUSE = "$changes"  # an option with the JSON of those that a CHANGES clause stands for, which suit every Spark version
+CONNECTION_OPTIONS = ("path", "url", "data", *(option.name for option in BROKER_OPTIONS))
+CLAUSE_OPTION = (
+    "$changes"  # an option with the JSON of those that a CHANGES clause stands for, which suit every Spark version
+)
 
 # The options that a table decides, and what to use instead.
 _FIXED_OPTIONS = {
-    **dict.fromkeys(CONNECTION, "set it in register_catalog"),
+    **dict.fromkeys(CONNECTION_OPTIONS, "set it in register_catalog"),
     **dict.fromkeys((*SELECTION_OPTIONS, "createTopic"), "the table's name selects the topic"),
 }
 _FIXED_READ_OPTIONS = {
@@ -31,11 +33,11 @@ _FIXED_BATCH_OPTIONS = {
     "includeDeletes": "deletes are in the table changes.NAME",
 }
 # `CatalogTable.check_feed` refuses readChangeFeed on a reference that was loaded without it.
-_SAME_ROWS = frozenset({"minpartitions", "maxrecordsperpartition", "failondataloss", "readchangefeed", CLAUSE})
+_SAME_ROWS = frozenset({"minpartitions", "maxrecordsperpartition", "failondataloss", "readchangefeed", CLAUSE_OPTION})
 _TIME_TRAVEL = ("timestampasof", "versionasof")  # Spark has already loaded the table in that state
 
 
-class Connection:
+class CatalogOptions:
     """A catalog's options, which name its store and the formats that it accepts."""
 
     def __init__(self, raw_options: Mapping[str, str]) -> None:
@@ -46,9 +48,9 @@ class Connection:
             raise InvalidArgument(
                 f"acceptFormats takes names with commas between them, such as 'delta,iceberg', not {format_list!r}"
             )
-        for name in self._options.keys() - map(str.lower, CONNECTION):
+        for name in self._options.keys() - map(str.lower, CONNECTION_OPTIONS):
             raise InvalidArgument(
-                f"a catalog has no option {name!r}; {suggest_name(name, (*CONNECTION, 'acceptFormats'))}"
+                f"a catalog has no option {name!r}; {suggest_name(name, (*CONNECTION_OPTIONS, 'acceptFormats'))}"
             )
         if not self._options.keys() & {"path", "url", "broker"}:
             raise InvalidArgument("the catalog names no store; set path, url or broker")
@@ -58,7 +60,7 @@ class Connection:
         parse_source(self._source_options("any"))
         return parse_sink(self._sink_options("any")).path
 
-    def batch(self, topic: str, raw_options: Mapping[str, str]) -> dict[str, str]:
+    def for_batch(self, topic: str, raw_options: Mapping[str, str]) -> dict[str, str]:
         """Return the source options of a batch read. Raises InvalidArgument."""
         options = _check_options(raw_options, _FIXED_BATCH_OPTIONS, ignored=_TIME_TRAVEL)
         if versions.SPARK < (4, 3) and (row_options := sorted(options.keys() - _SAME_ROWS)):
@@ -69,7 +71,7 @@ class Connection:
             )
         return _with_clause(options) | self._source_options(topic)
 
-    def stream(self, topic: str, raw_options: Mapping[str, str]) -> dict[str, str]:
+    def for_stream(self, topic: str, raw_options: Mapping[str, str]) -> dict[str, str]:
         """Return the source options of a stream, which by default starts with the rows that the table already has."""
         options = _with_clause(_check_options(raw_options, _FIXED_READ_OPTIONS))
         return (
@@ -78,7 +80,7 @@ class Connection:
             | self._source_options(topic)
         )
 
-    def write(self, topic: str, raw_options: Mapping[str, str]) -> dict[str, str]:
+    def for_write(self, topic: str, raw_options: Mapping[str, str]) -> dict[str, str]:
         """Return the sink options of a write. Raises InvalidArgument."""
         options = _check_options(raw_options, _FIXED_OPTIONS)
         if options.pop("asyncprogresstrackingenabled", "false").lower() != "false":  # real-time mode needs it to be off
@@ -104,7 +106,7 @@ def reads_change_feed(raw_options: Mapping[str, str]) -> bool:
 
 
 def _with_clause(options: dict[str, str]) -> dict[str, str]:
-    bounds: dict[str, str] = json.loads(options.pop(CLAUSE, "{}"))
+    bounds: dict[str, str] = json.loads(options.pop(CLAUSE_OPTION, "{}"))
     return options | bounds
 
 

@@ -8,18 +8,18 @@ from typing import Any
 
 from jjq import InvalidArgument, Topic, TopicConfig
 from jjq.integration import APPEND_ONLY, DEFAULT_COMPRESSION, did_you_mean, format_duration
-from pyspark_jjq.adapter.options import CONNECTION
-from pyspark_jjq.options.values import number, suggest_name
+from pyspark_jjq.adapter.options import CONNECTION_OPTIONS
+from pyspark_jjq.options.values import parse_long, suggest_name
 from pyspark_jjq.write.partition_columns import PARTITIONED_BY
 
-INHERITED = ("key", "partitions", "sequence_by")  # what a copy of a keyed topic's changes takes from it
+INHERITED_SETTINGS = ("key", "partitions", "sequence_by")  # what a copy of a keyed topic's changes takes from it
 INHERITED_KEY = "jjq.table"  # the metadata of the column `_deleted` that carries them
 PROVIDER = "jjq.provider"  # the property with the format that a table was created as, by acceptFormats
 
 # An ephemeral topic would not outlive the statement, and kafka_settings apply nothing.
 _OMITTED_SETTINGS = ("ephemeral", "max_records", "when_full", "boot_id", "kafka_settings", "properties")
 # Names that would seem to take effect, or would store a credential, if they were accepted as a user's own.
-_RESERVED_NAMES = (*_OMITTED_SETTINGS, *CONNECTION, "topic")
+_RESERVED_NAMES = (*_OMITTED_SETTINGS, *CONNECTION_OPTIONS, "topic")
 _KEY_SYNONYMS = ("primarykey", "primarykeys", "keycolumn", "keycolumns", "uniquekey", "pk")
 # The annotation of each setting. Durations are stored in microseconds, but given as text with a unit.
 _SETTING_TYPES = {"partitions": "int"} | {
@@ -83,7 +83,7 @@ def _parse_value(text: str, annotation: str) -> Any:
         return {"true": True, "false": False}.get(text.lower(), text)
     if "None" in annotation and text.lower() == "none":
         return None
-    return number(text) if "int" in annotation and number(text) is not None else text
+    return parse_long(text) if "int" in annotation and parse_long(text) is not None else text
 
 
 def properties_of(topic: Topic) -> dict[str, str]:

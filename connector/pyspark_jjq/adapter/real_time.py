@@ -13,17 +13,17 @@ from jjq import Forbidden, InvalidArgument, Store
 from pyspark_jjq.adapter import columnar
 from pyspark_jjq.adapter.format_reads import FormatRead, without_column_options
 from pyspark_jjq.adapter.messages import ReadRequest, WriteRequest
-from pyspark_jjq.adapter.options import Connection
-from pyspark_jjq.adapter.stream import pruned
-from pyspark_jjq.adapter.table import Table
+from pyspark_jjq.adapter.options import CatalogOptions
+from pyspark_jjq.adapter.stream import prune_columns
+from pyspark_jjq.adapter.table import CatalogTable
 from pyspark_jjq.adapter.writes import check_defaults, check_update_mode, sink_options_of
 from pyspark_jjq.options.parse import parse_source
-from pyspark_jjq.read.rows import METADATA_TYPES, Rows
+from pyspark_jjq.read.rows import METADATA_TYPES, RowFormat
 from pyspark_jjq.real_time.sink import RealTimeSink
 from pyspark_jjq.real_time.source import RealTimeSource
-from pyspark_jjq.session_tables import to_read
+from pyspark_jjq.session_tables import options_for_read
 from pyspark_jjq.stores import open_store
-from pyspark_jjq.write.destination import destination
+from pyspark_jjq.write.destination import resolve_destination
 from pyspark_jjq.write.stream_targets import protect_real_time_target
 from pyspark_jjq.write.writer import sink_options, store_for_stream, warn_if_new
 
@@ -35,15 +35,15 @@ _MICRO_BATCH_READS = (
 _MICRO_BATCH_WRITES = ("writerId", "batchId", "txnAppId", "txnVersion", "deadLetter")
 
 
-def source(request: ReadRequest) -> tuple[dict[str, Any], RealTimeSource]:
+def create_source(request: ReadRequest) -> tuple[dict[str, Any], RealTimeSource]:
     if "format" in request:
         read = FormatRead.of(request)
-        raw_options = to_read(read.given, read.schema)
+        raw_options = options_for_read(read.raw_options, read.schema)
         full_schema = read.schema
-        inferred = read.inferred
+        inferred = read.is_schema_inferred
     else:
-        table = Table.from_json(request["table"])
-        raw_options = Connection(request["store"]).stream(table.topic, request["options"])
+        table = CatalogTable.from_json(request["table"])
+        raw_options = CatalogOptions(request["store"]).for_stream(table.topic, request["options"])
         full_schema = table.select([*table.schema.names, *request.get("columns", ())])
         inferred = True
     _refuse_options(
@@ -72,27 +72,27 @@ def source(request: ReadRequest) -> tuple[dict[str, Any], RealTimeSource]:
                 f"real-time mode cannot read column {field.name!r} of type {field.dataType.simpleString()}; use "
                 "another trigger"
             )
-    rows = Rows.of([topic], schema, without_column_options(options), inferred=inferred)
+    rows = RowFormat.of([topic], schema, without_column_options(options), is_schema_inferred=inferred)
     sent_rows = rows
     if "used" in request:
         used_fields = {field.name: field for field in StructType.fromJson(json.loads(request["used"]))}
-        sent_rows = pruned(
+        sent_rows = prune_columns(
             rows, StructType(list((used_fields | {name: schema[name] for name in position_types}).values()))
         )
     reply = {"topic": topic.name, "tasks": options.min_partitions or 1, "schema": sent_rows.schema.jsonValue()}
     return reply, RealTimeSource(options, rows, topic, sent_rows)
 
 
-def sink(request: WriteRequest) -> RealTimeSink:
+def create_sink(request: WriteRequest) -> RealTimeSink:
     raw_options = sink_options_of(request)
     _refuse_options(raw_options, _MICRO_BATCH_WRITES, "writes at least once")
     schema = StructType.fromJson(request["schema"])
     options = sink_options(raw_options, schema)
     check_defaults(request, schema)
-    target = destination(options, schema, streaming=True)
+    target = resolve_destination(options, schema, streaming=True)
     if "format" in request:
         store = store_for_stream(target, request["batch"])  # creates a missing topic
-        if target.wanted is not None and not options.partitioned_by:
+        if target.target_schema is not None and not options.partitioned_by:
             protect_real_time_target(store, store.topic(str(options.topic)))
     elif request["aggregates"]:  # Spark requires update mode even of a query that only appends
         check_update_mode(target)

@@ -29,10 +29,10 @@ from pyspark_jjq.adapter.format_reads import FormatRead, FormatReader
 from pyspark_jjq.adapter.messages import CatalogRequest, ReadRequest, Request, WriteRequest
 from pyspark_jjq.adapter.moment import point_in, topic_in
 from pyspark_jjq.adapter.names import CHANGES
-from pyspark_jjq.adapter.options import Connection
+from pyspark_jjq.adapter.options import CatalogOptions
 from pyspark_jjq.adapter.scan import QueryReader, TableReader
-from pyspark_jjq.adapter.stream import AdapterStream, MicroBatchReader, pruned
-from pyspark_jjq.adapter.table import Table
+from pyspark_jjq.adapter.stream import AdapterStream, MicroBatchReader, prune_columns
+from pyspark_jjq.adapter.table import CatalogTable
 from pyspark_jjq.errors import OLD_JAR
 from pyspark_jjq.options.parse import parse_source, warn_ignored
 from pyspark_jjq.read import repeated_scans
@@ -68,10 +68,10 @@ def _normalize_request(request: Request) -> str:
 
 def answer(text: str) -> Answer:
     request = json.loads(_normalize_request(json.loads(text)))
-    if version_tables.is_about(request):
+    if version_tables.is_versions_request(request):
         return Answer(*version_tables.answer(request))
     if request["operation"] == "real_time_sink":
-        return Answer(None, real_time.sink(request))
+        return Answer(None, real_time.create_sink(request))
     if (read := _READS.get(request["operation"])) is None:
         return Answer(_STATEMENTS.get(request["operation"], _STATEMENTS["refuse"])(request))
     return across_replacements(lambda: read(request))
@@ -92,9 +92,9 @@ def _create_reader(request: ReadRequest) -> tuple[QueryReader, dict[str, Any], T
     if "format" in request:
         reader = FormatReader(request)
         return reader, reader.first_use.to_json(), None
-    table = Table.from_json(request["table"])
+    table = CatalogTable.from_json(request["table"])
     version = {} if table.version is None else {"versionasof": str(table.version)}
-    options = parse_source(Connection(request["store"]).batch(table.topic, request["options"]) | version)
+    options = parse_source(CatalogOptions(request["store"]).for_batch(table.topic, request["options"]) | version)
     topic = topic_in(request, table, options)
     columns = request.get("columns", table.schema.names)
     table = table.switched_to(topic, columns)
@@ -121,10 +121,10 @@ def _answer_scan(request: ReadRequest) -> Answer:
     reader.cores = request.get("cores")
     reader.exact_tasks = request.get("exactTasks", False)
     reader.numbered_tasks = request.get("numberedTasks", False)
-    warn_ignored(() if "format" in request else reader.options.ignored)
+    warn_ignored(() if "format" in request else reader.options.ignored_names)
     reply = _read_format(request, reader.rows.schema)
     filters = zip(request.get("filters", ()), request.get("filterTexts", ()), strict=False)
-    used_filters = ", ".join(text for node, text in filters if reader.uses(node))
+    used_filters = ", ".join(text for node, text in filters if reader.uses_filter(node))
     return Answer(reply | {"moment": moment, "filters": used_filters}, reader)
 
 
@@ -159,7 +159,7 @@ def stream_reader(stream: AdapterStream, request: ReadRequest) -> Answer:
     """The reader of a micro-batch whose query uses only the columns in `used`, if the request has those."""
     rows = stream.rows
     if "used" in request:
-        rows = pruned(rows, StructType.fromJson(json.loads(request["used"])))
+        rows = prune_columns(rows, StructType.fromJson(json.loads(request["used"])))
     return Answer(_read_format(request, rows.schema), MicroBatchReader(stream.options, rows, stream.policy))
 
 
@@ -167,9 +167,11 @@ def _answer_stream(request: ReadRequest) -> Answer:
     if "format" in request:
         read = FormatRead.of(request)
         schema = read.select([*request.get("columns", ()), *read.schema.names])
-        return _open_stream(read.given, schema, inferred=read.inferred, warned=read.inferred)  # load() has warned
-    table = Table.from_json(request["table"])
-    options = Connection(request["store"]).stream(table.topic, request["options"])
+        return _open_stream(
+            read.raw_options, schema, inferred=read.is_schema_inferred, warned=read.is_schema_inferred
+        )  # load() has warned
+    table = CatalogTable.from_json(request["table"])
+    options = CatalogOptions(request["store"]).for_stream(table.topic, request["options"])
     table.check_feed(parse_source(options))
     if table.latest or table.as_of_us is not None or table.version is not None:
         raise InvalidArgument(
@@ -187,7 +189,7 @@ _READS: dict[str, Callable[[ReadRequest], Answer]] = {
     "count": _answer_count,
     "size": _answer_size,
     "stream": _answer_stream,
-    "real_time_source": lambda request: Answer(*real_time.source(request)),
+    "real_time_source": lambda request: Answer(*real_time.create_source(request)),
 }
 _STATEMENTS: dict[str, Callable[[Any], Any]] = {
     "namespaces": namespaces.children,

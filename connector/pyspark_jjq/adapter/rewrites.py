@@ -12,7 +12,7 @@ from jjq import InvalidArgument, Topic
 from jjq.integration import Hint, Precondition
 from pyspark_jjq import versions
 from pyspark_jjq.adapter.messages import WriteRequest
-from pyspark_jjq.adapter.table import Table
+from pyspark_jjq.adapter.table import CatalogTable
 
 log = logging.getLogger("jjq.spark")
 
@@ -22,30 +22,30 @@ _STAR = re.compile(r"(\bSET|\bINSERT|\*/|\n)[ \t]*\*(?!/)", re.IGNORECASE)  # a 
 _EVOLUTION = re.compile(r"\bWITH\s+SCHEMA\s+EVOLUTION\b", re.IGNORECASE)
 
 
-def check_columns(table: Table, topic: Topic) -> None:
+def check_columns(table: CatalogTable, topic: Topic) -> None:
     """Raise CommitConflict if the topic's columns have changed since Spark loaded the table.
 
     A statement would erase the values of a column or field that it does not know.
     """
-    if Table.of(topic, changes=table.changes).schema.simpleString() != table.schema.simpleString():
-        raise Precondition.SAME_DEFINITION.failed(topic.name, _LOAD_AGAIN)
+    if CatalogTable.of(topic, changes=table.changes).schema.simpleString() != table.schema.simpleString():
+        raise Precondition.SAME_DEFINITION.conflict(topic.name, _LOAD_AGAIN)
 
 
 def check_unchanged(request: WriteRequest, topic: Topic) -> None:
     """Compare a table with what its overwrite has read. The plan detects the changes from its own creation on."""
     if "draft" not in request:
-        check_columns(Table.from_json(request["table"]), topic)
-    columns = _column_signatures(Table.of(topic, changes=False).schema)
+        check_columns(CatalogTable.from_json(request["table"]), topic)
+    columns = _column_signatures(CatalogTable.of(topic, changes=False).schema)
     for text in request.get("own_reads", ()):
         if text is not None and not columns <= _column_signatures(StructType.fromJson(json.loads(text))):
-            raise Precondition.SAME_DEFINITION.failed(topic.name, _LOAD_AGAIN)
+            raise Precondition.SAME_DEFINITION.conflict(topic.name, _LOAD_AGAIN)
 
 
 def _column_signatures(schema: StructType) -> set[str]:
     return {field.simpleString() for field in schema}
 
 
-def check_evolution(request: WriteRequest, table: Table) -> None:
+def check_evolution(request: WriteRequest, table: CatalogTable) -> None:
     """Refuse a MERGE, or warn, if it asks for schema evolution but leaves out columns of its source.
 
     Spark ignores Delta Lake's setting, and before 4.3 also WITH SCHEMA EVOLUTION. It has applied any change by now.

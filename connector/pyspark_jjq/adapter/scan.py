@@ -13,14 +13,14 @@ from pyspark.sql.datasource import InputPartition
 from jjq import InvalidArgument, PartitionOffsets, Slice, Topic
 from jjq.integration import Compare, Divided, Filter, Predicate, divide, end_offsets_as_of, has_bases, version_of
 from pyspark_jjq.adapter import layouts
-from pyspark_jjq.adapter.cutoffs import FirstRows, cutoff
+from pyspark_jjq.adapter.cutoffs import FirstRows, find_cutoff
 from pyspark_jjq.adapter.filters import ALWAYS, Node, all_of, translate
-from pyspark_jjq.adapter.size import estimate
-from pyspark_jjq.adapter.table import Table
+from pyspark_jjq.adapter.size import estimate_bytes
+from pyspark_jjq.adapter.table import CatalogTable
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.boundaries import Instant
 from pyspark_jjq.options.parse import SourceOptions
-from pyspark_jjq.predicate_columns import comparable
+from pyspark_jjq.predicate_columns import comparable_column
 from pyspark_jjq.read.layouts import of_sizes
 from pyspark_jjq.read.offsets import TopicPositions
 from pyspark_jjq.read.ranges import LossPolicy
@@ -28,11 +28,11 @@ from pyspark_jjq.read.reader import (
     BatchReader,
     LivePartition,
     SlicePartition,
-    filled_tasks,
+    fill_tasks,
     input_partitions,
     read_slices,
 )
-from pyspark_jjq.read.rows import Rows
+from pyspark_jjq.read.rows import RowFormat
 from pyspark_jjq.read.scans import await_ending
 from pyspark_jjq.read.table_tasks import split_bytes
 from pyspark_jjq.stores import TopicView, pinned_topic, view_of, with_retries
@@ -45,7 +45,7 @@ _MAX_SIZED_TOPICS = 8  # the estimate samples each
 EMPTY_TASK = InputPartition(None)  # only keeps the numbers of the other tasks
 
 
-def current_offsets(table: Table, topic: Topic) -> Sequence[PartitionOffsets]:
+def current_offsets(table: CatalogTable, topic: Topic) -> Sequence[PartitionOffsets]:
     """Return the offsets of a table's partitions. For a past time, first wait for the writes that ran then."""
     if table.version is not None:
         return version_of(topic, table.version).offsets
@@ -54,7 +54,7 @@ def current_offsets(table: Table, topic: Topic) -> Sequence[PartitionOffsets]:
     return with_retries(topic.offsets)
 
 
-def is_counted(table: Table, topic: Topic) -> bool:
+def is_counted(table: CatalogTable, topic: Topic) -> bool:
     """Return whether a table has one row for each offset in its range."""
     return not (table.latest or table.feed or _is_compacted(topic)) and (
         table.as_of_us is None or topic.config.timestamps == "broker"
@@ -86,7 +86,7 @@ class QueryReader(BatchReader):
     def __init__(
         self,
         options: SourceOptions,
-        rows: Rows,
+        rows: RowFormat,
         topic_ids: Sequence[str],
         topics: Sequence[Topic],
         *,
@@ -97,7 +97,7 @@ class QueryReader(BatchReader):
         self._topic_ids = topic_ids
         self._read_share = max((_read_share(topic, rows) for topic in topics), default=1.0)
 
-    def uses(self, condition: Node) -> bool:
+    def uses_filter(self, condition: Node) -> bool:
         """Return whether one of the query's filters rules out any rows before they reach Spark."""
         return translate([condition], {field.name: field for field in self.rows.schema}) != ALWAYS
 
@@ -110,7 +110,7 @@ class QueryReader(BatchReader):
         if len(self._topic_ids) != 1 or self.options.include_deletes:
             return slice_groups, table_scans
         topic = pinned_topic(self.options.path, self._topic_ids[0])
-        if (within_cutoff := cutoff(topic, self.rows, self.first_rows, slice_groups, table_scans)) is None:
+        if (within_cutoff := find_cutoff(topic, self.rows, self.first_rows, slice_groups, table_scans)) is None:
             return slice_groups, table_scans
         self._planned_where = all_of([self.rows.where or ALWAYS, within_cutoff])
         where = Filter(self._planned_where, self.rows.prunable_names(topic))
@@ -161,7 +161,7 @@ class QueryReader(BatchReader):
             return None
         slice_groups, table_scans = with_retries(self._plan)
         return sum(
-            estimate(
+            estimate_bytes(
                 topic.pinned() if topic else pinned_topic(self.options.path, topic_id),
                 self.rows,
                 [group for group in slice_groups if group and group[0].topic_id == topic_id],
@@ -179,7 +179,7 @@ class TableReader(QueryReader):
 
     def __init__(
         self,
-        table: Table,
+        table: CatalogTable,
         topic: Topic,
         options: SourceOptions,
         columns: Sequence[str],
@@ -200,9 +200,9 @@ class TableReader(QueryReader):
                 options = replace(options, ending=Instant(end.isoformat()))
             elif topic.config.timestamps == "producer":  # the records are in any order of time
                 columns = [*columns, time := table.metadata_name("_timestamp")]
-                time_filter = Compare(comparable([time], {time: table.select([time])[0]}), "less", end)
+                time_filter = Compare(comparable_column([time], {time: table.select([time])[0]}), "less", end)
         schema = table.select(columns or [table.metadata_name("_partition")])  # a batch needs a column to have rows
-        rows = Rows.of([topic], schema, options, pruned=True)
+        rows = RowFormat.of([topic], schema, options, is_pruned=True)
         where = all_of([rows.where or ALWAYS, time_filter, translate(filters, {field.name: field for field in schema})])
         rows = replace(rows, where=None if where == ALWAYS else where)
         with_base = _is_compacted(topic)
@@ -233,7 +233,7 @@ class TableReader(QueryReader):
     def _ranges(self, views: Mapping[str, TopicView]) -> list[tuple[TopicView, TopicPositions, TopicPositions]]:
         [(view, start, end)] = topic_ranges = super()._ranges(views)
         has_base = self.options.latest_by_key or self._with_base  # then maintenance moves the start of the log
-        self._bounds = [
+        self._partition_ranges = [
             Slice(view.id, view.name, p, 0 if has_base else start.partitions[p].offset, stop.offset, stop.lineage, 0)
             for p, stop in end.partitions.items()
         ]
@@ -244,12 +244,16 @@ class TableReader(QueryReader):
     ) -> list[InputPartition]:
         """Divide a plan into tasks, in the order of partitions and offsets. Those of a lookup ignore the files."""
         if self.exact_tasks and all(scan.part.rows.keys is None for scan in table_scans):
-            return [*filled_tasks(options, layouts.by_offsets(options, self._bounds, table_scans), slices, table_scans)]
+            return [
+                *fill_tasks(
+                    options, layouts.by_offsets(options, self._partition_ranges, table_scans), slices, table_scans
+                )
+            ]
         layout = layouts.in_order(of_sizes(options, slices, table_scans, self._read_share))
-        return [*filled_tasks(options, layout, slices, table_scans, exact=False)]
+        return [*fill_tasks(options, layout, slices, table_scans, exact=False)]
 
 
-def _read_share(topic: Topic, rows: Rows) -> float:
+def _read_share(topic: Topic, rows: RowFormat) -> float:
     """Guess the share of a topic's bytes that a read needs. It is at least a quarter, in case the guess is far too low."""
     widths = {field.name: _value_width(field.type) or _GUESSED_BYTES for field in topic.schema or ()}
     read_bytes = sum(widths.get(name, 0) for name in rows.stored_names(topic).values())

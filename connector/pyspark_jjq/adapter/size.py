@@ -19,7 +19,7 @@ import pyarrow as pa
 from jjq import JjqError, Slice, Topic
 from jjq.integration import SEALED_BATCH_BYTES, Divided, LogAccess, Part, overlapped, read_parts
 from pyspark_jjq.read.conversion import Converter
-from pyspark_jjq.read.rows import Rows
+from pyspark_jjq.read.rows import RowFormat
 
 # A window is a range of consecutive rows. These limit the number of windows in a sample, and the size of each.
 _WINDOWS = 32
@@ -36,7 +36,7 @@ class _Extent(NamedTuple):
     snapshot: Part | None = None
 
     @property
-    def windows(self) -> float:
+    def window_count(self) -> float:
         """How many windows would cover the extent."""
         return max(self.rows / _WINDOW_ROWS, self.records.bytes / _WINDOW_BYTES)
 
@@ -44,7 +44,7 @@ class _Extent(NamedTuple):
         """The window around a position, which is a fraction of the extent."""
         records = self.records
         offset_count = records.end - records.start
-        length = math.ceil(offset_count / max(1.0, self.windows))
+        length = math.ceil(offset_count / max(1.0, self.window_count))
         start = records.start + max(0, min(offset_count - length, int(middle * offset_count) - length // 2))
         if self.snapshot is None:
             return Part.of_records([records.part(start, start + length)])
@@ -57,11 +57,13 @@ class _SampleSize(NamedTuple):
     passing_bytes: int
 
 
-def estimate(topic: Topic, rows: Rows, slice_groups: Sequence[Sequence[Slice]], table_scans: Sequence[Divided]) -> int:
+def estimate_bytes(
+    topic: Topic, rows: RowFormat, slice_groups: Sequence[Sequence[Slice]], table_scans: Sequence[Divided]
+) -> int:
     """Return the bytes of a plan's rows. A changed key may count once for each of its records in the log."""
     if rows.change_feed:  # a change has up to two images, and the earlier one has other values than its record
         images = 2 if topic.key else 1
-        return images * estimate(topic, replace(rows, change_feed=False, where=None), slice_groups, table_scans)
+        return images * estimate_bytes(topic, replace(rows, change_feed=False, where=None), slice_groups, table_scans)
     extents = [_Extent(log_slice, log_slice.end - log_slice.start) for log_slice in itertools.chain(*slice_groups)]
     extents += [extent for scan in table_scans for extent in _scan_extents(scan) if extent.rows]
     count = sum(extent.rows for extent in extents)
@@ -89,13 +91,13 @@ def _scan_extents(scan: Divided) -> Iterator[_Extent]:
         yield _Extent(block, scan.rows_in(block), snapshot if block.start < scan.log_start else None)
 
 
-def _mean_row_bytes(topic: Topic, rows: Rows, extents: Sequence[_Extent]) -> float | None:
+def _mean_row_bytes(topic: Topic, rows: RowFormat, extents: Sequence[_Extent]) -> float | None:
     """The mean bytes that a row of the extents adds to the result, or None if the sample is empty."""
     windows = list(_choose_windows(extents))
     sizes = overlapped(lambda choice: _measure_rows(topic, rows, [choice[1]]), windows)
     # Windows of long rows have fewer rows, so each is weighted by the rows that it stands for.
     sample = [
-        (extent.rows / extent.windows, size) for (extent, _), size in zip(windows, sizes, strict=True) if size.rows
+        (extent.rows / extent.window_count, size) for (extent, _), size in zip(windows, sizes, strict=True) if size.rows
     ]
     if not sample:
         return None
@@ -108,7 +110,7 @@ def _mean_row_bytes(topic: Topic, rows: Rows, extents: Sequence[_Extent]) -> flo
 
 def _choose_windows(extents: Sequence[_Extent]) -> Iterator[tuple[_Extent, Part]]:
     """Divide the extents into equal sections, and yield a window in each."""
-    window_totals = list(itertools.accumulate(extent.windows for extent in extents))
+    window_totals = list(itertools.accumulate(extent.window_count for extent in extents))
     count = min(_WINDOWS, math.ceil(window_totals[-1]))
     # Even spacing could hit the same part of every partition. The seed gives a query the same plan each time.
     generator = random.Random(0)  # noqa: S311
@@ -116,13 +118,15 @@ def _choose_windows(extents: Sequence[_Extent]) -> Iterator[tuple[_Extent, Part]
         position = (section + generator.random()) * window_totals[-1] / count
         index = bisect.bisect_left(window_totals, position)
         extent = extents[index]
-        yield extent, extent.window(1 - (window_totals[index] - position) / extent.windows)
+        yield extent, extent.window(1 - (window_totals[index] - position) / extent.window_count)
 
 
-def _measure_rows(topic: Topic, rows: Rows, ranges: Sequence[Part]) -> _SampleSize:
+def _measure_rows(topic: Topic, rows: RowFormat, ranges: Sequence[Part]) -> _SampleSize:
     converter = Converter(replace(rows, where=None), topic)
     count = size = passing_bytes = 0
-    for records in read_parts(LogAccess(topic, False), ranges, converter.user, converter.metadata, SEALED_BATCH_BYTES):
+    for records in read_parts(
+        LogAccess(topic, False), ranges, converter.user_schema, converter.metadata, SEALED_BATCH_BYTES
+    ):
         batch = converter.convert(records)
         sent_rows = batch.select(rows.schema.names)
         count = count + len(batch)

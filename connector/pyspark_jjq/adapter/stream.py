@@ -17,7 +17,7 @@ from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.ranges import LossPolicy
 from pyspark_jjq.read.reader import read_slices
 from pyspark_jjq.read.resuming import ResumingStreamReader
-from pyspark_jjq.read.rows import Rows
+from pyspark_jjq.read.rows import RowFormat
 from pyspark_jjq.read.selection_keys import with_selection
 from pyspark_jjq.resume_marks import position_in
 from pyspark_jjq.stores import open_store, with_retries
@@ -56,21 +56,21 @@ class AdapterStream(ResumingStreamReader):
 
     def polled_end_offsets(self) -> Json | None:
         """Return the end offsets that the last poll found."""
-        return None if self._seen is None else self._seen.to_json()
+        return None if self._polled_end_offsets is None else self._polled_end_offsets.to_json()
 
     def next_end(self, start: Json, *, limited: bool) -> Json:
         return self._next_end(start, limited=limited)
 
-    def end_now(self, start: Json, before: int | None = None) -> Json:
+    def end_now(self, start: Json, before_time: int | None = None) -> Json:
         """Choose the end of a micro-batch again: before an event time, or else without waiting for a minimum."""
-        if before is None and self.options.min_offsets_per_trigger is None:
+        if before_time is None and self.options.min_offsets_per_trigger is None:
             return start
         start_offsets = self._parse_start(start)
-        end = with_retries(lambda: self._advance(start_offsets, True, before, waits=False))
+        end = with_retries(lambda: self._advance(start_offsets, True, before_time, waits=False))
         if end == start_offsets:
             return start
         return self._with_resume_fields(
-            start, with_selection(self._tasks.record(start_offsets, end), self.options.selection)
+            start, with_selection(self._tasks.to_checkpoint(start_offsets, end), self.options.selection)
         )
 
 
@@ -79,19 +79,19 @@ class MicroBatchReader:
     """What the tasks of a micro-batch need. The driver plans them with all columns, so pruning never changes a task."""
 
     options: SourceOptions
-    rows: Rows
+    rows: RowFormat
     policy: LossPolicy
 
     def read(self, task: InputPartition) -> Iterator[pa.RecordBatch]:
         return read_slices(self.options, self.rows, self.policy, task)
 
 
-def pruned(rows: Rows, used_schema: StructType) -> Rows:
+def prune_columns(rows: RowFormat, used_schema: StructType) -> RowFormat:
     """Keep the columns and struct fields that a query uses, and the whole columns that the option `where` tests."""
     filter_names = {path[0] for path in paths(rows.where)} if rows.where else set()
     fields = [rows.schema[field.name] if field.name in filter_names else field for field in used_schema]
     if not fields:  # a batch needs a column to have rows
-        fields = [StructField("partition" if rows.kafka else "_partition", IntegerType())]
+        fields = [StructField("partition" if rows.has_kafka_columns else "_partition", IntegerType())]
     schema = StructType(fields)
     sent_fields = [pa.field(field.name, versions.arrow_type(field.dataType)) for field in fields]
     hidden_fields = [

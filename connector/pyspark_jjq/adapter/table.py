@@ -16,7 +16,7 @@ from pyspark.sql.types import NumericType, StructField, StructType
 from jjq import InvalidArgument, SchemaMismatch, Topic, TopicDeleted
 from jjq.integration import COMMIT_TYPES, DELETED, topic_to_read_at, version_of
 from pyspark_jjq import versions
-from pyspark_jjq.adapter.properties import INHERITED, INHERITED_KEY, properties_of
+from pyspark_jjq.adapter.properties import INHERITED_KEY, INHERITED_SETTINGS, properties_of
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.options.selection import Selection
 from pyspark_jjq.read.rows import METADATA_TYPES, commit_fields, spark_schema
@@ -31,7 +31,7 @@ def topic_as_of(topic: Topic, time_us: int | None, version: int | None) -> Topic
 
 
 @dataclass(frozen=True)
-class Table:
+class CatalogTable:
     """A table as Spark loaded it. The adapter sends it back with each read and write."""
 
     topic: str
@@ -48,7 +48,7 @@ class Table:
     @classmethod
     def of(
         cls, topic: Topic, *, changes: bool, as_of_us: int | None = None, feed: bool = False, by_version: bool = False
-    ) -> Table:
+    ) -> CatalogTable:
         typed = topic.schema is not None
         latest = bool(topic.key) and not (changes or feed)
         selection = Selection(names=(topic.name,))
@@ -62,14 +62,16 @@ class Table:
         )
         schema = spark_schema([topic], options)
         if topic.key and changes and not feed:  # toTable passes nothing but the columns to the creation of a copy
-            settings_json = json.dumps({name: text for name, text in properties_of(topic).items() if name in INHERITED})
+            settings_json = json.dumps(
+                {name: text for name, text in properties_of(topic).items() if name in INHERITED_SETTINGS}
+            )
             schema[DELETED].metadata = {**schema[DELETED].metadata, INHERITED_KEY: settings_json}
         # Before 4.2, a stream reads all hidden columns, and these can fail for old changes.
         hidden_names = commit_fields([topic]).names if feed and not by_version and versions.SPARK >= (4, 2) else []
         return cls(topic.name, topic.id, schema, typed, latest, as_of_us, changes, feed, commit_columns=hidden_names)
 
     @classmethod
-    def from_json(cls, values: Mapping[str, Any]) -> Table:
+    def from_json(cls, values: Mapping[str, Any]) -> CatalogTable:
         schema = StructType.fromJson(copy.deepcopy(values["schema"]))  # Spark modifies the collations in its argument
         return cls(**{**values, "schema": schema})
 
@@ -91,12 +93,14 @@ class Table:
         fields = {field.name: field for field in (*ROW_ID, *self.schema, *self.metadata)}
         return StructType([fields[name] for name in dict.fromkeys(names)])
 
-    def switched_to(self, topic: Topic, columns: Sequence[str]) -> Table:
+    def switched_to(self, topic: Topic, columns: Sequence[str]) -> CatalogTable:
         """This table's columns, read from the topic that now has its name. Raises SchemaMismatch if that lacks one."""
         if topic.id == self.id:
             return self
         by_version = self.feed and not self.commit_columns and self.schema.names[-1] in COMMIT_TYPES
-        new_table = Table.of(topic, changes=self.changes, as_of_us=self.as_of_us, feed=self.feed, by_version=by_version)
+        new_table = CatalogTable.of(
+            topic, changes=self.changes, as_of_us=self.as_of_us, feed=self.feed, by_version=by_version
+        )
         types = {field.name: field.dataType for field in (*new_table.schema, *new_table.metadata)}
         for field in self.select(columns):
             type_pair = field.dataType, types.get(field.name)  # a read converts numbers, and fails if one does not fit

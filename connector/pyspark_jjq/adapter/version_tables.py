@@ -15,7 +15,7 @@ from jjq import InvalidArgument
 from pyspark_jjq.adapter import description
 from pyspark_jjq.adapter.messages import CatalogRequest, ReadRequest
 from pyspark_jjq.adapter.names import store_of
-from pyspark_jjq.adapter.table import Table
+from pyspark_jjq.adapter.table import CatalogTable
 
 _SUFFIX = "$versions"
 _COLUMNS = pa.schema(
@@ -47,7 +47,7 @@ def _table_name(request: CatalogRequest) -> str:
     return str(request.get("name") or request.get("table", {}).get("topic", ""))
 
 
-def is_about(request: CatalogRequest) -> bool:
+def is_versions_request(request: CatalogRequest) -> bool:
     return _table_name(request).lower().endswith(_SUFFIX)
 
 
@@ -74,7 +74,7 @@ def answer(request: CatalogRequest) -> tuple[Any, DataSourceReader | None]:
 
 
 def _describe_versions(request: CatalogRequest, topic_description: dict[str, Any]) -> dict[str, Any]:
-    table = Table.from_json(topic_description["table"])
+    table = CatalogTable.from_json(topic_description["table"])
     table = replace(table, topic=table.topic + _SUFFIX, schema=from_arrow_schema(_COLUMNS), typed=False, latest=False)
     return topic_description | {
         "name": f"{request['catalog']}.`{table.topic}`",

@@ -8,7 +8,7 @@ from jjq import InvalidArgument, InvalidName, StoreNotFound, Topic
 from jjq.integration import find_view, stored_views
 from pyspark_jjq import versions
 from pyspark_jjq.adapter.messages import CatalogRequest
-from pyspark_jjq.adapter.names import CHANGES, is_changes, name_of, renamed, store_of, topic_of
+from pyspark_jjq.adapter.names import CHANGES, is_changes, name_of, store_of, topic_of, with_new_name
 from pyspark_jjq.adapter.options import reads_change_feed
 
 
@@ -60,7 +60,7 @@ def put(request: CatalogRequest) -> bool:
 
 def rename(request: CatalogRequest) -> bool:
     name = view_of(request, topic_of(request)) or name_of(request)
-    target = renamed(request)
+    target = with_new_name(request)
     is_free = topic_of(target) is None and view_of(target, None) in (None, name)
     return is_free and stored_views(store_of(request)).rename(name, _new_name(target))
 

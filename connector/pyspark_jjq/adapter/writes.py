@@ -17,10 +17,10 @@ from pyspark_jjq.adapter.definition import DEFAULT_KEY
 from pyspark_jjq.adapter.filters import translate_exactly
 from pyspark_jjq.adapter.format_reads import options_of, points_of
 from pyspark_jjq.adapter.messages import WriteRequest
-from pyspark_jjq.adapter.moment import point_in, removed_in
+from pyspark_jjq.adapter.moment import point_in, removed_count_in
 from pyspark_jjq.adapter.names import CHANGES, store_of
-from pyspark_jjq.adapter.options import Connection, merges_schema
-from pyspark_jjq.adapter.table import Table
+from pyspark_jjq.adapter.options import CatalogOptions, merges_schema
+from pyspark_jjq.adapter.table import CatalogTable
 from pyspark_jjq.options.parse import parse_sink, parse_source
 from pyspark_jjq.stores import find_topic, open_store
 from pyspark_jjq.write import writer
@@ -36,7 +36,7 @@ _ASYNC_PROGRESS = "asyncprogresstrackingenabled"
 
 def begin(request: WriteRequest) -> dict[str, Any]:
     """Fix the positions after which other writers' records conflict with a statement, before it runs."""
-    table = Table.from_json(request["table"])
+    table = CatalogTable.from_json(request["table"])
     rewrites.check_evolution(request, table)
     can_conflict = table.latest or request.get("overwrite") or "edits_rows" in request
     if "draft" in request or not (can_conflict or (request.get("merges") and not table.changes)):
@@ -47,14 +47,14 @@ def begin(request: WriteRequest) -> dict[str, Any]:
     _replaced_rows(request)  # refuses a condition before the query runs
     if "changes_rows" in request:
         check_may_change(topic)
-    options = parse_source(Connection(request["store"]).batch(table.topic, {}))
+    options = parse_source(CatalogOptions(request["store"]).for_batch(table.topic, {}))
     point, moment = point_in(request, table, topic, options)
     # The topic is loaded again, so that it has every column up to the point.
     rewrites.check_columns(table, target_of(request, table))
     return {
         "moment": moment,
         "read_at": point.to_json(),
-        "removed": removed_in(moment, table, options),
+        "removed": removed_count_in(moment, table, options),
         "redacted_at": last_redacted(topic.row),
     }
 
@@ -189,7 +189,7 @@ def check_update_mode(target: Destination) -> None:
 
     A topic without a schema is a log of keys and values, so it takes every result.
     """
-    if not target.key and target.wanted is not None:
+    if not target.key and target.target_schema is not None:
         raise InvalidArgument(
             f"update mode needs a key to replace the earlier results, but table {target.options.topic!r} has none; "
             "write to a new table that is created with the grouping columns as its key"
@@ -219,7 +219,7 @@ def _writer_options(request: WriteRequest) -> dict[str, str]:
 
 def sink_options_of(request: WriteRequest) -> dict[str, str]:
     if "format" not in request:
-        raw_options = Connection(request["store"]).write(request["table"]["topic"], request["options"])
+        raw_options = CatalogOptions(request["store"]).for_write(request["table"]["topic"], request["options"])
         if request.get("partitioned_by"):
             raw_options["partitionedby"] = request["partitioned_by"]
         return raw_options
@@ -229,7 +229,7 @@ def sink_options_of(request: WriteRequest) -> dict[str, str]:
     return raw_options
 
 
-def target_of(request: WriteRequest, table: Table) -> Topic:
+def target_of(request: WriteRequest, table: CatalogTable) -> Topic:
     topic = store_of(request).topic(table.topic)
     table.check_same(topic.id)
     if topic.key and not table.latest:
@@ -241,7 +241,7 @@ def _replaced_rows(request: WriteRequest) -> Predicate | None:
     """Return an overwrite's condition. Spark does not check it again, so each of its terms must be exact."""
     if "where" not in request:
         return None
-    table = Table.from_json(request["table"])
+    table = CatalogTable.from_json(request["table"])
     fields = {field.name: field for field in table.schema}
     if not table.typed or (condition := translate_exactly(request["where"], fields)) is None:
         raise InvalidArgument(

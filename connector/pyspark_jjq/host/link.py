@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from pyspark_jjq.errors import describe
+from pyspark_jjq.errors import describe_error
 
 _SOCKET_BYTES = 4 << 20  # the kernel may allow less
 
@@ -50,7 +50,7 @@ class Link:
                 try:
                     reply = answer(request)
                 except Exception as error:  # noqa: BLE001 - the JVM raises it
-                    self._send({"error": describe(error).encode(errors="replace").decode()}, ())
+                    self._send({"error": describe_error(error).encode(errors="replace").decode()}, ())
                 else:
                     self.reply(reply)
 

@@ -20,7 +20,7 @@ class Parser(argparse.ArgumentParser):
     def __init__(self, prog: str | None = None, description: str | None = None, **settings: Any) -> None:
         settings.setdefault("formatter_class", argparse.RawDescriptionHelpFormatter)
         super().__init__(prog, description=description, **settings)
-        self._given: list[str] = []
+        self._arguments: list[str] = []
 
     def add_store(self) -> None:
         """Add --store, which defaults to $JJQ_STORE."""
@@ -52,7 +52,7 @@ class Parser(argparse.ArgumentParser):
         self.add_argument("--output", type=topic_name, required=True, metavar="TOPIC", help=text)
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
-        self._given = list(sys.argv[1:] if args is None else args)
+        self._arguments = list(sys.argv[1:] if args is None else args)
         return super().parse_known_args(args, namespace)
 
     def error(self, message: str) -> NoReturn:
@@ -65,7 +65,7 @@ class Parser(argparse.ArgumentParser):
         self.exit(2, f"{self.prog}: {hide_passwords(message)}\nsee {self.prog} --help\n")
 
     def _unknown_flags(self) -> list[str]:
-        flags = [word.partition("=")[0] for word in self._given if word.startswith("--") and word != "--"]
+        flags = [word.partition("=")[0] for word in self._arguments if word.startswith("--") and word != "--"]
         return [flag for flag in flags if not any(name.startswith(flag) for name in self._option_string_actions)]
 
     def _describe_unknown(self, flag: str) -> str:

@@ -12,7 +12,7 @@ from typing import Any
 from jjq import InvalidArgument
 from jjq.integration import MAX_PARTITIONS, parse_instant, short_repr
 from pyspark_jjq.options.selection import Selection
-from pyspark_jjq.options.values import LONG_MAX, json_object, number, shown_json, suggest_name
+from pyspark_jjq.options.values import LONG_MAX, json_object, parse_long, short_json, suggest_name
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,11 +34,11 @@ class Instant:
 
 
 @dataclass(frozen=True, slots=True)
-class ByTopic:
+class OffsetsByTopic:
     """Offsets by topic and partition (-2 earliest, -1 latest), or an edge for a whole topic."""
 
     topics: Mapping[str, Edge | Mapping[int, int]]
-    reported: Mapping[str, Any] | None = None  # the stream's offsets that these came from, with IDs and lineages
+    progress_report: Mapping[str, Any] | None = None  # the stream's offsets that these came from, with IDs and lineages
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ class Version:
     is_end: bool
 
 
-Boundary = Edge | Instant | ByTopic | TimesByTopic | Version
+Boundary = Edge | Instant | OffsetsByTopic | TimesByTopic | Version
 EARLIEST = Edge("earliest")
 LATEST = Edge("latest")
 
@@ -93,14 +93,14 @@ def _parse_version(
             raise InvalidArgument(f"{option} cannot be combined with {other_option}; remove one of them", option=option)
     if _parse_edge(text) == LATEST:
         return LATEST
-    if (version := number(text)) is None:
+    if (version := parse_long(text)) is None:
         raise InvalidArgument(
             f"{option} must be a number from `jjq topic versions` or latest, not {short_repr(text)}", option=option
         )
     return Version(version, side == "ending")
 
 
-def parse_offsets(text: str, option: str, selection: Selection) -> Edge | ByTopic:
+def parse_offsets(text: str, option: str, selection: Selection) -> Edge | OffsetsByTopic:
     """Parse `earliest`, `latest`, or JSON such as `{"t":{"0":23,"1":-1}}` or `{"t":"earliest"}`.
 
     The offsets in a stream's progress report are accepted too. The partitions are checked later, when the topic is known.
@@ -123,12 +123,12 @@ def parse_offsets(text: str, option: str, selection: Selection) -> Edge | ByTopi
             )
         else:
             raise InvalidArgument(
-                f"{option}: invalid value {shown_json(topic_offsets)} for topic {topic!r}; example: {example}"
+                f"{option}: invalid value {short_json(topic_offsets)} for topic {topic!r}; example: {example}"
             )
         if option.startswith("ending") and _asks_earliest(by_topic[topic]):
             raise InvalidArgument(f"{option} cannot be earliest (-2) for topic {topic!r}; use an offset or latest")
     _check_topics(by_topic, option, selection)
-    return ByTopic(by_topic, report)
+    return OffsetsByTopic(by_topic, report)
 
 
 def _convert_report(text: str, option: str, selection: Selection) -> tuple[str, Mapping[str, Any] | None]:
@@ -138,7 +138,7 @@ def _convert_report(text: str, option: str, selection: Selection) -> tuple[str, 
         report = ast.literal_eval(text) if text.startswith("{'") else json.loads(text)
         topics = {name: topic for name, topic in report["topics"].items() if not topic.get("gone")}
         for name in report.get("unselected", ()):
-            if not selection.wants(name):
+            if not selection.selects(name):
                 topics.pop(name, None)
         kafka_offsets = {
             name: {p: position[0] for p, position in topic.items() if p.isdigit()} for name, topic in topics.items()
@@ -164,7 +164,7 @@ def _parse_times_by_topic(text: str, option: str, selection: Selection) -> Times
     for topic, topic_times in json_object(text, option, f"JSON such as {example}").items():
         if not isinstance(topic_times, dict):
             raise InvalidArgument(
-                f"{option}: invalid value {shown_json(topic_times)} for topic {topic!r}; example: {example}"
+                f"{option}: invalid value {short_json(topic_times)} for topic {topic!r}; example: {example}"
             )
         by_topic[topic] = _parse_by_partition(
             topic_times, option, lambda ms: _instant_us(_milliseconds(ms, option, example), option)
@@ -175,14 +175,14 @@ def _parse_times_by_topic(text: str, option: str, selection: Selection) -> Times
 
 def _milliseconds(ms: object, option: str, example: str) -> str:
     if isinstance(ms, bool) or not isinstance(ms, int):
-        raise InvalidArgument(f"{option} takes epoch milliseconds as numbers, as in {example}, not {shown_json(ms)}")
+        raise InvalidArgument(f"{option} takes epoch milliseconds as numbers, as in {example}, not {short_json(ms)}")
     return str(ms)
 
 
 def _check_topics(by_topic: Mapping[str, object], option: str, selection: Selection) -> None:
     """Check the topic names against the selection. `read.ranges.check_topics` checks a pattern's actual matches."""
     for topic in by_topic:
-        if not selection.wants(topic):
+        if not selection.selects(topic):
             hint = (
                 f"the source reads {selection}"
                 if selection.pattern is not None
@@ -212,7 +212,7 @@ def _parse_by_partition(
 
 
 def _parse_partition(text: str, option: str) -> int:
-    partition = number(text)
+    partition = parse_long(text)
     if partition is None or partition >= MAX_PARTITIONS:
         raise InvalidArgument(
             f"{option}: a partition must be a quoted number from 0 to {MAX_PARTITIONS - 1}, not {short_repr(text)}"
@@ -223,7 +223,7 @@ def _parse_partition(text: str, option: str) -> int:
 def _parse_offset(value: object, option: str, topic: str) -> int:
     if isinstance(value, bool) or not isinstance(value, int) or not -2 <= value <= LONG_MAX:
         raise InvalidArgument(
-            f"{option}: an offset of topic {topic!r} must be a whole number from 0, -1 for latest or -2 for earliest, not {shown_json(value)}"
+            f"{option}: an offset of topic {topic!r} must be a whole number from 0, -1 for latest or -2 for earliest, not {short_json(value)}"
         )
     return value
 
@@ -237,7 +237,7 @@ def _instant_us(text: str, option: str, now: int | None = None) -> int:
     """Convert epoch milliseconds, ISO-8601 with a zone, or a relative time to epoch microseconds."""
     digits = text.removeprefix("-")
     if digits.isascii() and digits.isdigit():
-        ms = number(text)
+        ms = parse_long(text)
         if ms is None or 0 < ms < _MS_LOW or ms >= _MS_HIGH:
             unit = "seconds" if ms is not None and ms < _MS_LOW else "microseconds or nanoseconds"
             hint = "" if text.startswith("-") else f" (it looks like {unit})"

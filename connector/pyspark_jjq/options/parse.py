@@ -36,7 +36,7 @@ from pyspark_jjq.options.declared import SOURCE_OPTIONS as SOURCE_OPTIONS
 from pyspark_jjq.options.declared import URL_OPTION as URL_OPTION
 from pyspark_jjq.options.declared import Option as Option
 from pyspark_jjq.options.selection import Selection, parse_selection
-from pyspark_jjq.options.values import LONG_MAX, names_in, number, suggest_name
+from pyspark_jjq.options.values import LONG_MAX, names_in, parse_long, suggest_name
 
 log = logging.getLogger("jjq.spark")
 
@@ -53,7 +53,7 @@ _KAFKA_PREFIXES = ("kafka.", "kafkaconsumer.", "fetchoffset.", "groupidprefix")
 
 
 @dataclass(frozen=True, slots=True)
-class Access:
+class BrokerAccess:
     """Broker connection settings, and the directory for direct reads of its files. The repr omits the token."""
 
     token: str | None = field(default=None, repr=False)
@@ -68,33 +68,33 @@ class Access:
 class SharedUrl(str):  # noqa: SLOT000 - a str subclass cannot have non-empty slots
     """A shared store's URL, usable wherever a store path is expected. Only `full_url` includes its password."""
 
-    full: str
+    full_url: str
     data: str | None
 
     def __new__(cls, url: str, data: str | None) -> SharedUrl:
         shared_url = super().__new__(cls, without_password(url))
-        shared_url.full = url
+        shared_url.full_url = url
         shared_url.data = data
         return shared_url
 
     def __reduce__(self) -> tuple[type[SharedUrl], tuple[str, str | None]]:
-        return SharedUrl, (self.full, self.data)
+        return SharedUrl, (self.full_url, self.data)
 
 
 class BrokerUrl(str):  # noqa: SLOT000 - a str subclass cannot have non-empty slots
     """A broker URL with its connection settings, usable wherever a store path is expected."""
 
-    access: Access
+    access: BrokerAccess
     authorities: bytes  # the contents of `tlsCa` that last worked in the process that sent this
 
-    def __new__(cls, url: str, access: Access, authorities: bytes = b"") -> BrokerUrl:
+    def __new__(cls, url: str, access: BrokerAccess, authorities: bytes = b"") -> BrokerUrl:
         broker_url = super().__new__(cls, url)
         broker_url.access = access
         broker_url.authorities = authorities
         return broker_url
 
-    def __reduce__(self) -> tuple[type[BrokerUrl], tuple[str, Access, bytes]]:
-        authorities = trust.last_working(self, self.access.tls_ca) or self.authorities
+    def __reduce__(self) -> tuple[type[BrokerUrl], tuple[str, BrokerAccess, bytes]]:
+        authorities = trust.last_working_authorities(self, self.access.tls_ca) or self.authorities
         return BrokerUrl, (str(self), self.access, authorities)
 
 
@@ -130,7 +130,7 @@ class SourceOptions:
     skip_change_commits: bool = False
     fail_on_new_columns: bool = False
     push_down_predicate: bool = False
-    ignored: tuple[str, ...] = ()
+    ignored_names: tuple[str, ...] = ()
 
     @property
     def asks_for_commits(self) -> bool:
@@ -161,7 +161,7 @@ class SinkOptions:
     batch_id: int | None = None
     is_per_table: bool = False  # `writer_id` is a txnAppId
     checkpoint: str = field(default="", compare=False)
-    ignored: tuple[str, ...] = ()
+    ignored_names: tuple[str, ...] = ()
 
 
 def parse_source(options: Mapping[str, str]) -> SourceOptions:
@@ -221,7 +221,7 @@ def parse_source(options: Mapping[str, str]) -> SourceOptions:
         subscriber=check_name(by_name["subscriber"], "subscriber") if "subscriber" in by_name else None,
         resume_writer=check_name(by_name["resumewriter"], "writer") if "resumewriter" in by_name else None,
         async_progress=_parse_bool(by_name, "asyncProgressTrackingEnabled", False),
-        ignored=ignored,
+        ignored_names=ignored,
     )
 
 
@@ -230,7 +230,7 @@ def has_feed_versions(options: Mapping[str, str]) -> bool:
 
 
 def parse_version(text: str) -> int:
-    if (version := number(text)) is None:
+    if (version := parse_long(text)) is None:
         raise InvalidArgument(
             f"a version is a number from `jjq topic versions`, not {short_repr(text)}", option="versionAsOf"
         )
@@ -257,7 +257,7 @@ def parse_sink(options: Mapping[str, str]) -> SinkOptions:
         if (value := by_name.get(alias.lower())) is not None and by_name.setdefault(name.lower(), value) != value:
             raise InvalidArgument(f"{alias} is another name for {name}, but their values differ; remove one of them")
     batch_text = by_name.get("batchid")
-    batch_id = None if batch_text is None else number(batch_text)
+    batch_id = None if batch_text is None else parse_long(batch_text)
     if batch_text is not None and batch_id is None:
         raise InvalidArgument(
             f"batchId must be a whole number from 0 to {LONG_MAX}, such as the ID that foreachBatch passes, not {short_repr(batch_text)}"
@@ -287,7 +287,7 @@ def parse_sink(options: Mapping[str, str]) -> SinkOptions:
         batch_id=batch_id,
         is_per_table=is_per_table,
         checkpoint=checkpoint,
-        ignored=ignored,
+        ignored_names=ignored,
     )
 
 
@@ -364,25 +364,25 @@ def with_named_address(options: Mapping[str, str]) -> dict[str, str]:
     return named_options
 
 
-_warned: set[str] = set()
+_warned_options: set[str] = set()
 
 
-def warn_ignored(ignored: Sequence[str]) -> None:
+def warn_ignored(ignored_names: Sequence[str]) -> None:
     """Warn of ignored options, once per process. Spark parses them in several, so call this from only one."""
-    if _CHECKPOINT in ignored and _CHECKPOINT not in _warned:
-        _warned.add(_CHECKPOINT)
+    if _CHECKPOINT in ignored_names and _CHECKPOINT not in _warned_options:
+        _warned_options.add(_CHECKPOINT)
         log.warning(
             "checkpointLocation has no effect on a read; set it on writeStream, or the query cannot resume from it"
         )
-    text = ", ".join(name for name in ignored if name != _CHECKPOINT)
-    if text and text not in _warned:
-        _warned.add(text)
+    text = ", ".join(name for name in ignored_names if name != _CHECKPOINT)
+    if text and text not in _warned_options:
+        _warned_options.add(text)
         log.warning("ignoring Kafka client options: %s", text)
 
 
 def _parse_store(by_name: Mapping[str, str], options: Mapping[str, str], *, reads: bool) -> str:
     """The store's directory, a SharedUrl or a BrokerUrl."""
-    path = local(by_name.get("path", ""))
+    path = to_local_path(by_name.get("path", ""))
     broker = by_name.get("broker", "")
     if is_database_url(broker):  # Spark hides an option named url in plans and logs
         raise InvalidArgument('pass a postgresql:// URL with .option("url", ...), not as the broker')
@@ -424,7 +424,7 @@ def _check_checkpoint(checkpoint: str, store: str) -> None:
         )
 
 
-def local(path: str) -> str:
+def to_local_path(path: str) -> str:
     """Convert a `file:` URI to a path. Users may percent-encode it but Spark does not, so both forms work."""
     if is_connection_string(path) and not is_database_url(path) and not os.path.isdir(path):
         raise InvalidArgument(
@@ -462,7 +462,7 @@ def _parse_broker(url: str, options: Mapping[str, str], files: str | None) -> Br
     retry_s = _parse_seconds(options, "retryFor", 30.0)
     return BrokerUrl(
         url,
-        Access(
+        BrokerAccess(
             settings["token"],
             settings["tlsCa"],
             settings["tlsCert"],
@@ -501,7 +501,7 @@ def _parse_positive(options: Mapping[str, str], option: str, maximum: int = LONG
     text = options.get(option.lower())
     if text is None:
         return None
-    value = number(text)
+    value = parse_long(text)
     if not value or value > maximum:
         raise InvalidArgument(f"{option} must be a whole number from 1 to {maximum}, not {short_repr(text)}")
     return value

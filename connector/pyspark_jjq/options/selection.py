@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from jjq import InvalidArgument
 from jjq.integration import MAX_PARTITIONS, short_repr
-from pyspark_jjq.options.values import json_object, names_in, shown_json
+from pyspark_jjq.options.values import json_object, names_in, short_json
 
 _MAX_LISTED = 3  # topics listed in an error
 OPTIONS = ("subscribe", "topic", "subscribePattern", "assign")
@@ -22,14 +22,14 @@ class Selection:
 
     names: tuple[str, ...] = ()
     pattern: str | None = None
-    assigned: Mapping[str, tuple[int, ...]] | None = None
+    assignment: Mapping[str, tuple[int, ...]] | None = None
     version: int | None = None  # of the one named topic
     ending_time: str | None = None  # if given, a name means the topic that had it just before then
 
-    def wants(self, topic: str) -> bool:
+    def selects(self, topic: str) -> bool:
         if self.pattern is None:
             return topic in self.names
-        return compiled(self.pattern).fullmatch(topic) is not None
+        return compile_java_pattern(self.pattern).fullmatch(topic) is not None
 
     def check_no_glob(self, topics: Sequence[str]) -> None:
         """For a pattern that matched nothing, raise InvalidArgument if it would match as a glob."""
@@ -45,14 +45,14 @@ class Selection:
 
     def partitions(self, topic: str, count: int) -> tuple[int, ...]:
         """Return the partitions to read. Raises InvalidArgument if an assigned partition does not exist."""
-        if self.assigned is None:
+        if self.assignment is None:
             return tuple(range(count))
-        for partition in self.assigned[topic]:
+        for partition in self.assignment[topic]:
             if partition >= count:
                 raise InvalidArgument(
                     f"assign names partition {partition} of topic {topic!r}, which has 0 to {count - 1}"
                 )
-        return self.assigned[topic]
+        return self.assignment[topic]
 
     def __str__(self) -> str:
         return ", ".join(self.names) if self.pattern is None else f"subscribePattern {self.pattern!r}"
@@ -69,11 +69,11 @@ def parse_selection(options: Mapping[str, str]) -> Selection:
         )
     [option] = set_options
     if option == "subscribePattern":
-        compiled(options["subscribepattern"])
+        compile_java_pattern(options["subscribepattern"])
         return Selection(pattern=options["subscribepattern"])
     if option == "assign":
         assignment = _parse_assignment(options["assign"])
-        return Selection(names=tuple(assignment), assigned=assignment)
+        return Selection(names=tuple(assignment), assignment=assignment)
     return Selection(names=names_in(options, option) or ())
 
 
@@ -83,15 +83,15 @@ def _parse_assignment(text: str) -> dict[str, tuple[int, ...]]:
     for topic, partitions in json_object(text, "assign", f"JSON of topics and partitions such as {example}").items():
         if not isinstance(partitions, list) or not partitions:
             raise InvalidArgument(
-                f"assign: invalid value {shown_json(partitions)} for topic {topic!r}; example: {example}"
+                f"assign: invalid value {short_json(partitions)} for topic {topic!r}; example: {example}"
             )
         for partition in partitions:
             if isinstance(partition, bool) or not isinstance(partition, int) or not 0 <= partition < MAX_PARTITIONS:
                 raise InvalidArgument(
-                    f"assign: a partition must be a number from 0 to {MAX_PARTITIONS - 1}, not {shown_json(partition)}"
+                    f"assign: a partition must be a number from 0 to {MAX_PARTITIONS - 1}, not {short_json(partition)}"
                 )
         if len(set(partitions)) != len(partitions):
-            raise InvalidArgument(f"assign names a partition of topic {topic!r} twice: {shown_json(partitions)}")
+            raise InvalidArgument(f"assign names a partition of topic {topic!r} twice: {short_json(partitions)}")
         partitions_by_topic[topic] = tuple(sorted(partitions))
     if not partitions_by_topic:
         raise InvalidArgument(f"assign names no topic; write it as in {example}")
@@ -117,7 +117,7 @@ _JAVA_SYNTAX = re.compile(
 
 
 @functools.lru_cache(maxsize=64)
-def compiled(pattern: str) -> re.Pattern[str]:
+def compile_java_pattern(pattern: str) -> re.Pattern[str]:
     """Compile a Java regular expression. Raises InvalidArgument if it is invalid or cannot be translated."""
     in_brackets = False
 

@@ -14,7 +14,7 @@ _MAX_CHARS = 200
 _MAX_DIGITS = len(str(LONG_MAX))
 
 
-def number(text: str) -> int | None:
+def parse_long(text: str) -> int | None:
     """Parse a non-negative integer that fits a JVM long. Return None for any other text."""
     digits = text.lstrip("0") or text[:1]
     if not (text.isascii() and text.isdigit()) or len(digits) > _MAX_DIGITS or int(digits) > LONG_MAX:
@@ -54,7 +54,7 @@ def json_object(text: str, option: str, expected_form: str) -> dict[str, Any]:
     return value
 
 
-def shown_json(value: object) -> str:
+def short_json(value: object) -> str:
     """Format a value as JSON for a message, truncated if it is long."""
     text = json.dumps(value)
     return text if len(text) <= _MAX_CHARS else f"{text[:_MAX_CHARS]}... ({len(text):,} characters)"

@@ -19,7 +19,7 @@ class StreamReader(ResumingStreamReader, SupportsTriggerAvailableNow):
 
     def reportLatestOffset(self) -> dict[str, object] | None:
         """Return the partition ends from the last poll. As in Kafka's source, this makes no new request."""
-        return None if self._seen is None else self._seen.to_json()
+        return None if self._polled_end_offsets is None else self._polled_end_offsets.to_json()
 
     @message_first()
     def latestOffset(self, start: dict[str, object], limit: ReadLimit) -> dict[str, object]:

@@ -11,7 +11,7 @@ from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary, Instant, 
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import ranges
 from pyspark_jjq.read.offsets import TopicPositions
-from pyspark_jjq.read.scans import position
+from pyspark_jjq.read.scans import to_read_position
 from pyspark_jjq.stores import TopicView, pinned_topic
 
 _log = logging.getLogger("jjq.spark")
@@ -30,8 +30,8 @@ def batch_offset_ranges(
         return {}
     offsets = {p: OffsetInterval(begin.offset, end.partitions[p].offset) for p, begin in start.partitions.items()}
     limits = {p: bounds.end for p, bounds in view.offsets.items()}
-    start_position = position(options, starting, view)
-    end_position = position(options, ending, view)
+    start_position = to_read_position(options, starting, view)
+    end_position = to_read_position(options, ending, view)
     return offset_ranges_by_time(topic, start_position, end_position, offsets, limits, skip=not policy.fail)
 
 
@@ -58,7 +58,7 @@ def check_stream_end(
     if count and options.starting is not None:
         count -= _count_older(options, view, options.starting, end)
     if count > 0:
-        policy.lost(
+        policy.report_loss(
             f"the stream of topic {view.name!r} would miss rows from before its ending time ({count}), because an "
             "overwrite wrote them after newer records; use a batch read, or remove the ending option and filter the "
             "record timestamp by both ends of the period",
@@ -79,5 +79,5 @@ def _count_older(options: SourceOptions, view: TopicView, boundary: Boundary, po
     with contextlib.suppress(TopicDeleted):  # reported when its records are planned
         topic = pinned_topic(options.path, view.id)
         if topic.row.swap.backdated:
-            return count_older_rows(topic, position(options, boundary, view), offsets)
+            return count_older_rows(topic, to_read_position(options, boundary, view), offsets)
     return 0

@@ -6,7 +6,7 @@ import pyarrow as pa
 
 from jjq import SchemaMismatch, Topic
 from jjq.integration import CHANGE_TYPE, COMMIT_SOURCES, INSERT, Probe, as_version, leaf_paths, narrowed, paths
-from pyspark_jjq.read.rows import METADATA_TYPES, Rows
+from pyspark_jjq.read.rows import METADATA_TYPES, RowFormat
 from pyspark_jjq.schemas import TIMESTAMP_TYPES, spark_field
 from pyspark_jjq.session_tables import is_table, widening_advice
 
@@ -14,7 +14,7 @@ from pyspark_jjq.session_tables import is_table, widening_advice
 class Converter:
     """Converts and filters stored batches, which must have been read with `user_schema` and `metadata`."""
 
-    def __init__(self, rows: Rows, topic: Topic, name: str | None = None) -> None:
+    def __init__(self, rows: RowFormat, topic: Topic, name: str | None = None) -> None:
         """Work out which stored columns supply the Spark schema and the filter that `rows` describes.
 
         `name` is the topic's name in the plan, which a later rename does not change.
@@ -22,17 +22,19 @@ class Converter:
         rows.check_types(topic)  # the topic may have gained a column since the query started
         self._rows = rows
         self._is_keyed = bool(topic.key)
-        self._stored = rows.stored_names(topic)
-        self._name = rows.topic_names.get(topic.id, name)
+        self._stored_names = rows.stored_names(topic)
+        self._topic_name = rows.topic_names.get(topic.id, name)
         self._timestamp_type = TIMESTAMP_TYPES[topic.config.timestamps]
         self._constants: dict[str, pa.Array] = {}
-        names = list(dict.fromkeys(self._stored.values())) or ["_offset"]  # one column is needed for the row count
+        names = list(dict.fromkeys(self._stored_names.values())) or [
+            "_offset"
+        ]  # one column is needed for the row count
         if rows.change_feed and rows.commit_columns:
             names = list(dict.fromkeys((*names, *COMMIT_SOURCES)))
         self.columns = [name for name in names if name not in METADATA_TYPES]
         self.metadata = [name for name in names if name in METADATA_TYPES]
         # The schema of `columns`, with only the nested fields that the query uses.
-        self.user = narrowed(topic.select(self.columns), leaf_paths(rows.arrow_schema))
+        self.user_schema = narrowed(topic.select(self.columns), leaf_paths(rows.arrow_schema))
 
     def probe(self) -> Probe | None:
         """Return the filter in a form that reads its own columns first."""
@@ -44,14 +46,14 @@ class Converter:
             return None
         if not set(fields.names).isdisjoint(self._rows.commit_columns):  # they are added after the read
             return None
-        metadata = [name for name in self.metadata if name in map(self._stored.get, fields.names)]
+        metadata = [name for name in self.metadata if name in map(self._stored_names.get, fields.names)]
 
         def mask(batch: pa.RecordBatch) -> pa.Array:
             arrays = [self._column_values(batch, field) for field in fields]
             return where.mask(pa.RecordBatch.from_arrays(arrays, schema=fields))
 
-        filter_columns = (narrowed(self.user, leaf_paths(fields)), metadata)
-        all_columns = (self.user, self.metadata)
+        filter_columns = (narrowed(self.user_schema, leaf_paths(fields)), metadata)
+        all_columns = (self.user_schema, self.metadata)
         return Probe(filter_columns, all_columns, mask)
 
     def convert(self, batch: pa.RecordBatch) -> pa.RecordBatch:
@@ -68,10 +70,10 @@ class Converter:
             return batch[CHANGE_TYPE] if self._is_keyed else pa.repeat(INSERT, len(batch))
         if self._rows.change_feed and field.name in self._rows.commit_columns:
             return batch[field.name].cast(field.type)
-        if self._name is not None and self._stored.get(field.name) == "_topic":
-            return pa.repeat(pa.scalar(self._name, field.type), len(batch))
-        if field.name in self._stored:
-            column = batch.column(self._stored[field.name])
+        if self._topic_name is not None and self._stored_names.get(field.name) == "_topic":
+            return pa.repeat(pa.scalar(self._topic_name, field.type), len(batch))
+        if field.name in self._stored_names:
+            column = batch.column(self._stored_names[field.name])
             try:
                 return as_version(column, field)
             except SchemaMismatch as error:
@@ -86,7 +88,7 @@ class Converter:
         array = self._constants.get(field.name)
         count = batch.num_rows
         if array is None or len(array) < count:
-            if self._rows.kafka and field.name == "timestampType":
+            if self._rows.has_kafka_columns and field.name == "timestampType":
                 array = pa.repeat(pa.scalar(self._timestamp_type, field.type), count)
             else:
                 array = pa.nulls(count, field.type)

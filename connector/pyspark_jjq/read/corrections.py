@@ -21,15 +21,20 @@ from jjq.integration import ANY_VERSION, UNKNOWN_REPLACEMENT, can_represent_fiel
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import ranges
 from pyspark_jjq.read.added_rows import first_added_offsets
-from pyspark_jjq.read.kept_offsets import find_retained_topic, first_holder, in_topic, moved
-from pyspark_jjq.read.offsets import Offsets, Position, TopicPositions
+from pyspark_jjq.read.kept_offsets import (
+    find_retained_topic,
+    first_retained_successor,
+    translate_offsets,
+    translate_positions,
+)
+from pyspark_jjq.read.offsets import StreamOffsets, StreamPosition, TopicPositions
 from pyspark_jjq.read.stream_losses import START_OVER, StreamLosses
 from pyspark_jjq.stores import TopicView, find_topic, open_store, pinned_topic, view_of
 
 _OPTION = "skipChangeCommits"
 
 
-class Swap(NamedTuple):
+class SwapVersions(NamedTuple):
     """The versions on both sides of a replacement."""
 
     before: Version
@@ -48,23 +53,23 @@ class Stretch(NamedTuple):
 
     start: TopicPositions
     end: TopicPositions | None
-    swap: Swap | None = None  # the replacement that began it
+    swap: SwapVersions | None = None  # the replacement that began it
 
 
 def _end_positions(version: Version) -> TopicPositions:
     """Return the positions at which a version's partitions end."""
-    positions = {p: Position(*end) for p, end in enumerate(version.places)}
+    positions = {p: StreamPosition(*end) for p, end in enumerate(version.places)}
     return TopicPositions(version.topic_id, positions, version=version.version)
 
 
 def _is_before(start: TopicPositions, end: TopicPositions) -> bool:
     """Return whether any partition has records between the positions."""
     return any(
-        start.partitions.get(p, Position(0, 0)).offset < position.offset for p, position in end.partitions.items()
+        start.partitions.get(p, StreamPosition(0, 0)).offset < position.offset for p, position in end.partitions.items()
     )
 
 
-def _is_ahead(versions: Sequence[Version], later_swaps: Sequence[Swap], start: TopicPositions) -> bool:
+def _is_ahead(versions: Sequence[Version], later_swaps: Sequence[SwapVersions], start: TopicPositions) -> bool:
     """Whether a position is in a successor of the topic that its version has. `later_swaps` follow that version."""
     start_version = next((version for version in versions if version.version == start.version), None)
     entry_version = next((new for _, new in later_swaps if new.topic_id == start.id), None)
@@ -76,10 +81,10 @@ def _is_ahead(versions: Sequence[Version], later_swaps: Sequence[Swap], start: T
     )
 
 
-def stretches(versions: Sequence[Version], start: TopicPositions, goal_id: str) -> list[Stretch] | None:
+def find_stretches(versions: Sequence[Version], start: TopicPositions, goal_id: str) -> list[Stretch] | None:
     """Return the stretches from a position to the topic `goal_id`, or None if the versions cannot tell them."""
     oldest_first = reversed(versions)
-    swaps = [Swap(old, new) for old, new in itertools.pairwise(oldest_first) if old.topic_id != new.topic_id]
+    swaps = [SwapVersions(old, new) for old, new in itertools.pairwise(oldest_first) if old.topic_id != new.topic_id]
     while swaps and swaps[-1].after.topic_id != goal_id:
         swaps.pop()
     # The indexes of the swaps that replaced the position's topic at or after that position.
@@ -109,7 +114,7 @@ def stretches(versions: Sequence[Version], start: TopicPositions, goal_id: str) 
             return None
     route = []
     next_start = replace(start, version=swaps[0].before.version)
-    opening_swap: Swap | None = None
+    opening_swap: SwapVersions | None = None
     for swap in swaps:
         route.append(Stretch(next_start, end=_end_positions(swap.before), swap=opening_swap))
         next_start = _end_positions(swap.after)
@@ -121,7 +126,7 @@ def stretches(versions: Sequence[Version], start: TopicPositions, goal_id: str) 
 def leads_to(path: str, start: TopicPositions, goal_id: str) -> bool:
     """Return whether a stream with the option gets from a position to the topic `goal_id` without starting over."""
     topic = find_retained_topic(path, goal_id)
-    return topic is not None and stretches(topic.versions(up_to=ANY_VERSION), start, goal_id) is not None
+    return topic is not None and find_stretches(topic.versions(up_to=ANY_VERSION), start, goal_id) is not None
 
 
 def _has_no_new_rows(topic: Topic, old_id: str) -> bool:
@@ -141,10 +146,10 @@ class SkippedCorrections:
         self._policy = policy
         self._schemas = {topic.name: topic.schema for topic in topics}
         self.entry_positions: dict[str, TopicPositions] = {}  # by name, where the stream enters the last `unread_views`
-        self.unfinished: set[str] = set()  # the IDs of those topics that come before their goal
-        self._later: dict[str, TopicPositions] = {}  # by name, see `offsets_to_report`
+        self.unfinished_ids: set[str] = set()  # the IDs of those topics that come before their goal
+        self._reported_end_positions: dict[str, TopicPositions] = {}  # by name, see `offsets_to_report`
         self._stable_offset_ids: set[str] = set()  # topic IDs
-        self._caught_up: dict[str, _CaughtUp] = {}  # by name
+        self._caught_up_by_name: dict[str, _CaughtUp] = {}  # by name
         if options.skip_change_commits and (options.change_feed or any(topic.key for topic in topics)):
             raise InvalidArgument(
                 f"{_OPTION} is for the records of a topic without a key; a keyed topic's stream receives corrections as "
@@ -153,9 +158,9 @@ class SkippedCorrections:
             )
         if options.skip_change_commits:
             for topic in topics:
-                self._keep_offsets(topic.id)
+                self._require_stable_offsets(topic.id)
 
-    def _keep_offsets(self, topic_id: str) -> None:
+    def _require_stable_offsets(self, topic_id: str) -> None:
         """Give a topic stable offsets, once, so that its corrections keep them."""
         if topic_id in self._stable_offset_ids:
             return
@@ -165,11 +170,11 @@ class SkippedCorrections:
                 topic.keep_offsets()
                 self._stable_offset_ids.add(topic_id)
 
-    def latest(self, polled_end_offsets: Offsets) -> Offsets:
+    def offsets_to_report(self, polled_end_offsets: StreamOffsets) -> StreamOffsets:
         """Return the end offsets to report. While a replaced topic is read, its offsets count all unread records."""
-        return Offsets({**polled_end_offsets.topics, **self._later})
+        return StreamOffsets({**polled_end_offsets.topics, **self._reported_end_positions})
 
-    def in_retained_topics(self, *offsets: Offsets, is_target: bool = False) -> list[Offsets]:
+    def in_retained_topics(self, *offsets: StreamOffsets, is_target: bool = False) -> list[StreamOffsets]:
         """Move the positions in each topic that the last offsets end in, if only a successor has its records now.
 
         Two offsets are the start and end of a planned micro-batch.
@@ -180,7 +185,7 @@ class SkippedCorrections:
         path = self._options.path
         end_topics = [offsets[-1].topics, *(side.backlog.until for side in offsets if side.backlog)]
         names_and_ids = {
-            (name, positions.id) for topics in end_topics for name, positions in topics.items() if not positions.gone
+            (name, positions.id) for topics in end_topics for name, positions in topics.items() if not positions.is_gone
         }
         for name, old_id in sorted(names_and_ids):
             if find_retained_topic(path, old_id) is not None:
@@ -189,18 +194,18 @@ class SkippedCorrections:
             if not topic:
                 continue
             if len(moved_offsets) > 1:
-                topic = first_holder(path, topic, old_id)
+                topic = first_retained_successor(path, topic, old_id)
             if not topic.row.keeps_offsets_of(old_id):
                 continue
             for i, side in enumerate(moved_offsets):
-                moved_offsets[i], is_exact = in_topic(side, name, old_id, topic, is_end=i > 0)
+                moved_offsets[i], is_exact = translate_offsets(side, name, old_id, topic, is_end=i > 0)
                 if not (is_exact or is_target):
                     self._report_possible_repeats(name, old_id)
         return moved_offsets
 
     def _report_possible_repeats(self, name: str, topic_id: str) -> None:
         """Report that the stream has lost its exact position, and may read records twice."""
-        self._policy.lost(
+        self._policy.report_loss(
             f"topic {name!r} was corrected, and {_OPTION} can no longer tell this query's unread records from others, "
             "because replaced topics or versions are no longer kept. A query that continues skips no record, but may get "
             f"some again, and gets the corrections' new rows; to avoid that, {START_OVER}",
@@ -209,7 +214,7 @@ class SkippedCorrections:
             continuing="repeats",
         )
 
-    def with_versions(self, offsets: Offsets) -> Offsets:
+    def with_versions(self, offsets: StreamOffsets) -> StreamOffsets:
         """Give each position that has no version the latest one of its topic."""
         if not self._options.skip_change_commits:
             return offsets
@@ -222,20 +227,20 @@ class SkippedCorrections:
                     topics[name] = replace(saved_topic, version=version)
         return replace(offsets, topics=topics)
 
-    def views(
-        self, start: Offsets, current_views: Mapping[str, TopicView], target: Offsets | None
+    def unread_views(
+        self, start: StreamOffsets, current_views: Mapping[str, TopicView], target: StreamOffsets | None
     ) -> dict[str, TopicView]:
         """Return, for each name, the first topic that has unread records. `target` is that of an AvailableNow query."""
         views = dict(current_views)
         self.entry_positions = {}
-        self.unfinished = set()
-        self._later = {}
+        self.unfinished_ids = set()
+        self._reported_end_positions = {}
         if not self._options.skip_change_commits:
             return views
         for view in current_views.values():
-            self._keep_offsets(view.id)
+            self._require_stable_offsets(view.id)
         for name, saved_topic in start.topics.items():
-            if name not in views or saved_topic.gone:
+            if name not in views or saved_topic.is_gone:
                 continue
             goal_id = views[name].id
             if target and name in target.topics:
@@ -245,11 +250,11 @@ class SkippedCorrections:
                 with contextlib.suppress(TopicDeleted):
                     swapped_at = pinned_topic(self._options.path, goal_id).row.swap.swapped_at
                     state = (goal_id, saved_topic.version, swapped_at)
-                caught_up = self._caught_up.get(name)
+                caught_up = self._caught_up_by_name.get(name)
                 if caught_up is not None and caught_up.state == state:
                     self.entry_positions[name] = replace(saved_topic, version=caught_up.version)
                     continue
-            first_unread = next(self.unread(name, saved_topic, goal_id), None)
+            first_unread = next(self.unread_stretches(name, saved_topic, goal_id), None)
             if first_unread is None:
                 continue
             stretch, topic = first_unread
@@ -261,13 +266,15 @@ class SkippedCorrections:
             self.entry_positions[name] = first_positions
             if state and stretch.end is None:
                 if first_positions == saved_topic:
-                    self._caught_up[name] = _CaughtUp(state, first_positions.version)
+                    self._caught_up_by_name[name] = _CaughtUp(state, first_positions.version)
                 continue
             offsets = topic.offsets()
             if stretch.end is not None:
-                self.unfinished.add(topic.id)
+                self.unfinished_ids.add(topic.id)
                 if topic.id != current_views[name].id:
-                    self._later[name] = self._with_later_records(stretch.end, topic, current_views[name])
+                    self._reported_end_positions[name] = self._with_later_records(
+                        stretch.end, topic, current_views[name]
+                    )
                 offsets = [replace(offsets[p], end=end.offset) for p, end in stretch.end.partitions.items()]
             else:
                 offsets = [offsets[p] for p in self._options.selection.partitions(name, len(offsets))]
@@ -276,29 +283,32 @@ class SkippedCorrections:
 
     def _with_later_records(self, end: TopicPositions, topic: Topic, current_view: TopicView) -> TopicPositions:
         """Add the number of records that were appended after a stretch to its end."""
-        current_end_positions = ranges.positions(current_view, end=True)
-        route = stretches(topic.versions(up_to=ANY_VERSION), end, current_view.id) or ()
+        current_end_positions = ranges.edge_positions(current_view, end=True)
+        route = find_stretches(topic.versions(up_to=ANY_VERSION), end, current_view.id) or ()
         positions = dict(end.partitions)
         for stretch in route[1:]:
             stretch_end = stretch.end or current_end_positions
             for p in positions.keys() & stretch_end.partitions.keys():
-                start = stretch.start.partitions.get(p, Position(0, 0))
+                start = stretch.start.partitions.get(p, StreamPosition(0, 0))
                 count = stretch_end.partitions[p].offset - start.offset
                 positions[p] = replace(positions[p], offset=positions[p].offset + count)
         return TopicPositions(end.id, positions)
 
-    def unread(
-        self, name: str, start: TopicPositions, goal_id: str, up_to: int | None = None
+    def unread_stretches(
+        self, name: str, start: TopicPositions, goal_id: str, up_to_version: int | None = None
     ) -> Iterator[tuple[Stretch, Topic]]:
         """Yield the stretches with unread records, and then that of `goal_id`. Yields nothing if no versions lead there."""
         goal_topic = find_retained_topic(self._options.path, goal_id)
         if goal_topic is None:
             return
-        last_version = ANY_VERSION if up_to is None else up_to
-        route = stretches(goal_topic.versions(up_to=last_version), start, goal_id)
+        last_version = ANY_VERSION if up_to_version is None else up_to_version
+        route = find_stretches(goal_topic.versions(up_to=last_version), start, goal_id)
         if route is None:
             if goal_topic.row.keeps_offsets_of(start.id):
-                yield self._remaining_stretch(name, start, start.id, goal_topic, end=None, version=up_to), goal_topic
+                yield (
+                    self._remaining_stretch(name, start, start.id, goal_topic, end=None, version=up_to_version),
+                    goal_topic,
+                )
             return
         if len(route) == 1:
             yield route[0], goal_topic
@@ -322,14 +332,14 @@ class SkippedCorrections:
             end = self._select_partitions(name, end)
             if stretch_start.id == end.id and not _is_before(stretch_start, end):
                 continue
-            source = self._find_holder(goal_topic, ids, own=i, first=max(i, source_index))
+            source = self._find_topic_with_records(goal_topic, ids, stretch_index=i, first_index=max(i, source_index))
             if source is None:
-                self._policy.erased(name, end.id)
+                self._policy.report_erased(name, end.id)
                 continue
             source_index, topic = source
             self._check_columns(topic.schema, goal_topic)
-            next_start, is_exact = self._move_start(stretch_start, topic)
-            stretch_end, is_end_exact = moved(end, topic)
+            next_start, is_exact = self._translate_start(stretch_start, topic)
+            stretch_end, is_end_exact = translate_positions(end, topic)
             if source_index == i or (is_exact and is_end_exact and not _has_no_new_rows(topic, ids[i])):
                 # A partition that was added later belongs to a later stretch.
                 next_start = replace(
@@ -350,20 +360,22 @@ class SkippedCorrections:
                 topic,
             )
 
-    def _find_holder(self, table: Topic, ids: Sequence[str], own: int, first: int) -> tuple[int, Topic] | None:
+    def _find_topic_with_records(
+        self, table: Topic, ids: Sequence[str], stretch_index: int, first_index: int
+    ) -> tuple[int, Topic] | None:
         """Return the index and handle of a topic from `first_index` on with the records of `ids[stretch_index]`."""
-        for i in (first, *range(len(ids) - 1, first, -1)):
+        for i in (first_index, *range(len(ids) - 1, first_index, -1)):
             with contextlib.suppress(TopicDeleted):
-                if (topic := table.pinned(ids[i])).row.keeps_offsets_of(ids[own]):
+                if (topic := table.pinned(ids[i])).row.keeps_offsets_of(ids[stretch_index]):
                     return i, topic
         return None
 
-    def _move_start(self, start: TopicPositions, topic: Topic) -> tuple[TopicPositions, bool]:
+    def _translate_start(self, start: TopicPositions, topic: Topic) -> tuple[TopicPositions, bool]:
         """Like `translate_positions`. A partition that was added later starts at 0, which may have moved too."""
-        next_start, is_exact = moved(start, topic)
-        if self._options.selection.assigned is None:
+        next_start, is_exact = translate_positions(start, topic)
+        if self._options.selection.assignment is None:
             added_partitions = (p for p in range(topic.partitions) if p not in next_start.partitions)
-            added_positions = {p: Position(resume_at(topic.row, None, p, 0), 0) for p in added_partitions}
+            added_positions = {p: StreamPosition(resume_at(topic.row, None, p, 0), 0) for p in added_partitions}
             next_start = replace(next_start, partitions={**added_positions, **next_start.partitions})
         return next_start, is_exact
 
@@ -377,10 +389,10 @@ class SkippedCorrections:
         version: int | None,
     ) -> Stretch:
         """Return all records of a successor after a position, as one stretch. `old_id` is the topic of that position's stretch."""
-        next_start, is_exact = self._move_start(start, topic)
+        next_start, is_exact = self._translate_start(start, topic)
         if not (is_exact and _has_no_new_rows(topic, old_id)):
             self._report_possible_repeats(name, old_id)
-        next_start = self.with_versions(Offsets({name: replace(next_start, version=version)})).topics[name]
+        next_start = self.with_versions(StreamOffsets({name: replace(next_start, version=version)})).topics[name]
         if end is not None:
             end = self._select_partitions(name, end)
         return Stretch(next_start, end)
@@ -399,7 +411,7 @@ class SkippedCorrections:
         elif swap.operation not in ("overwrite", "replace"):
             return end_positions
         elif not (offsets := first_added_offsets(table, old_version, swap)):
-            self._policy.lost(
+            self._policy.report_loss(
                 f"version {swap.version} of topic {name!r} only added rows, but {_OPTION} cannot tell them from those "
                 "that this query has read: their _timestamp sorted them among the others, or the replaced topic is no "
                 f"longer kept. To get them, {START_OVER}",
@@ -415,7 +427,7 @@ class SkippedCorrections:
 
     def _select_partitions(self, name: str, positions: TopicPositions) -> TopicPositions:
         """Keep only the partitions that the source selects."""
-        assignment = self._options.selection.assigned
+        assignment = self._options.selection.assignment
         if assignment is None:
             return positions
         return replace(

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from jjq import TopicDeleted
 from jjq.integration import emptied_at
 from pyspark_jjq.options.parse import SourceOptions
-from pyspark_jjq.read.offsets import Offsets, Position
+from pyspark_jjq.read.offsets import StreamOffsets, StreamPosition
 from pyspark_jjq.read.ranges import LossPolicy
 from pyspark_jjq.stores import TopicView, open_store
 
@@ -27,7 +27,7 @@ class EmptiedFeeds:
         self._policy = policy
         self._start_offset_sums: dict[str, int] = {}  # by topic ID, the sum of the start offsets at the last poll
 
-    def check(self, start: Offsets, views: Mapping[str, TopicView]) -> None:
+    def check(self, start: StreamOffsets, views: Mapping[str, TopicView]) -> None:
         for name, view in views.items():
             start_sum = sum(bounds.start for bounds in view.offsets.values())
             saved_topic = start.topics.get(name)
@@ -40,7 +40,7 @@ class EmptiedFeeds:
 
 
 def report_if_emptied(
-    options: SourceOptions, view: TopicView, read_positions: Mapping[int, Position], policy: LossPolicy
+    options: SourceOptions, view: TopicView, read_positions: Mapping[int, StreamPosition], policy: LossPolicy
 ) -> None:
     """Warn, or report a loss for a change feed, if the topic was emptied of the records that the stream has read.
 
@@ -60,7 +60,7 @@ def report_if_emptied(
         if all(p < len(start_offsets) and emptied_at(row, p) == start_offsets[p] for p in offsets):
             return  # a correction has moved the start up
         if options.change_feed:
-            policy.lost(
+            policy.report_loss(
                 f"topic {view.name!r} was emptied, and its change feed has no deletes for the removed rows; to start "
                 "over, run the query with a new checkpoint into a new topic",
                 topic=view.name,

@@ -7,12 +7,12 @@ from collections.abc import Iterable
 
 from jjq import Topic
 from jjq.integration import DELETED, paths
-from pyspark_jjq.read.rows import METADATA_TYPES, Rows
+from pyspark_jjq.read.rows import METADATA_TYPES, RowFormat
 
 log = logging.getLogger("jjq.spark")
 
 
-def hides_deletes(rows: Rows, topic: Topic) -> bool:
+def hides_deletes(rows: RowFormat, topic: Topic) -> bool:
     """Return whether the filter tests a column that a keyed topic's deletes lack.
 
     A filter that names `_deleted` has already decided what to do with deletes.

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 from jjq import Topic, TopicDeleted
 from jjq.integration import check_end_offsets, check_range, resume_at, translate
-from pyspark_jjq.options.boundaries import Boundary, ByTopic, Edge
-from pyspark_jjq.read.offsets import Offsets, TopicPositions
+from pyspark_jjq.options.boundaries import Boundary, Edge, OffsetsByTopic
+from pyspark_jjq.read.offsets import StreamOffsets, TopicPositions
 from pyspark_jjq.stores import TopicView, pinned_topic
 
 
@@ -20,7 +20,7 @@ def find_retained_topic(path: str, topic_id: str) -> Topic | None:
         return None
 
 
-def first_holder(path: str, current_topic: Topic, old_id: str) -> Topic:
+def first_retained_successor(path: str, current_topic: Topic, old_id: str) -> Topic:
     """Return the first retained successor with a topic's offsets.
 
     Later ones may use offsets that the next micro-batch needs.
@@ -35,7 +35,7 @@ def first_holder(path: str, current_topic: Topic, old_id: str) -> Topic:
     return current_topic
 
 
-def moved(positions: TopicPositions, topic: Topic) -> tuple[TopicPositions, bool]:
+def translate_positions(positions: TopicPositions, topic: Topic) -> tuple[TopicPositions, bool]:
     """Return positions in a topic that keeps their offsets, and whether they are exact. If not, records may repeat."""
     if positions.id == topic.id or topic.row.swap.continuation is None:
         return positions, True
@@ -44,7 +44,7 @@ def moved(positions: TopicPositions, topic: Topic) -> tuple[TopicPositions, bool
     return replace(positions, id=topic.id, partitions=partitions), all(move.is_exact for move in moves.values())
 
 
-def moved_end(positions: TopicPositions, topic: Topic) -> TopicPositions:
+def translate_end_positions(positions: TopicPositions, topic: Topic) -> TopicPositions:
     """Like `translate_positions`, for a planned micro-batch's end. The next one may start at the exact positions."""
     partitions = {
         p: replace(position, offset=translate(topic.row, positions.id, p, position.offset).end)
@@ -53,7 +53,7 @@ def moved_end(positions: TopicPositions, topic: Topic) -> TopicPositions:
     return replace(positions, id=topic.id, partitions=partitions)
 
 
-def given_offsets(
+def translate_option_offsets(
     path: str, view: TopicView, option_offsets: Mapping[int, int], report: TopicPositions | None
 ) -> tuple[Mapping[int, int], TopicPositions | None]:
     """Move an option's offsets, which may be from before corrections, and any progress report that they come from."""
@@ -70,7 +70,7 @@ def given_offsets(
         if offset >= 0:
             offsets[p] = resume_at(topic.row, old_id, p, offset)
     if report is not None:
-        report, _ = moved(report, topic)
+        report, _ = translate_positions(report, topic)
     return offsets, report
 
 
@@ -91,7 +91,7 @@ def check_ranges(path: str, view: TopicView, starting: Boundary, ending: Boundar
 
 def _plain_offsets(boundary: Boundary, name: str) -> dict[int, int]:
     """Return the offsets that an option gives for a topic, unless a progress report tells when they were reached."""
-    if not isinstance(boundary, ByTopic) or boundary.reported is not None:
+    if not isinstance(boundary, OffsetsByTopic) or boundary.progress_report is not None:
         return {}
     topic_offsets = boundary.topics[name]
     if isinstance(topic_offsets, Edge):
@@ -99,14 +99,16 @@ def _plain_offsets(boundary: Boundary, name: str) -> dict[int, int]:
     return {partition: offset for partition, offset in topic_offsets.items() if offset >= 0}
 
 
-def in_topic(offsets: Offsets, name: str, old_id: str, topic: Topic, *, is_end: bool) -> tuple[Offsets, bool]:
+def translate_offsets(
+    offsets: StreamOffsets, name: str, old_id: str, topic: Topic, *, is_end: bool
+) -> tuple[StreamOffsets, bool]:
     """Apply `translate_positions` to all positions that the offsets of a name have in one topic."""
     exact_flags: list[bool] = []
 
     def move(topics: Mapping[str, TopicPositions]) -> Mapping[str, TopicPositions]:
         if name not in topics or topics[name].id != old_id:
             return topics
-        positions, is_exact = moved(topics[name], topic)
+        positions, is_exact = translate_positions(topics[name], topic)
         exact_flags.append(is_exact)
         return {**topics, name: positions}
 
@@ -116,6 +118,6 @@ def in_topic(offsets: Offsets, name: str, old_id: str, topic: Topic, *, is_end: 
     topics = move(offsets.topics)
     has_moved = topics is not offsets.topics
     if is_end and has_moved and backlog is None:  # with a backlog, `topics` has the first unread offsets, not ends
-        topics = {**topics, name: moved_end(offsets.topics[name], topic)}
+        topics = {**topics, name: translate_end_positions(offsets.topics[name], topic)}
     since = move(offsets.since)
-    return Offsets(topics, since, backlog), all(exact_flags)
+    return StreamOffsets(topics, since, backlog), all(exact_flags)

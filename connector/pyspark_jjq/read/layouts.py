@@ -62,7 +62,7 @@ def pack(options: SourceOptions, slices: Sequence[Sequence[Slice]], read_share: 
         cores = len(os.sched_getaffinity(0))
     min_tasks = options.min_partitions or 1
     max_rows = options.max_records_per_partition
-    return planning.tasks(
+    return planning.plan_tasks(
         slices, table_tasks.open_bytes, min_tasks, max_rows, driver_cores=cores, read_share=read_share
     )
 
@@ -101,10 +101,10 @@ def of_ranges(
 
     def pack_layout(slice_groups: Sequence[Sequence[Slice]], min_tasks: int = 1, max_rows: int | None = None) -> Layout:
         # The records may be much larger than assumed, so a small read is divided sooner than by its real size.
-        task_slices = planning.tasks(
+        task_slices = planning.plan_tasks(
             slice_groups,
             open_bytes=lambda _: 0,
-            at_least=min_tasks,
+            min_tasks=min_tasks,
             max_rows=max_rows,
             driver_cores=parallelism,
             min_bytes=planning.PACKED_BYTES,

@@ -14,19 +14,19 @@ from pyspark.sql.datasource import InputPartition
 
 from jjq import JjqError, Topic
 from pyspark_jjq.errors import message_first
-from pyspark_jjq.options.boundaries import LATEST, ByTopic, Edge, Instant, TimesByTopic, Version
+from pyspark_jjq.options.boundaries import LATEST, Edge, Instant, OffsetsByTopic, TimesByTopic, Version
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import ranges
-from pyspark_jjq.read.offsets import INITIAL, Offsets
+from pyspark_jjq.read.offsets import INITIAL, StreamOffsets
 from pyspark_jjq.read.resuming import ResumingStreamReader
-from pyspark_jjq.read.rows import Rows
+from pyspark_jjq.read.rows import RowFormat
 from pyspark_jjq.read.selection_keys import with_selection
-from pyspark_jjq.stores import snapshot, with_retries
-from pyspark_jjq.versions import unsupported
+from pyspark_jjq.stores import fetch_views, with_retries
+from pyspark_jjq.versions import unsupported_option_error
 
 _ENDINGS = {
     Edge: "endingOffsets",
-    ByTopic: "endingOffsets",
+    OffsetsByTopic: "endingOffsets",
     Instant: "endingTimestamp",
     Version: "endingVersion",
     TimesByTopic: "endingOffsetsByTimestamp",
@@ -41,24 +41,24 @@ def _refuse_limits(options: SourceOptions) -> None:
     }
     for name, value in limits.items():
         if value is not None:
-            raise unsupported(name, "4.2")
+            raise unsupported_option_error(name, "4.2")
     if options.ending is not None:
-        raise unsupported(_ENDINGS[type(options.ending)], "4.2")
+        raise unsupported_option_error(_ENDINGS[type(options.ending)], "4.2")
 
 
 class LegacyStreamReader(ResumingStreamReader):
-    def __init__(self, options: SourceOptions, rows: Rows, topics: Sequence[Topic]) -> None:
+    def __init__(self, options: SourceOptions, rows: RowFormat, topics: Sequence[Topic]) -> None:
         _refuse_limits(options)
         super().__init__(options, rows, topics)
-        self._last: dict[str, object] | None = None
+        self._last_end: dict[str, object] | None = None
 
     @message_first()
     def latestOffset(self) -> dict[str, object]:  # type: ignore[override]
-        if self._last is None:
-            self._last = with_retries(self._first_end)
+        if self._last_end is None:
+            self._last_end = with_retries(self._first_end)
         else:
-            self._last = self._next_end(self._last, limited=True)
-        return self._last
+            self._last_end = self._next_end(self._last_end, limited=True)
+        return self._last_end
 
     def _first_end(self) -> dict[str, object]:
         """Return the end of a run's first micro-batch, with the offsets at which a new query would start."""
@@ -67,13 +67,13 @@ class LegacyStreamReader(ResumingStreamReader):
         try:
             resume_token = self._find_resume_token()
             if resume_token is None or resume_token.start is None:
-                initial_offsets = self._resolve(self.options.starting or LATEST, end=False).to_json()
+                initial_offsets = self._resolve_boundary(self.options.starting or LATEST, end=False).to_json()
         except JjqError as error:  # a restarted query needs no start, and a new one gets the error from initialOffset
             if error.retryable:
                 raise
-        views = snapshot(self.options.path, self.options.selection)
+        views = fetch_views(self.options.path, self.options.selection)
         self._check_rows(views)
-        end_offsets = Offsets({name: ranges.positions(view, end=True) for name, view in views.items()})
+        end_offsets = StreamOffsets({name: ranges.edge_positions(view, end=True) for name, view in views.items()})
         end = {**self._corrections.with_versions(end_offsets).to_json(), INITIAL: initial_offsets}
         end = with_selection(end, self.options.selection)
         end = self._with_job_options(end)
@@ -83,7 +83,7 @@ class LegacyStreamReader(ResumingStreamReader):
 
     @message_first()
     def partitions(self, start: dict[str, object], end: dict[str, object]) -> Sequence[InputPartition]:
-        self._last = self._last or end  # a restart repeats an unfinished micro-batch before its first trigger
+        self._last_end = self._last_end or end  # a restart repeats an unfinished micro-batch before its first trigger
         tasks = super().partitions(start, end)
         if tasks and INITIAL in end:  # the first trigger of a run bypasses the limits
             self._limits.restart_delay()

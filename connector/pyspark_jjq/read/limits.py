@@ -11,8 +11,8 @@ from pyspark_jjq.options.values import LONG_MAX
 from pyspark_jjq.read.planning import divide_bytes, divide_rows, equal_fractions
 
 TopicPartition = tuple[str, int]  # topic name and partition number
-Rows = Mapping[TopicPartition, int]
-Runs = Mapping[TopicPartition, Sequence[tuple[int, int]]]  # the backlog as (rows, bytes), in order
+RowCounts = Mapping[TopicPartition, int]
+SizeRuns = Mapping[TopicPartition, Sequence[tuple[int, int]]]  # the backlog as (rows, bytes), in order
 
 
 class TriggerLimits:
@@ -27,7 +27,7 @@ class TriggerLimits:
         self._min_rows = options.min_offsets_per_trigger
         self._delay_s = options.max_trigger_delay_s
         self._clock = clock
-        self._last: float | None = None
+        self._last_batch_at: float | None = None
         self._rotation = 0
 
     @property
@@ -46,19 +46,19 @@ class TriggerLimits:
 
         As in Kafka's source, the first micro-batch never waits, and later ones wait at most `maxTriggerDelay`.
         """
-        if self._min_rows is None or rows >= self._min_rows or self._last is None:
+        if self._min_rows is None or rows >= self._min_rows or self._last_batch_at is None:
             return False
-        return self._clock() - self._last < self._delay_s
+        return self._clock() - self._last_batch_at < self._delay_s
 
     def restart_delay(self) -> None:
         """Record that a micro-batch has started, so that the next one waits for the minimum."""
-        self._last = self._clock()
+        self._last_batch_at = self._clock()
 
-    def fits(self, backlog: Rows, runs: Callable[[Rows], Runs]) -> Callable[[Rows], bool]:
+    def limit_test(self, backlog: RowCounts, runs: Callable[[RowCounts], SizeRuns]) -> Callable[[RowCounts], bool]:
         """Return a test of whether the first rows of a backlog are within the limits."""
         cached_runs = functools.cache(lambda: runs(backlog))
 
-        def is_within_limits(rows: Rows) -> bool:
+        def is_within_limits(rows: RowCounts) -> bool:
             if sum(rows.values()) > (self._max_rows or LONG_MAX):
                 return False
             sizes = (_bytes_of(cached_runs()[key], count) for key, count in rows.items() if count)
@@ -66,7 +66,7 @@ class TriggerLimits:
 
         return is_within_limits
 
-    def admit(self, backlog: Rows, read_before: int, runs: Callable[[Rows], Runs]) -> Rows:
+    def admit(self, backlog: RowCounts, read_before: int, runs: Callable[[RowCounts], SizeRuns]) -> RowCounts:
         """Return each partition's row count for the next micro-batch.
 
         `read_before` counts the rows of earlier micro-batches. `runs` measures the backlog if there is a byte limit.

@@ -25,41 +25,43 @@ from pyspark_jjq.read.corrections import leads_to
 from pyspark_jjq.read.emptied import report_if_emptied
 from pyspark_jjq.read.event_time.column import LAST_TIME, NULL_TIME, TimeRange
 from pyspark_jjq.read.event_time.redactions import report_erased_times
-from pyspark_jjq.read.event_time.replay import Replay
+from pyspark_jjq.read.event_time.replay import BacklogReplay
 from pyspark_jjq.read.new_columns import NewColumns
-from pyspark_jjq.read.offsets import Backlog, Offsets, Position
+from pyspark_jjq.read.offsets import Backlog, StreamOffsets, StreamPosition
 from pyspark_jjq.read.reader import prune_slices
-from pyspark_jjq.read.rows import Rows
+from pyspark_jjq.read.rows import RowFormat
 from pyspark_jjq.read.stream_losses import StreamLosses, current_name
-from pyspark_jjq.read.stream_tasks import Reading
-from pyspark_jjq.stores import TopicView, open_store, pinned_topic, release_readers, snapshot_named, view_of
+from pyspark_jjq.read.stream_tasks import PlannedRead
+from pyspark_jjq.stores import TopicView, fetch_views_by_name, open_store, pinned_topic, release_readers, view_of
 
-Wanted = Mapping[int, tuple[Position, Position]]  # the start and end in each partition
+PositionRanges = Mapping[int, tuple[StreamPosition, StreamPosition]]  # the start and end in each partition
 
 
-def _offset_ranges(view: TopicView, offset_ranges: Wanted) -> list[Slice]:
+def _offset_ranges(view: TopicView, offset_ranges: PositionRanges) -> list[Slice]:
     return [layouts.offset_range(view.id, p, start.offset, end.offset) for p, (start, end) in offset_ranges.items()]
 
 
-class MicroBatches:
+class MicroBatchPlanner:
     """Plans a stream's micro-batches by offsets, or with eventTimeOrder by ranges of time."""
 
-    def __init__(self, options: SourceOptions, rows: Rows, topics: Sequence[Topic], policy: StreamLosses) -> None:
+    def __init__(self, options: SourceOptions, rows: RowFormat, topics: Sequence[Topic], policy: StreamLosses) -> None:
         self.options = options
         self.rows = rows
         self.policy = policy
         self._new_columns = NewColumns(options, rows, topics)
-        self._replay: Replay | None = None
+        self._replay: BacklogReplay | None = None
         self._removals = RemovalWatch()
-        self._checked_from: dict[str, Mapping[int, Position]] = {}  # by topic ID; a micro-batch may be planned twice
+        self._checked_from: dict[
+            str, Mapping[int, StreamPosition]
+        ] = {}  # by topic ID; a micro-batch may be planned twice
 
-    def plan(self, start: Offsets, end: Offsets) -> list[Reading]:
+    def plan(self, start: StreamOffsets, end: StreamOffsets) -> list[PlannedRead]:
         """Return the records between two offsets of the checkpoint."""
         if end.backlog is not None:
             backlog = start.backlog or replace(end.backlog, time=NULL_TIME)
-            return self._plan_times(start, Offsets(backlog.until, end.since), backlog, end.backlog.time - 1)
+            return self._plan_times(start, StreamOffsets(backlog.until, end.since), backlog, end.backlog.time - 1)
         if start.backlog is not None:  # the last range, and any later records if the stream has lost its limit
-            backlog_end = Offsets(start.backlog.until)
+            backlog_end = StreamOffsets(start.backlog.until)
             return self._plan_times(start, backlog_end, start.backlog, LAST_TIME) + self._plan_offsets(backlog_end, end)
         self._replay = None
         return self._plan_offsets(start, end)
@@ -75,7 +77,7 @@ class MicroBatches:
                     times_by_id[view.id] = redacted_at
         return times_by_id
 
-    def replay(self, start: Offsets, backlog_end: Offsets, backlog: Backlog) -> Replay:
+    def replay(self, start: StreamOffsets, backlog_end: StreamOffsets, backlog: Backlog) -> BacklogReplay:
         """Return the plan of a backlog, which is made on first use."""
         if self._replay is None or not self._replay.covers(backlog):
             topics = []
@@ -83,18 +85,20 @@ class MicroBatches:
                 with self._unless_deleted(view):
                     topic = pinned_topic(self.options.path, view.id)
                     topics.append((topic, list(ranges.plan_all(view, offset_ranges, self.policy).values())))
-            self._replay = Replay(self.options, backlog, topics)
+            self._replay = BacklogReplay(self.options, backlog, topics)
         return self._replay
 
-    def _plan_times(self, start: Offsets, backlog_end: Offsets, backlog: Backlog, last_time: int) -> list[Reading]:
+    def _plan_times(
+        self, start: StreamOffsets, backlog_end: StreamOffsets, backlog: Backlog, last_time: int
+    ) -> list[PlannedRead]:
         """Plan the backlog's records from its first unread time up to and including `last_time`."""
         time_ranges = self.replay(start, backlog_end, backlog).offset_ranges(backlog.time, last_time)
-        times = TimeRange(backlog.column, backlog.time, last_time, backlog.redacted)
+        times = TimeRange(backlog.column, backlog.time, last_time, backlog.redaction_times)
         slices: list[list[Slice]] = []
         unpruned_ranges: list[Slice] = []
         for view, offset_ranges in self._topic_ranges(start, backlog_end):
             unpruned_ranges += _offset_ranges(view, offset_ranges)
-            narrowed_ranges: dict[int, tuple[Position, Position]] = {}
+            narrowed_ranges: dict[int, tuple[StreamPosition, StreamPosition]] = {}
             for p, (_, end) in offset_ranges.items():
                 partition_ranges = time_ranges.get((view.id, p))
                 if partition_ranges:
@@ -104,16 +108,16 @@ class MicroBatches:
             slices_by_partition = ranges.plan_all(view, narrowed_ranges, self.policy)
             records = [intersect(group, time_ranges[view.id, p]) for p, group in slices_by_partition.items()]
             slices += prune_slices(self.options, self.rows, view, records)
-            if times.first != NULL_TIME:
+            if times.first_time != NULL_TIME:
                 with self._unless_deleted(view):
                     unread_ranges = [(p, begin.offset, end.offset) for p, (begin, end) in offset_ranges.items()]
                     report_erased_times(
                         open_store(self.options.path).topic_by_id(view.id), times, unread_ranges, self.policy
                     )
         self._new_columns.check(log_slice for group in slices for log_slice in group)
-        return [Reading(unpruned_ranges, slices, times=times)]
+        return [PlannedRead(unpruned_ranges, slices, time_range=times)]
 
-    def _plan_offsets(self, start: Offsets, end: Offsets) -> list[Reading]:
+    def _plan_offsets(self, start: StreamOffsets, end: StreamOffsets) -> list[PlannedRead]:
         slices: list[list[Slice]] = []
         table_scans: list[Divided] = []
         unpruned_ranges: list[Slice] = []
@@ -125,7 +129,7 @@ class MicroBatches:
                 table_scans += topic_scans
         logs = [*slices, *(table.pieces for table in table_scans)]
         self._new_columns.check(log_slice for log in logs for log_slice in log)
-        return [Reading(unpruned_ranges, slices, table_scans)]
+        return [PlannedRead(unpruned_ranges, slices, table_scans)]
 
     @contextlib.contextmanager
     def _unless_deleted(self, view: TopicView) -> Iterator[None]:
@@ -133,35 +137,35 @@ class MicroBatches:
         try:
             yield
         except TopicDeleted:
-            self.policy.deleted(view.name)
+            self.policy.report_deleted(view.name)
 
-    def _topic_ranges(self, start: Offsets, end: Offsets) -> Iterator[tuple[TopicView, Wanted]]:
+    def _topic_ranges(self, start: StreamOffsets, end: StreamOffsets) -> Iterator[tuple[TopicView, PositionRanges]]:
         """Yield the topics that have records between the offsets, and report those that are gone."""
         changed_topics = {
             name: topic
             for name, topic in end.topics.items()
-            if (name in end.since or start.topics.get(name) != topic) and not topic.gone
+            if (name in end.since or start.topics.get(name) != topic) and not topic.is_gone
         }
-        views = snapshot_named(self.options.path, list(changed_topics))
+        views = fetch_views_by_name(self.options.path, list(changed_topics))
         for name, topic_end in changed_topics.items():
             view = views.get(name)
             if view is None or view.id != topic_end.id:
                 new_name = current_name(self.options.path, topic_end.id)
                 if new_name:
-                    view = snapshot_named(self.options.path, [new_name]).get(new_name)
+                    view = fetch_views_by_name(self.options.path, [new_name]).get(new_name)
             if view is not None and view.id != topic_end.id and self.options.skip_change_commits:
                 with contextlib.suppress(TopicDeleted):
                     replaced_topic = pinned_topic(self.options.path, topic_end.id)
                     view = view_of(replaced_topic, replaced_topic.offsets())
                     views[name] = view
             if view is None:
-                self.policy.deleted(name)
+                self.policy.report_deleted(name)
                 continue
             if view.id != topic_end.id:
                 if self.options.skip_change_commits and leads_to(self.options.path, topic_end, view.id):
-                    self.policy.erased(name, topic_end.id)
+                    self.policy.report_erased(name, topic_end.id)
                 else:
-                    self.policy.recreated(name, topic_end.id, view.id)
+                    self.policy.report_recreated(name, topic_end.id, view.id)
                 continue
             topic_start = start.topics.get(name)
             start_positions = (
@@ -176,33 +180,37 @@ class MicroBatches:
         release_readers(views.values())
 
     def _partition_ranges(
-        self, name: str, view: TopicView, start_positions: Mapping[int, Position], end_positions: Mapping[int, Position]
-    ) -> Wanted:
+        self,
+        name: str,
+        view: TopicView,
+        start_positions: Mapping[int, StreamPosition],
+        end_positions: Mapping[int, StreamPosition],
+    ) -> PositionRanges:
         """Return the range of each partition whose position has changed, and report those that no longer exist."""
-        earliest_positions = ranges.positions(view, end=False).partitions
+        earliest_positions = ranges.edge_positions(view, end=False).partitions
         missing_partitions = end_positions.keys() - earliest_positions.keys()
         if missing_partitions:
-            self.policy.missing_partitions(name, missing_partitions)
+            self.policy.report_missing_partitions(name, missing_partitions)
         offset_ranges = {}
         for p, planned_end in sorted(end_positions.items()):
             if p in missing_partitions:
                 continue
             # Checkpoints from earlier versions have no `since` entry for new partitions.
-            default_start = Position(0, 0) if start_positions else earliest_positions[p]
+            default_start = StreamPosition(0, 0) if start_positions else earliest_positions[p]
             start = start_positions.get(p, default_start)
             end = self._clamp_end(view, view.offsets[p], planned_end)
             if start != end:
                 offset_ranges[p] = (start, end)
         return offset_ranges
 
-    def _clamp_end(self, view: TopicView, bounds: PartitionOffsets, end: Position) -> Position:
+    def _clamp_end(self, view: TopicView, bounds: PartitionOffsets, end: StreamPosition) -> StreamPosition:
         """Clamp a planned end to a partition that has shrunk without a new lineage, as after a restore."""
         if end.offset <= bounds.end or end.lineage < bounds.lineage:
             return end
-        self.policy.truncated(view.name, bounds.partition, end, bounds.end)
-        return Position(bounds.end, bounds.lineage)
+        self.policy.report_truncated(view.name, bounds.partition, end, bounds.end)
+        return StreamPosition(bounds.end, bounds.lineage)
 
-    def _plan_topic(self, view: TopicView, offset_ranges: Wanted) -> tuple[list[list[Slice]], list[Divided]]:
+    def _plan_topic(self, view: TopicView, offset_ranges: PositionRanges) -> tuple[list[list[Slice]], list[Divided]]:
         """Return the records that are read as they are, and the scans for latestByKey, change feeds and bases."""
         is_latest = self.options.latest_by_key
         # A range that starts at 0, or before the first record that is left, may need the rows of a base.

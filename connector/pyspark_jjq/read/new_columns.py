@@ -10,7 +10,7 @@ import pyarrow as pa
 from jjq import SchemaMismatch, Slice, Topic, TopicDeleted
 from jjq.integration import DELETED
 from pyspark_jjq.options.parse import SourceOptions
-from pyspark_jjq.read.rows import Rows
+from pyspark_jjq.read.rows import RowFormat
 from pyspark_jjq.session_tables import is_table, selects_columns
 from pyspark_jjq.stores import open_store
 
@@ -23,40 +23,40 @@ class NewColumns:
     Slices carry their schema version, so a topic is looked up only when a micro-batch has records of a newer one.
     """
 
-    def __init__(self, options: SourceOptions, rows: Rows, topics: Sequence[Topic]) -> None:
+    def __init__(self, options: SourceOptions, rows: RowFormat, topics: Sequence[Topic]) -> None:
         self._options = options
         self._rows = rows
-        self._declared = not rows.inferred and not is_table(rows.schema)
-        self._versions: dict[str, int] = {}  # by topic ID, the last version that was checked
-        self._accepted: dict[str, set[str]] = {}
+        self._has_declared_schema = not rows.is_schema_inferred and not is_table(rows.schema)
+        self._checked_versions: dict[str, int] = {}  # by topic ID, the last version that was checked
+        self._accepted_names: dict[str, set[str]] = {}
         for topic in topics:
             dropped_names = self._find_dropped_columns(topic)
             # A schema from the user omits the dropped columns on purpose.
-            if not dropped_names or (self._declared and not options.fail_on_new_columns):
-                self._versions[topic.id] = topic.schema_version
-                self._accepted[topic.id] = set(dropped_names)
+            if not dropped_names or (self._has_declared_schema and not options.fail_on_new_columns):
+                self._checked_versions[topic.id] = topic.schema_version
+                self._accepted_names[topic.id] = set(dropped_names)
 
     def check(self, slices: Iterable[Slice]) -> None:
         """Check the slices of a micro-batch before it is read. Raises SchemaMismatch."""
-        if self._rows.kafka:
+        if self._rows.has_kafka_columns:
             return
         changed_ids = {
             log_slice.topic_id
             for log_slice in slices
             if log_slice.segment is None
-            or log_slice.segment.schema_version > self._versions.get(log_slice.topic_id, -1)
+            or log_slice.segment.schema_version > self._checked_versions.get(log_slice.topic_id, -1)
         }
         for topic_id in sorted(changed_ids):
             try:
                 topic = open_store(self._options.path).topic_by_id(topic_id)
             except TopicDeleted:
                 continue  # the tasks report it
-            accepted_names = self._accepted.setdefault(topic_id, set())
+            accepted_names = self._accepted_names.setdefault(topic_id, set())
             dropped_names = [name for name in self._find_dropped_columns(topic) if name not in accepted_names]
             if dropped_names:
                 self._report_dropped(topic, dropped_names)
                 accepted_names.update(dropped_names)
-            self._versions[topic_id] = topic.schema_version
+            self._checked_versions[topic_id] = topic.schema_version
 
     def _find_dropped_columns(self, topic: Topic) -> list[str]:
         """Return the topic's columns and nested fields that the query lacks, except columns that it chose to omit."""
@@ -72,7 +72,7 @@ class NewColumns:
 
     def _report_dropped(self, topic: Topic, dropped_names: Sequence[str]) -> None:
         problem = f"topic {topic.name!r} has {', '.join(map(repr, dropped_names))}, which this query's schema lacks"
-        if self._declared:
+        if self._has_declared_schema:
             advice = "extend the schema of the read and restart the query"
         elif is_table(self._rows.schema):
             advice = "run ALTER TABLE … ADD COLUMNS and restart the query"

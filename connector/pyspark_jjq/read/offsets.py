@@ -29,7 +29,7 @@ from typing import Any
 
 from jjq import InvalidArgument
 from jjq.integration import MAX_PARTITIONS, short_repr
-from pyspark_jjq.options.values import LONG_MAX, number
+from pyspark_jjq.options.values import LONG_MAX, parse_long
 
 VERSION = 1
 BACKLOG_VERSION = 2
@@ -37,7 +37,7 @@ INITIAL = "initial"
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Position:
+class StreamPosition:
     """The next offset to read and its lineage, which counts the partition's truncations by power failure."""
 
     offset: int
@@ -49,8 +49,8 @@ class TopicPositions:
     """Positions in one topic. `id` detects a recreated topic; `is_gone` means that its deletion was reported."""
 
     id: str
-    partitions: Mapping[int, Position]
-    gone: bool = False
+    partitions: Mapping[int, StreamPosition]
+    is_gone: bool = False
     version: int | None = field(default=None, compare=False)
 
 
@@ -61,23 +61,23 @@ class Backlog:
     column: str
     time: int
     until: Mapping[str, TopicPositions]
-    redacted: Mapping[str, int] = field(default_factory=dict)
+    redaction_times: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
-class Offsets:
+class StreamOffsets:
     """A stream's positions by topic name. Comparisons ignore `since`."""
 
     topics: Mapping[str, TopicPositions]
     since: Mapping[str, TopicPositions] = field(default_factory=dict, compare=False)
     backlog: Backlog | None = None
 
-    def renamed(self, names: Mapping[str, str]) -> Offsets:
+    def with_topic_names(self, names: Mapping[str, str]) -> StreamOffsets:
         """Return the offsets under the names that `names` has for their topic IDs."""
         backlog = self.backlog
         if backlog is not None:
             backlog = replace(backlog, until=_rename_topics(backlog.until, names))
-        return Offsets(_rename_topics(self.topics, names), _rename_topics(self.since, names), backlog)
+        return StreamOffsets(_rename_topics(self.topics, names), _rename_topics(self.since, names), backlog)
 
     def to_json(self) -> dict[str, Any]:
         """Return the checkpoint form. Equal positions always serialise to the same text."""
@@ -86,12 +86,12 @@ class Offsets:
         if self.backlog is None:
             return offsets_json
         backlog = {"column": self.backlog.column, "time": self.backlog.time, "until": _to_json(self.backlog.until)}
-        if self.backlog.redacted:
-            backlog["redacted"] = dict(sorted(self.backlog.redacted.items()))
+        if self.backlog.redaction_times:
+            backlog["redacted"] = dict(sorted(self.backlog.redaction_times.items()))
         return offsets_json | {"v": BACKLOG_VERSION, "backlog": backlog}
 
     @classmethod
-    def from_json(cls, value: object) -> Offsets:
+    def from_json(cls, value: object) -> StreamOffsets:
         """Parse checkpoint offsets. Raises InvalidArgument if they are malformed or from a later version."""
         if not isinstance(value, dict):
             raise InvalidArgument(_invalid_offsets(value))
@@ -117,7 +117,7 @@ def _rename_topics(topics: Mapping[str, TopicPositions], names: Mapping[str, str
     """
     unrenamed_topics = {name: topic for name, topic in topics.items() if names.get(topic.id, name) == name}
     unrenamed_ids = {topic.id for topic in unrenamed_topics.values()}
-    live_last = sorted(topics.values(), key=lambda topic: not topic.gone)
+    live_last = sorted(topics.values(), key=lambda topic: not topic.is_gone)
     return unrenamed_topics | {names[topic.id]: topic for topic in live_last if topic.id not in unrenamed_ids}
 
 
@@ -135,7 +135,7 @@ def _to_json(topics: Mapping[str, TopicPositions]) -> dict[str, Any]:
     topics_json = {}
     for name, topic in sorted(topics.items()):
         topic_json: dict[str, Any] = {"id": topic.id}
-        if topic.gone:
+        if topic.is_gone:
             topic_json["gone"] = True
         if topic.version is not None:
             topic_json["version"] = topic.version
@@ -157,7 +157,9 @@ def _parse_topic(fields: Mapping[str, Any]) -> TopicPositions:
         raise TypeError("gone")
     if type(fields.get("version", 0)) is not int:
         raise TypeError("version")
-    return TopicPositions(_parse_text(fields["id"]), partitions, gone="gone" in fields, version=fields.get("version"))
+    return TopicPositions(
+        _parse_text(fields["id"]), partitions, is_gone="gone" in fields, version=fields.get("version")
+    )
 
 
 def _parse_text(value: Any) -> str:
@@ -169,17 +171,17 @@ def _parse_text(value: Any) -> str:
 
 def _parse_partition(text: str) -> int:
     """Accept only the canonical spelling, so that two keys cannot silently name the same partition."""
-    partition = number(text)
+    partition = parse_long(text)
     if partition is None or partition >= MAX_PARTITIONS or str(partition) != text:
         raise ValueError(text)
     return partition
 
 
-def _parse_position(pair: Any) -> Position:
+def _parse_position(pair: Any) -> StreamPosition:
     offset, lineage = pair
     if not all(type(value) is int and 0 <= value <= LONG_MAX for value in (offset, lineage)):
         raise ValueError(pair)
-    return Position(offset, lineage)
+    return StreamPosition(offset, lineage)
 
 
 def _invalid_offsets(value: object) -> str:

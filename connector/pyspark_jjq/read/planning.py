@@ -30,7 +30,7 @@ def ceil_div(dividend: int, divisor: int) -> int:
     return -(-dividend // divisor)
 
 
-def rotated(keys: Sequence[Key], rotation: int) -> list[Key]:
+def rotate_keys(keys: Sequence[Key], rotation: int) -> list[Key]:
     """Return the keys from index `rotation` on, wrapping around at the end."""
     if not keys:
         return []
@@ -51,7 +51,7 @@ def divide_rows(limit: int, backlog: Mapping[Key, int], rotation: int) -> dict[K
     shares = dict.fromkeys(backlog, 0)
     nonempty_keys = [key for key, rows in backlog.items() if rows > 0]
     if limit <= len(nonempty_keys):
-        rotated_keys = [key for key in rotated(list(backlog), rotation) if backlog[key] > 0]
+        rotated_keys = [key for key in rotate_keys(list(backlog), rotation) if backlog[key] > 0]
         for key in rotated_keys[:limit]:
             shares[key] = 1
         return shares
@@ -78,7 +78,7 @@ def divide_bytes(limit: int, backlog: Mapping[Key, Sequence[tuple[int, int]]], r
     """
     all_rows = {key: sum(rows for rows, _ in runs) for key, runs in backlog.items()}
     sizes = {key: _size_of(runs, all_rows[key]) for key, runs in backlog.items()}
-    order = [key for key in rotated(list(backlog), rotation) if all_rows[key]]
+    order = [key for key in rotate_keys(list(backlog), rotation) if all_rows[key]]
     if not order or sum(sizes.values()) <= limit:
         return all_rows
     first_key = order[0]
@@ -144,7 +144,7 @@ def _rows_in(runs: Sequence[tuple[int, int]], free_bytes: int) -> int:
     return row_count
 
 
-class Range(Protocol):
+class SplittableRange(Protocol):
     """The part of `jjq.Slice` that the planner needs."""
 
     @property
@@ -156,7 +156,7 @@ class Range(Protocol):
     def split(self, at: int) -> tuple[Self, Self]: ...
 
 
-AnyRange = TypeVar("AnyRange", bound=Range)
+AnyRange = TypeVar("AnyRange", bound=SplittableRange)
 
 
 @dataclass(frozen=True)
@@ -174,10 +174,10 @@ class _WeightedRange(Generic[AnyRange]):
         return _WeightedRange(head, self.start, at, size), _WeightedRange(tail, at, self.end, self.bytes - size)
 
 
-def tasks(
+def plan_tasks(
     ranges: Sequence[Sequence[AnyRange]],
     open_bytes: Callable[[AnyRange], int],
-    at_least: int = 1,
+    min_tasks: int = 1,
     max_rows: int | None = None,
     driver_cores: int = FEW_TASKS,
     read_share: float = 1.0,
@@ -197,25 +197,25 @@ def tasks(
         for slices in ranges
     ]
     weighted_tasks = _divide_by_size(
-        weighted_ranges, at_least=1, few=parallelism, read_share=read_share, min_bytes=least_bytes
+        weighted_ranges, min_tasks=1, parallelism=parallelism, read_share=read_share, min_bytes=least_bytes
     )
     groups = [tuple(weighted_range.records for weighted_range in task) for task in weighted_tasks]
-    if len(groups) < at_least:
+    if len(groups) < min_tasks:
         finer_tasks = _divide_by_size(
-            ranges, at_least=at_least, few=parallelism, read_share=read_share, min_bytes=least_bytes
+            ranges, min_tasks=min_tasks, parallelism=parallelism, read_share=read_share, min_bytes=least_bytes
         )
-        groups = _halve_largest(max(groups, finer_tasks, key=len), at_least)
+        groups = _halve_largest(max(groups, finer_tasks, key=len), min_tasks)
     if max_rows is not None:
         groups = [subtask for task in groups for subtask in cut_rows(task, max_rows)]
     return groups
 
 
-def _halve_largest(groups: list[tuple[AnyRange, ...]], at_least: int) -> list[tuple[AnyRange, ...]]:
+def _halve_largest(groups: list[tuple[AnyRange, ...]], min_tasks: int) -> list[tuple[AnyRange, ...]]:
     """Split tasks until there are `min_tasks`. Sizes alone can give fewer, because a record cannot be split."""
-    while len(groups) < at_least:
+    while len(groups) < min_tasks:
         rows = [sum(chunk.end - chunk.start for chunk in task) for task in groups]
         sizes = {index: sum(chunk.bytes for chunk in task) for index, task in enumerate(groups) if rows[index] > 1}
-        largest_indexes = set(heapq.nlargest(at_least - len(groups), sizes, key=sizes.__getitem__))
+        largest_indexes = set(heapq.nlargest(min_tasks - len(groups), sizes, key=sizes.__getitem__))
         if not largest_indexes:
             break
         halved_tasks: list[tuple[AnyRange, ...]] = []
@@ -229,19 +229,21 @@ def _halve_largest(groups: list[tuple[AnyRange, ...]], at_least: int) -> list[tu
 
 
 def _divide_by_size(
-    ranges: Sequence[Sequence[AnyRange]], at_least: int, few: int, read_share: float, min_bytes: int
+    ranges: Sequence[Sequence[AnyRange]], min_tasks: int, parallelism: int, read_share: float, min_bytes: int
 ) -> list[tuple[AnyRange, ...]]:
     """Cut large partitions and pack small ones into even tasks, of which `parallelism` are expected to run at once."""
     sized_groups = [(slices, sum(chunk.bytes for chunk in slices)) for slices in ranges if slices]
     total_bytes = sum(size for _, size in sized_groups)
-    per_core = int(total_bytes * _IMBALANCE_FACTOR / few)
+    per_core = int(total_bytes * _IMBALANCE_FACTOR / parallelism)
     waves = max(1, math.ceil(per_core * read_share / TASK_BYTES_MAX))
     usual_bytes = max(min(TASK_BYTES_MAX, max(min_bytes, per_core)), per_core // waves)
     target_bytes = usual_bytes
-    if at_least > 1:
-        target_bytes = max(1, min(usual_bytes, ceil_div(total_bytes, at_least)))
+    if min_tasks > 1:
+        target_bytes = max(1, min(usual_bytes, ceil_div(total_bytes, min_tasks)))
     packing_limit = min(PACKED_BYTES, target_bytes)
-    groups = [task for slices, size in sized_groups if size >= packing_limit for task in cut(slices, target_bytes)]
+    groups = [
+        task for slices, size in sized_groups if size >= packing_limit for task in cut_bytes(slices, target_bytes)
+    ]
     small_groups = [(slices, size) for slices, size in sized_groups if size < packing_limit]
     small_bytes = sum(size for _, size in small_groups) or 1
     count = ceil_div(small_bytes, packing_limit)
@@ -256,7 +258,7 @@ def _divide_by_size(
     return [*groups, *map(tuple, packed_tasks.values())]
 
 
-def cut(slices: Sequence[AnyRange], task_bytes: int) -> list[tuple[AnyRange, ...]]:
+def cut_bytes(slices: Sequence[AnyRange], task_bytes: int) -> list[tuple[AnyRange, ...]]:
     """Split one partition's slices into roughly equal tasks of about `task_bytes`."""
     rest_bytes = sum(chunk.bytes for chunk in slices)
     task_count = max(1, ceil_div(rest_bytes, task_bytes))

@@ -25,8 +25,8 @@ from jjq import (
 )
 from jjq.integration import SubscriberOwner, check_name
 from pyspark_jjq.options.selection import Selection
-from pyspark_jjq.read.kept_offsets import moved
-from pyspark_jjq.read.offsets import Offsets, Position, TopicPositions
+from pyspark_jjq.read.kept_offsets import translate_positions
+from pyspark_jjq.read.offsets import StreamOffsets, StreamPosition, TopicPositions
 from pyspark_jjq.stores import find_topic, open_store
 
 log = logging.getLogger("jjq.spark")
@@ -47,18 +47,18 @@ class CheckpointTracker:
     """
 
     def __init__(self, *, asynchronous: bool) -> None:
-        self.offsets: Offsets | None = None
+        self.offsets: StreamOffsets | None = None
         self.is_provisional = False
         self._asynchronous = asynchronous
         self._first_trigger = True
-        self._expected_commit: Offsets | None = None
+        self._expected_commit: StreamOffsets | None = None
 
-    def asked_for_start(self) -> None:
+    def record_initial_request(self) -> None:
         """Records that Spark needs the initial offsets, so the query has committed nothing."""
         if self.offsets is None:
             self.is_provisional = True
 
-    def started(self, start: Offsets) -> None:
+    def record_start(self, start: StreamOffsets) -> None:
         """Records that Spark has processed everything before `start`."""
         if self._expected_commit is not None and self._expected_commit != start:
             self._asynchronous = True
@@ -68,12 +68,12 @@ class CheckpointTracker:
             self.offsets = start
             self.is_provisional = False
 
-    def replaying(self, start: Offsets) -> None:
+    def record_replay(self, start: StreamOffsets) -> None:
         """Records the start of a micro-batch, which matters if a restart repeats it before the first trigger."""
         if self.offsets is None:
             self.offsets = start
 
-    def planned(self, start: Offsets, end: Offsets, *, new_query: bool) -> None:
+    def record_trigger(self, start: StreamOffsets, end: StreamOffsets, *, new_query: bool) -> None:
         """Records the result of a trigger."""
         if end != start and not (new_query and self._first_trigger):
             self._expected_commit = start
@@ -81,7 +81,7 @@ class CheckpointTracker:
         if end.since and self.offsets is not None:  # a restart needs newly discovered topics from their beginning
             self.offsets = _add_missing_positions(self.offsets, end.since)
 
-    def committed(self, end: Offsets) -> None:
+    def record_commit(self, end: StreamOffsets) -> None:
         """Records that Spark will never ask for anything before `end` again."""
         if end == self._expected_commit:
             self._expected_commit = None
@@ -90,14 +90,14 @@ class CheckpointTracker:
         self.is_provisional = False
 
 
-def _add_missing_positions(offsets: Offsets, other_topics: Mapping[str, TopicPositions]) -> Offsets:
+def _add_missing_positions(offsets: StreamOffsets, other_topics: Mapping[str, TopicPositions]) -> StreamOffsets:
     """Add the topics and partitions that only `other_topics` has."""
     topics = {**other_topics, **offsets.topics}
     for name, other_topic in other_topics.items():
         topic = topics[name]
         if topic.id == other_topic.id and other_topic.partitions.keys() - topic.partitions.keys():
             topics[name] = replace(topic, partitions={**other_topic.partitions, **topic.partitions})
-    return Offsets(topics)
+    return StreamOffsets(topics)
 
 
 def _clamp_offsets(positions: TopicPositions, bounds: Mapping[int, PartitionOffsets]) -> dict[int, int]:
@@ -105,7 +105,7 @@ def _clamp_offsets(positions: TopicPositions, bounds: Mapping[int, PartitionOffs
     return {p: min(max(positions.partitions[p].offset, extent.start), extent.end) for p, extent in bounds.items()}
 
 
-def _is_lost(topic: Topic, bounds: PartitionOffsets, position: Position, cursor: int) -> bool:
+def _is_lost(topic: Topic, bounds: PartitionOffsets, position: StreamPosition, cursor: int) -> bool:
     """Return whether a subscriber must stay at `cursor`, because a seek towards `position` would hide a loss."""
     if position.offset > bounds.end:
         return True
@@ -129,7 +129,7 @@ def subscriber_names(name: str, selection: Selection, topics: Iterable[str]) -> 
     if _is_single_topic(selection):
         return [name]
     names = []
-    for topic in filter(selection.wants, topics):
+    for topic in filter(selection.selects, topics):
         with contextlib.suppress(InvalidName):  # `ProgressReporter` warns of it
             names.append(check_name(_qualified_name(name, topic), "subscriber"))
     return names
@@ -149,13 +149,13 @@ class ProgressReporter:
         self._selection = selection
         self._single_topic = _is_single_topic(selection)
         self._subscribers: dict[str, Subscriber] = {}  # by topic name
-        self._at: dict[str, TopicPositions] = {}
+        self._reported_positions: dict[str, TopicPositions] = {}
         self._last_seek: dict[str, dict[int, int]] = {}  # the last seek, by topic name
-        self._warned: set[tuple[str, str]] = set()
-        self._prepared: set[str] = set()  # the topics whose provisional offsets were reported
+        self._logged_warnings: set[tuple[str, str]] = set()
+        self._provisional_topics: set[str] = set()  # the topics whose provisional offsets were reported
         self._has_reported = False
 
-    def report(self, offsets: Offsets, *, is_provisional: bool, respects_owner: bool) -> None:
+    def report(self, offsets: StreamOffsets, *, is_provisional: bool, respects_owner: bool) -> None:
         """Move the subscribers to `offsets`, forwards or backwards, creating any that are missing.
 
         Provisional offsets leave existing subscribers as they are.
@@ -166,9 +166,13 @@ class ProgressReporter:
         self._has_reported = True
         moved_topics = {}
         for topic, positions in offsets.topics.items():
-            if positions.gone or not self._selection.wants(topic) or self._at.get(topic) == positions:
+            if (
+                positions.is_gone
+                or not self._selection.selects(topic)
+                or self._reported_positions.get(topic) == positions
+            ):
                 continue
-            if is_provisional and topic in self._prepared:
+            if is_provisional and topic in self._provisional_topics:
                 continue
             moved_topics[topic] = positions
         owners = self._find_owners(moved_topics) if respects_owner else {}
@@ -178,9 +182,9 @@ class ProgressReporter:
                 if is_provisional or owner is None or self._is_committed(owner, topic, positions):
                     self._move_subscriber(topic, positions, is_provisional)
                 if is_provisional:
-                    self._prepared.add(topic)
+                    self._provisional_topics.add(topic)
                 else:
-                    self._at[topic] = positions
+                    self._reported_positions[topic] = positions
             except (TopicDeleted, TopicNotFound, SubscriberNotFound, DataLoss):
                 continue  # the read path applies the data loss policy
             except SubscriberBusy:
@@ -208,7 +212,7 @@ class ProgressReporter:
             leading_partitions = {
                 p for p, position in positions.partitions.items() if position.offset > source.offsets.get(p, 0)
             }
-            if self._selection.assigned:
+            if self._selection.assignment:
                 leading_partitions &= source.offsets.keys()  # the others are newly assigned, and at their start
             if not leading_partitions:
                 return True
@@ -227,12 +231,12 @@ class ProgressReporter:
             return self._name
         return check_name(_qualified_name(self._name, topic), "subscriber")
 
-    def _warn_of_abandoned(self, checkpoint: Offsets) -> None:
+    def _warn_of_abandoned(self, checkpoint: StreamOffsets) -> None:
         """Warn of the subscribers that this query used while it selected other topics."""
         if self._single_topic:
             names = [_qualified_name(self._name, topic) for topic in checkpoint.topics]
         else:
-            dropped_topics = [topic for topic in checkpoint.topics if not self._selection.wants(topic)]
+            dropped_topics = [topic for topic in checkpoint.topics if not self._selection.selects(topic)]
             names = [self._name, *(_qualified_name(self._name, topic) for topic in dropped_topics)]
         for name in names:
             with contextlib.suppress(JjqError):  # usually, it does not exist
@@ -249,7 +253,7 @@ class ProgressReporter:
         topic = find_topic(open_store(self._path), name)
         if topic is None or not topic.row.keeps_offsets_of(positions.id):
             return
-        positions, _ = moved(positions, topic)
+        positions, _ = translate_positions(positions, topic)
         bounds = {extent.partition: extent for extent in topic.offsets() if extent.partition in positions.partitions}
         cached_subscriber = self._subscribers.get(name)
         if cached_subscriber is not None and cached_subscriber.topic.id == topic.id:
@@ -312,6 +316,6 @@ class ProgressReporter:
             ) from error
 
     def _warn_once(self, message: str, subject: str, *arguments: object) -> None:
-        if (message, subject) not in self._warned:
-            self._warned.add((message, subject))
+        if (message, subject) not in self._logged_warnings:
+            self._logged_warnings.add((message, subject))
             log.warning(message, subject, *arguments)

@@ -11,7 +11,7 @@ from pyspark.sql import datasource
 from jjq.integration import Junction
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.reader import BatchReader
-from pyspark_jjq.read.rows import Rows
+from pyspark_jjq.read.rows import RowFormat
 from pyspark_jjq.read.where.filters import translate
 
 log = logging.getLogger("jjq.spark")
@@ -24,7 +24,7 @@ class FilteringReader(BatchReader):
     that DataFrame get the rows of the last filter. A source can neither detect nor prevent this.
     """
 
-    def __init__(self, options: SourceOptions, rows: Rows) -> None:
+    def __init__(self, options: SourceOptions, rows: RowFormat) -> None:
         super().__init__(options, rows)
         self._where = rows.where
         log.warning(
@@ -37,7 +37,7 @@ class FilteringReader(BatchReader):
         fields = {field.name: field for field in self.rows.schema}
         predicates = (translate(spark_filter, fields) for spark_filter in filters)
         terms = tuple(predicate for predicate in predicates if predicate)
-        self._pushed = Junction(every=True, terms=terms)
+        self._pushed_filter = Junction(every=True, terms=terms)
         if self._where is not None:
             terms = (self._where, *terms)
         where = Junction(every=True, terms=terms) if terms else None

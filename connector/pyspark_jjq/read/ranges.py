@@ -8,11 +8,20 @@ from typing import Any
 
 from jjq import DataLoss, InvalidArgument, OffsetOutOfRange, PartitionOffsets, Slice, TopicDeleted
 from jjq.integration import store_time_us
-from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary, ByTopic, Edge, Instant, TimesByTopic, Version
+from pyspark_jjq.options.boundaries import (
+    EARLIEST,
+    LATEST,
+    Boundary,
+    Edge,
+    Instant,
+    OffsetsByTopic,
+    TimesByTopic,
+    Version,
+)
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import feed_ranges
-from pyspark_jjq.read.kept_offsets import check_ranges, given_offsets
-from pyspark_jjq.read.offsets import Offsets, Position, TopicPositions
+from pyspark_jjq.read.kept_offsets import check_ranges, translate_option_offsets
+from pyspark_jjq.read.offsets import StreamOffsets, StreamPosition, TopicPositions
 from pyspark_jjq.stores import TopicView, open_store
 
 log = logging.getLogger("jjq.spark")
@@ -27,31 +36,31 @@ class LossPolicy:
 
     def __init__(self, fail: bool) -> None:
         self.fail = fail
-        self._warned: set[tuple[object, ...]] = set()
+        self._logged_losses: set[tuple[object, ...]] = set()
 
-    def lost(self, message: str, **details: object) -> None:
+    def report_loss(self, message: str, **details: object) -> None:
         """Raise DataLoss, or log one warning per distinct loss."""
         if self.fail:
             # `pyspark_jjq.jobs` replaces the end of this sentence with its own flag.
             raise DataLoss(f"{message}. To continue anyway, set the option failOnDataLoss to false", **details)
         key = tuple(sorted(details.items()))
-        if key not in self._warned:
-            self._warned.add(key)
+        if key not in self._logged_losses:
+            self._logged_losses.add(key)
             log.warning("%s; continuing because failOnDataLoss is false", message)
 
 
-def positions(view: TopicView, end: bool) -> TopicPositions:
+def edge_positions(view: TopicView, end: bool) -> TopicPositions:
     """Return the first (or with `end` the next) position of every partition."""
     partitions = {}
     for p, bounds in view.offsets.items():
         offset = bounds.end if end else bounds.start
-        partitions[p] = Position(offset, bounds.lineage)
+        partitions[p] = StreamPosition(offset, bounds.lineage)
     return TopicPositions(view.id, partitions)
 
 
 def check_topics(boundary: Boundary, views: Mapping[str, TopicView], options: SourceOptions, *, end: bool) -> None:
     """Raise InvalidArgument unless per-topic offsets name exactly the topics that the pattern matches."""
-    if options.selection.pattern is None or not isinstance(boundary, ByTopic | TimesByTopic):
+    if options.selection.pattern is None or not isinstance(boundary, OffsetsByTopic | TimesByTopic):
         return
     _check_names(boundary.topics, views, f"the topics that {options.selection} matches now", end=end)
 
@@ -77,25 +86,31 @@ def resolve(topic: TopicView, boundary: Boundary, options: SourceOptions, *, end
     """
     extents = topic.offsets
     if isinstance(boundary, Edge):
-        return positions(topic, end=boundary == LATEST)
+        return edge_positions(topic, end=boundary == LATEST)
     if isinstance(boundary, Version):
         offsets = feed_ranges.at_version(options, boundary, topic)
         if isinstance(offsets, str):  # "earliest", after an accepted loss
-            return positions(topic, end=False)
-        return TopicPositions(topic.id, {p: Position(offsets[p], bounds.lineage) for p, bounds in extents.items()})
-    if isinstance(boundary, ByTopic):
+            return edge_positions(topic, end=False)
+        return TopicPositions(
+            topic.id, {p: StreamPosition(offsets[p], bounds.lineage) for p, bounds in extents.items()}
+        )
+    if isinstance(boundary, OffsetsByTopic):
         topic_offsets = boundary.topics[topic.name]
         if isinstance(topic_offsets, Edge):
-            return positions(topic, end=topic_offsets == LATEST)
+            return edge_positions(topic, end=topic_offsets == LATEST)
         _check_partitions(topic, topic_offsets, end=end)
-        report = None if boundary.reported is None else Offsets.from_json(boundary.reported).topics[topic.name]
-        topic_offsets, report = given_offsets(options.path, topic, topic_offsets, report)
+        report = (
+            None
+            if boundary.progress_report is None
+            else StreamOffsets.from_json(boundary.progress_report).topics[topic.name]
+        )
+        topic_offsets, report = translate_option_offsets(options.path, topic, topic_offsets, report)
         if report is not None:
             _check_reported(topic, report)
         return TopicPositions(
             topic.id,
             {
-                p: Position(_resolve_offset(topic.name, topic_offsets[p], bounds, end), bounds.lineage)
+                p: StreamPosition(_resolve_offset(topic.name, topic_offsets[p], bounds, end), bounds.lineage)
                 for p, bounds in extents.items()
             },
         )
@@ -122,14 +137,14 @@ def _resolve_times(topic: TopicView, times: Mapping[int, int], options: SourceOp
         )
     if visible_offsets is not None:
         return TopicPositions(
-            topic.id, {p: Position(visible_offsets[p], bounds.lineage) for p, bounds in extents.items()}
+            topic.id, {p: StreamPosition(visible_offsets[p], bounds.lineage) for p, bounds in extents.items()}
         )
-    partitions: dict[int, Position] = {}
+    partitions: dict[int, StreamPosition] = {}
     for p, bounds in extents.items():
         offset = matched_offsets.get(p)
         if offset is None or offset > bounds.end:
             offset = bounds.end
-        partitions[p] = Position(offset, bounds.lineage)
+        partitions[p] = StreamPosition(offset, bounds.lineage)
     return TopicPositions(topic.id, partitions)
 
 
@@ -187,7 +202,7 @@ def batch_ranges(
     for topic in views.values():
         start = resolve(topic, starting, options, end=False)
         end = resolve(topic, ending, options, end=True)
-        if isinstance(starting, ByTopic) and isinstance(ending, ByTopic):
+        if isinstance(starting, OffsetsByTopic) and isinstance(ending, OffsetsByTopic):
             for p, position in start.partitions.items():
                 if position.offset > end.partitions[p].offset:
                     raise InvalidArgument(
@@ -203,7 +218,7 @@ def _is_empty(starting: Any, ending: Any) -> bool:
     """Return whether boundaries, or their parts for one topic or partition, can never enclose a record."""
     if isinstance(starting, Instant) and isinstance(ending, Instant):
         return ending.at_us() <= starting.at_us()
-    if isinstance(starting, ByTopic | TimesByTopic):
+    if isinstance(starting, OffsetsByTopic | TimesByTopic):
         ending_topics = ending.topics if type(ending) is type(starting) else None
         return _is_empty(starting.topics, ending_topics)
     if isinstance(starting, Mapping):
@@ -214,12 +229,12 @@ def _is_empty(starting: Any, ending: Any) -> bool:
     return isinstance(starting, int) and isinstance(ending, int) and 0 <= ending <= starting
 
 
-def first_reused_offset(topic: TopicView, partition: int, position: Position) -> int | None:
+def first_reused_offset(topic: TopicView, partition: int, position: StreamPosition) -> int | None:
     """Return the first offset before `position` that was reused after a power failure, or None if `position` is still valid."""
     return topic.reader.check_lineage(partition, position.offset, position.lineage)
 
 
-def between(start: TopicPositions, end: TopicPositions) -> dict[int, tuple[Position, Position]]:
+def nonempty_ranges(start: TopicPositions, end: TopicPositions) -> dict[int, tuple[StreamPosition, StreamPosition]]:
     """Return the start and end of each partition whose range is not empty."""
     return {
         p: (first, end.partitions[p])
@@ -229,7 +244,7 @@ def between(start: TopicPositions, end: TopicPositions) -> dict[int, tuple[Posit
 
 
 def plan_all(
-    topic: TopicView, offset_ranges: Mapping[int, tuple[Position, Position]], policy: LossPolicy
+    topic: TopicView, offset_ranges: Mapping[int, tuple[StreamPosition, StreamPosition]], policy: LossPolicy
 ) -> dict[int, list[Slice]]:
     """Plan all partitions in one request, falling back to `plan` for those that have lost records."""
     requests = [(p, start.offset, start.lineage, end.offset, end.lineage) for p, (start, end) in offset_ranges.items()]
@@ -246,7 +261,9 @@ def plan_all(
     return slices_by_partition
 
 
-def plan(topic: TopicView, partition: int, start: Position, end: Position, policy: LossPolicy) -> list[Slice]:
+def plan(
+    topic: TopicView, partition: int, start: StreamPosition, end: StreamPosition, policy: LossPolicy
+) -> list[Slice]:
     """Return the slices of `[start, end)`, skipping lost records if the policy allows it.
 
     After a power failure, a stale start or end moves back to the first reused offset. No record is read twice, and the
@@ -255,12 +272,12 @@ def plan(topic: TopicView, partition: int, start: Position, end: Position, polic
     try:
         return _plan_surviving(topic, partition, start, end, policy)
     except TopicDeleted:
-        policy.lost(f"topic {topic.name!r} was deleted", topic=topic.name)
+        policy.report_loss(f"topic {topic.name!r} was deleted", topic=topic.name)
         return []
 
 
 def _plan_surviving(
-    topic: TopicView, partition: int, start: Position, end: Position, policy: LossPolicy
+    topic: TopicView, partition: int, start: StreamPosition, end: StreamPosition, policy: LossPolicy
 ) -> list[Slice]:
     start_offset = start.offset
     end_offset = end.offset
@@ -278,14 +295,16 @@ def _plan_surviving(
     try:
         return list(topic.reader.plan(partition, start_offset, end_offset))
     except DataLoss as loss:
-        policy.lost(
+        policy.report_loss(
             str(loss), topic=topic.name, partition=partition, asked=loss.asked, earliest=loss.earliest, lost=loss.lost
         )
         return list(topic.reader.plan(partition, start_offset, end_offset, skip_lost=True))
 
 
-def _report_reuse(topic: TopicView, partition: int, position: Position, reused_offset: int, policy: LossPolicy) -> None:
-    policy.lost(
+def _report_reuse(
+    topic: TopicView, partition: int, position: StreamPosition, reused_offset: int, policy: LossPolicy
+) -> None:
+    policy.report_loss(
         f"partition {partition} of topic {topic.name!r} was truncated by a power cut: offsets from {reused_offset} on were reused for other records, but this query has reached {position.offset}",
         topic=topic.name,
         partition=partition,

@@ -40,19 +40,19 @@ from pyspark_jjq.options.boundaries import EARLIEST, LATEST
 from pyspark_jjq.options.parse import BrokerUrl, SharedUrl, SourceOptions
 from pyspark_jjq.read import backdated, feed_ranges, layouts, ranges, repeated_scans, scans, table_tasks
 from pyspark_jjq.read.conversion import Converter
-from pyspark_jjq.read.event_time.column import NULL_TIME, TimeRange, find_column, selection
+from pyspark_jjq.read.event_time.column import NULL_TIME, TimeRange, columns_to_read, find_column
 from pyspark_jjq.read.event_time.redactions import report_erased_times
-from pyspark_jjq.read.offsets import Position, TopicPositions
+from pyspark_jjq.read.offsets import StreamPosition, TopicPositions
 from pyspark_jjq.read.planning import PACKED_BYTES, TASK_BYTES_MAX
-from pyspark_jjq.read.rows import Rows
+from pyspark_jjq.read.rows import RowFormat
 from pyspark_jjq.stores import (
     TopicView,
+    fetch_views,
     not_visible_error,
     open_store,
     open_topics,
     pinned_topic,
     release_readers,
-    snapshot,
     with_retries,
 )
 
@@ -78,13 +78,13 @@ class SlicePartition(_Task):
         slices: Sequence[Slice],
         topics: Mapping[str, Any],
         scan_tasks: Sequence[Part] = (),
-        times: TimeRange | None = None,
+        time_range: TimeRange | None = None,
         broker: BrokerUrl | None = None,
     ) -> None:
         super().__init__(tuple(slices))
         self.broker = broker
         self.scan_tasks = scan_tasks
-        self.times = times
+        self.time_range = time_range
         self.topics = {chunk.topic_id: topics.get(chunk.topic_id) for chunk in slices}
 
 
@@ -106,26 +106,28 @@ def input_partitions(
     options: SourceOptions, slices: Sequence[Sequence[Slice]], read_share: float = 1.0
 ) -> list[InputPartition]:
     """Pack slices into tasks by their stored sizes."""
-    topics = definitions(options, slices)
+    topics = topic_definitions(options, slices)
     return [SlicePartition(task, topics) for task in layouts.pack(options, slices, read_share)]
 
 
-def filled_tasks(
+def fill_tasks(
     options: SourceOptions,
     layout: layouts.Layout,
     slices: Sequence[Sequence[Slice]],
     table_scans: Sequence[Divided],
     *,
     exact: bool = True,
-    times: TimeRange | None = None,
+    time_range: TimeRange | None = None,
 ) -> list[SlicePartition]:
     """Divide a plan among a layout's tasks; see `layouts.fill`."""
-    topics = definitions(options, [*slices, *(table.pieces for table in table_scans if table.part.log is not None)])
+    topics = topic_definitions(
+        options, [*slices, *(table.pieces for table in table_scans if table.part.log is not None)]
+    )
     task_inputs = layouts.fill(layout, slices, table_scans, exact=exact)
     broker = None
     if isinstance(options.path, BrokerUrl) and options.path.access.tls_ca:
         broker = options.path
-    return [SlicePartition(task_slices, topics, parts, times, broker) for task_slices, parts in task_inputs]
+    return [SlicePartition(task_slices, topics, parts, time_range, broker) for task_slices, parts in task_inputs]
 
 
 def _warn_of_oversized(options: SourceOptions, tasks: Sequence[SlicePartition]) -> None:
@@ -140,7 +142,7 @@ def _warn_of_oversized(options: SourceOptions, tasks: Sequence[SlicePartition]) 
         )
 
 
-def definitions(options: SourceOptions, slices: Sequence[Sequence[Slice]]) -> dict[str, Any]:
+def topic_definitions(options: SourceOptions, slices: Sequence[Sequence[Slice]]) -> dict[str, Any]:
     """Return the definitions of a shared store's topics by ID, so that tasks can read objects without a connection."""
     topics = {}
     if isinstance(options.path, SharedUrl):
@@ -152,7 +154,7 @@ def definitions(options: SourceOptions, slices: Sequence[Sequence[Slice]]) -> di
 
 
 def prune_slices(
-    options: SourceOptions, rows: Rows, topic: TopicView, slice_groups: Iterable[list[Slice]]
+    options: SourceOptions, rows: RowFormat, topic: TopicView, slice_groups: Iterable[list[Slice]]
 ) -> list[list[Slice]]:
     """Drop the parts of each partition's slices that the `where` option rules out."""
     if rows.where is not None:
@@ -163,7 +165,7 @@ def prune_slices(
 
 
 def read_slices(
-    options: SourceOptions, rows: Rows, policy: ranges.LossPolicy, task: InputPartition
+    options: SourceOptions, rows: RowFormat, policy: ranges.LossPolicy, task: InputPartition
 ) -> Iterator[pa.RecordBatch]:
     """Yield the rows of one task. The loss policy also covers records that retention removes during the read."""
     if not isinstance(task, SlicePartition):
@@ -176,11 +178,11 @@ def read_slices(
                 yield from _read_topic(options, rows, policy, list(slices), task)
             except TopicDeleted:
                 message = f"topic {topic!r} was deleted during the read, and its remaining records are lost"
-                policy.lost(message, topic=topic)
+                policy.report_loss(message, topic=topic)
 
 
 def _read_topic(
-    options: SourceOptions, rows: Rows, policy: ranges.LossPolicy, slices: list[Slice], task: SlicePartition
+    options: SourceOptions, rows: RowFormat, policy: ranges.LossPolicy, slices: list[Slice], task: SlicePartition
 ) -> Iterator[pa.RecordBatch]:
     """Yield a task's rows of one topic, converted for Spark."""
     store: Store | DetachedTopic
@@ -195,8 +197,8 @@ def _read_topic(
         topic = store.topic_by_id(slices[0].topic_id).pinned()  # its definition may be newer than the query
     converter = Converter(rows, topic, slices[0].topic)
     log = scans.SparkLog(store, topic, policy)
-    columns = converter.user
-    reads_plain_log = task.times is None and not any(
+    columns = converter.user_schema
+    reads_plain_log = task.time_range is None and not any(
         scan_task.current or scan_task.needs_store for scan_task in scan_tasks
     )
     probe = converter.probe() if reads_plain_log else None
@@ -205,8 +207,8 @@ def _read_topic(
     elif scan_tasks:
         read = read_feed if scan_tasks[0].changes else read_parts
         batches = read(log, scan_tasks, columns, converter.metadata, SEALED_BATCH_BYTES)
-    elif task.times is not None:
-        batches = _read_times(options, policy, log, slices, converter, task.times)
+    elif task.time_range is not None:
+        batches = _read_times(options, policy, log, slices, converter, task.time_range)
     else:
         batches = log.read(slices, columns, converter.metadata)
     if rows.commit_columns:
@@ -227,12 +229,12 @@ def _read_times(
 ) -> Iterator[pa.RecordBatch]:
     """Yield the records whose event time is in a range, and report any whose time a redaction has erased."""
     column = find_column(log.topic, times.column)
-    columns, metadata = selection(column)
+    columns, metadata = columns_to_read(column)
     schema = log.topic.select(list(dict.fromkeys([*converter.columns, *columns])))
     metadata = list(dict.fromkeys([*converter.metadata, *metadata]))
     skips_nulls = False
     for batch in log.read(slices, schema, metadata):
-        if times.first != NULL_TIME and column.values(batch).null_count > 0:
+        if times.first_time != NULL_TIME and column.values(batch).null_count > 0:
             skips_nulls = True
         yield times.filter(column, batch)
     if skips_nulls and log.may_have_replanned():  # a redaction may have replaced the planned files
@@ -259,13 +261,13 @@ class BatchReader(DataSourceReader):
     """One read of a range that is fixed when the query is planned, or with liveRead when each task starts."""
 
     _read_share = 1.0  # see `planning.plan_tasks`
-    _pushed: Predicate | None = None  # the query's filters, with pushDownPredicate
-    _declared: Rows | None = None  # all columns of the DataFrame, if `rows` has only those of one query
+    _pushed_filter: Predicate | None = None  # the query's filters, with pushDownPredicate
+    _declared_rows: RowFormat | None = None  # all columns of the DataFrame, if `rows` has only those of one query
     _is_reused = True  # Spark may run its tasks again in a later query
     _counts_scans_in_tasks = True  # see `repeated_scans`
     large_table: str | None = None  # the large keyed table that the planned tasks scan
 
-    def __init__(self, options: SourceOptions, rows: Rows, *, with_base: bool = False) -> None:
+    def __init__(self, options: SourceOptions, rows: RowFormat, *, with_base: bool = False) -> None:
         """Refuse the options of streams. `with_base` also reads the bases, which hold the rows from before the log."""
         if options.resume_writer is not None:
             raise InvalidArgument(
@@ -300,7 +302,7 @@ class BatchReader(DataSourceReader):
     def _views(self) -> dict[str, TopicView]:
         """Return the state of the topics that the read covers. It must ignore records beyond these ends."""
         scans.await_ending(self.options)
-        return snapshot(self.options.path, self.options.selection, must_exist=True)
+        return fetch_views(self.options.path, self.options.selection, must_exist=True)
 
     def _ranges(self, views: Mapping[str, TopicView]) -> list[tuple[TopicView, TopicPositions, TopicPositions]]:
         return ranges.batch_ranges(self.options, views)
@@ -324,10 +326,10 @@ class BatchReader(DataSourceReader):
         """
         if options.live_read:
             layout = layouts.of_sizes(options, slices, table_scans, self._read_share)
-            return [*filled_tasks(options, layout, slices, table_scans, exact=False)]
-        full_ranges = [*self._unpruned, *map(_range_of, table_scans)]
+            return [*fill_tasks(options, layout, slices, table_scans, exact=False)]
+        full_ranges = [*self._unpruned_ranges, *map(_range_of, table_scans)]
         layout = layouts.of_ranges(options, full_ranges, table_scans, is_filtered=self.rows.where is not None)
-        tasks = filled_tasks(options, layout, slices, table_scans)
+        tasks = fill_tasks(options, layout, slices, table_scans)
         _warn_of_oversized(options, tasks)
         return [*tasks]
 
@@ -338,13 +340,13 @@ class BatchReader(DataSourceReader):
         views = self._views()
         slices: list[list[Slice]] = []
         table_scans: list[Divided] = []
-        self._unpruned: list[Slice] = []  # the range of each partition of `slices`
+        self._unpruned_ranges: list[Slice] = []  # the range of each partition of `slices`
         try:
             for view, start, end in self._ranges(views):
                 partitions = [p for p in view.offsets if share is None or share.owns(view.name, p)]
                 try:
                     if options.live_read:
-                        declared_rows = self._declared or self.rows
+                        declared_rows = self._declared_rows or self.rows
                         declared_rows.check(open_store(options.path).topic_by_id(view.id))
                     if options.latest_by_key or self._with_base:
                         table_scans += self._scan(view, partitions, policy)
@@ -352,13 +354,13 @@ class BatchReader(DataSourceReader):
                         self._check_base(view, partitions)
                         slices_by_partition = self._slices_in_range(view, start, end, policy)
                         logs = [slices_by_partition[p] for p in partitions if slices_by_partition.get(p)]
-                        self._unpruned += [
+                        self._unpruned_ranges += [
                             layouts.offset_range(view.id, group[0].partition, group[0].start, group[-1].end)
                             for group in logs
                         ]
                         slices += prune_slices(options, self.rows, view, logs)
                 except TopicDeleted:
-                    policy.lost(f"topic {view.name!r} was deleted", topic=view.name)
+                    policy.report_loss(f"topic {view.name!r} was deleted", topic=view.name)
         finally:
             release_readers(views.values())
         if options.selection.version is not None:  # records may have been removed during the planning
@@ -368,7 +370,7 @@ class BatchReader(DataSourceReader):
     def _check_base(self, view: TopicView, partitions: Sequence[int]) -> None:
         """Warn if the read omits the rows of a base, or raise if it is the read of a version."""
         if any(bounds.start for bounds in view.offsets.values()):
-            start = scans.position(self.options, self.options.starting or EARLIEST, view)
+            start = scans.to_read_position(self.options, self.options.starting or EARLIEST, view)
             report = warn_of_omitted_base if self.options.selection.version is None else refuse_omitted_base
             report(pinned_topic(self.options.path, view.id), start, partitions)
 
@@ -377,12 +379,12 @@ class BatchReader(DataSourceReader):
         options = self.options
         log = scans.SparkLog.of(self.options, view, policy)
         end_positions = {p: LogPosition(bounds.end, bounds.lineage) for p, bounds in view.offsets.items()}
-        if not options.selection.assigned:  # partitions that were added since the view count as empty
+        if not options.selection.assignment:  # partitions that were added since the view count as empty
             end_positions = dict.fromkeys(range(log.topic.partitions), LogPosition(0, 0)) | end_positions
         scan = Scan(
             log.topic,
-            scans.position(options, options.starting or EARLIEST, view),
-            scans.position(options, options.ending or LATEST, view),
+            scans.to_read_position(options, options.starting or EARLIEST, view),
+            scans.to_read_position(options, options.ending or LATEST, view),
             partitions=partitions,
             current=options.latest_by_key,
             deletes=options.include_deletes,
@@ -417,19 +419,19 @@ class BatchReader(DataSourceReader):
         self, topic: TopicView, start: TopicPositions, end: TopicPositions, policy: ranges.LossPolicy
     ) -> dict[int, list[Slice]]:
         """Plan each partition. Ranges that pushed filters exclude are not checked for data loss."""
-        if self._pushed is None:
-            return ranges.plan_all(topic, ranges.between(start, end), policy)
+        if self._pushed_filter is None:
+            return ranges.plan_all(topic, ranges.nonempty_ranges(start, end), policy)
         names = {name: name for name in _POSITION_COLUMNS}
-        if self.rows.kafka:
+        if self.rows.has_kafka_columns:
             names = {name.removeprefix("_"): name for name in _POSITION_COLUMNS}
-        offset_ranges: dict[int, tuple[Position, Position]] = {}
+        offset_ranges: dict[int, tuple[StreamPosition, StreamPosition]] = {}
         for p, start_position in start.partitions.items():
             end_position = end.partitions[p]
             if start_position.offset < end_position.offset:
                 full_range = Slice(
                     topic.id, topic.name, p, start_position.offset, end_position.offset, end_position.lineage, bytes=0
                 )
-                matching_slices = Filter(self._pushed, names).prune([full_range], topic.reader)
+                matching_slices = Filter(self._pushed_filter, names).prune([full_range], topic.reader)
                 if matching_slices:
                     offset_ranges[p] = (
                         replace(start_position, offset=matching_slices[0].start),

@@ -15,13 +15,13 @@ from jjq import InvalidArgument, JjqError
 from jjq.integration import RunId, topics_in
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.parse import SourceOptions
-from pyspark_jjq.read.offsets import INITIAL, Offsets
+from pyspark_jjq.read.offsets import INITIAL, StreamOffsets
 from pyspark_jjq.read.progress import subscriber_names
 from pyspark_jjq.read.selection_keys import with_selection
 from pyspark_jjq.read.start_log import log_start, warn_if_unrecorded
 from pyspark_jjq.read.stream import NO_OFFSETS, BaseStreamReader
 from pyspark_jjq.resume_marks import JobOptions, ResumeToken
-from pyspark_jjq.stores import open_store, snapshot, with_retries
+from pyspark_jjq.stores import fetch_views, open_store, with_retries
 
 Json = dict[str, object]
 
@@ -47,7 +47,7 @@ class ResumingStreamReader(BaseStreamReader):
         try:
             token = self._find_resume_token()
         except JjqError as error:  # deferred, because a repeat of the first micro-batch does not need the start
-            self._checkpoint.asked_for_start()
+            self._checkpoint.record_initial_request()
             self._initial_error = error
             return NO_OFFSETS.to_json()
         if token is None:
@@ -67,10 +67,10 @@ class ResumingStreamReader(BaseStreamReader):
             self._resume_token = with_retries(lambda: _last_position(self.options, writer))
         return self._resume_token
 
-    def _is_query_start(self, offsets: Offsets) -> bool:
+    def _is_query_start(self, offsets: StreamOffsets) -> bool:
         if self._resume_token is None or self._given_start is None:
             return super()._is_query_start(offsets)
-        return offsets == Offsets.from_json(self._given_start)
+        return offsets == StreamOffsets.from_json(self._given_start)
 
     def _next_end(self, start: Json, *, limited: bool) -> Json:
         end = super()._next_end(start, limited=limited)
@@ -108,7 +108,7 @@ class ResumingStreamReader(BaseStreamReader):
         if is_new_checkpoint and ResumeToken.of(end):
             start = _recorded_start(start, end)
         token = ResumeToken.of(end) or self._resume_token
-        log_start(self.options, Offsets.from_json(start), token, is_new_checkpoint=is_new_checkpoint)
+        log_start(self.options, StreamOffsets.from_json(start), token, is_new_checkpoint=is_new_checkpoint)
 
     def _check_writer(self, start: Json) -> None:
         """Check once, after this run has finished a micro-batch, that a new checkpoint would find its offsets."""
@@ -175,7 +175,7 @@ def _last_position(options: SourceOptions, writer: str) -> ResumeToken:
 def _offsets_of_source(options: SourceOptions, source_offsets: Sequence[str]) -> set[str]:
     """Return the offsets that can be this source's. Spark does not tell a source which of the query's it is."""
     selection = options.selection
-    current_names = {view.id: name for name, view in snapshot(options.path, selection).items()}
+    current_names = {view.id: name for name, view in fetch_views(options.path, selection).items()}
     matching_offsets = set()
     empty_offsets = set()
     for offsets in source_offsets:
@@ -184,9 +184,9 @@ def _offsets_of_source(options: SourceOptions, source_offsets: Sequence[str]) ->
             empty_offsets.add(offsets)
         for topic in topics or ():
             name = current_names.get(topic.id, topic.name)
-            if not selection.wants(name):
+            if not selection.selects(name):
                 continue
-            if selection.assigned is None or not topic.offsets.keys().isdisjoint(selection.assigned[name]):
+            if selection.assignment is None or not topic.offsets.keys().isdisjoint(selection.assignment[name]):
                 matching_offsets.add(offsets)
     return matching_offsets or empty_offsets
 

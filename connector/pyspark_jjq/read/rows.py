@@ -140,12 +140,14 @@ class _ReadableColumns(Mapping[str, StructField]):
             raise InvalidArgument(
                 f"topic {typed_topics[0]!r} has a schema and {raw_topics[0]!r} has none, so their rows differ; read them as two DataFrames"
             )
-        self._fixed = METADATA_TYPES if typed_topics else KAFKA_TYPES
+        self._builtin_types = METADATA_TYPES if typed_topics else KAFKA_TYPES
         if change_feed:
-            self._fixed = self._fixed | _FEED_TYPES | {field.name: field.dataType for field in commit_fields(topics)}
+            self._builtin_types = (
+                self._builtin_types | _FEED_TYPES | {field.name: field.dataType for field in commit_fields(topics)}
+            )
             for topic in topics:
                 check_feed(topic)
-        self._stored: dict[str, list[tuple[str, pa.Field]]] = {}
+        self._stored_fields: dict[str, list[tuple[str, pa.Field]]] = {}
         spellings: dict[str, str] = {}
         for topic in topics:
             if spellings and not spellings.keys() & _data_columns(topic):
@@ -154,22 +156,22 @@ class _ReadableColumns(Mapping[str, StructField]):
                 )
             for field in topic.schema or ():
                 name = spellings.setdefault(field.name.lower(), field.name)
-                self._stored.setdefault(name, []).append((topic.name, field))
+                self._stored_fields.setdefault(name, []).append((topic.name, field))
 
     def __getitem__(self, name: str) -> StructField:
-        if name in self._fixed:
-            return StructField(name, self._fixed[name])
-        (_, merged_field), *other_fields = self._stored[name]
+        if name in self._builtin_types:
+            return StructField(name, self._builtin_types[name])
+        (_, merged_field), *other_fields = self._stored_fields[name]
         for topic, field in other_fields:
             merged_field = _merge_fields(merged_field, field, topic)
             check_details(field, merged_field)
         return spark_field(merged_field)
 
     def __iter__(self) -> Iterator[str]:
-        return iter((*self._stored, *self._fixed))
+        return iter((*self._stored_fields, *self._builtin_types))
 
     def __len__(self) -> int:
-        return len(self._stored) + len(self._fixed)
+        return len(self._stored_fields) + len(self._builtin_types)
 
 
 def _merge_fields(read_field: pa.Field, field: pa.Field, topic: str) -> pa.Field:
@@ -196,15 +198,15 @@ def _describe_topics(topics: Sequence[Topic]) -> str:
 
 
 @dataclass(frozen=True)
-class Rows:
+class RowFormat:
     """The columns and row filter of a read. It is pickled for executors, so it holds only values."""
 
     schema: StructType
     arrow_schema: pa.Schema  # `schema` in the types that Spark requires, then the columns that only `where` reads
     where: Predicate | None
-    kafka: bool  # the rows of topics without a schema
-    latest: bool = False  # every row has values, so `_deleted` is not needed
-    inferred: bool = False  # the schema came from the topics, not from the user or a table
+    has_kafka_columns: bool  # the rows of topics without a schema
+    omits_deletes: bool = False  # every row has values, so `_deleted` is not needed
+    is_schema_inferred: bool = False  # the schema came from the topics, not from the user or a table
     change_feed: bool = False
     commit_columns: tuple[str, ...] = ()  # those in `arrow_schema` that the feed adds
     topic_names: Mapping[str, str] = dataclasses.field(default_factory=dict)  # by ID, at a DataFrame's first use
@@ -216,9 +218,9 @@ class Rows:
         schema: StructType,
         options: SourceOptions,
         *,
-        inferred: bool = False,
-        pruned: bool = False,
-    ) -> Rows:
+        is_schema_inferred: bool = False,
+        is_pruned: bool = False,
+    ) -> RowFormat:
         """Validate `schema`, which may come from the user, against the topics and options. Raises InvalidArgument.
 
         If a pattern matches no topic yet, the schema defines the columns that future topics must have. A pruned schema
@@ -240,12 +242,18 @@ class Rows:
         fields: Mapping[str, StructField] = _ReadableColumns(topics, options.change_feed)
         if topics:
             kafka = topics[0].schema is None
-            if kafka and pruned:  # the target of an UPDATE also has metadata columns, which identify its rows
+            if kafka and is_pruned:  # the target of an UPDATE also has metadata columns, which identify its rows
                 fields = {
                     **fields,
                     **{name: StructField(name, kind) for name, kind in METADATA_TYPES.items()},
                 }
-            _check_schema(schema, fields, _describe_topics(topics), table=pruned or is_table(schema), inferred=inferred)
+            _check_schema(
+                schema,
+                fields,
+                _describe_topics(topics),
+                table=is_pruned or is_table(schema),
+                inferred=is_schema_inferred,
+            )
         else:
             kafka = all(
                 field.name in fields and field.dataType == fields[field.name].dataType for field in schema.fields
@@ -275,26 +283,26 @@ class Rows:
             schema=schema,
             arrow_schema=arrow_schema,
             where=where,
-            kafka=kafka,
-            latest=not _has_deletes(options),
-            inferred=inferred,
+            has_kafka_columns=kafka,
+            omits_deletes=not _has_deletes(options),
+            is_schema_inferred=is_schema_inferred,
             change_feed=options.change_feed,
             commit_columns=commit_columns,
         )
-        if options.change_feed and not pruned and CHANGE_TYPE not in arrow_schema.names:
+        if options.change_feed and not is_pruned and CHANGE_TYPE not in arrow_schema.names:
             raise InvalidArgument(
                 f"the earlier values in a change feed would look like new rows without the column {CHANGE_TYPE}; add "
                 f"{CHANGE_TYPE} STRING to the schema of the read, or leave the schema out",
                 option="readChangeFeed",
             )
-        if not pruned:
+        if not is_pruned:
             for topic in topics:
                 rows._check_deletes(topic)
         return rows
 
     def _check_deletes(self, topic: Topic) -> None:
         """Require a read of a keyed topic's changes to return `_deleted`, or to filter by it."""
-        if topic.key and not self.latest and DELETED not in map(str.lower, self.arrow_schema.names):
+        if topic.key and not self.omits_deletes and DELETED not in map(str.lower, self.arrow_schema.names):
             raise InvalidArgument(
                 f"topic {topic.name!r} is keyed, and its deletes would look like rows without the column {DELETED}; "
                 f"add {DELETED} BOOLEAN to the schema of the read, or leave the schema out and call load() again",
@@ -303,9 +311,9 @@ class Rows:
 
     def check(self, topic: Topic) -> None:
         """Raise InvalidArgument if a topic discovered during the query does not fit the query's schema."""
-        if self.kafka != (topic.schema is None):
-            topic_kind = "a schema" if self.kafka else "no schema"
-            preposition = "without" if self.kafka else "with"
+        if self.has_kafka_columns != (topic.schema is None):
+            topic_kind = "a schema" if self.has_kafka_columns else "no schema"
+            preposition = "without" if self.has_kafka_columns else "with"
             raise InvalidArgument(
                 f"topic {topic.name!r} has {topic_kind}, but this query reads topics {preposition} one; exclude it from the "
                 "subscription and read it with another query"
@@ -316,7 +324,7 @@ class Rows:
             check_commit_columns(topic, self.commit_columns)
             ignored_names = (*ignored_names, CHANGE_TYPE, *self.commit_columns)
         columns = [name for name in self.arrow_schema.names if name not in ignored_names]
-        if not self.kafka and columns and not self.stored_names(topic).keys() & columns:
+        if not self.has_kafka_columns and columns and not self.stored_names(topic).keys() & columns:
             raise InvalidArgument(
                 f"topic {topic.name!r} has none of the columns that this query reads ({', '.join(map(repr, columns))}); exclude it from the subscription"
             )

@@ -21,10 +21,19 @@ from jjq.integration import (
     stream_starts,
     warn_of_inexact_feed,
 )
-from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary, ByTopic, Edge, Instant, TimesByTopic, Version
+from pyspark_jjq.options.boundaries import (
+    EARLIEST,
+    LATEST,
+    Boundary,
+    Edge,
+    Instant,
+    OffsetsByTopic,
+    TimesByTopic,
+    Version,
+)
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import feed_ranges, ranges
-from pyspark_jjq.read.offsets import Position, TopicPositions
+from pyspark_jjq.read.offsets import StreamPosition, TopicPositions
 from pyspark_jjq.stores import TopicView, open_store, open_topics
 
 
@@ -48,7 +57,7 @@ def await_ending(options: SourceOptions) -> None:
             pinned_handle.resolve(end, end=True)
 
 
-def position(options: SourceOptions, boundary: Boundary, view: TopicView) -> object:
+def to_read_position(options: SourceOptions, boundary: Boundary, view: TopicView) -> object:
     """Express a boundary that `ranges.resolve` has accepted as a `start` or `end` of `Topic.read`."""
     if isinstance(boundary, Version):
         return feed_ranges.at_version(options, boundary, view)
@@ -56,7 +65,7 @@ def position(options: SourceOptions, boundary: Boundary, view: TopicView) -> obj
         return feed_ranges.time_of(boundary.at_us(store_time_us(open_store(options.path))))
     if isinstance(boundary, TimesByTopic):
         return {p: feed_ranges.time_of(us) for p, us in boundary.topics[view.name].items()}
-    topic_offsets = boundary.topics[view.name] if isinstance(boundary, ByTopic) else boundary
+    topic_offsets = boundary.topics[view.name] if isinstance(boundary, OffsetsByTopic) else boundary
     if isinstance(topic_offsets, Edge):
         return topic_offsets.word
     words = {ranges.EARLIEST_OFFSET: EARLIEST.word, ranges.LATEST_OFFSET: LATEST.word}
@@ -70,16 +79,16 @@ def include_base_snapshots(
     if options.change_feed and isinstance(boundary, Instant | TimesByTopic):
         with contextlib.suppress(TopicDeleted):
             log = SparkLog.of(options, view, policy)
-            warn_of_inexact_feed(log.topic, position(options, boundary, view))
+            warn_of_inexact_feed(log.topic, to_read_position(options, boundary, view))
             try:
-                check_feed_start(log.topic, position(options, boundary, view), view.offsets)
+                check_feed_start(log.topic, to_read_position(options, boundary, view), view.offsets)
             except DataLoss as error:
-                log.lost(error)
+                log.report_loss(error)
     table_offsets: dict[int, int] = {}
     if boundary != LATEST and any(bounds.start for bounds in view.offsets.values()):
         with contextlib.suppress(TopicDeleted):  # reported when its records are planned
             table_offsets = stream_starts(
-                SparkLog.of(options, view, policy), position(options, boundary, view), view.offsets
+                SparkLog.of(options, view, policy), to_read_position(options, boundary, view), view.offsets
             )
     partitions = {p: replace(first, offset=table_offsets.get(p, first.offset)) for p, first in start.partitions.items()}
     return replace(start, partitions=partitions)
@@ -107,14 +116,17 @@ class SparkLog(LogAccess):
     def strict(self) -> SparkLog:
         return SparkLog(self._store, self.topic, ranges.LossPolicy(fail=True))
 
-    def lost(self, error: DataLoss) -> None:
+    def report_loss(self, error: DataLoss) -> None:
         if not self.skip:
             raise error
-        self._policy.lost(error.message_for("spark"), topic=self.topic.name, partition=error.partition)
+        self._policy.report_loss(error.message_for("spark"), topic=self.topic.name, partition=error.partition)
 
     def slices(self, wanted: Sequence[tuple[TablePart, int, int]], /) -> list[list[Slice]]:
         offset_ranges = {
-            table_range.partition: (Position(start, table_range.lineage or 0), Position(end, table_range.lineage or 0))
+            table_range.partition: (
+                StreamPosition(start, table_range.lineage or 0),
+                StreamPosition(end, table_range.lineage or 0),
+            )
             for table_range, start, end in wanted
             if start < end
         }
@@ -122,20 +134,22 @@ class SparkLog(LogAccess):
         slices_by_partition = ranges.plan_all(view, offset_ranges, self._policy) if offset_ranges else {}
         return [slices_by_partition.get(table_range.partition, []) for table_range, _, _ in wanted]
 
-    def read(self, slices: Sequence[Slice], user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
+    def read(
+        self, slices: Sequence[Slice], user_schema: pa.Schema, metadata: Sequence[str]
+    ) -> Iterator[pa.RecordBatch]:
         remaining_slices = list(slices)
         while remaining_slices:
             rows_read = 0
             try:
                 for batch in self._store.read_slices(
-                    remaining_slices, schema=user, metadata=metadata, target_bytes=SEALED_BATCH_BYTES
+                    remaining_slices, schema=user_schema, metadata=metadata, target_bytes=SEALED_BATCH_BYTES
                 ):
                     rows_read += batch.num_rows
                     yield batch
                 return
             except DataLoss as loss:
                 topic = slices[0].topic
-                self._policy.lost(
+                self._policy.report_loss(
                     str(loss), topic=topic, partition=loss.partition, asked=loss.asked, earliest=loss.earliest
                 )
                 unread_slices = behind(remaining_slices, rows_read)

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import Any
 
-from pyspark_jjq.options.selection import Selection, compiled
+from pyspark_jjq.options.selection import Selection, compile_java_pattern
 
 
 def with_selection(offsets: dict[str, Any], selection: Selection) -> dict[str, Any]:
     """Return the offsets with `pattern`, `assigned` and `unselected`, where those apply."""
     full_offsets = dict(offsets)
     if selection.pattern is not None:
-        full_offsets["pattern"] = compiled(selection.pattern).pattern
-    if selection.assigned is not None:
-        full_offsets["assigned"] = {name: list(partitions) for name, partitions in sorted(selection.assigned.items())}
-    unselected_names = [name for name in offsets["topics"] if not selection.wants(name)]
+        full_offsets["pattern"] = compile_java_pattern(selection.pattern).pattern
+    if selection.assignment is not None:
+        full_offsets["assigned"] = {name: list(partitions) for name, partitions in sorted(selection.assignment.items())}
+    unselected_names = [name for name in offsets["topics"] if not selection.selects(name)]
     if unselected_names:
         full_offsets["unselected"] = unselected_names
     return full_offsets

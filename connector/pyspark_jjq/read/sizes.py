@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from jjq import Slice, TopicDeleted
 from pyspark_jjq.read import limits
-from pyspark_jjq.read.offsets import Position
+from pyspark_jjq.read.offsets import StreamPosition
 from pyspark_jjq.stores import TopicView, release_readers
 
 # Rows measured first under a byte limit. The step quadruples until the limit is reached.
@@ -16,9 +16,9 @@ FIRST_STEP_ROWS = 4096
 def measure(
     max_bytes: int,
     views: Mapping[str, TopicView],
-    start_positions: Mapping[limits.TopicPartition, Position],
-    rows: limits.Rows,
-) -> limits.Runs:
+    start_positions: Mapping[limits.TopicPartition, StreamPosition],
+    rows: limits.RowCounts,
+) -> limits.SizeRuns:
     """Measure the backlog as (rows, bytes) per segment. Lost rows count as zero bytes."""
     runs_by_key: dict[limits.TopicPartition, list[tuple[int, int]]] = {}
     for name, view in views.items():

@@ -8,16 +8,16 @@ import logging
 from jjq import JjqError
 from jjq.integration import counted
 from pyspark_jjq.options.parse import SourceOptions
-from pyspark_jjq.read.offsets import Offsets
-from pyspark_jjq.stores import open_store, snapshot
+from pyspark_jjq.read.offsets import StreamOffsets
+from pyspark_jjq.stores import fetch_views, open_store
 
 log = logging.getLogger("jjq.spark")
 
 
-def warn_of_skipped_records(options: SourceOptions, start: Offsets) -> None:
+def warn_of_skipped_records(options: SourceOptions, start: StreamOffsets) -> None:
     skipped_count = 0
     with contextlib.suppress(JjqError):  # the read reports it
-        for name, view in snapshot(options.path, options.selection).items():
+        for name, view in fetch_views(options.path, options.selection).items():
             start_positions = start.topics[name].partitions if name in start.topics else {}
             skipped_count += sum(
                 max(0, start_positions[p].offset - bounds.start)

@@ -8,7 +8,7 @@ import logging
 from jjq import JjqError
 from jjq.integration import RunId
 from pyspark_jjq.options.parse import SourceOptions
-from pyspark_jjq.read.offsets import Offsets
+from pyspark_jjq.read.offsets import StreamOffsets
 from pyspark_jjq.resume_marks import ResumeToken
 from pyspark_jjq.stores import open_store
 
@@ -18,7 +18,7 @@ _SHOWN_PARTITIONS = 20
 
 
 def log_start(
-    options: SourceOptions, start: Offsets, resume_token: ResumeToken | None, *, is_new_checkpoint: bool
+    options: SourceOptions, start: StreamOffsets, resume_token: ResumeToken | None, *, is_new_checkpoint: bool
 ) -> None:
     if not is_new_checkpoint:
         reason = "where its checkpoint ends"
@@ -38,7 +38,7 @@ def log_start(
             _warn_of_removals(options.path, options.resume_writer)
 
 
-def _format_positions(start: Offsets) -> str:
+def _format_positions(start: StreamOffsets) -> str:
     positions = [
         f"{name}/{partition}@{position.offset}"
         for name, topic in start.topics.items()

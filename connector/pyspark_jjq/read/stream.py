@@ -21,27 +21,27 @@ from pyspark_jjq.read import backdated, limits, ranges, scans, sizes
 from pyspark_jjq.read.corrections import SkippedCorrections
 from pyspark_jjq.read.emptied import EmptiedFeeds
 from pyspark_jjq.read.event_time.column import NULL_TIME, check_topics
-from pyspark_jjq.read.event_time.disorder import Disorder, Planned
+from pyspark_jjq.read.event_time.disorder import BacklogSlices, DisorderWatch
 from pyspark_jjq.read.hidden_deletes import hides_deletes, warn_of_hidden_deletes
 from pyspark_jjq.read.idle_wait import IdleWait
-from pyspark_jjq.read.micro_batches import MicroBatches
-from pyspark_jjq.read.offsets import INITIAL, Backlog, Offsets, Position, TopicPositions
+from pyspark_jjq.read.micro_batches import MicroBatchPlanner
+from pyspark_jjq.read.offsets import INITIAL, Backlog, StreamOffsets, StreamPosition, TopicPositions
 from pyspark_jjq.read.progress import CheckpointTracker, ProgressReporter
 from pyspark_jjq.read.reader import read_slices
-from pyspark_jjq.read.rows import Rows
+from pyspark_jjq.read.rows import RowFormat
 from pyspark_jjq.read.skipped import warn_of_skipped_records
 from pyspark_jjq.read.stream_losses import StreamLosses, current_name
 from pyspark_jjq.read.stream_tasks import StreamTasks
 from pyspark_jjq.read.whole_commits import WholeCommits
 from pyspark_jjq.stores import (
     TopicView,
+    fetch_views,
     find_topic,
     open_store,
-    snapshot,
     with_retries,
 )
 
-NO_OFFSETS = Offsets({})
+NO_OFFSETS = StreamOffsets({})
 
 
 class BaseStreamReader(DataSourceStreamReader):
@@ -49,7 +49,7 @@ class BaseStreamReader(DataSourceStreamReader):
 
     is_real_time = False  # that mode makes no commits, so its subscriber must be able to pass them
 
-    def __init__(self, options: SourceOptions, rows: Rows, topics: Sequence[Topic]) -> None:
+    def __init__(self, options: SourceOptions, rows: RowFormat, topics: Sequence[Topic]) -> None:
         """`topics` are the existing topics, already checked against `rows`."""
         if options.selection.version is not None:
             raise InvalidArgument("a version is for batch reads; use spark.read", option="versionAsOf")
@@ -59,19 +59,19 @@ class BaseStreamReader(DataSourceStreamReader):
         self._corrections = SkippedCorrections(options, topics, self.policy)
         self._limits = limits.TriggerLimits(options)
         self._checked_ids = {topic.id for topic in topics}
-        self._batches = MicroBatches(options, rows, topics, self.policy)
-        self._tasks = StreamTasks(options, self._batches.plan)
+        self._planner = MicroBatchPlanner(options, rows, topics, self.policy)
+        self._tasks = StreamTasks(options, self._planner.plan)
         self._commits = WholeCommits(options, bool(rows.commit_columns))
-        self._emptied = EmptiedFeeds(options, self.policy)
-        self._disorder = Disorder(options)
-        self._to_warn_of = [topic.name for topic in topics if hides_deletes(rows, topic)]
+        self._emptied_feeds = EmptiedFeeds(options, self.policy)
+        self._disorder = DisorderWatch(options)
+        self._topics_with_hidden_deletes = [topic.name for topic in topics if hides_deletes(rows, topic)]
         self._reporter: ProgressReporter | None = None
         self._checkpoint = CheckpointTracker(asynchronous=options.async_progress)
-        self._initial: Offsets | None = None
+        self._initial_offsets: StreamOffsets | None = None
         self._initial_error: JjqError | None = None  # why there is no initial offset
-        self._seen: Offsets | None = None  # at the last poll
-        self._target: Offsets | None = None  # where an AvailableNow query ends
-        self._idle = IdleWait(options.path)
+        self._polled_end_offsets: StreamOffsets | None = None  # at the last poll
+        self._target_offsets: StreamOffsets | None = None  # where an AvailableNow query ends
+        self._idle_wait = IdleWait(options.path)
         self._may_skip = options.starting is None
         self._check_order(topics)
 
@@ -92,22 +92,22 @@ class BaseStreamReader(DataSourceStreamReader):
         Spark also calls this when it repeats the first micro-batch after a restart. The result is unused then (see
         `offsets`) and may no longer be resolvable, so errors are deferred until it is used.
         """
-        self._checkpoint.asked_for_start()
-        if self._initial is None:  # Spark asks twice, and "latest" must not move in between
+        self._checkpoint.record_initial_request()
+        if self._initial_offsets is None:  # Spark asks twice, and "latest" must not move in between
             try:
-                start = with_retries(lambda: self._resolve(self.options.starting or LATEST, end=False))
+                start = with_retries(lambda: self._resolve_boundary(self.options.starting or LATEST, end=False))
             except JjqError as error:
                 self._initial_error = error
                 return NO_OFFSETS.to_json()
             # With no new records, this also becomes the end of the first micro-batch.
-            self._initial = replace(start, since=start.topics)
-        return self._initial.to_json()
+            self._initial_offsets = replace(start, since=start.topics)
+        return self._initial_offsets.to_json()
 
-    def _is_query_start(self, offsets: Offsets) -> bool:
+    def _is_query_start(self, offsets: StreamOffsets) -> bool:
         """Return whether these are the offsets that `initialOffset` gave."""
-        return offsets == self._initial
+        return offsets == self._initial_offsets
 
-    def _begin_query(self, start: Offsets) -> None:
+    def _begin_query(self, start: StreamOffsets) -> None:
         """Warn once of the records that a new query skips because it has no starting option."""
         if self._may_skip:
             self._may_skip = False
@@ -115,100 +115,108 @@ class BaseStreamReader(DataSourceStreamReader):
 
     def _fix_target(self) -> None:
         """Fix the offsets at which an AvailableNow query ends."""
-        self._target = with_retries(lambda: self._resolve(self.options.ending or LATEST, end=True))
+        self._target_offsets = with_retries(lambda: self._resolve_boundary(self.options.ending or LATEST, end=True))
 
-    def _parse_start(self, start: dict[str, object]) -> Offsets:
+    def _parse_start(self, start: dict[str, object]) -> StreamOffsets:
         """Parse offsets from Spark, raising any error that `initialOffset` deferred."""
-        offsets = Offsets.from_json(start)
+        offsets = StreamOffsets.from_json(start)
         if self._initial_error is not None and offsets == NO_OFFSETS:
             raise self._initial_error
         return offsets
 
-    def _resolve(self, boundary: Boundary, *, end: bool) -> Offsets:
+    def _resolve_boundary(self, boundary: Boundary, *, end: bool) -> StreamOffsets:
         """Return the current offsets of a starting boundary, or with `end` of an ending one."""
-        views = snapshot(self.options.path, self.options.selection, must_exist=True)
+        views = fetch_views(self.options.path, self.options.selection, must_exist=True)
         ranges.check_topics(boundary, views, self.options, end=end)
         by_topic = {name: ranges.resolve(view, boundary, self.options, end=end) for name, view in views.items()}
         if end:
             for name, positions in by_topic.items():
                 backdated.check_stream_end(self.options, views[name], boundary, positions, self.policy)
-            return Offsets(by_topic)
+            return StreamOffsets(by_topic)
         for name, positions in by_topic.items():
             backdated.check_stream_start(self.options, views[name], boundary, positions)
         start_positions = {
             name: scans.include_base_snapshots(self.options, views[name], positions, boundary, self.policy)
             for name, positions in by_topic.items()
         }
-        return self._corrections.with_versions(Offsets(start_positions))
+        return self._corrections.with_versions(StreamOffsets(start_positions))
 
     def _next_end(self, start: dict[str, object], *, limited: bool) -> dict[str, object]:
         """Return the end of the next micro-batch, or `start` unchanged if there is nothing to read."""
         # Pause before polling, not after: processAllAvailable must see records pushed before it was called.
-        self._idle.wait()
+        self._idle_wait.wait()
         began_at = time.monotonic()
         start_offsets = self._parse_start(start)
-        if start_offsets == self._initial:
+        if start_offsets == self._initial_offsets:
             self._begin_query(start_offsets)
         self._check_selection(start_offsets)
-        self._checkpoint.started(start_offsets)
+        self._checkpoint.record_start(start_offsets)
         self._report_progress()
         end = with_retries(lambda: self._advance(start_offsets, limited))
-        self._checkpoint.planned(start_offsets, end, new_query=self._is_query_start(start_offsets))
+        self._checkpoint.record_trigger(start_offsets, end, new_query=self._is_query_start(start_offsets))
         if end == start_offsets:
-            self._idle.schedule(time.monotonic() - began_at, wake_on_write=self._seen == start_offsets)
+            self._idle_wait.schedule(
+                time.monotonic() - began_at, wake_on_write=self._polled_end_offsets == start_offsets
+            )
             return start
-        self._idle.found_records()
-        return self._tasks.record(start_offsets, end)
+        self._idle_wait.found_records()
+        return self._tasks.to_checkpoint(start_offsets, end)
 
-    def _advance(self, start: Offsets, limited: bool, before: int | None = None, *, waits: bool = True) -> Offsets:
+    def _advance(
+        self, start: StreamOffsets, limited: bool, before_time: int | None = None, *, waits: bool = True
+    ) -> StreamOffsets:
         """Poll the topics, and return the end of the micro-batch that begins at `start`.
 
         With `before_time`, the micro-batch ends at that event time, which another source of the query has chosen.
         """
-        if self.options.ending is not None and self._target is None:
+        if self.options.ending is not None and self._target_offsets is None:
             raise InvalidArgument(
                 "an ending option on a stream requires .trigger(availableNow=True), and that all sources of the query "
                 "support it; add the trigger, or if it is set, call pyspark_jjq.register(spark) before load()"
             )
-        views = snapshot(self.options.path, self.options.selection)
-        self._idle.watch(views.values())
+        views = fetch_views(self.options.path, self.options.selection)
+        self._idle_wait.watch(views.values())
         self._check_rows(views)
-        self._seen = Offsets({name: ranges.positions(view, end=True) for name, view in views.items()})
-        start = self._apply_renames(start, self._seen)
+        self._polled_end_offsets = StreamOffsets(
+            {name: ranges.edge_positions(view, end=True) for name, view in views.items()}
+        )
+        start = self._apply_renames(start, self._polled_end_offsets)
         self._move_replaced_target(views)
         if start.backlog is None:
             if self.options.change_feed:
-                self._emptied.check(start, views)
-            return self._admit(start, views, limited=limited and before is None, before=before, waits=waits)
+                self._emptied_feeds.check(start, views)
+            return self._admit(
+                start, views, limited=limited and before_time is None, before_time=before_time, waits=waits
+            )
         [start] = self._corrections.in_retained_topics(start)
         assert start.backlog is not None
-        backlog_end = Offsets(start.backlog.until)
+        backlog_end = StreamOffsets(start.backlog.until)
         self._check_backlog_selected(start, backlog_end)
-        if before is not None and before <= start.backlog.time:
+        if before_time is not None and before_time <= start.backlog.time:
             return start
         if limited and self._limits.has_maximum:  # also if the option was removed
-            return self._batches.replay(start, backlog_end, start.backlog).advance(start.backlog, before)
+            return self._planner.replay(start, backlog_end, start.backlog).advance(start.backlog, before_time)
         return self._admit(backlog_end, views, limited=False)
 
     def _move_replaced_target(self, views: Mapping[str, TopicView]) -> None:
         """Move the end of an AvailableNow query to the successors of replaced topics that are no longer retained."""
-        if self._target is None:
+        if self._target_offsets is None:
             return
-        targets = self._target.topics
+        targets = self._target_offsets.topics
         any_replaced = any(name in targets and targets[name].id != view.id for name, view in views.items())
         if any_replaced:
-            [self._target] = self._corrections.in_retained_topics(self._target, is_target=True)
+            [self._target_offsets] = self._corrections.in_retained_topics(self._target_offsets, is_target=True)
 
-    def _check_backlog_selected(self, start: Offsets, backlog_end: Offsets) -> None:
+    def _check_backlog_selected(self, start: StreamOffsets, backlog_end: StreamOffsets) -> None:
         """Refuse to remove a partition that is read up to a time, because no offset could record its position."""
         selection = self.options.selection
         for name, topic in backlog_end.topics.items():
             start_positions = start.topics[name].partitions
             unread_partitions = {p for p, end in topic.partitions.items() if start_positions.get(p) != end}
-            if selection.wants(name):
-                if not selection.assigned:
+            if selection.selects(name):
+                if not selection.assignment:
                     continue  # all partitions are selected
-                unread_partitions -= set(selection.assigned[name])
+                unread_partitions -= set(selection.assignment[name])
             if unread_partitions and current_name(self.options.path, topic.id) is not None:
                 raise InvalidArgument(
                     f"eventTimeOrder has not finished the backlog of topic {name!r}, partition {min(unread_partitions)}, which "
@@ -217,36 +225,36 @@ class BaseStreamReader(DataSourceStreamReader):
                     option="eventTimeOrder",
                 )
 
-    def _apply_renames(self, start: Offsets, current_offsets: Offsets) -> Offsets:
+    def _apply_renames(self, start: StreamOffsets, current_offsets: StreamOffsets) -> StreamOffsets:
         """Return `start` with each topic under its current name, matching topics by ID.
 
         If topic A was deleted and topic B was renamed to A, B's entry replaces A's. The old A is reported as deleted.
         """
-        renamed_start = start.renamed({topic.id: name for name, topic in current_offsets.topics.items()})
+        renamed_start = start.with_topic_names({topic.id: name for name, topic in current_offsets.topics.items()})
         remaining_ids = {topic.id for topic in renamed_start.topics.values()}
         for name, topic in start.topics.items():
-            if topic.id not in remaining_ids and not topic.gone:
-                self.policy.deleted(name, topic.id)
+            if topic.id not in remaining_ids and not topic.is_gone:
+                self.policy.report_deleted(name, topic.id)
         return renamed_start
 
     def _admit(
         self,
-        start: Offsets,
+        start: StreamOffsets,
         views: Mapping[str, TopicView],
         limited: bool,
-        before: int | None = None,
+        before_time: int | None = None,
         *,
         waits: bool = True,
-    ) -> Offsets:
+    ) -> StreamOffsets:
         """Return the end of a micro-batch that starts after all records before `start`."""
-        views = self._corrections.views(start, views, self._target)
-        if self._seen is not None:
-            self._seen = self._corrections.latest(self._seen)
+        views = self._corrections.unread_views(start, views, self._target_offsets)
+        if self._polled_end_offsets is not None:
+            self._polled_end_offsets = self._corrections.offsets_to_report(self._polled_end_offsets)
         gone_topics = self._deleted_topics(start, views)
         since: dict[str, TopicPositions] = {}
-        end_positions: dict[str, dict[int, Position]] = {}
+        end_positions: dict[str, dict[int, StreamPosition]] = {}
         backlog: dict[limits.TopicPartition, int] = {}
-        first_unread: dict[limits.TopicPartition, Position] = {}
+        first_unread: dict[limits.TopicPartition, StreamPosition] = {}
         for name, view in views.items():
             if not self._is_due(view):
                 gone_topics |= self._report_replaced_topic(start, view)
@@ -261,16 +269,16 @@ class BaseStreamReader(DataSourceStreamReader):
                 first_available = min(bounds.start, end_offset)
                 if position.offset < first_available:
                     # Advance past removed records even if none follow, so that planning reports the loss.
-                    position = Position(first_available, bounds.lineage)
+                    position = StreamPosition(first_available, bounds.lineage)
                 start_positions[p] = position
-                first_unread[name, p] = Position(position.offset, bounds.lineage)
+                first_unread[name, p] = StreamPosition(position.offset, bounds.lineage)
                 backlog[name, p] = max(0, end_offset - position.offset)
             end_positions[name] = start_positions
-        backlog = self._commits.backlog(views, first_unread, backlog)
+        backlog = self._commits.adjust_backlog(views, first_unread, backlog)
         shares: Mapping[limits.TopicPartition, int] = backlog
         if limited:
-            waits = waits and not self._corrections.unfinished  # a replaced topic gets no more records
-            if waits and self._target is None and self._limits.should_wait(sum(backlog.values())):
+            waits = waits and not self._corrections.unfinished_ids  # a replaced topic gets no more records
+            if waits and self._target_offsets is None and self._limits.should_wait(sum(backlog.values())):
                 return start
             if any(backlog.values()):
                 rows_read = sum(
@@ -280,30 +288,32 @@ class BaseStreamReader(DataSourceStreamReader):
                 )
                 measure = functools.partial(sizes.measure, self.options.max_bytes_per_trigger or 0, views, first_unread)
                 divide = functools.partial(self._limits.admit, read_before=rows_read, runs=measure)
-                fits = self._limits.fits(backlog, measure)
+                fits = self._limits.limit_test(backlog, measure)
                 shares = self._commits.admit(views, first_unread, backlog, divide, fits)
-        is_divided = shares != backlog or (before is not None and any(backlog.values()))
+        is_divided = shares != backlog or (before_time is not None and any(backlog.values()))
         time_column = self.options.event_time_order if is_divided else None
         # A backlog that is divided by time is admitted in full here, and cut into ranges of time below.
         admitted_rows = shares if time_column is None else backlog
         for (name, p), rows in admitted_rows.items():
             if rows > 0:
-                end_positions[name][p] = Position(first_unread[name, p].offset + rows, first_unread[name, p].lineage)
+                end_positions[name][p] = StreamPosition(
+                    first_unread[name, p].offset + rows, first_unread[name, p].lineage
+                )
 
         passed_versions = {name: topic.version for name, topic in self._corrections.entry_positions.items()}
         positions = {
             name: TopicPositions(views[name].id, partitions, version=passed_versions.get(name))
             for name, partitions in end_positions.items()
         }
-        versioned_offsets = self._corrections.with_versions(Offsets(positions))
+        versioned_offsets = self._corrections.with_versions(StreamOffsets(positions))
         # Keep absent topics, or they would be read from the start if they returned.
-        end = Offsets({**start.topics, **gone_topics, **versioned_offsets.topics}, since)
+        end = StreamOffsets({**start.topics, **gone_topics, **versioned_offsets.topics}, since)
         if time_column is not None:
             unread_names = {name for (name, _), rows in backlog.items() if rows}
             unread_views = [views[name] for name in unread_names]
-            time_backlog = Backlog(time_column, NULL_TIME, end.topics, self._batches.last_redactions(unread_views))
-            replay = self._batches.replay(start, end, time_backlog)
-            return replace(replay.advance(time_backlog, before), since=since)
+            time_backlog = Backlog(time_column, NULL_TIME, end.topics, self._planner.last_redactions(unread_views))
+            replay = self._planner.replay(start, end, time_backlog)
+            return replace(replay.advance(time_backlog, before_time), since=since)
         if shares != backlog:
             self._disorder.check(end, lambda: self._plan_backlog(views, first_unread, backlog))
         return end
@@ -311,9 +321,9 @@ class BaseStreamReader(DataSourceStreamReader):
     def _plan_backlog(
         self,
         views: Mapping[str, TopicView],
-        first_unread: Mapping[limits.TopicPartition, Position],
-        backlog: limits.Rows,
-    ) -> Planned:
+        first_unread: Mapping[limits.TopicPartition, StreamPosition],
+        backlog: limits.RowCounts,
+    ) -> BacklogSlices:
         """Yield each topic that has a backlog, with the slices of its partitions."""
         for name, view in views.items():
             start_offsets = {p: first_unread[name, p].offset for p in view.offsets if backlog.get((name, p))}
@@ -321,18 +331,18 @@ class BaseStreamReader(DataSourceStreamReader):
             if offset_ranges:
                 yield open_store(self.options.path).topic_by_id(view.id), sizes.plan_remaining(view, offset_ranges)
 
-    def _check_selection(self, offsets: Offsets) -> None:
+    def _check_selection(self, offsets: StreamOffsets) -> None:
         """Require a selected topic in the checkpoint. Otherwise, reordered sources would silently start over."""
-        if not offsets.topics or any(self.options.selection.wants(name) for name in offsets.topics):
+        if not offsets.topics or any(self.options.selection.selects(name) for name in offsets.topics):
             return
-        views = with_retries(lambda: snapshot(self.options.path, self.options.selection))
+        views = with_retries(lambda: fetch_views(self.options.path, self.options.selection))
         if {view.id for view in views.values()} & {topic.id for topic in offsets.topics.values()}:  # it was renamed
             return
         names = sorted(offsets.topics)
         name_list = ", ".join(names[:5])
         if len(names) > 5:
             name_list += " and others"
-        self.policy.lost(
+        self.policy.report_loss(
             f"the checkpoint belongs to {name_list}, but this source reads {self.options.selection}, "
             "so their unread records are skipped. Use one checkpoint per "
             "query and keep its sources in the same order",
@@ -349,46 +359,48 @@ class BaseStreamReader(DataSourceStreamReader):
                     self._check_order([topic])
                     self._checked_ids.add(view.id)
                     if hides_deletes(self.rows, topic):
-                        self._to_warn_of.append(name)
-        warn_of_hidden_deletes(self._to_warn_of)  # not on creation, which Spark repeats in other processes
-        self._to_warn_of = []
+                        self._topics_with_hidden_deletes.append(name)
+        warn_of_hidden_deletes(
+            self._topics_with_hidden_deletes
+        )  # not on creation, which Spark repeats in other processes
+        self._topics_with_hidden_deletes = []
 
-    def _deleted_topics(self, start: Offsets, views: Mapping[str, TopicView]) -> dict[str, TopicPositions]:
+    def _deleted_topics(self, start: StreamOffsets, views: Mapping[str, TopicView]) -> dict[str, TopicPositions]:
         """Report newly deleted topics and return their positions, marked as gone."""
         gone_topics = {}
         for name in self.options.selection.names or start.topics:
             saved_topic = start.topics.get(name)
-            if name in views or not self.options.selection.wants(name):
+            if name in views or not self.options.selection.selects(name):
                 continue
             if saved_topic is None:
-                self.policy.deleted(name)
-            elif not saved_topic.gone:
-                self.policy.deleted(name, saved_topic.id)
-                gone_topics[name] = replace(saved_topic, gone=True)
+                self.policy.report_deleted(name)
+            elif not saved_topic.is_gone:
+                self.policy.report_deleted(name, saved_topic.id)
+                gone_topics[name] = replace(saved_topic, is_gone=True)
         return gone_topics
 
     def _is_due(self, view: TopicView) -> bool:
         """Return whether this run reads the topic. AvailableNow skips topics created after it began, so that it ends."""
-        if self._target is None or view.id in self._corrections.unfinished:
+        if self._target_offsets is None or view.id in self._corrections.unfinished_ids:
             return True
-        target = self._target.topics.get(view.name)
+        target = self._target_offsets.topics.get(view.name)
         return target is not None and target.id == view.id
 
-    def _report_replaced_topic(self, start: Offsets, view: TopicView) -> dict[str, TopicPositions]:
+    def _report_replaced_topic(self, start: StreamOffsets, view: TopicView) -> dict[str, TopicPositions]:
         """Report a topic recreated during an AvailableNow run. The next run reads its new records."""
         saved_topic = start.topics.get(view.name)
-        if saved_topic is None or saved_topic.gone or saved_topic.id == view.id:
+        if saved_topic is None or saved_topic.is_gone or saved_topic.id == view.id:
             return {}
-        self.policy.recreated(view.name, saved_topic.id, view.id)
-        return {view.name: replace(saved_topic, gone=True)}
+        self.policy.report_recreated(view.name, saved_topic.id, view.id)
+        return {view.name: replace(saved_topic, is_gone=True)}
 
-    def _start_positions(self, start: Offsets, view: TopicView) -> dict[int, Position]:
+    def _start_positions(self, start: StreamOffsets, view: TopicView) -> dict[int, StreamPosition]:
         """Return the start of the next micro-batch in each partition.
 
         New topics and newly assigned partitions start at the earliest record. A partition added to the topic starts at
         0, so that records already removed from it count as lost.
         """
-        first_positions = ranges.positions(view, end=False)
+        first_positions = ranges.edge_positions(view, end=False)
         saved_topic = start.topics.get(view.name)
         saved_topic = self._corrections.entry_positions.get(view.name, saved_topic)
         if (
@@ -401,29 +413,31 @@ class BaseStreamReader(DataSourceStreamReader):
         if saved_topic is None:
             return dict(earliest_positions)
         if saved_topic.id != view.id:
-            if not saved_topic.gone:
-                self.policy.recreated(view.name, saved_topic.id, view.id)
+            if not saved_topic.is_gone:
+                self.policy.report_recreated(view.name, saved_topic.id, view.id)
             return dict(earliest_positions)
         lost_partitions = saved_topic.partitions.keys() - earliest_positions.keys()
-        if lost_partitions and self.options.selection.assigned is None:
-            self.policy.missing_partitions(view.name, lost_partitions)
+        if lost_partitions and self.options.selection.assignment is None:
+            self.policy.report_missing_partitions(view.name, lost_partitions)
             # Partitions added later under these numbers will hold different records.
             saved_topic = replace(
                 saved_topic,
                 partitions={p: position for p, position in saved_topic.partitions.items() if p not in lost_partitions},
             )
         default_positions = (
-            earliest_positions if self.options.selection.assigned else dict.fromkeys(earliest_positions, Position(0, 0))
+            earliest_positions
+            if self.options.selection.assignment
+            else dict.fromkeys(earliest_positions, StreamPosition(0, 0))
         )
         return {**default_positions, **saved_topic.partitions}
 
     def _new_positions(
-        self, start: Offsets, view: TopicView, start_positions: Mapping[int, Position]
+        self, start: StreamOffsets, view: TopicView, start_positions: Mapping[int, StreamPosition]
     ) -> TopicPositions:
         """Return the starting positions that the checkpoint lacks."""
         saved_topic = start.topics.get(view.name)
-        saved_positions: Mapping[int, Position] = {}
-        if saved_topic is not None and saved_topic.id == view.id and start != self._initial:
+        saved_positions: Mapping[int, StreamPosition] = {}
+        if saved_topic is not None and saved_topic.id == view.id and start != self._initial_offsets:
             saved_positions = saved_topic.partitions
         if self._corrections.entry_positions.get(view.name, saved_topic) != saved_topic:
             saved_positions = {}  # the stream has passed over the new rows of a correction
@@ -431,7 +445,7 @@ class BaseStreamReader(DataSourceStreamReader):
             saved_positions = {}  # shows that nothing has been read, so that an earlier emptying is not a loss
         return TopicPositions(view.id, {p: start_positions[p] for p in view.offsets if p not in saved_positions})
 
-    def _resume_position(self, view: TopicView, bounds: PartitionOffsets, position: Position) -> Position:
+    def _resume_position(self, view: TopicView, bounds: PartitionOffsets, position: StreamPosition) -> StreamPosition:
         """Return `position`, or the position to resume from if the partition was truncated."""
         reused_offset = None
         if position.lineage < bounds.lineage:
@@ -439,12 +453,12 @@ class BaseStreamReader(DataSourceStreamReader):
         if reused_offset is None and position.offset <= bounds.end:
             return position
         resume_offset = bounds.end if reused_offset is None else reused_offset
-        self.policy.truncated(view.name, bounds.partition, position, resume_offset)
-        return Position(resume_offset, bounds.lineage)
+        self.policy.report_truncated(view.name, bounds.partition, position, resume_offset)
+        return StreamPosition(resume_offset, bounds.lineage)
 
     def _end_offset(self, view: TopicView, bounds: PartitionOffsets) -> int:
         """Return the partition's end, capped at the target of an AvailableNow query."""
-        target = None if self._target is None else self._target.topics.get(view.name)
+        target = None if self._target_offsets is None else self._target_offsets.topics.get(view.name)
         if target is None or target.id != view.id:  # the view of a replaced topic ends with its stretch
             return bounds.end
         target_positions = target.partitions
@@ -452,8 +466,8 @@ class BaseStreamReader(DataSourceStreamReader):
 
     @message_first()
     def commit(self, end: dict[str, object]) -> None:
-        self._idle.batch_started()  # Spark commits a micro-batch to every source when it starts the next
-        self._checkpoint.committed(Offsets.from_json(end))
+        self._idle_wait.batch_started()  # Spark commits a micro-batch to every source when it starts the next
+        self._checkpoint.record_commit(StreamOffsets.from_json(end))
         self._report_progress()
 
     def _report_progress(self) -> None:
@@ -473,11 +487,13 @@ class BaseStreamReader(DataSourceStreamReader):
     @message_first()
     def partitions(self, start: dict[str, object], end: dict[str, object]) -> Sequence[InputPartition]:
         if start == end:  # happens after a restart
-            self._checkpoint.replaying(Offsets.from_json(start))
+            self._checkpoint.record_replay(StreamOffsets.from_json(start))
             return []
-        end_offsets = Offsets.from_json(end)
-        if end.get(INITIAL) and (self._initial or self._initial_error):  # Spark asked for the start of a new query
-            start_offsets = Offsets.from_json(end[INITIAL])
+        end_offsets = StreamOffsets.from_json(end)
+        if end.get(INITIAL) and (
+            self._initial_offsets or self._initial_error
+        ):  # Spark asked for the start of a new query
+            start_offsets = StreamOffsets.from_json(end[INITIAL])
             self._begin_query(start_offsets)
             ids = {name: topic.id for name, topic in end_offsets.topics.items()}
             end_offsets = replace(
@@ -485,11 +501,11 @@ class BaseStreamReader(DataSourceStreamReader):
                 since={name: topic for name, topic in start_offsets.topics.items() if ids.get(name) == topic.id},
             )
         elif end_offsets.since:
-            start_offsets = Offsets.from_json(start)
+            start_offsets = StreamOffsets.from_json(start)
         else:
             start_offsets = self._parse_start(start)
-        live_topics = {name: topic for name, topic in end_offsets.topics.items() if not topic.gone}
-        start_offsets = self._apply_renames(start_offsets, Offsets(live_topics))
+        live_topics = {name: topic for name, topic in end_offsets.topics.items() if not topic.is_gone}
+        start_offsets = self._apply_renames(start_offsets, StreamOffsets(live_topics))
         start_offsets, end_offsets = with_retries(
             functools.partial(self._corrections.in_retained_topics, start_offsets, end_offsets)
         )
@@ -500,10 +516,10 @@ class BaseStreamReader(DataSourceStreamReader):
             )
             self._check_continuity(start_offsets, end_offsets)
         self._check_selection(end_offsets)
-        self._checkpoint.replaying(Offsets({**start_offsets.topics, **end_offsets.since}))
+        self._checkpoint.record_replay(StreamOffsets({**start_offsets.topics, **end_offsets.since}))
         return replaced_tasks + with_retries(lambda: self._tasks.tasks(start_offsets, end_offsets, end))
 
-    def _plan_replaced(self, start: Offsets, end: Offsets) -> tuple[Offsets, list[InputPartition]]:
+    def _plan_replaced(self, start: StreamOffsets, end: StreamOffsets) -> tuple[StreamOffsets, list[InputPartition]]:
         """Apply skipChangeCommits to an end that was chosen without the start. Also returns the start that remains."""
         if not self.options.skip_change_commits:
             return start, []
@@ -511,34 +527,36 @@ class BaseStreamReader(DataSourceStreamReader):
         tasks = []
         for name, saved_topic in start.topics.items():
             topic_end = end.topics.get(name)
-            if topic_end is not None and not saved_topic.gone:
-                for stretch, _ in self._corrections.unread(name, saved_topic, topic_end.id, topic_end.version):
+            if topic_end is not None and not saved_topic.is_gone:
+                for stretch, _ in self._corrections.unread_stretches(
+                    name, saved_topic, topic_end.id, topic_end.version
+                ):
                     topics[name] = stretch.start
                     if stretch.end is not None:
                         tasks += self._tasks.tasks(
-                            Offsets({name: stretch.start}), Offsets({name: stretch.end}), saved={}
+                            StreamOffsets({name: stretch.start}), StreamOffsets({name: stretch.end}), end_json={}
                         )
         return replace(start, topics=topics), tasks
 
-    def _check_continuity(self, start: Offsets, end: Offsets) -> None:
+    def _check_continuity(self, start: StreamOffsets, end: StreamOffsets) -> None:
         """Report the losses that `_advance` would have found, for an end that was chosen without the start."""
         self._check_selection(start)
         for name, topic_start in start.topics.items():
-            if topic_start.gone or not self.options.selection.wants(name):
+            if topic_start.is_gone or not self.options.selection.selects(name):
                 continue
             topic_end = end.topics.get(name)
             if topic_end is None:
-                self.policy.deleted(name, topic_start.id)
+                self.policy.report_deleted(name, topic_start.id)
             elif topic_end.id != topic_start.id:
-                self.policy.recreated(name, topic_start.id, topic_end.id)
+                self.policy.report_recreated(name, topic_start.id, topic_end.id)
             else:
                 lost_partitions = topic_start.partitions.keys() - topic_end.partitions.keys()
-                if lost_partitions and self.options.selection.assigned is None:
-                    self.policy.missing_partitions(name, lost_partitions)
+                if lost_partitions and self.options.selection.assignment is None:
+                    self.policy.report_missing_partitions(name, lost_partitions)
                 for p, end_position in topic_end.partitions.items():
                     start_position = topic_start.partitions.get(p, end_position)
                     if start_position.offset > end_position.offset and start_position.lineage >= end_position.lineage:
-                        self.policy.truncated(name, p, start_position, end_position.offset)
+                        self.policy.report_truncated(name, p, start_position, end_position.offset)
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         return read_slices(self.options, self.rows, self.policy, partition)

@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 from jjq import Forbidden, TopicDeleted
 from jjq.integration import is_hidden
-from pyspark_jjq.read.offsets import Position
+from pyspark_jjq.read.offsets import StreamPosition
 from pyspark_jjq.read.ranges import LossPolicy
 from pyspark_jjq.stores import open_store
 
@@ -31,10 +31,10 @@ class StreamLosses(LossPolicy):
         self._path = path
         self._skips_corrections = skips_corrections
 
-    def deleted(self, name: str, topic_id: str | None = None) -> None:
-        self.lost(self._describe_rename(name, topic_id) or f"topic {name!r} was deleted", topic=name)
+    def report_deleted(self, name: str, topic_id: str | None = None) -> None:
+        self.report_loss(self._describe_rename(name, topic_id) or f"topic {name!r} was deleted", topic=name)
 
-    def recreated(self, name: str, old_id: str, new_id: str) -> None:
+    def report_recreated(self, name: str, old_id: str, new_id: str) -> None:
         """Report that another topic has the name. A query that continues reads all of that one."""
         if self._skips_corrections:
             advice = (
@@ -50,7 +50,7 @@ class StreamLosses(LossPolicy):
             f"topic {name!r} was replaced, rebuilt, or deleted and recreated (id {old_id}, now {new_id}), so its unread "
             f"records are lost. {advice}"
         )
-        self.lost(
+        self.report_loss(
             f"{problem}. To get each row of the current {name!r} once, {START_OVER}. A query that continues reads that "
             "topic from its beginning, so the rows that both topics have are processed twice",
             topic=name,
@@ -58,9 +58,9 @@ class StreamLosses(LossPolicy):
             continuing="repeats",
         )
 
-    def erased(self, name: str, topic_id: str) -> None:
+    def report_erased(self, name: str, topic_id: str) -> None:
         """Report unread records of a replaced topic that skipChangeCommits can neither read nor find in its successor."""
-        self.lost(
+        self.report_loss(
             f"topic {name!r} was corrected, and the replaced topic with this query's unread records is no longer kept. "
             f"To get each row of the current {name!r} once, {START_OVER}. A query that continues with "
             "skipChangeCommits skips all those records, even the ones that the correction kept. If you remove that "
@@ -79,17 +79,17 @@ class StreamLosses(LossPolicy):
             return None
         return f"topic {name!r} was renamed to {new_name!r}; to follow it, restart the query with that name and its checkpoint"
 
-    def missing_partitions(self, name: str, partitions: Collection[int]) -> None:
+    def report_missing_partitions(self, name: str, partitions: Collection[int]) -> None:
         numbers = ", ".join(map(str, sorted(partitions)))
-        self.lost(
+        self.report_loss(
             f"topic {name!r} has no partition {numbers}, which this query has read; the store was restored from an "
             "older copy",
             topic=name,
             partitions=numbers,
         )
 
-    def truncated(self, name: str, partition: int, position: Position, new_end: int) -> None:
-        self.lost(
+    def report_truncated(self, name: str, partition: int, position: StreamPosition, new_end: int) -> None:
+        self.report_loss(
             f"this query has read partition {partition} of topic {name!r} up to offset {position.offset}, but its end moved back to {new_end}; records were lost in a power cut or by restoring an older copy of the store",
             topic=name,
             partition=partition,

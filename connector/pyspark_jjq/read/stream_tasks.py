@@ -17,40 +17,42 @@ from jjq.integration import Divided, short_repr
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import layouts, planning
 from pyspark_jjq.read.event_time.column import TimeRange
-from pyspark_jjq.read.offsets import Offsets
-from pyspark_jjq.read.reader import filled_tasks
+from pyspark_jjq.read.offsets import StreamOffsets
+from pyspark_jjq.read.reader import fill_tasks
 
 _TASKS = "tasks"
 
 
-class Reading(NamedTuple):
+class PlannedRead(NamedTuple):
     """The records of a micro-batch, or those of them that `time_range` selects."""
 
-    ranges: Sequence[Slice]
+    unpruned_ranges: Sequence[Slice]
     slices: Sequence[Sequence[Slice]]
-    divided: Sequence[Divided] = ()
-    times: TimeRange | None = None
+    table_scans: Sequence[Divided] = ()
+    time_range: TimeRange | None = None
 
 
 class _CachedPlan(NamedTuple):
     """A plan that was made when the end of its micro-batch was chosen."""
 
-    start: Offsets
-    end: Offsets
-    readings: Sequence[Reading]
+    start: StreamOffsets
+    end: StreamOffsets
+    reads: Sequence[PlannedRead]
 
 
 class StreamTasks:
-    def __init__(self, options: SourceOptions, plan: Callable[[Offsets, Offsets], Sequence[Reading]]) -> None:
+    def __init__(
+        self, options: SourceOptions, plan: Callable[[StreamOffsets, StreamOffsets], Sequence[PlannedRead]]
+    ) -> None:
         self._options = options
         self._plan = plan
         self._record_bytes: float | None = None  # in the last plan
-        self._prepared: _CachedPlan | None = None
+        self._cached_plan: _CachedPlan | None = None
 
-    def record(self, start: Offsets, end: Offsets) -> dict[str, Any]:
+    def to_checkpoint(self, start: StreamOffsets, end: StreamOffsets) -> dict[str, Any]:
         """Return the checkpoint form of a micro-batch's end. A large one is planned now, and `tasks` reuses that plan."""
         names = {topic.id: name for name, topic in end.topics.items()}  # a correction may change an ID before a repeat
-        start = start.renamed(names)
+        start = start.with_topic_names(names)
         end_json = end.to_json()
         if start.backlog is not None and any(topic.id not in names for topic in start.backlog.until.values()):
             return end_json  # a topic was replaced, and only the caller of `tasks` can move the start to its successor
@@ -68,42 +70,42 @@ class StreamTasks:
         if not by_time and _is_small(_count_records(start, end) * (self._record_bytes or 0)):
             return end_json
         # A layout has a task even without rows, because a repeat may prune less.
-        task_layouts = [layouts.of_sizes(self._options, read.slices, read.divided) or [[]] for read in reads]
+        task_layouts = [layouts.of_sizes(self._options, read.slices, read.table_scans) or [[]] for read in reads]
         end_json[_TASKS] = [
             [[[names[topic], p, first] for topic, p, first in task] for task in layout] for layout in task_layouts
         ]
-        self._prepared = _CachedPlan(start, Offsets.from_json(end_json), reads)
+        self._cached_plan = _CachedPlan(start, StreamOffsets.from_json(end_json), reads)
         return end_json
 
-    def tasks(self, start: Offsets, end: Offsets, saved: Mapping[str, Any]) -> list[InputPartition]:
+    def tasks(self, start: StreamOffsets, end: StreamOffsets, end_json: Mapping[str, Any]) -> list[InputPartition]:
         """Return the tasks of a micro-batch. `end_json` is the checkpoint form of its end."""
-        cached_plan = self._prepared
-        self._prepared = None
+        cached_plan = self._cached_plan
+        self._cached_plan = None
         if cached_plan is not None and cached_plan.start == start and cached_plan.end == end:
-            reads = cached_plan.readings
+            reads = cached_plan.reads
         else:
             reads = self._plan_and_measure(start, end)
-        if _TASKS in saved:
-            task_layouts = _parse_layouts(saved[_TASKS], end, len(reads))
+        if _TASKS in end_json:
+            task_layouts = _parse_layouts(end_json[_TASKS], end, len(reads))
         else:
-            task_layouts = [layouts.of_ranges(self._options, read.ranges, read.divided) for read in reads]
+            task_layouts = [layouts.of_ranges(self._options, read.unpruned_ranges, read.table_scans) for read in reads]
         return [
             task
             for layout, read in zip(task_layouts, reads, strict=True)
-            for task in filled_tasks(self._options, layout, read.slices, read.divided, times=read.times)
+            for task in fill_tasks(self._options, layout, read.slices, read.table_scans, time_range=read.time_range)
         ]
 
-    def _plan_and_measure(self, start: Offsets, end: Offsets) -> Sequence[Reading]:
+    def _plan_and_measure(self, start: StreamOffsets, end: StreamOffsets) -> Sequence[PlannedRead]:
         """Plan a micro-batch, and remember the average size of its records."""
         reads = self._plan(start, end)
-        logs = [log for read in reads for log in (*read.slices, *(table.pieces for table in read.divided))]
+        logs = [log for read in reads for log in (*read.slices, *(table.pieces for table in read.table_scans))]
         slices = [log_slice for log in logs for log_slice in log]
         records = sum(log_slice.end - log_slice.start for log_slice in slices)
         if records:
             size = sum(log_slice.bytes for log_slice in slices)
             size += sum(planning.OBJECT_OPEN_BYTES for log_slice in slices if log_slice.cold_url)
             self._record_bytes = max(layouts.RECORD_BYTES, size / records)
-        elif self._record_bytes is None and any(read.ranges for read in reads):  # a filter left nothing
+        elif self._record_bytes is None and any(read.unpruned_ranges for read in reads):  # a filter left nothing
             self._record_bytes = layouts.RECORD_BYTES
         return reads
 
@@ -113,7 +115,7 @@ def _is_small(size: float) -> bool:
     return size < 2 * planning.PACKED_BYTES
 
 
-def _count_records(start: Offsets, end: Offsets) -> int:
+def _count_records(start: StreamOffsets, end: StreamOffsets) -> int:
     """Count the records between two offsets."""
     count = 0
     for name, topic in end.topics.items():
@@ -128,7 +130,7 @@ def _count_records(start: Offsets, end: Offsets) -> int:
     return count
 
 
-def _parse_layouts(tasks_json: Any, end: Offsets, count: int) -> list[layouts.Layout]:
+def _parse_layouts(tasks_json: Any, end: StreamOffsets, count: int) -> list[layouts.Layout]:
     """Parse the `count` layouts of a checkpoint's offsets. Raises InvalidArgument."""
     try:
         task_layouts: list[layouts.Layout] = [

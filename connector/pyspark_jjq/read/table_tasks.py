@@ -9,9 +9,9 @@ from dataclasses import replace
 from jjq import Slice
 from jjq.integration import Divided, Part
 from pyspark_jjq.options.parse import SourceOptions
-from pyspark_jjq.read.planning import FILE_OPEN_BYTES, OBJECT_OPEN_BYTES, TASK_BYTES_MIN, cut_rows, tasks
+from pyspark_jjq.read.planning import FILE_OPEN_BYTES, OBJECT_OPEN_BYTES, TASK_BYTES_MIN, cut_rows, plan_tasks
 
-ByPartition = Mapping[tuple[str, int], Divided]  # by topic ID and partition
+ScansByPartition = Mapping[tuple[str, int], Divided]  # by topic ID and partition
 _LONG_TAIL_ROWS = 1_000_000  # the keys of a shorter tail are usually compared in memory
 
 
@@ -43,10 +43,10 @@ def group(options: SourceOptions, table_scans: Sequence[Divided]) -> list[Sequen
     slice_groups = [
         table.pieces for key, table in tables.items() if key not in unsplit_tables and key not in long_tails
     ]
-    sized_tasks = tasks(slice_groups, _open_bytes_of_segment, at_least=options.min_partitions or 1)
+    sized_tasks = plan_tasks(slice_groups, _open_bytes_of_segment, min_tasks=options.min_partitions or 1)
     # Every task compares all keys of the tail, so tasks of a fixed size would take quadratic time in total.
     for key, rows in long_tails.items():
-        sized_tasks += [tuple(task) for task in _split_by_rows(tables[key].pieces, tables, most=2 * rows)]
+        sized_tasks += [tuple(task) for task in _split_by_rows(tables[key].pieces, tables, max_rows=2 * rows)]
     max_rows = options.max_records_per_partition or math.inf
     limited_tasks = [task for sized_task in sized_tasks for task in _split_by_rows(sized_task, tables, max_rows)]
     return [*limited_tasks, *_pack_partitions(options, unsplit_tables)]
@@ -76,25 +76,25 @@ def _stays_whole(options: SourceOptions, scan_task: Part) -> bool:
     return is_feed_or_base and bool(scan_task.log) and not sets_task_size(options)
 
 
-def _split_by_rows(task: Sequence[Slice], tables: ByPartition, most: float) -> list[list[Slice]]:
+def _split_by_rows(task: Sequence[Slice], tables: ScansByPartition, max_rows: float) -> list[list[Slice]]:
     """Split a task into tasks of at most `max_rows` rows."""
     groups = list[list[Slice]]()
     free_rows = 0.0
     for chunk in task:
         rows = tables[_partition_key(chunk)].rows_in(chunk)
-        if rows > most:
-            groups = [*groups, *map(list, cut_rows([chunk], int(most)))]
+        if rows > max_rows:
+            groups = [*groups, *map(list, cut_rows([chunk], int(max_rows)))]
             free_rows = 0
         elif groups and rows <= free_rows:
             groups[-1].append(chunk)
             free_rows -= rows
         else:
             groups.append([chunk])
-            free_rows = most - rows
+            free_rows = max_rows - rows
     return groups
 
 
-def _pack_partitions(options: SourceOptions, tables: ByPartition) -> Iterator[Sequence[Slice]]:
+def _pack_partitions(options: SourceOptions, tables: ScansByPartition) -> Iterator[Sequence[Slice]]:
     """Pack whole partitions, and split one only if an option asks for that."""
 
     def stand_in_for(table: Divided) -> Slice:
@@ -103,7 +103,7 @@ def _pack_partitions(options: SourceOptions, tables: ByPartition) -> Iterator[Se
         size = sum(chunk.bytes + open_bytes(chunk) for chunk in read_slices or ())
         return replace(table.pieces[0], start=0, end=1, bytes=size)
 
-    packed_tasks = tasks([[stand_in_for(table)] for table in tables.values()], open_bytes=lambda _: 0)
+    packed_tasks = plan_tasks([[stand_in_for(table)] for table in tables.values()], open_bytes=lambda _: 0)
     rows = sum(chunk.end - chunk.start for table in tables.values() for chunk in table.pieces)
     limit = rows
     if options.min_partitions is not None and len(packed_tasks) < options.min_partitions:

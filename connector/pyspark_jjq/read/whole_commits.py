@@ -14,12 +14,12 @@ from jjq.integration import end_version_at, round_up_to_version, versions_after
 from pyspark_jjq.options.boundaries import Instant
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.feed_ranges import ends_with_version
-from pyspark_jjq.read.limits import Rows, TopicPartition
-from pyspark_jjq.read.offsets import Position
-from pyspark_jjq.read.planning import rotated
+from pyspark_jjq.read.limits import RowCounts, TopicPartition
+from pyspark_jjq.read.offsets import StreamPosition
+from pyspark_jjq.read.planning import rotate_keys
 from pyspark_jjq.stores import TopicView, pinned_topic
 
-StartPositions = Mapping[TopicPartition, Position]
+StartPositions = Mapping[TopicPartition, StreamPosition]
 _FIRST_WINDOW = 1024  # the records on each side of a cut that are first searched for the ends of its push
 
 
@@ -36,8 +36,8 @@ class WholeCommits:
         self._needs_versions = self._is_active and ends_with_version(options, has_commit_columns)
         self._ends_version = self._is_active and has_commit_columns and isinstance(options.ending, Instant)
 
-    def backlog(
-        self, views: Mapping[str, TopicView], start_positions: StartPositions, backlog: Rows
+    def adjust_backlog(
+        self, views: Mapping[str, TopicView], start_positions: StartPositions, backlog: RowCounts
     ) -> dict[TopicPartition, int]:
         """If the feed shows versions, extend a backlog to the end of its last version, or end one at the ending time."""
         adjusted_backlog = dict(backlog)
@@ -58,10 +58,10 @@ class WholeCommits:
         self,
         views: Mapping[str, TopicView],
         start_positions: StartPositions,
-        backlog: Rows,
-        divide: Callable[[Rows], Rows],
-        fits: Callable[[Rows], bool],
-    ) -> Rows:
+        backlog: RowCounts,
+        divide: Callable[[RowCounts], RowCounts],
+        fits: Callable[[RowCounts], bool],
+    ) -> RowCounts:
         """Return the rows of the next micro-batch. `divide` applies the limits without regard to commits."""
         shares = divide(backlog)
         if not self._is_active or shares == backlog:
@@ -69,7 +69,7 @@ class WholeCommits:
         self._rotation += 1
         names = _topics_with_rows(backlog)
         admitted_rows = dict.fromkeys(backlog, 0)
-        for name in rotated(names, self._rotation):
+        for name in rotate_keys(names, self._rotation):
             offsets = {p: start_positions[name, p].offset for p in views[name].offsets}
             share = sum(shares[name, p] for p in offsets)
             is_first = True
@@ -91,8 +91,13 @@ class WholeCommits:
         return admitted_rows if any(admitted_rows.values()) else shares
 
     def _round_to_pushes(
-        self, topic: Topic, start_positions: StartPositions, rows: Rows, cut_rows: Rows, fits: Callable[[Rows], bool]
-    ) -> Rows:
+        self,
+        topic: Topic,
+        start_positions: StartPositions,
+        rows: RowCounts,
+        cut_rows: RowCounts,
+        fits: Callable[[RowCounts], bool],
+    ) -> RowCounts:
         """Move each cut in `cut_rows` to the end of a push, unless that push exceeds the limit by itself."""
         cuts = {
             key: start_positions[key].offset + cut_rows[key] for key, count in rows.items() if 0 < cut_rows[key] < count
@@ -104,7 +109,7 @@ class WholeCommits:
         rounded_rows = dict(cut_rows)
         oversized_keys: list[TopicPartition] = []
         with contextlib.suppress(DataLoss, DamagedSegment):  # planning or the tasks report it
-            pushes = _find_pushes(topic, bounds, most=2 * sum(cut_rows.values()))
+            pushes = _find_pushes(topic, bounds, max_distance=2 * sum(cut_rows.values()))
             for key in cuts:
                 _, p = key
                 push_start, push_end = pushes[p]
@@ -118,19 +123,19 @@ class WholeCommits:
         # A partition whose next push exceeds its share goes first, in turn, or it would never be read.
         other_keys = [key for key in rounded_rows if key not in oversized_keys]
         admitted_rows = dict.fromkeys(cut_rows, 0)
-        for key in rotated(oversized_keys, self._rotation) + other_keys:
+        for key in rotate_keys(oversized_keys, self._rotation) + other_keys:
             if fits(admitted_rows | {key: rounded_rows[key]}):
                 admitted_rows[key] = rounded_rows[key]
         return admitted_rows if any(admitted_rows.values()) else cut_rows
 
 
-def _topics_with_rows(backlog: Rows) -> list[str]:
+def _topics_with_rows(backlog: RowCounts) -> list[str]:
     """Return the names of the topics that have a backlog."""
     return list(dict.fromkeys(name for (name, _), rows in backlog.items() if rows))
 
 
 def _rows_per_commit(
-    topic: Topic, name: str, start_offsets: Mapping[int, int], backlog: Rows
+    topic: Topic, name: str, start_offsets: Mapping[int, int], backlog: RowCounts
 ) -> Iterator[tuple[dict[TopicPartition, int], bool]]:
     """Yield the rows of the backlog up to each of its commits, and whether that one consists of separate pushes."""
     all_rows = {(name, p): backlog[name, p] for p in start_offsets}
@@ -143,14 +148,16 @@ def _rows_per_commit(
     yield all_rows, True
 
 
-def _find_pushes(topic: Topic, bounds: Mapping[int, tuple[int, int, int]], most: int) -> dict[int, tuple[int, int]]:
+def _find_pushes(
+    topic: Topic, bounds: Mapping[int, tuple[int, int, int]], max_distance: int
+) -> dict[int, tuple[int, int]]:
     """Return the range of the push at each cut, given `(start, cut, end)`. The records of a push share a timestamp.
 
     A push that reaches more than `max_distance` records from its cut counts as reaching the start or the end.
     """
     push_ranges = dict[int, tuple[int, int]]()
     open_bounds = dict(bounds)
-    window = min(_FIRST_WINDOW, most)
+    window = min(_FIRST_WINDOW, max_distance)
     while open_bounds:
         lows = {p: max(start, cut - window) for p, (start, cut, _) in open_bounds.items()}
         highs = {p: min(end, cut + window) for p, (_, cut, end) in open_bounds.items()}
@@ -170,7 +177,7 @@ def _find_pushes(topic: Topic, bounds: Mapping[int, tuple[int, int, int]], most:
             push_ranges[p] = (push_start, push_end)
             follows_another_push = push_start > start
             is_inside_window = lows[p] == start and push_end <= highs[p]
-            if window >= most or follows_another_push or is_inside_window:
+            if window >= max_distance or follows_another_push or is_inside_window:
                 del open_bounds[p]
         window *= 16
     return push_ranges

@@ -9,7 +9,7 @@ from jjq import InvalidArgument, Topic, TopicDeleted
 from jjq.integration import DATABASE_BYTES, DELETED, Append, AppendingStage, across_replacements, conform, match_names
 from pyspark_jjq.options.parse import SinkOptions
 from pyspark_jjq.stores import DriverPath, open_store, with_retries
-from pyspark_jjq.write.destination import Staging, destination
+from pyspark_jjq.write.destination import Staging, resolve_destination
 from pyspark_jjq.write.writer import warn_of_null_rows
 
 
@@ -29,7 +29,7 @@ class RealTimeSink:
         with_retries(self._find_target)
 
     def _find_target(self) -> None:
-        self._target = destination(self._options, self._schema, streaming=True)
+        self._target = resolve_destination(self._options, self._schema, streaming=True)
         store = open_store(self._options.path)
         self._staging = Staging(store, AppendingStage(store))
 
@@ -63,9 +63,9 @@ class RealTimeSink:
             files = stage.finish()
         try:
             with plan.aborting(store, files):
-                plan.commit(store, files, admitted=staging.admitted)
+                plan.commit(store, files, admitted=staging.summaries)
         except InvalidArgument:  # a repeated task collides with its own rows
-            new_rows = _without_stored(staging.topic(str(self._options.topic)), self._target.wanted, batch)
+            new_rows = _without_stored(staging.topic(str(self._options.topic)), self._target.target_schema, batch)
             if len(new_rows) == len(batch):
                 raise
             if len(new_rows):

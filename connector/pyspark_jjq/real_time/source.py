@@ -23,12 +23,12 @@ from pyspark_jjq.read import ranges
 from pyspark_jjq.read.conversion import Converter
 from pyspark_jjq.read.emptied import report_if_emptied
 from pyspark_jjq.read.new_columns import NewColumns
-from pyspark_jjq.read.offsets import Offsets, Position
+from pyspark_jjq.read.offsets import StreamOffsets, StreamPosition
 from pyspark_jjq.read.reader import prune_slices
-from pyspark_jjq.read.rows import Rows
+from pyspark_jjq.read.rows import RowFormat
 from pyspark_jjq.read.scans import SparkLog
 from pyspark_jjq.read.stream import BaseStreamReader
-from pyspark_jjq.stores import DriverPath, TopicView, polled_store, snapshot, with_retries
+from pyspark_jjq.stores import DriverPath, TopicView, fetch_views, polled_store, with_retries
 
 log = logging.getLogger("jjq.spark")
 
@@ -41,11 +41,11 @@ _POLL_S = 0.02  # for the others
 class RealTimeSource(BaseStreamReader):
     """Created on the driver, and pickled for the children. Spark gets the columns in `sent_rows`."""
 
-    def __init__(self, options: SourceOptions, rows: Rows, topic: Topic, sent: Rows) -> None:
+    def __init__(self, options: SourceOptions, rows: RowFormat, topic: Topic, sent_rows: RowFormat) -> None:
         """`sent_rows` has some of the columns of `rows`, and must include the partition and the offset."""
         super().__init__(options, rows, [topic])
-        self._sent_rows = sent
-        self._name = topic.name
+        self._sent_rows = sent_rows
+        self._topic_name = topic.name
         self._batch_count = 0
         self._driver_path = DriverPath.of(options.path)
         self._new_columns = NewColumns(options, rows, [topic])
@@ -54,74 +54,76 @@ class RealTimeSource(BaseStreamReader):
         """Start task `index` of `count`. `latest` is where a micro-batch would end, and has the topic to tail."""
         if self._driver_path is not None:
             self._driver_path.check_visible(self.options.path)
-        start_offsets = Offsets.from_json(start)
-        latest_offsets = Offsets.from_json(latest)
+        start_offsets = StreamOffsets.from_json(start)
+        latest_offsets = StreamOffsets.from_json(latest)
         if start_offsets.backlog is not None:
             raise InvalidArgument(
                 "the checkpoint is inside a backlog that eventTimeOrder reads; finish that with "
                 ".trigger(availableNow=True), and then start real-time mode",
                 option="eventTimeOrder",
             )
-        self._index = index
-        self._count = count
+        self._task_index = index
+        self._task_count = count
         self._has_read = False
-        self._at: dict[int, Position] = {}  # before the sweep
-        self._sweep_end_positions: dict[int, Position] = {}  # of the sweep, in the order of reading
+        self._positions: dict[int, StreamPosition] = {}  # before the sweep
+        self._sweep_end_positions: dict[int, StreamPosition] = {}  # of the sweep, in the order of reading
         self._base_end_offsets: dict[int, int] = {}
         self._sweep: Iterator[pa.RecordBatch] = iter(())
-        self._stored: pa.RecordBatch | None = None  # the sweep's last batch
-        self._sent: pa.RecordBatch | None = None  # its rows that passed `where`, until Spark has taken them all
+        self._last_batch: pa.RecordBatch | None = None  # the sweep's last batch
+        self._sent_batch: pa.RecordBatch | None = None  # its rows that passed `where`, until Spark has taken them all
         self._log: SparkLog | None = None
         self._needs_sweep = True
-        self._is_new = self._name in latest_offsets.since  # nothing was read, so an earlier emptying does not matter
-        topic = latest_offsets.topics.get(self._name)
-        self._id = None if topic is None or topic.gone else topic.id
-        if topic is not None and not topic.gone:
+        self._is_new = (
+            self._topic_name in latest_offsets.since
+        )  # nothing was read, so an earlier emptying does not matter
+        topic = latest_offsets.topics.get(self._topic_name)
+        self._topic_id = None if topic is None or topic.is_gone else topic.id
+        if topic is not None and not topic.is_gone:
             for saved_topic in (
-                start_offsets.renamed({topic.id: self._name}).topics.get(self._name),
-                latest_offsets.since.get(self._name),
+                start_offsets.with_topic_names({topic.id: self._topic_name}).topics.get(self._topic_name),
+                latest_offsets.since.get(self._topic_name),
             ):
                 if saved_topic is not None and saved_topic.id == topic.id:
-                    self._at |= {
+                    self._positions |= {
                         p: position
                         for p, position in saved_topic.partitions.items()
                         if self._owns_partition(p) and p in topic.partitions
                     }
 
     def _owns_partition(self, partition: int) -> bool:
-        return partition % self._count == self._index
+        return partition % self._task_count == self._task_index
 
     def next_message(self, seconds: float) -> Any:
         """Return an Arrow message, or no bytes after `seconds`. None ends the batch, because the topic has changed."""
         self._has_read = True
-        self._sent = None
+        self._sent_batch = None
         deadline = time.monotonic() + seconds
         while True:
             with self._unless_deleted():
                 for batch in self._sweep:
-                    self._stored = batch
+                    self._last_batch = batch
                     if len(rows := self._converter.convert(batch)):
-                        self._sent = rows
+                        self._sent_batch = rows
                         return rows.serialize()
                     if time.monotonic() >= deadline:
                         return b""
-            self._at |= self._sweep_end_positions
+            self._positions |= self._sweep_end_positions
             self._sweep_end_positions = {}
-            self._stored = None
+            self._last_batch = None
             if (remaining_s := deadline - time.monotonic()) <= 0:
                 return b""
-            if self._log and self._at and not (self._needs_sweep or isinstance(self.options.path, BrokerUrl)):
+            if self._log and self._positions and not (self._needs_sweep or isinstance(self.options.path, BrokerUrl)):
                 self._sweep = self._tail(self._log.topic, remaining_s)
                 self._needs_sweep = True
                 continue
             view = with_retries(lambda: self._poll(remaining_s))
-            if (view and view.id) != self._id:
+            if (view and view.id) != self._topic_id:
                 self._report_change(view)
                 return None
             if view is not None:
                 self._sweep = self._read_sweep(view)
 
-    def finish(self, taken: int) -> dict[str, Any]:
+    def finish(self, taken_rows: int) -> dict[str, Any]:
         """Return the topic's positions, given how many rows of the last message Spark has taken (at least one).
 
         The driver raises any "error". If the task did, Spark would retry it after the batch's end, with success.
@@ -131,81 +133,81 @@ class RealTimeSource(BaseStreamReader):
             log.warning(
                 "a real-time task of topic %r started after its batch was over, and read nothing; every task needs a "
                 "free core, so lower minPartitions or add cores",
-                self._name,
+                self._topic_name,
             )
-        positions = dict(self._at)
-        if self._stored is not None:
-            batch, row = (self._stored, -1) if self._sent is None else (self._sent, taken - 1)
+        positions = dict(self._positions)
+        if self._last_batch is not None:
+            batch, row = (self._last_batch, -1) if self._sent_batch is None else (self._sent_batch, taken_rows - 1)
             prefix = "_" if "_offset" in batch.schema.names else ""
             partition, offset = (batch[prefix + name][row].as_py() for name in ("partition", "offset"))
             if offset + 1 < self._base_end_offsets.get(partition, 0):
                 return {
-                    "error": f"a stream must read the base of topic {self._name!r} in one batch, but the batch ended "
+                    "error": f"a stream must read the base of topic {self._topic_name!r} in one batch, but the batch ended "
                     "first; catch up with .trigger(availableNow=True), and then start real-time mode"
                 }
             for p, end in self._sweep_end_positions.items():
-                positions[p] = end if p != partition else Position(offset + 1, end.lineage)
+                positions[p] = end if p != partition else StreamPosition(offset + 1, end.lineage)
                 if p == partition:
                     break
         self._sweep = iter(())
         return {"partitions": {p: (position.offset, position.lineage) for p, position in positions.items()}}
 
     def _tail(self, topic: Topic, seconds: float) -> Iterator[pa.RecordBatch]:
-        positions = {p: (position.offset, position.lineage) for p, position in self._at.items()}
+        positions = {p: (position.offset, position.lineage) for p, position in self._positions.items()}
         store = polled_store(self.options.path)
         converter = self._converter
         for partition, end, slices, batch in tail(
             store, topic, positions, converter.columns, converter.metadata, seconds
         ):
             self._new_columns.check(slices)
-            self._at |= self._sweep_end_positions
-            self._sweep_end_positions = {partition: Position(*end)}
+            self._positions |= self._sweep_end_positions
+            self._sweep_end_positions = {partition: StreamPosition(*end)}
             yield batch
 
     def _poll(self, seconds: float) -> TopicView | None:
         """Wait for records, and return the state of the topic that has the name."""
-        if self._id is None or not self._at:
+        if self._topic_id is None or not self._positions:
             time.sleep(seconds)
         elif not self._needs_sweep:
-            awaited_offsets = [(self._id, p, position.offset) for p, position in self._at.items()]
+            awaited_offsets = [(self._topic_id, p, position.offset) for p, position in self._positions.items()]
             if len(awaited_offsets) > _MAX_AWAITED:
                 awaited_offsets = awaited_offsets[:_MAX_AWAITED]
                 seconds = min(seconds, _POLL_S)
             with contextlib.suppress(TopicDeleted):
                 polled_store(self.options.path).await_records(awaited_offsets, seconds)
-        return snapshot(self.options.path, self.options.selection).get(self._name)
+        return fetch_views(self.options.path, self.options.selection).get(self._topic_name)
 
     def _report_change(self, view: TopicView | None) -> None:
         if view is None:
-            self.policy.deleted(self._name, self._id)
-        elif self._id is not None:
-            self.policy.recreated(self._name, self._id, view.id)
+            self.policy.report_deleted(self._topic_name, self._topic_id)
+        elif self._topic_id is not None:
+            self.policy.report_recreated(self._topic_name, self._topic_id, view.id)
 
     @contextlib.contextmanager
     def _unless_deleted(self) -> Iterator[None]:
         try:
             yield
         except TopicDeleted:
-            self.policy.deleted(self._name)
+            self.policy.report_deleted(self._topic_name)
 
-    def _plan_sweep(self, view: TopicView) -> dict[int, tuple[Position, Position]]:
+    def _plan_sweep(self, view: TopicView) -> dict[int, tuple[StreamPosition, StreamPosition]]:
         """Return the ranges of a sweep. The longest backlog comes first, because a batch may end during the sweep."""
         owned_offsets = [offsets for p, offsets in view.offsets.items() if self._owns_partition(p)]
         for offsets in owned_offsets:
-            self._at[offsets.partition] = self._resume_position(
-                view, offsets, self._at.get(offsets.partition, Position(0, 0))
+            self._positions[offsets.partition] = self._resume_position(
+                view, offsets, self._positions.get(offsets.partition, StreamPosition(0, 0))
             )
         lags = {
             offsets.partition: lag
             for offsets in owned_offsets
-            if (lag := offsets.end - self._at[offsets.partition].offset)
+            if (lag := offsets.end - self._positions[offsets.partition].offset)
         }
         sweep_ranges = {}
         for p in sorted(lags, key=lambda p: -lags[p]):
-            start = self._at[p]
+            start = self._positions[p]
             offsets = view.offsets[p]
             end_offset = min(offsets.end, max(start.offset, offsets.start) + SWEEP_ROWS // len(lags))
-            sweep_ranges[p] = start, Position(end_offset, offsets.lineage)
+            sweep_ranges[p] = start, StreamPosition(end_offset, offsets.lineage)
         self._needs_sweep = any(end.offset < view.offsets[p].end for p, (_, end) in sweep_ranges.items())
         return sweep_ranges
 
@@ -218,7 +220,7 @@ class RealTimeSource(BaseStreamReader):
         source = self._log
         metadata = self._converter.metadata
         if not self._is_new:
-            report_if_emptied(self.options, view, self._at, self.policy)
+            report_if_emptied(self.options, view, self._positions, self.policy)
         self._is_new = False
         early_ranges = [
             TablePart(p, start.offset, end.offset, end.lineage, ((start.offset, end.offset),))

@@ -22,7 +22,7 @@ _CONDITION = re.compile(r"^[ \t:+-]*((?:Filter|Join) .*)$", re.MULTILINE)
 _UNSTABLE_TEXT = re.compile(r"(_\d+)?#\d+L?|(?<=rand\()-?\d+|(?<=randn\()-?\d+")  # expression IDs and random seeds
 
 
-class _Call(NamedTuple):
+class _CallSite(NamedTuple):
     words: tuple[str, ...]
     earlier_twins: int  # calls with the same words, further up in the function
     is_in_loop: bool
@@ -42,7 +42,7 @@ def name_of_call(frame: DataFrame) -> str | None:
     return f"{label[:_LABEL_CHARS]} ({digest})"
 
 
-def _user_calls() -> tuple[list[_Call], bool]:
+def _user_calls() -> tuple[list[_CallSite], bool]:
     """The calls between Spark's callback and this package, innermost first, and whether a thread started them."""
     calls_inside_spark = 0
     is_thread = False
@@ -60,7 +60,7 @@ def _user_calls() -> tuple[list[_Call], bool]:
 
 
 @functools.lru_cache(maxsize=256)
-def _call_at(code: CodeType, offset: int) -> _Call:
+def _call_at(code: CodeType, offset: int) -> _CallSite:
     """Describe the call at a bytecode offset.
 
     This uses bytecode, because the source may be missing, as on Spark Connect, or replaced while the job runs.
@@ -76,7 +76,7 @@ def _call_at(code: CodeType, offset: int) -> _Call:
     twins = [step for step in earlier_calls.values() if _call_words(steps, step) == words]
     loops = (step for step in steps if "JUMP_BACKWARD" in step.opname and step.opname != "JUMP_BACKWARD_NO_INTERRUPT")
     is_in_loop = any(step.argval <= offset <= step.offset for step in loops)
-    return _Call(words, len(twins), is_in_loop)
+    return _CallSite(words, len(twins), is_in_loop)
 
 
 class _SourceRange(NamedTuple):

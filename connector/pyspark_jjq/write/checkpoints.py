@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from pyspark import TaskContext
 
 from jjq import InvalidArgument
-from pyspark_jjq.options.parse import local
+from pyspark_jjq.options.parse import to_local_path
 
 _REMOTE_SCHEME = re.compile(r"(?!file:)[A-Za-z][A-Za-z0-9+.-]*:")
 
@@ -57,7 +57,7 @@ def location_digest(checkpoint: str) -> str:
     """Return a digest that tells a checkpoint from its copies, even from one with the same path on another machine."""
     if not _REMOTE_SCHEME.match(checkpoint):
         with contextlib.suppress(InvalidArgument):
-            checkpoint = f"{socket.gethostname()} {os.path.realpath(local(checkpoint))}"
+            checkpoint = f"{socket.gethostname()} {os.path.realpath(to_local_path(checkpoint))}"
     return _digest(os.fsencode(checkpoint))
 
 
@@ -66,7 +66,7 @@ def read_local(checkpoint: str | None, query_id: str, batch: int) -> LoggedBatch
     if not checkpoint:
         return None
     try:
-        root = Path(local(checkpoint))
+        root = Path(to_local_path(checkpoint))
         if json.loads((root / "metadata").read_bytes())["id"] != query_id:
             return None
         log_entry = (root / "offsets" / str(batch)).read_bytes()

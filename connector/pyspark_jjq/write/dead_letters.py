@@ -226,7 +226,7 @@ def _to_table(dead_letters: Sequence[_DeadLetter]) -> pa.Table:
 
 def _is_record(target: Destination, values: dict[str, Any]) -> bool:
     """Return whether a row is a value, a key and headers that a dead letter can keep as they are."""
-    if target.wanted is not None or values.get(target.options.delete_column or ""):
+    if target.target_schema is not None or values.get(target.options.delete_column or ""):
         return False
     return all(header is not None and isinstance(header["key"], str) for header in values.get("headers") or ())
 

@@ -15,10 +15,10 @@ from pyspark.sql.types import BooleanType, StructField, StructType
 from jjq import Forbidden, InvalidArgument, SchemaMismatch, Stage, Store, StoreNotFound, Topic, TopicNotFound
 from jjq.integration import (
     DELETED,
-    Admitted,
     Append,
     ChangeRows,
     Overwrite,
+    RowSummary,
     WritePlan,
     check_name,
     check_schema,
@@ -54,7 +54,9 @@ from pyspark_jjq.write.partition_columns import PARTITIONED_BY, declare_columns,
 CHANGE_COLUMNS = ("_headers", "jjq.inserted")
 
 
-def destination(options: SinkOptions, schema: StructType, *, streaming: bool, overwrite: bool = False) -> Destination:
+def resolve_destination(
+    options: SinkOptions, schema: StructType, *, streaming: bool, overwrite: bool = False
+) -> Destination:
     """Validate a write before any task runs.
 
     A stream calls this for every micro-batch, so the topic may have gained partitions. Its tasks or its commit create
@@ -106,7 +108,7 @@ def _choose_destination(options: SinkOptions, schema: StructType, streaming: boo
     """Look up the topic, check the options and columns against it, and choose the kind of target."""
     store = _find_store(options)
     if options.topic is None:
-        return _with_partition_columns(_rows_with_topics(options, schema, new=store is None), None)
+        return _with_partition_columns(_multi_topic_target(options, schema, is_new=store is None), None)
     topic = None if store is None else _resolve_topic(store, options.topic, options)
     if topic is None:
         return _with_partition_columns(_new_topic_target(options, schema, options.topic), None)
@@ -119,11 +121,13 @@ def _choose_destination(options: SinkOptions, schema: StructType, streaming: boo
         target = new_target
     elif topic.schema is None:
         ignores_times = "timestamp" in schema.fieldNames() and topic.config.timestamps == "broker"
-        target = replace(_kafka_rows(options, schema, f"topic {topic.name!r}"), ignores_timestamps=ignores_times)
+        target = replace(_kafka_target(options, schema, f"topic {topic.name!r}"), ignores_timestamps=ignores_times)
     else:
         _check_accepts_deletes(options, bool(topic.key))
         schema = _with_deleted(options, schema, topic.schema.names)
-        target = SchemaRows(options, schema, _schema_after_write(topic, schema, options), key=tuple(topic.key or ()))
+        target = SchemaDestination(
+            options, schema, _schema_after_write(topic, schema, options), key=tuple(topic.key or ())
+        )
     differing_options = [
         option
         for option, name in TOPIC_SETTINGS.items()
@@ -139,7 +143,7 @@ def _choose_destination(options: SinkOptions, schema: StructType, streaming: boo
 
 
 def _with_partition_columns(target: Destination, topic: Topic | None) -> Destination:
-    return replace(target, new_partitioning=undeclared_columns(target.options, target.wanted, topic))
+    return replace(target, new_partitioning=undeclared_columns(target.options, target.target_schema, topic))
 
 
 def _with_other_columns(options: SinkOptions, schema: StructType, topic: Topic) -> Destination | None:
@@ -147,9 +151,9 @@ def _with_other_columns(options: SinkOptions, schema: StructType, topic: Topic) 
     if topic.schema is None and looks_like_kafka(_drop_columns(schema, options.delete_column)):
         return None
     target = _new_schema_target(replace(options, key=topic.key or None), schema)
-    if target.wanted == topic.schema:
+    if target.target_schema == topic.schema:
         return None
-    return replace(target, new=False, replaces_schema=True)
+    return replace(target, is_new=False, replaces_schema=True)
 
 
 def _check_accepts_deletes(options: SinkOptions, is_keyed: bool) -> None:
@@ -183,7 +187,7 @@ def _resolve_topic(store: Store, name: str, options: SinkOptions) -> Topic | Non
     return find_topic(store, name) if options.create_topic else store.topic(name)
 
 
-def _rows_with_topics(options: SinkOptions, schema: StructType, *, new: bool) -> Destination:
+def _multi_topic_target(options: SinkOptions, schema: StructType, *, is_new: bool) -> Destination:
     """Validate a write whose rows name their topics in the column `topic`."""
     check_case(schema)
     if "topic" not in schema.fieldNames():
@@ -192,16 +196,16 @@ def _rows_with_topics(options: SinkOptions, schema: StructType, *, new: bool) ->
             "in SQL INSERT INTO … WITH (path '/data/jjq', topic 'flights')"
         )
     _check_kafka_rows(options, schema, "rows with a topic column use the column 'key'")
-    return KafkaRows(options, schema, new=new)
+    return KafkaDestination(options, schema, is_new=is_new)
 
 
-def _kafka_rows(options: SinkOptions, schema: StructType, subject: str, *, new: bool = False) -> Destination:
+def _kafka_target(options: SinkOptions, schema: StructType, subject: str, *, is_new: bool = False) -> Destination:
     """Validate a write to one topic without a schema. Errors call that topic `subject`."""
     if options.merge_schema:
         raise InvalidArgument(f"mergeSchema is for topics with a schema, and {subject} has none; remove it")
     check_case(schema)
     _check_kafka_rows(options, schema, f"{subject} has no schema and uses the column 'key'")
-    return KafkaRows(options, schema, new=new)
+    return KafkaDestination(options, schema, is_new=is_new)
 
 
 def _new_topic_target(options: SinkOptions, schema: StructType, name: str) -> Destination:
@@ -210,7 +214,7 @@ def _new_topic_target(options: SinkOptions, schema: StructType, name: str) -> De
     if options.sequence_by is not None and options.key is None:
         raise InvalidArgument('sequenceBy orders the changes of a key; also set .option("key", "id")')
     if options.key is None and looks_like_kafka(_drop_columns(schema, options.delete_column)):
-        return _kafka_rows(options, schema, f"topic {name!r}, created from Kafka's columns,", new=True)
+        return _kafka_target(options, schema, f"topic {name!r}, created from Kafka's columns,", is_new=True)
     return _new_schema_target(options, schema)
 
 
@@ -227,7 +231,7 @@ def _new_schema_target(options: SinkOptions, schema: StructType) -> Destination:
         columns, key = declare(columns, options.key)
     if options.sequence_by is not None:
         options = replace(options, sequence_by=declare_sequence(columns, key, options.sequence_by))
-    return SchemaRows(options, schema, columns, new=True, key=key)
+    return SchemaDestination(options, schema, columns, is_new=True, key=key)
 
 
 def _check_partitions(topic: Topic, count: int | None, *, may_have_grown: bool) -> None:
@@ -287,7 +291,7 @@ class Staging:
 
     store: Store
     stage: Stage
-    admitted: list[Admitted] = field(default_factory=list)
+    summaries: list[RowSummary] = field(default_factory=list)
     topics: dict[str, Topic] = field(default_factory=dict)
 
     def topic(self, name: str) -> Topic:
@@ -302,9 +306,9 @@ class Destination(abc.ABC):
 
     options: SinkOptions
     schema: StructType
-    wanted: pa.Schema | None = None  # the topic's schema after the write
+    target_schema: pa.Schema | None = None  # the topic's schema after the write
     _: KW_ONLY
-    new: bool = False  # the topic (or the store, if rows name their topics) does not exist yet
+    is_new: bool = False  # the topic (or the store, if rows name their topics) does not exist yet
     key: tuple[str, ...] = ()  # the topic's declared key
     plan: WritePlan = field(default_factory=Append)
     replaces_schema: bool = False  # `target_schema` need not fit the topic's rows
@@ -319,14 +323,14 @@ class Destination(abc.ABC):
 
     def warn(self) -> None:
         """Logs what the write will ignore, such as a key's collation. Called on the driver, where the user sees it."""
-        warn_ignored(self.options.ignored)
+        warn_ignored(self.options.ignored_names)
         if self.ignored_settings:
             notices.warn_settings_ignored(self.options.path, self.options.topic, self.ignored_settings)
         if self.ignores_timestamps:
             notices.warn_timestamps_ignored(self.options.path, self.options.topic)
-        if self.new and not self._key_columns() and (extra_names := columns_beyond_kafka(self.schema)):
+        if self.is_new and not self._key_columns() and (extra_names := columns_beyond_kafka(self.schema)):
             notices.warn_not_kafka_rows(self.options.path, self.options.topic, ", ".join(extra_names))
-        for schema in (topic_schema(self.schema), self.wanted or pa.schema([])):
+        for schema in (topic_schema(self.schema), self.target_schema or pa.schema([])):
             for name in match_names(self._key_columns(), schema.names):
                 if name in schema.names and (kind := inexact_type(schema.field(name))):
                     notices.warn_key_is_bytes(self.options.path, self.options.topic, name, kind)
@@ -347,7 +351,7 @@ class Destination(abc.ABC):
 
     def _key_columns(self) -> Sequence[str]:
         """The columns that give each record its key."""
-        if self.wanted is None:
+        if self.target_schema is None:
             return ["key"]
         if self.key:
             return self.key
@@ -383,18 +387,23 @@ class Destination(abc.ABC):
             settings["sequence_by"] = self.options.sequence_by
         if self.new_partitioning:
             settings["properties"] = {PARTITIONED_BY: self.new_partitioning}
-        return {"partitions": self.options.partitions, "schema": self.wanted, **self.options.settings, **settings}
+        return {
+            "partitions": self.options.partitions,
+            "schema": self.target_schema,
+            **self.options.settings,
+            **settings,
+        }
 
     def declare_partitioning(self, store: Store) -> None:
         """Give an existing topic the write's partition columns. Call it after the commit, which may add those columns."""
-        if self.new_partitioning and not self.new:
+        if self.new_partitioning and not self.is_new:
             declare_columns(store, visible_name(str(self.options.topic)), self.new_partitioning)
 
     def add_columns(self, store: Store) -> None:
         """Apply mergeSchema's new columns for a write without rows, which has no staged file to carry them."""
         if self.options.merge_schema and self.options.topic is not None:
             stored_names = {column.name for column in store.topic(self.options.topic).schema or ()}
-            new_columns = [column for column in self.wanted or () if column.name not in stored_names]
+            new_columns = [column for column in self.target_schema or () if column.name not in stored_names]
             if new_columns:
                 store.alter_topic(self.options.topic, add_columns=pa.schema(new_columns))
 
@@ -437,7 +446,7 @@ class Destination(abc.ABC):
 
 
 @dataclass(frozen=True)
-class SchemaRows(Destination):
+class SchemaDestination(Destination):
     """A topic with a schema. Columns are matched by name, and missing ones are null."""
 
     def _routing_columns(self, batch: pa.RecordBatch) -> list[pa.Array]:
@@ -449,7 +458,7 @@ class SchemaRows(Destination):
         if self.options.delete_column is not None:
             batch = _flag_deletes(batch, self.options.delete_column)
         # This also attaches the Spark type details that new columns keep.
-        rows = conform(pa.Table.from_batches([batch.select(self.schema.names)]), self.wanted)
+        rows = conform(pa.Table.from_batches([batch.select(self.schema.names)]), self.target_schema)
         key = self.options.key_column
         if key:
             [key] = match_names([key], rows.schema.names)
@@ -463,12 +472,12 @@ class SchemaRows(Destination):
         key_columns = [key] if key else []
         summary = self.plan.admit(rows, self.key or key_columns, is_insert)
         if any(summary):  # the plan has recorded something for the commit
-            staging.admitted.append(summary)
+            staging.summaries.append(summary)
         staging.stage.write(topic, rows, key=key, headers=headers, timestamps=times, merge_schema=merge, **route)
 
 
 @dataclass(frozen=True)
-class KafkaRows(Destination):
+class KafkaDestination(Destination):
     """Topics without a schema: value, key, headers, partition, topic and timestamp as Spark's Kafka sink takes them."""
 
     def _routing_columns(self, batch: pa.RecordBatch) -> list[pa.Array]:

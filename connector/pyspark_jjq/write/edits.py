@@ -14,7 +14,7 @@ from jjq.integration import compute as pc
 from pyspark_jjq.options.parse import SinkOptions
 from pyspark_jjq.schemas import TIMESTAMP_TYPES
 from pyspark_jjq.stores import open_store
-from pyspark_jjq.write.destination import Destination, Staging, destination
+from pyspark_jjq.write.destination import Destination, Staging, resolve_destination
 
 ROW_ID = (StructField("_partition", IntegerType()), StructField("_offset", LongType()))
 # EditWriter.java adds these to the table's columns. An insert has no ID.
@@ -23,10 +23,10 @@ _KAFKA_METADATA = ("headers", "key", "timestamp", "partition", "offset")
 
 
 @dataclass(frozen=True, kw_only=True)
-class EditedRows(Destination):
+class EditDestination(Destination):
     """Stages updates and deletes as edits of stored records, and passes new rows on to `insert_target`."""
 
-    inserts: Destination
+    insert_target: Destination
     plan: EditRecords
 
     @classmethod
@@ -37,18 +37,18 @@ class EditedRows(Destination):
         read_at: ReadPoint,
         operation: str,
         selected_by: Sequence[str] = (),
-    ) -> EditedRows:
+    ) -> EditDestination:
         table_columns = StructType(schema.fields[: -len(EDIT_COLUMNS)])
-        insert_target = destination(options, table_columns, streaming=False)
+        insert_target = resolve_destination(options, table_columns, streaming=False)
         metadata = []
-        if insert_target.wanted is None:
+        if insert_target.target_schema is None:
             metadata = [f"_{name}" for name in _KAFKA_METADATA]
         plan = EditRecords.begin(open_store(options.path), read_at, metadata)
         return cls(
             insert_target.options,
             insert_target.schema,
-            insert_target.wanted,
-            inserts=insert_target,
+            insert_target.target_schema,
+            insert_target=insert_target,
             plan=replace(plan, operation=operation, selected_by=selected_by),
             table_id=insert_target.table_id,
             driver_path=insert_target.driver_path,
@@ -59,16 +59,16 @@ class EditedRows(Destination):
 
     def write(self, staging: Staging, batch: pa.RecordBatch, task: int) -> None:
         if batch["_offset"].null_count:
-            self.inserts.write(staging, batch.filter(batch["_offset"].is_null()), task)
+            self.insert_target.write(staging, batch.filter(batch["_offset"].is_null()), task)
             batch = batch.filter(batch["_offset"].is_valid())
         if len(batch):
-            if self.wanted is None:
+            if self.target_schema is None:
                 _check_constants(staging.topic(self.plan.read_at.topic), batch)
                 values = batch.select(["value", *_KAFKA_METADATA])
             else:  # an error names the table's own column
-                (values,) = conform(pa.table(batch.select(self.schema.names)), self.wanted).to_batches()
+                (values,) = conform(pa.table(batch.select(self.schema.names)), self.target_schema).to_batches()
             columns = [*batch.columns[-len(EDIT_COLUMNS) :], *values.columns]
-            staging.admitted.append(self.plan.stage_edits(staging.stage, staging.topic, columns))
+            staging.summaries.append(self.plan.stage_edits(staging.stage, staging.topic, columns))
 
 
 def _check_constants(topic: Topic, edits: pa.RecordBatch) -> None:

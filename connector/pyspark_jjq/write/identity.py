@@ -71,16 +71,18 @@ class ConnectCaller:
 
     def __init__(self, session: SparkSession) -> None:
         self._session = session
-        self._earlier = {str(query.runId) for query in session.streams.active}
-        self._found: QueryRun | None = None
+        self._earlier_run_ids = {str(query.runId) for query in session.streams.active}
+        self._caller_run: QueryRun | None = None
 
-    def run(self, query_name: str | None) -> QueryRun:
+    def find_run(self, query_name: str | None) -> QueryRun:
         """Return the calling query's run. That query waits for the function, so others are ruled out as they move on."""
-        if self._found is None:
-            new_queries = [query for query in self._session.streams.active if str(query.runId) not in self._earlier]
+        if self._caller_run is None:
+            new_queries = [
+                query for query in self._session.streams.active if str(query.runId) not in self._earlier_run_ids
+            ]
             caller = _find_blocked_query([query for query in new_queries if query_name in (None, query.name)])
-            self._found = QueryRun(str(caller.id), str(caller.runId))
-        return self._found
+            self._caller_run = QueryRun(str(caller.id), str(caller.runId))
+        return self._caller_run
 
 
 def _find_blocked_query(queries: list[StreamingQuery]) -> StreamingQuery:

@@ -11,14 +11,14 @@ import pyarrow as pa
 from jjq import Forbidden, InvalidArgument, JjqError, Store, Topic
 from jjq.integration import PartitionColumn
 from pyspark_jjq.options.parse import SinkOptions
-from pyspark_jjq.predicate_columns import Fields, comparable
+from pyspark_jjq.predicate_columns import Fields, comparable_column
 from pyspark_jjq.schemas import spark_field
 
 log = logging.getLogger("jjq.spark")
 
 PARTITIONED_BY = "jjq.partitionedBy"  # the property, with the names separated by commas
 SESSION_MODE = "spark.sql.sources.partitionOverwriteMode"
-DECLARE = f"ALTER TABLE … SET TBLPROPERTIES ('{PARTITIONED_BY}' 'day')"
+DECLARATION_SQL = f"ALTER TABLE … SET TBLPROPERTIES ('{PARTITIONED_BY}' 'day')"
 # The period of each transform, under all the names that Iceberg accepts.
 PERIODS = {
     **dict.fromkeys(("hours", "hour", "date_hour"), "hour"),
@@ -31,7 +31,7 @@ _TRANSFORM = re.compile(r"(?P<name>\w+)\s*\((?P<column>.+)\)")
 _forbidden_topics = set[tuple[str, str]]()  # store IDs and topic names, so that a stream asks and warns only once
 
 
-def declared_in(properties: Mapping[str, str | None]) -> str:
+def partitioning_in(properties: Mapping[str, str | None]) -> str:
     """Return the text of the property PARTITIONED_BY, whatever the case of its name. It is empty if unset."""
     for name, text in properties.items():
         if name.lower() == PARTITIONED_BY.lower():
@@ -40,12 +40,12 @@ def declared_in(properties: Mapping[str, str | None]) -> str:
 
 
 def is_partitioned(topic: Topic) -> bool:
-    return bool(declared_in(dict(topic.config.properties)))
+    return bool(partitioning_in(dict(topic.config.properties)))
 
 
 def partition_columns(topic: Topic) -> list[PartitionColumn]:
     """Return the topic's partition columns. Raises InvalidArgument if the property does not fit its schema."""
-    return resolve_columns(declared_in(dict(topic.config.properties)), topic.schema)
+    return resolve_columns(partitioning_in(dict(topic.config.properties)), topic.schema)
 
 
 def resolve_columns(text: str, schema: pa.Schema | None) -> list[PartitionColumn]:
@@ -72,11 +72,11 @@ def _resolve_column(term: str, fields: Fields) -> PartitionColumn:
     """Resolve `day` or `days(ts)`. Raises ValueError."""
     transform = _TRANSFORM.fullmatch(term)
     if transform is None or term.lower() in map(str.lower, fields):  # Spark gives columns names such as year(ts)
-        return PartitionColumn(comparable([term], fields).path[0])
+        return PartitionColumn(comparable_column([term], fields).path[0])
     period = PERIODS.get(transform["name"].lower())
     if period is None:
         raise ValueError(f"the transform {transform['name']} is not supported")
-    column = comparable([transform["column"].strip()], fields)
+    column = comparable_column([transform["column"].strip()], fields)
     [name] = column.path
     has_period = pa.types.is_timestamp(column.type) or (pa.types.is_date(column.type) and period != "hour")
     if not has_period:
@@ -98,7 +98,7 @@ def undeclared_columns(options: SinkOptions, schema: pa.Schema | None, topic: To
         if declared_columns and not options.overwrite_schema:
             raise InvalidArgument(
                 f"this write is partitioned by {property_text(columns)}, but table {topic.name!r} by "
-                f"{property_text(declared_columns)}; name the table's columns, or first change them, as in {DECLARE}"
+                f"{property_text(declared_columns)}; name the table's columns, or first change them, as in {DECLARATION_SQL}"
             )
     return property_text(columns)
 
@@ -125,7 +125,7 @@ def declare_columns(store: Store, name: str, text: str) -> None:
             text,
             name,
             error,
-            DECLARE,
+            DECLARATION_SQL,
         )
 
 

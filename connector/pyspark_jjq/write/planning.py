@@ -13,13 +13,13 @@ from jjq import Commit, Forbidden, InvalidArgument, ReadPoint, SchemaMismatch, S
 from jjq.integration import (
     ALL_ROWS,
     NEVER,
-    Admitted,
     Change,
     ChangeRows,
     Overwrite,
     PartitionColumn,
     Predicate,
     Provenance,
+    RowSummary,
     Swap,
     WritePlan,
     WriterBatch,
@@ -36,14 +36,14 @@ from pyspark_jjq.options.parse import SinkOptions
 from pyspark_jjq.predicate_columns import ArrowFields
 from pyspark_jjq.schemas import spark_field
 from pyspark_jjq.stores import find_topic, open_store
-from pyspark_jjq.write.destination import CHANGE_COLUMNS, Destination, destination
-from pyspark_jjq.write.edits import EditedRows
+from pyspark_jjq.write.destination import CHANGE_COLUMNS, Destination, resolve_destination
+from pyspark_jjq.write.edits import EditDestination
 from pyspark_jjq.write.partition_columns import (
-    DECLARE,
-    declared_in,
+    DECLARATION_SQL,
     is_dynamic,
     is_partitioned,
     partition_columns,
+    partitioning_in,
     resolve_columns,
 )
 from pyspark_jjq.write.stream_targets import check_no_format_stream
@@ -91,7 +91,7 @@ class _DynamicBackfill(Overwrite):
     def commit(
         self, store: Any, files: Sequence[StagedFile], batch: WriterBatch | None = None, admitted: Any = ()
     ) -> Commit:
-        where = matching_values(Admitted.joined(admitted).partition_values, self.columns)
+        where = matching_values(RowSummary.combine(admitted).partition_values, self.columns)
         point = rebase(store.topic(self.read_at.topic), self.first_uses, where) or self.rows.read_at
         rebased_plan = replace(self, rows=replace(self.rows, read_at=point))
         return Overwrite.commit(rebased_plan, store, files, batch, admitted)
@@ -100,7 +100,7 @@ class _DynamicBackfill(Overwrite):
 def plan_batch(options: SinkOptions, schema: StructType, overwrite: bool, statement: Statement) -> Destination:
     """Validate a batch write, and return its target with a plan."""
     if statement.draft is not None:
-        target = destination(replace(options, topic=statement.draft), schema, streaming=False)
+        target = resolve_destination(replace(options, topic=statement.draft), schema, streaming=False)
         if statement.source == "itself":
             old_topic = find_topic(open_store(options.path), str(options.topic))
             if old_topic:
@@ -112,10 +112,10 @@ def plan_batch(options: SinkOptions, schema: StructType, overwrite: bool, statem
     if options.replace_where is not None:
         raise InvalidArgument('replaceWhere chooses the rows that an overwrite replaces; add .mode("overwrite")')
     if statement.has_edit_columns and statement.read_at is not None:
-        return EditedRows.of(options, schema, statement.read_at, statement.operation, statement.selected_by)
+        return EditDestination.of(options, schema, statement.read_at, statement.operation, statement.selected_by)
     if statement.has_change_columns:
         schema = StructType(schema.fields[: -len(CHANGE_COLUMNS)])
-    target = destination(options, schema, streaming=False)
+    target = resolve_destination(options, schema, streaming=False)
     if statement.read_at is None:
         return target
     if not target.key:
@@ -135,10 +135,10 @@ def _plan_overwrite(options: SinkOptions, schema: StructType, statement: Stateme
     name = options.topic
     if name is None:
         raise InvalidArgument('an overwrite replaces one topic; name it with .option("topic", "flights")')
-    target = destination(options, schema, streaming=False, overwrite=True)
+    target = resolve_destination(options, schema, streaming=False, overwrite=True)
     where = _resolve_condition(target, statement.where)
-    store = open_store(options.path, create=target.new)
-    if target.new:
+    store = open_store(options.path, create=target.is_new)
+    if target.is_new:
         draft = Swap.begin(store, name, "create", **target.definition()).draft
         return with_plan(target, Swap(draft, None, where or ALL_ROWS))
     old_topic = store.topic_by_id(target.topic_id)
@@ -161,8 +161,10 @@ def _plan_overwrite(options: SinkOptions, schema: StructType, statement: Stateme
         )
     if target.replaces_schema:
         # This raises unless the new schema keeps the partition columns.
-        resolve_columns(options.partitioned_by or declared_in(dict(old_topic.config.properties)), target.wanted)
-        return with_plan(target, plan_overwrite(store, old_topic, None, provenance, schema=target.wanted))
+        resolve_columns(
+            options.partitioned_by or partitioning_in(dict(old_topic.config.properties)), target.target_schema
+        )
+        return with_plan(target, plan_overwrite(store, old_topic, None, provenance, schema=target.target_schema))
     if columns:
         frame_names = set(match_names(schema.names, column_names)).difference(statement.filled_columns)
         if missing_names := [name for name in column_names if name not in frame_names]:
@@ -201,7 +203,7 @@ def _dynamic_columns(
         raise InvalidArgument("an overwrite takes either a condition or partitionOverwriteMode=dynamic; remove one")
     if where is not None or not (by_option or statement.is_dynamic):
         return []
-    columns = resolve_columns(options.partitioned_by, target.wanted) or partition_columns(old_topic)
+    columns = resolve_columns(options.partitioned_by, target.target_schema) or partition_columns(old_topic)
     if not columns:
         if by_option or statement.overwrites_partitions:
             check_no_format_stream(open_store(options.path), old_topic)
@@ -209,7 +211,7 @@ def _dynamic_columns(
             "table %r has no partition columns, so this dynamic overwrite replaces all its rows; `jjq topic restore` "
             "undoes that. To replace only the values that are written, declare their columns with %s",
             old_topic.name,
-            DECLARE,
+            DECLARATION_SQL,
         )
     return columns
 
@@ -221,16 +223,16 @@ def _resolve_condition(target: Destination, statement_where: Predicate | None) -
         return statement_where
     if statement_where is not None:
         raise InvalidArgument("this overwrite already has a condition; remove the option replaceWhere")
-    if target.wanted is None:
+    if target.target_schema is None:
         raise InvalidArgument("replaceWhere is for topics with a schema; overwrite all records, or use DELETE")
-    fields = ArrowFields({field.name: spark_field(field) for field in target.wanted})
+    fields = ArrowFields({field.name: spark_field(field) for field in target.target_schema})
     return parse_where(sql, fields, limited=False, strict=True, doubled_quotes=versions.SPARK >= (4, 1))
 
 
 def _check_comparable(old_topic: Topic, target: Destination, columns: Iterable[str]) -> None:
     """Check that the write keeps the types of these columns, because one condition applies to old and new rows."""
     old_types = {field.name: field.type for field in old_topic.schema or ()}
-    new_types = {field.name: field.type for field in target.wanted or ()}
+    new_types = {field.name: field.type for field in target.target_schema or ()}
     for name in columns:
         if old_types.get(name) != new_types.get(name):
             raise InvalidArgument(
@@ -241,7 +243,7 @@ def _check_comparable(old_topic: Topic, target: Destination, columns: Iterable[s
 
 def _provenance(old_topic: Topic, target: Destination, statement: Statement) -> Provenance:
     """Describe where an overwrite's rows come from, and which record metadata they carry."""
-    kafka_columns = target.schema.names if target.wanted is None else ()
+    kafka_columns = target.schema.names if target.target_schema is None else ()
     written_metadata = {
         "_key": "key" in kafka_columns or target.key or target.options.key_column,
         "_headers": "headers" in kafka_columns,

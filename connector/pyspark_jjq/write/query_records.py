@@ -54,7 +54,7 @@ def written_topic(topic: Topic) -> WrittenTopic:
     return WrittenTopic(topic.name, topic.id, topic.row.table_id)
 
 
-def describe(
+def describe_micro_batch(
     names: QueryInfo, logged_batch: LoggedBatch, options: SinkOptions, batch: int, *, is_sink: bool
 ) -> QueryRecord:
     """Return a micro-batch's record, without its output. Raises InvalidArgument if resumeWriter would not be exact."""

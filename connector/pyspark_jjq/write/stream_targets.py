@@ -8,7 +8,7 @@ import re
 
 from jjq import Forbidden, InvalidArgument, JjqError, Store, Topic
 from jjq.integration import ANY_VERSION, RunId
-from pyspark_jjq.write.partition_columns import DECLARE, is_partitioned, set_property
+from pyspark_jjq.write.partition_columns import DECLARATION_SQL, is_partitioned, set_property
 
 log = logging.getLogger("jjq.spark")
 
@@ -30,7 +30,7 @@ def protect_real_time_target(store: Store, topic: Topic) -> None:
             "has a partitionBy, which Spark drops, declare those columns with %s",
             topic.name,
             error,
-            DECLARE,
+            DECLARATION_SQL,
         )
 
 
@@ -41,7 +41,7 @@ def check_no_format_stream(store: Store, topic: Topic) -> None:
             f"this dynamic overwrite would replace all rows of table {topic.name!r}, which has no partition columns: a "
             'format("jjq") stream fills it, and Spark does not pass on the partitionBy of such a stream. Name the '
             'columns with .option("partitionedBy", "day") in this write, or with .partitionBy("day") before save or '
-            f"saveAsTable, or declare them with {DECLARE}. To replace all rows, use a static overwrite",
+            f"saveAsTable, or declare them with {DECLARATION_SQL}. To replace all rows, use a static overwrite",
             option="partitionedBy",
         )
 

@@ -14,7 +14,7 @@ import pyarrow as pa
 from pyspark.sql.datasource import WriterCommitMessage
 
 from jjq import StagedFile, Store
-from jjq.integration import DATABASE_BYTES, Admitted, Owner, QueryInfo, WrittenTopic
+from jjq.integration import DATABASE_BYTES, QueryInfo, RowSummary, StageOwner, WrittenTopic
 from pyspark_jjq.write.bad_rows import stage_rows
 from pyspark_jjq.write.dead_letters import DeadLetterSource
 from pyspark_jjq.write.destination import Destination, Staging
@@ -27,33 +27,33 @@ TASK_BYTES = 4 << 20
 
 
 @dataclass(frozen=True)
-class Staged(WriterCommitMessage):
+class TaskOutput(WriterCommitMessage):
     """A task's output, with its query and run IDs (None in most batch writes). It has either files or rows."""
 
     files: tuple[StagedFile, ...]
     query_id: str | None = None
     run_id: str | None = None
     task: int = 0
-    owner: Owner = None  # of a batch write, which may take it from the session
+    owner: StageOwner = None  # of a batch write, which may take it from the session
     rows: bytes = field(default=b"", repr=False)  # an Arrow IPC stream in the frame's schema
-    admitted: tuple[Admitted, ...] = field(default=(), repr=False)  # about the rows of the files
+    summaries: tuple[RowSummary, ...] = field(default=(), repr=False)  # about the rows of the files
     checkpoint: str = ""  # by the session's setting
     micro_batch: int | None = None  # Spark's number, also in foreachBatch
     has_null_rows: bool = False  # see `Destination.has_null_rows`
-    names: QueryInfo = field(default_factory=QueryInfo)  # of the query and its application
+    query_info: QueryInfo = field(default_factory=QueryInfo)  # of the query and its application
     topics: tuple[WrittenTopic, ...] = ()  # those of the files
 
 
 @dataclass
-class Output:
+class WriteOutput:
     """What the driver collects for a commit."""
 
     files: list[StagedFile] = field(default_factory=list)
-    admitted: list[Admitted] = field(default_factory=list)
+    summaries: list[RowSummary] = field(default_factory=list)
     topics: dict[str, WrittenTopic] = field(default_factory=dict)  # by name
 
 
-def allowance(task: int) -> int:
+def message_allowance(task: int) -> int:
     """The size up to which a task's rows travel in its message."""
     return min(TASK_BYTES, DRIVER_BYTES // (task + 1))
 
@@ -62,33 +62,33 @@ def write_task(
     target: Destination,
     batches: Iterable[pa.RecordBatch],
     task: int,
-    owner: Owner,
+    owner: StageOwner,
     store: Callable[[], Store],
     dead_letter_source: DeadLetterSource,
-) -> Staged:
+) -> TaskOutput:
     """Return a task's files or its serialised rows. Only files need the store. On error, no files remain."""
     unread_batches = (batch for batch in batches if batch.num_rows)
     buffered_batches = []
-    free_bytes = allowance(task)
+    free_bytes = message_allowance(task)
     for batch in unread_batches:
         buffered_batches.append(batch)
         free_bytes -= batch.nbytes
         if free_bytes < 0:
             break
     if free_bytes >= 0:
-        rows = _serialised(buffered_batches)
-        if len(rows) <= allowance(task):
-            return Staged((), task=task, rows=rows)
+        rows = _serialize_batches(buffered_batches)
+        if len(rows) <= message_allowance(task):
+            return TaskOutput((), task=task, rows=rows)
     task_store = store()
     with task_store.stage(default_partition=task, owner=owner) as stage:
         staging = Staging(task_store, stage)
         for batch in itertools.chain(buffered_batches, unread_batches):
             stage_rows(target, staging, batch, task, dead_letter_source)
         topics = tuple(written_topic(topic) for topic in staging.topics.values())
-        return Staged(tuple(stage.finish()), task=task, admitted=tuple(staging.admitted), topics=topics)
+        return TaskOutput(tuple(stage.finish()), task=task, summaries=tuple(staging.summaries), topics=topics)
 
 
-def _serialised(batches: Sequence[pa.RecordBatch]) -> bytes:
+def _serialize_batches(batches: Sequence[pa.RecordBatch]) -> bytes:
     if not batches:
         return b""
     sink = pa.BufferOutputStream()
@@ -101,15 +101,15 @@ def _serialised(batches: Sequence[pa.RecordBatch]) -> bytes:
 def stage_messages(
     target: Destination,
     store: Store,
-    messages: Sequence[Staged],
-    owner: Owner,
+    messages: Sequence[TaskOutput],
+    owner: StageOwner,
     dead_letter_source: DeadLetterSource,
-    output: Output,
+    output: WriteOutput,
 ) -> None:
     """Add the files of all tasks to `output` in task order, so that a replay gives the same records the same offsets."""
     inline_bytes = DATABASE_BYTES
     for message in messages:
-        output.admitted.extend(message.admitted)
+        output.summaries.extend(message.summaries)
         output.topics.update({topic.name: topic for topic in message.topics})
     nonempty_messages = (message for message in messages if message.rows or message.files)
     for has_rows, neighbours in itertools.groupby(nonempty_messages, key=lambda message: bool(message.rows)):
@@ -117,7 +117,7 @@ def stage_messages(
             output.files.extend(files_of(neighbours))
             continue
         with store.stage(owner=owner, inline_bytes=inline_bytes) as stage:
-            staging = Staging(store, stage, output.admitted)
+            staging = Staging(store, stage, output.summaries)
             for task, batch in _merge_batches(target, neighbours):
                 stage_rows(target, staging, batch, task, dead_letter_source)
             output.files.extend(stage.finish())
@@ -125,7 +125,7 @@ def stage_messages(
         inline_bytes = 0  # the rows of several stages might exceed a broker's request limit
 
 
-def _merge_batches(target: Destination, messages: Iterable[Staged]) -> Iterator[tuple[int, pa.RecordBatch]]:
+def _merge_batches(target: Destination, messages: Iterable[TaskOutput]) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Join neighbouring batches, except where the task's number chooses the partition."""
 
     def routing_task(output: tuple[int, pa.RecordBatch]) -> int:
@@ -139,4 +139,4 @@ def _merge_batches(target: Destination, messages: Iterable[Staged]) -> Iterator[
 
 def files_of(messages: Iterable[WriterCommitMessage | None]) -> list[StagedFile]:
     """The files that the tasks staged themselves."""
-    return [file for message in messages if isinstance(message, Staged) for file in message.files]
+    return [file for message in messages if isinstance(message, TaskOutput) for file in message.files]

@@ -6,9 +6,9 @@ import hashlib
 from collections.abc import Callable
 
 from jjq import InvalidArgument
-from jjq.integration import PER_TABLE, Owner, check_name, short_repr, visible_name
+from jjq.integration import PER_TABLE, StageOwner, check_name, short_repr, visible_name
 from pyspark_jjq.options.parse import SinkOptions
-from pyspark_jjq.options.values import number
+from pyspark_jjq.options.values import parse_long
 
 APP_ID = "spark.databricks.delta.write.txnAppId"
 VERSION = "spark.databricks.delta.write.txnVersion"
@@ -16,7 +16,7 @@ _NAME_LENGTH = 249
 _ID_LENGTH = 32
 
 
-def batch_owner(options: SinkOptions, setting: Callable[[str], str | None]) -> Owner:
+def batch_owner(options: SinkOptions, setting: Callable[[str], str | None]) -> StageOwner:
     """Return the writer and number of a batch write. Spark gives tasks the session's settings as local properties."""
     if options.writer_id is not None and options.batch_id is not None:
         writer = _table_writer(options.writer_id, options.topic) if options.is_per_table else options.writer_id
@@ -27,7 +27,7 @@ def batch_owner(options: SinkOptions, setting: Callable[[str], str | None]) -> O
         return None
     if app is None or text is None:
         raise InvalidArgument(f"the session has only one of {APP_ID} and {VERSION}; set both, or unset both")
-    version = number(text.strip())
+    version = parse_long(text.strip())
     if version is None:
         raise InvalidArgument(f"{VERSION} must be a whole number from 0, not {short_repr(text)}")
     return _table_writer(app, options.topic), version

@@ -23,11 +23,11 @@ from jjq.integration import (
     Append,
     ChangeRows,
     Overwrite,
-    Owner,
     Provenance,
     QueryInfo,
     QueryRecord,
     RunId,
+    StageOwner,
     Swap,
     WriterBatch,
     WrittenTopic,
@@ -38,23 +38,29 @@ from jjq.integration import (
 )
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.parse import SinkOptions, parse_sink
-from pyspark_jjq.session_tables import to_write
+from pyspark_jjq.session_tables import options_for_write
 from pyspark_jjq.stores import freeze_gc, open_store, with_retries
 from pyspark_jjq.versions import DataSourceStreamArrowWriter
 from pyspark_jjq.write.checkpoints import LoggedBatch, default_checkpoint, read_local
 from pyspark_jjq.write.dead_letters import DeadLetterSource, check_appends, find_dead_letter_topic
-from pyspark_jjq.write.destination import Destination, destination
+from pyspark_jjq.write.destination import Destination, resolve_destination
 from pyspark_jjq.write.identity import BATCH_ID, QUERY_ID, RUN_ID, RUN_OPTION, SOURCE_OPTION, QueryRun, run_id_of
 from pyspark_jjq.write.partition_columns import SESSION_MODE, is_dynamic
 from pyspark_jjq.write.planning import Statement, plan_batch, with_plan
-from pyspark_jjq.write.query_records import describe, names_in_task, record_progress, with_output, written_topic
-from pyspark_jjq.write.task_output import Output, Staged, files_of, stage_messages, write_task
+from pyspark_jjq.write.query_records import (
+    describe_micro_batch,
+    names_in_task,
+    record_progress,
+    with_output,
+    written_topic,
+)
+from pyspark_jjq.write.task_output import TaskOutput, WriteOutput, files_of, stage_messages, write_task
 from pyspark_jjq.write.transactions import batch_owner
 
 log = logging.getLogger("jjq.spark")
 
 
-def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: bool) -> Staged:
+def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: bool) -> TaskOutput:
     """Write the rows of one task.
 
     Files record their batch, so that maintenance can distinguish abandoned attempts from pending commits.
@@ -110,18 +116,18 @@ def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: 
         micro_batch=micro_batch,
         checkpoint=default_checkpoint(context),
         has_null_rows=has_null_rows,
-        names=names,
+        query_info=names,
     )
 
 
-def _dead_letter_source(owner: Owner) -> DeadLetterSource:
+def _dead_letter_source(owner: StageOwner) -> DeadLetterSource:
     if owner is None:
         return DeadLetterSource()
     writer, batch = owner
     return DeadLetterSource(writer, batch)
 
 
-def _stream_owner(query_id: str, batch: int) -> Owner:
+def _stream_owner(query_id: str, batch: int) -> StageOwner:
     """Return the owner of a micro-batch's files. It is never the writerId, whose batch numbers may be ahead of Spark's."""
     return f"spark:{query_id}", batch
 
@@ -129,7 +135,7 @@ def _stream_owner(query_id: str, batch: int) -> Owner:
 def store_for_stream(target: Destination, batch: int, writer: str | None = None, query_id: str | None = None) -> Store:
     """Return a stream's store. Only the first micro-batch may create the topic: recreating it would hide data loss."""
     target.check_visible()
-    if batch == 0 and target.new and not _has_committed(target.options.path, writer, query_id):
+    if batch == 0 and target.is_new and not _has_committed(target.options.path, writer, query_id):
         return target.create()
     return _store_with_topic(target, batch)
 
@@ -138,7 +144,7 @@ def _store_with_topic(target: Destination, batch: int) -> Store:
     """Return the store of a stream that has written before. If it or the topic is gone, raise with advice."""
     try:
         store = open_store(target.options.path)
-        if target.new and target.options.topic is not None:
+        if target.is_new and target.options.topic is not None:
             store.topic(target.options.topic)
         return store
     except (StoreNotFound, TopicNotFound) as error:
@@ -172,7 +178,7 @@ def writer_of(options: SinkOptions, query_id: str | None) -> str | None:
 def query_of(messages: Sequence[WriterCommitMessage | None]) -> tuple[str | None, str | None]:
     """Return the query and run IDs that the tasks reported, if any."""
     for message in messages:
-        if isinstance(message, Staged) and message.query_id:
+        if isinstance(message, TaskOutput) and message.query_id:
             return message.query_id, message.run_id
     return None, None
 
@@ -188,7 +194,7 @@ def commit_messages(
 
     Returns the names of the written topics.
     """
-    task_outputs = [message for message in messages if isinstance(message, Staged)]
+    task_outputs = [message for message in messages if isinstance(message, TaskOutput)]
     if len(task_outputs) < len(messages):
         raise JjqError(
             f"{counted(len(messages) - len(task_outputs), 'task')} of this write reported no result, so rows may be missing "
@@ -200,7 +206,7 @@ def commit_messages(
     dead_letter_source = _dead_letter_source(owner)
     if batch is not None and record is not None and record.is_sink:
         owner = _stream_owner(str(batch.query_id), batch.batch_id)
-    output = Output()
+    output = WriteOutput()
     files = output.files
     is_later_micro_batch = record is not None and bool(dead_letter_source.batch)
     try:
@@ -211,7 +217,7 @@ def commit_messages(
             record = with_output(record, target.options, output.topics, files)
             run = RunId.parse(batch.run_id)._replace(query=record)
             batch = replace(batch, run_id=str(run))
-        commit = target.plan.commit(store, files, batch, output.admitted)
+        commit = target.plan.commit(store, files, batch, output.summaries)
     except BaseException:
         driver_files = set(files) - set(files_of(messages))
         Append().abort(store, list(driver_files))  # Spark's abort knows only the tasks' files
@@ -241,7 +247,7 @@ def abort_messages(target: Destination, messages: Sequence[WriterCommitMessage |
 def sink_options(raw_options: Mapping[str, str], schema: StructType) -> SinkOptions:
     """Parse and check a write's options, apart from the connector's private ones."""
     public_options = {name: value for name, value in raw_options.items() if name not in (RUN_OPTION, SOURCE_OPTION)}
-    options = parse_sink(to_write(public_options, schema))
+    options = parse_sink(options_for_write(public_options, schema))
     takes_any_name = options.is_per_table and options.batch_id is not None  # as Delta Lake's txnAppId does
     if options.writer_id is not None and not takes_any_name:
         check_name(options.writer_id, "writer")
@@ -262,8 +268,8 @@ def _logged_batch(
     return read_local(checkpoint, query_id, batch) or known_batch
 
 
-def _first_output(messages: Sequence[WriterCommitMessage | None]) -> Staged:
-    return next((message for message in messages if isinstance(message, Staged)), Staged(()))
+def _first_output(messages: Sequence[WriterCommitMessage | None]) -> TaskOutput:
+    return next((message for message in messages if isinstance(message, TaskOutput)), TaskOutput(()))
 
 
 def _with_target(record: QueryRecord, target: Destination) -> QueryRecord:
@@ -306,7 +312,7 @@ class BatchWriter(DataSourceArrowWriter):
             self.run = QueryRun(*raw_options[RUN_OPTION].split(maxsplit=1))
         options = sink_options(raw_options, schema)
         self.options = options
-        self.logged = LoggedBatch.from_option(raw_options.get(SOURCE_OPTION))
+        self.logged_batch = LoggedBatch.from_option(raw_options.get(SOURCE_OPTION))
         statement = statement or Statement()
         only_appends = not overwrite and statement.draft is None and statement.operation == "append"
         check_appends(options, only_appends=only_appends and not statement.is_merge)
@@ -316,7 +322,7 @@ class BatchWriter(DataSourceArrowWriter):
             )
         target = plan_batch(options, schema, overwrite, statement)
         self.target = target
-        if target.new and not overwrite:
+        if target.is_new and not overwrite:
             if self.run is not None and _has_committed(options.path, options.writer_id, self.run.query_id):
                 _store_with_topic(target, options.batch_id or 0)
             target.create()
@@ -324,7 +330,7 @@ class BatchWriter(DataSourceArrowWriter):
         replace(target, options=shown_options).warn()
 
     @message_first()
-    def write(self, iterator: Iterator[pa.RecordBatch]) -> Staged:
+    def write(self, iterator: Iterator[pa.RecordBatch]) -> TaskOutput:
         return run_task(self.target, iterator, streaming=False)
 
     @message_first()
@@ -332,7 +338,7 @@ class BatchWriter(DataSourceArrowWriter):
         store = open_store(self.options.path)
         batch, record = self._identify_batch(messages)
         progress = self._describe_progress(messages) if record is None else None
-        has_rows = any(message.rows or message.files for message in messages if isinstance(message, Staged))
+        has_rows = any(message.rows or message.files for message in messages if isinstance(message, TaskOutput))
         if not has_rows:
             self.target.add_columns(store)
         written_names = commit_messages(self.target, store, messages, batch, record)
@@ -346,8 +352,8 @@ class BatchWriter(DataSourceArrowWriter):
         output = _first_output(messages)
         if output.query_id is None or output.micro_batch is None:
             return None
-        logged_batch = _logged_batch(self.logged, self.options, messages, output.query_id, output.micro_batch)
-        return describe(output.names, logged_batch, self.options, output.micro_batch, is_sink=False)
+        logged_batch = _logged_batch(self.logged_batch, self.options, messages, output.query_id, output.micro_batch)
+        return describe_micro_batch(output.query_info, logged_batch, self.options, output.micro_batch, is_sink=False)
 
     def _identify_batch(
         self, messages: Sequence[WriterCommitMessage | None]
@@ -361,13 +367,15 @@ class BatchWriter(DataSourceArrowWriter):
         query, run = self.run or query_of(messages)
         may_differ = self.run is not None
         is_micro_batch = self.run is not None or any(
-            message.micro_batch == batch for message in messages if isinstance(message, Staged)
+            message.micro_batch == batch for message in messages if isinstance(message, TaskOutput)
         )
         if query and is_micro_batch:
             # A repeat can have other rows, if a lookup table has changed. Only the run tells it from a second write.
             may_differ = run is not None
-            logged_batch = _logged_batch(self.logged, self.options, messages, query, batch)
-            record = describe(_first_output(messages).names, logged_batch, self.options, batch, is_sink=False)
+            logged_batch = _logged_batch(self.logged_batch, self.options, messages, query, batch)
+            record = describe_micro_batch(
+                _first_output(messages).query_info, logged_batch, self.options, batch, is_sink=False
+            )
             record = _with_target(record, self.target)
             run = _micro_batch_id(RunId.parse(run or uuid.uuid4().hex), self.target, record, logged_batch)
         return WriterBatch(writer, batch, query, run, rows_may_differ=may_differ, retry=with_retries), record
@@ -392,7 +400,7 @@ class StreamWriter(DataSourceStreamArrowWriter):
 
         `is_first` marks the first micro-batch of a run of `toTable`, for which Spark has created a missing table.
         """
-        self.logged = LoggedBatch.from_option(raw_options.get(SOURCE_OPTION))
+        self.logged_batch = LoggedBatch.from_option(raw_options.get(SOURCE_OPTION))
         self.is_table = is_table
         self.is_first = is_first
         self.is_complete = overwrite
@@ -401,7 +409,7 @@ class StreamWriter(DataSourceStreamArrowWriter):
         check_appends(options, only_appends=not overwrite)
         if options.batch_id is not None:
             raise InvalidArgument("batchId is for batch writes: in a stream Spark numbers the batches; remove it")
-        self.target = destination(options, schema, streaming=True, overwrite=overwrite)
+        self.target = resolve_destination(options, schema, streaming=True, overwrite=overwrite)
         if overwrite and self.target.key:
             if not isinstance(self.target.plan, Append):  # see `plan_append`
                 check_may_change(open_store(options.path).topic_by_id(self.target.topic_id))
@@ -412,7 +420,7 @@ class StreamWriter(DataSourceStreamArrowWriter):
             self.is_first = False  # each result has all rows, so a recreated table lacks none
 
     @message_first()
-    def write(self, iterator: Iterator[pa.RecordBatch]) -> Staged:
+    def write(self, iterator: Iterator[pa.RecordBatch]) -> TaskOutput:
         return run_task(self.target, iterator, streaming=True)
 
     @message_first()
@@ -426,11 +434,13 @@ class StreamWriter(DataSourceStreamArrowWriter):
             )
         writer = writer_of(self.options, query_id)
         assert writer is not None
-        logged_batch = _logged_batch(self.logged, self.options, messages, query_id, batchId)
-        record = describe(_first_output(messages).names, logged_batch, self.options, batchId, is_sink=True)
+        logged_batch = _logged_batch(self.logged_batch, self.options, messages, query_id, batchId)
+        record = describe_micro_batch(
+            _first_output(messages).query_info, logged_batch, self.options, batchId, is_sink=True
+        )
         record = replace(record, is_to_table=self.is_table)
         record = replace(record, is_complete=self.is_complete)
-        if record.resumed_at and self.target.new:
+        if record.resumed_at and self.target.is_new:
             raise TopicNotFound(
                 f"writer {writer!r} has committed before, but topic {self.options.topic!r} does not exist. If it was "
                 "renamed, use its new name. To fill it again, use a new checkpoint, and another name for writerId and "

@@ -8,7 +8,7 @@ import pytest
 from psycopg.rows import dict_row
 
 import jjq
-from spark_jobs.submit import Submitted
+from spark_jobs.submit import SubmittedJob
 from tests.support import services
 from tests.support.brokers import serving
 from tests.support.kafka_connect import WAIT_S, WORKER, Shop, end_of, register
@@ -55,7 +55,7 @@ def test_keyed_topic_equals_the_source_table(tmp_path):
         wait_for(lambda: register(rest, database))
         wait_for(lambda: end_of(store, EVENTS) >= 100)
 
-        with Submitted([*job, "--rows", "100", "--follow"]) as first:
+        with SubmittedJob([*job, "--rows", "100", "--follow"]) as first:
             for _ in range(2):
                 before = end_of(store, EVENTS)
                 shop.change(60)
@@ -69,7 +69,7 @@ def test_keyed_topic_equals_the_source_table(tmp_path):
             first.kill_when(lambda: end_of(store, "orders") > before, WAIT_S)  # before Spark records the commit
         shop.change(20)
         wait_for_events()
-        with Submitted(job) as second:
+        with SubmittedJob(job) as second:
             second.finish(WAIT_S)
 
         expected = shop.rows()

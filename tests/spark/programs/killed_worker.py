@@ -16,7 +16,7 @@ from pyspark.sql.datasource import InputPartition
 from pyspark.sql.types import StructType
 
 from pyspark_jjq import DefaultSource, versions
-from pyspark_jjq.write.writer import Staged, StreamWriter
+from pyspark_jjq.write.writer import StreamWriter, TaskOutput
 
 if versions.ADMISSION_CONTROL:
     from pyspark_jjq.read.admission_stream import StreamReader
@@ -42,7 +42,7 @@ class KilledReader(StreamReader):
 
 
 class KilledWriter(StreamWriter):
-    def write(self, iterator: Iterator[pa.RecordBatch]) -> Staged:
+    def write(self, iterator: Iterator[pa.RecordBatch]) -> TaskOutput:
         return super().write(killed_amid(iterator, self.options.path))
 
 

@@ -16,7 +16,7 @@ from pyspark.sql.types import StructType
 from jjq.integration import WriterBatch
 from pyspark_jjq import DefaultSource
 from pyspark_jjq.stores import open_store
-from pyspark_jjq.write.writer import BatchWriter, Staged, StreamWriter, commit_messages, store_for_stream
+from pyspark_jjq.write.writer import BatchWriter, StreamWriter, TaskOutput, commit_messages, store_for_stream
 
 cloudpickle.register_pickle_by_value(sys.modules[__name__])
 
@@ -32,19 +32,19 @@ class WithoutWriterRow(StreamWriter):
 class WithoutStaging(StreamWriter):
     """Its tasks push their rows directly."""
 
-    def write(self, iterator: Iterator[pa.RecordBatch]) -> Staged:
+    def write(self, iterator: Iterator[pa.RecordBatch]) -> TaskOutput:
         topic = open_store(self.options.path).topic(str(self.options.topic))
         for batch in iterator:
             topic.push_table(batch)
         context = TaskContext.get()
         assert context is not None
-        return Staged((), context.getLocalProperty("sql.streaming.queryId"))
+        return TaskOutput((), context.getLocalProperty("sql.streaming.queryId"))
 
 
 class WithMicroBatchIds(BatchWriter):
     """A batch write that uses the ID of the enclosing micro-batch."""
 
-    def write(self, iterator: Iterator[pa.RecordBatch]) -> Staged:
+    def write(self, iterator: Iterator[pa.RecordBatch]) -> TaskOutput:
         context = TaskContext.get()
         assert context is not None
         staged = super().write(iterator)
@@ -52,7 +52,7 @@ class WithMicroBatchIds(BatchWriter):
         return dataclasses.replace(staged, query_id=" ".join(map(str, ids)))
 
     def commit(self, messages: list[WriterCommitMessage | None]) -> None:
-        [ids] = {m.query_id for m in messages if isinstance(m, Staged)}
+        [ids] = {m.query_id for m in messages if isinstance(m, TaskOutput)}
         query, batch = str(ids).split()
         store = open_store(self.options.path)
         commit_messages(self.target, store, messages, WriterBatch(f"spark:{query}", int(batch), query))

@@ -99,7 +99,7 @@ class LiveFiles:
         return [Segment(reader.path.stem, "arrows", base_offset, base_offset, 0, 0, 0, 0, 0, 0, 0, 0)]
 
     def tail(
-        self, partition: int, offset: int, rows: int, user: pa.Schema, metadata: Sequence[str], target_bytes: int
+        self, partition: int, offset: int, rows: int, user_schema: pa.Schema, metadata: Sequence[str], target_bytes: int
     ) -> pa.RecordBatch | None:
         """Read up to `rows` records at `offset` from the last known active file.
 
@@ -108,7 +108,11 @@ class LiveFiles:
         with self._mutex:
             reader = self._readers.get(partition)
             # If the caller's schema differs from the file's, a planned read handles it.
-            if reader is None or offset < reader.base_offset or reader.schema.types[SYSTEM_COLUMNS:] != user.types:
+            if (
+                reader is None
+                or offset < reader.base_offset
+                or reader.schema.types[SYSTEM_COLUMNS:] != user_schema.types
+            ):
                 return None
             end, is_closed = reader.end()
             if is_closed or end <= offset:
@@ -127,7 +131,7 @@ class LiveFiles:
                     raise  # otherwise the next read raises it
             physical_schema = reader.schema
         offset_range = Slice(self._topic_id, self._topic, partition, offset, stop, 0, 0)
-        output = output_schema(user, metadata)
+        output = output_schema(user_schema, metadata)
         output_batches = []
         for base_offset, batch in scanned_batches:
             first_offset = max(base_offset, offset)
@@ -135,7 +139,7 @@ class LiveFiles:
                 first_offset - base_offset, min(base_offset + batch.num_rows, stop) - first_offset
             )
             output_batches.append(
-                project(sliced_batch, physical_schema, first_offset, offset_range, user, metadata, output)
+                project(sliced_batch, physical_schema, first_offset, offset_range, user_schema, metadata, output)
             )
         return next(rebatch(output_batches, target_bytes), None)
 

@@ -33,10 +33,10 @@ _AHEAD_BYTES = 1 << 20  # a snapshot of up to this size is fetched from object s
 class EarlierRecords:
     """The lookups of one read. `user_schema` and `metadata` are those of `working_columns`."""
 
-    def __init__(self, locator: Locator, user: pa.Schema, metadata: Sequence[str]) -> None:
+    def __init__(self, locator: Locator, user_schema: pa.Schema, metadata: Sequence[str]) -> None:
         self._locator = locator
         self._topic = locator.topic
-        self._user = user
+        self._user = user_schema
         self._metadata = metadata
         self._sequence_by = self._topic.config.sequence_by
         self._indexes = indexes_of(locator.context)

@@ -46,7 +46,7 @@ class FeedRead:
         try:
             rows = self._prepend_earlier_records(records)
         except DataLoss as error:
-            self._locator.lost(_earlier_values_lost(error))
+            self._locator.report_loss(_earlier_values_lost(error))
             # A base has passed these records since they were planned.
             runs = latest.partition_runs(records)
             remaining_runs = [run if p != error.partition else _records_from(run, error.earliest) for p, run in runs]

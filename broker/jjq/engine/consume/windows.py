@@ -89,10 +89,10 @@ class WindowReader:
         self.read_ahead = log_reader(topic).source.read_ahead
         self.may_have_grown = False  # partitions may have been added since the fetcher last reset this
 
-    def share(self, windows: int) -> None:
+    def share(self, window_count: int) -> None:
         """Divides the read-ahead among this many windows."""
         min_bytes, max_bytes = _WINDOW_BYTES
-        self._window_bytes = max(min_bytes, min(max_bytes, self.read_ahead.max_bytes // max(1, windows)))
+        self._window_bytes = max(min_bytes, min(max_bytes, self.read_ahead.max_bytes // max(1, window_count)))
 
     def release(self) -> None:
         if self._pins is not None:

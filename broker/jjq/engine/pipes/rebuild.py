@@ -44,7 +44,7 @@ from jjq.engine.write.staging import EngineStage
 from jjq.errors import CommitConflict, DataLoss, Hint, InvalidArgument, TopicDeleted
 from jjq.model import SWAP, StagedFile, TopicRow, is_hidden, visible_name
 from jjq.pipe_settings import PipeSettings, describe_rebuild
-from jjq.plans.copies import Records, stage_records
+from jjq.plans.copies import RecordScan, stage_records
 from jjq.plans.preconditions import may_copy_again
 from jjq.scans.history import numbered_from
 from jjq.storage.context import Context
@@ -378,10 +378,10 @@ def _move_past_used_offsets(context: Context, draft: TopicRow, gap: int, cleanup
     )
     cleanup.callback(_discard_draft, context, copy.id)
     copy = start_at(context, copy, [end + gap for end in end_offsets])
-    records = Records(source, ReadPoint.of(source)._end_positions())
+    records = RecordScan(source, ReadPoint.of(source)._end_positions())
     files = list[StagedFile]()
     if source._base_snapshots():  # a base is no segment that the copy could take over, so the records are written again
-        stage_records(lambda: EngineStage(context), open_topic(context, copy), records.read_whole(), files)
+        stage_records(lambda: EngineStage(context), open_topic(context, copy), records.read_for_copy(), files)
     slices = [log_slice for part in records.plan() for log_slice in part.pieces]
     if slices:
         fill(context, open_topic, copy.id, draft.id, files or slices)

@@ -34,7 +34,7 @@ from jjq.filters.pruning import intersect
 from jjq.format.projection import output_schema, project
 from jjq.format.sealed import BATCH_BYTES
 from jjq.model import Segment, Slice, is_replaced
-from jjq.plans.copies import by_partition
+from jjq.plans.copies import split_by_partition
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
 from jjq.storage.rewriter import SegmentWriter
@@ -90,7 +90,7 @@ class Redaction:
         for batch in self._read(
             [log_slice for plan in plans for log_slice in plan], *self._selection.projection(["_partition"])
         ):
-            for partition, rows in by_partition(batch):
+            for partition, rows in split_by_partition(batch):
                 assert partition is not None
                 if len(offsets := self._search(partition, rows)):
                     matches.setdefault(partition, []).append(offsets)

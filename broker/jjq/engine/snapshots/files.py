@@ -66,7 +66,7 @@ class SnapshotFile:
             raise Unusable(self.snapshot, error.path, "is damaged") from error
 
     def prefetch(
-        self, offset_ranges: Sequence[tuple[int, int]], budget: int, user: pa.Schema, metadata: Sequence[str]
+        self, offset_ranges: Sequence[tuple[int, int]], budget: int, user_schema: pa.Schema, metadata: Sequence[str]
     ) -> None:
         """Starts to fetch the first rows of the offset ranges from object storage."""
         if (
@@ -74,13 +74,13 @@ class SnapshotFile:
             and offset_ranges
             and (batches := self._index.batches_in(*offset_ranges[0]))
         ):
-            columns = columns_of(self._file.schema, user, metadata)
+            columns = columns_of(self._file.schema, user_schema, metadata)
             self._file.prefetch(*self._index.row_range(self._file, batches), budget, columns)
 
     def rows(
         self,
         offset_ranges: Sequence[tuple[int, int]],
-        user: pa.Schema,
+        user_schema: pa.Schema,
         metadata: Sequence[str],
         *,
         is_consumer: bool = False,
@@ -90,8 +90,8 @@ class SnapshotFile:
         A consumer may stop within a batch, so its batches stay in the cache.
         """
         cache_use = CacheUse(self.snapshot.uuid, SEALED_BATCH_BYTES if is_consumer else None)
-        columns = columns_of(self._file.schema, user, metadata)
-        output = output_schema(user, metadata)
+        columns = columns_of(self._file.schema, user_schema, metadata)
+        output = output_schema(user_schema, metadata)
         with self._translate_errors():
             for start, end in offset_ranges:
                 if start >= self.snapshot.end or not (batches := self._index.batches_in(start, end)):
@@ -103,20 +103,22 @@ class SnapshotFile:
                     start_row, end_row = bisect.bisect_left(offsets, start), bisect.bisect_left(offsets, end)
                     if start_row < end_row:
                         yield project(
-                            batch[start_row:end_row], self._file.schema, 0, self._slice, user, metadata, output
+                            batch[start_row:end_row], self._file.schema, 0, self._slice, user_schema, metadata, output
                         )
 
-    def rows_with(self, keys: Collection[bytes], user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
+    def rows_with(
+        self, keys: Collection[bytes], user_schema: pa.Schema, metadata: Sequence[str]
+    ) -> Iterator[pa.RecordBatch]:
         """The rows with one of the keys, in offset order. `metadata` must have `_key`."""
-        columns = columns_of(self._file.schema, user, metadata)
-        output = output_schema(user, metadata)
+        columns = columns_of(self._file.schema, user_schema, metadata)
+        output = output_schema(user_schema, metadata)
         with self._translate_errors():
             for number, positions in self._index.candidates(self._file, keys).items():
                 batch = self._decoded.batch(self._file, number, columns)
                 stored_keys = batch.column("_key")
                 if matches := [row for row in positions if stored_keys[row].as_py() in keys]:
                     rows = batch.take(integers(matches, pa.int32()))
-                    yield project(rows, self._file.schema, 0, self._slice, user, metadata, output)
+                    yield project(rows, self._file.schema, 0, self._slice, user_schema, metadata, output)
 
     def ranges_since(self, ts: int) -> list[tuple[int, int]]:
         """The offset ranges of the batches that have a timestamp of at least `ts`."""

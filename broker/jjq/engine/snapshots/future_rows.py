@@ -48,7 +48,7 @@ def without_future_rows(
     if not any(map(len, future_batches)):
         return rows
     future_rows = pa.Table.from_batches(future_batches)
-    locator.lost(_unknown_value_error(topic.name, part, future_rows))
+    locator.report_loss(_unknown_value_error(topic.name, part, future_rows))
     return (batch.filter(pc.invert(pc.is_in(batch["_offset"], future_rows["_offset"]))) for batch in rows)
 
 

@@ -32,13 +32,13 @@ register_at_fork(after_in_child=_tails.clear)
 
 
 def find(
-    locator: Locator, parts: Sequence[TablePart], user: pa.Schema, metadata: Sequence[str]
+    locator: Locator, parts: Sequence[TablePart], user_schema: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[tuple[int, pa.RecordBatch]]:
     """The winning records of each part's keys, including deletes, with their partitions."""
     while True:
         try:
             plans = locator.choose(with_end_offsets(locator.context, locator.topic, parts))
-            return iter(_find(locator, plans, user, metadata))
+            return iter(_find(locator, plans, user_schema, metadata))
         except (Unusable, DataLoss) as error:
             locator.recover(error, parts)
 

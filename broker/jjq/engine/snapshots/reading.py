@@ -61,12 +61,12 @@ def plan(locator: Locator, parts: Sequence[TablePart]) -> Planned:
 
 
 def resuming(
-    locator: Locator, parts: Sequence[TablePart], planned: Planned, user: pa.Schema, metadata: Sequence[str]
+    locator: Locator, parts: Sequence[TablePart], planned: Planned, user_schema: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Yields the winning records of the parts with their partitions, and plans again if a file disappears."""
     while parts:
         try:
-            for part, batches in winning_records(locator, planned, user, metadata):
+            for part, batches in winning_records(locator, planned, user_schema, metadata):
                 keys = None if part.keys is None else pa.array(part.keys, pa.binary())
                 for batch in filter(len, batches):
                     yield part.partition, batch if keys is None else batch.filter(pc.is_in(batch["_key"], keys))
@@ -78,27 +78,27 @@ def resuming(
 
 
 def winning_records(
-    locator: Locator, planned: Planned, user: pa.Schema, metadata: Sequence[str], *, for_snapshot: bool = False
+    locator: Locator, planned: Planned, user_schema: pa.Schema, metadata: Sequence[str], *, for_snapshot: bool = False
 ) -> Iterator[tuple[TablePart, Iterator[pa.RecordBatch]]]:
     """Yields each part with its `merged` records. The requests of several partitions overlap."""
     context = locator.context
     topic = locator.topic
     times = latest.times_of(plan.part for plan, _ in planned)
     slices = [log_slice for _, tail in planned for log_slice in tail]
-    tails = latest.by_partition(slices, latest.read_before(times, locator.read), user, metadata)
+    tails = latest.by_partition(slices, latest.read_before(times, locator.read), user_schema, metadata)
 
     parts = {plan.part.partition: plan.part for plan, _ in planned}
 
     def open_snapshot(snapshot: TableSnapshot) -> SnapshotFile:
         file = SnapshotFile(context, topic.name, snapshot)
-        file.prefetch(parts[snapshot.partition].spans, _AHEAD_BYTES, user, metadata)
+        file.prefetch(parts[snapshot.partition].spans, _AHEAD_BYTES, user_schema, metadata)
         return file
 
     files = for_each(context, open_snapshot, [plan.snapshot for plan, _ in planned if plan.snapshot])
     for (part, snapshot, _), tail in planned:
         file = None if snapshot is None else next(files)
         read_tail = next(tails)[1] if tail else locator.read
-        rows = merged(topic, file, tail, read_tail, part.spans, user, metadata, for_snapshot=for_snapshot)
+        rows = merged(topic, file, tail, read_tail, part.spans, user_schema, metadata, for_snapshot=for_snapshot)
         yield part, without_future_rows(rows, locator, part, file, tail, read_tail)
 
 

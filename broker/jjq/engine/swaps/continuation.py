@@ -114,7 +114,7 @@ class Handover:
     def _read_unchanged_topic(self) -> tuple[TopicRow, list[PartitionOffsets]]:
         """Returns the old topic and its offsets. Raises CommitConflict for any change but appends and retention."""
         if (old_topic := self._context.catalog.topic(self._name)) is None:
-            raise Precondition.SAME_TOPIC.failed(self._name)
+            raise Precondition.SAME_TOPIC.conflict(self._name)
         offsets = self._read_offsets(old_topic)
         self._check_unchanged(self._context.catalog.driver, old_topic, offsets)
         return old_topic, offsets
@@ -143,9 +143,9 @@ class Handover:
                     OverwritePoint(old_topic.id, old_topic.name, positions, 0, tuple(end for end, _ in positions)),
                 )
             except CommitConflict:
-                raise Precondition.NO_NEW_RECORDS.failed(self._name) from None
+                raise Precondition.NO_NEW_RECORDS.conflict(self._name) from None
         if not self._keeps_offsets and continuations.has_stable_offsets(reads, old_topic):
-            raise Precondition.SAME_READERS.failed(self._name)
+            raise Precondition.SAME_READERS.conflict(self._name)
 
     def _plan_tail(self) -> list[Slice]:
         """Plans the records after the draft's end offsets.
@@ -184,7 +184,7 @@ class Handover:
         keys = pa.concat_tables(staged_tables)["_key"]
         for batch in context.reader(old_topic.id, old_topic.name).read(tail, pa.schema([]), ("_key",), 64 << 20):
             if len(shared_keys := keys.filter(pc.is_in(keys, batch["_key"]))):
-                raise Precondition.KEYS_UNCHANGED.failed(self._name, key=short_repr(shared_keys[0].as_py()))
+                raise Precondition.KEYS_UNCHANGED.conflict(self._name, key=short_repr(shared_keys[0].as_py()))
 
     def _append_to_draft(self, tail: Sequence[Slice], files: Sequence[StagedFile] = (), inline_bytes: int = 0) -> None:
         context = self._context
@@ -257,7 +257,7 @@ class Handover:
             offsets, versions.closed_offsets(tx, self.draft.id), self._shifts, strict=True
         ):
             if draft_bounds.end != old_bounds.end - shift + added_rows[draft_bounds.partition]:
-                raise Precondition.NO_NEW_RECORDS.failed(self._name)
+                raise Precondition.NO_NEW_RECORDS.conflict(self._name)
 
     @property
     def added(self) -> tuple[int, int]:

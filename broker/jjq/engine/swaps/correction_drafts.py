@@ -80,7 +80,7 @@ def begin_copy(context: Context, draft_id: str, copied: Sequence[Copied], remove
             if state.mode != CORRECT or not state.replaces or state.copied not in ((), list(map(list, copied))):
                 raise InvalidArgument(f"topic {draft.name!r} is not the new draft of a correction")
             if len(copied) != draft.partitions:
-                raise Precondition.SAME_DEFINITION.failed(visible_name(draft.name))
+                raise Precondition.SAME_DEFINITION.conflict(visible_name(draft.name))
             if state.keeps_offsets:
                 if any(copy.rows > copy.end for copy in copied):
                     raise InvalidArgument("a corrected copy that keeps the offsets cannot have additional rows")

@@ -17,8 +17,8 @@ from jjq.engine.write import staging
 from jjq.errors import DataLoss, InvalidArgument, JjqError, SchemaMismatch
 from jjq.filters.pruning import intersect, offset_ranges_of
 from jjq.model import DRAFT, Slice, StagedFile, TablePart, TopicRow, visible_name
-from jjq.plans.copies import CARRIED, stage_records
-from jjq.plans.keeping import age_group, passes
+from jjq.plans.copies import COPIED_METADATA, stage_records
+from jjq.plans.keeping import age_group, plan_copy_passes
 from jjq.plans.preconditions import Precondition
 from jjq.scans.source import LogAccess
 from jjq.storage.context import Context
@@ -41,12 +41,12 @@ def staged_for(context: Context, draft: TopicRow, files: Sequence[StagedFile]) -
     for topic_id in dict.fromkeys(file.topic_id for file in files if file.topic_id != draft.id):
         other_files = [file for file in files if file.topic_id == topic_id]
         if old_topic is None:
-            raise Precondition.SAME_TOPIC.failed(name)
+            raise Precondition.SAME_TOPIC.conflict(name)
         is_repeat = bool(draft.swap.copied) and topic_id != old_topic.id
         is_for_draft = other_files[0].topic.startswith(DRAFT) and visible_name(other_files[0].topic) == name
         is_from_earlier_attempt = is_repeat and (is_for_draft or old_topic.continues(topic_id))
         if topic_id != old_topic.id and not is_from_earlier_attempt:
-            raise Precondition.SAME_TOPIC.failed(name)
+            raise Precondition.SAME_TOPIC.conflict(name)
         successor = old_topic if is_repeat and not is_for_draft else None
         draft_files += staging.restage(context, draft, other_files, successor)
     return draft_files
@@ -93,13 +93,13 @@ def fill(
             dict(file_end_offsets or {}),
             functools.partial(age_group, None if file_end_offsets is None or is_tail else draft.config),
         )
-        for ready_contents, runs in passes(
+        for ready_contents, runs in plan_copy_passes(
             partitions, lambda content: age_group_of(content) if isinstance(content, Slice) else None
         ):
             files += [content for content in ready_contents if isinstance(content, StagedFile)]
             if slices := [content for run in runs for content in run if isinstance(content, Slice)]:
                 first_index = len(rewritten_files)
-                stage_records(new_stage, draft, log.read(slices, source.select(None), CARRIED), rewritten_files)
+                stage_records(new_stage, draft, log.read(slices, source.select(None), COPIED_METADATA), rewritten_files)
                 files += rewritten_files[first_index:]
                 end_offsets = {log_slice.partition: log_slice.end for log_slice in slices}
                 source_end_offsets |= {

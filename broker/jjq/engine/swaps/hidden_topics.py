@@ -23,7 +23,7 @@ from jjq.errors import TopicDeleted, TopicNotFound
 from jjq.history.continuation import CORRECT
 from jjq.model import DRAFT, TopicRow, is_hidden, is_replaced, replaced_name, visible_name
 from jjq.plans.holds import HOLD
-from jjq.plans.preconditions import discarded_draft
+from jjq.plans.preconditions import discarded_draft_error
 from jjq.storage.context import Context
 from jjq.storage.upkeep import STAGED_US
 
@@ -224,7 +224,7 @@ def find_unless_discarded(context: Context, name: str) -> TopicRow | None:
 
 def draft_to_swap(context: Context, name: str) -> TopicRow:
     if (row := find_unless_discarded(context, name)) is None:
-        raise discarded_draft(visible_name(name))
+        raise discarded_draft_error(visible_name(name))
     return row
 
 

@@ -11,13 +11,13 @@ from dataclasses import replace
 
 from jjq.catalog.rows import Statements, add_segments, update_partition
 from jjq.model import LogPosition, Segment
-from jjq.plans.copies import Records
+from jjq.plans.copies import RecordScan
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
 from jjq.storage.reader import LOST
 
 
-def split_at_gaps(context: Context, draft_id: str, records: Records) -> Iterator[Records]:
+def split_at_gaps(context: Context, draft_id: str, records: RecordScan) -> Iterator[RecordScan]:
     """Yields the records between gaps. Once the caller has copied them, it appends the gaps that follow to the draft."""
     ranges = [OffsetRange(partition, 0, end) for partition, (end, _) in records.end_positions.items()]
     coverage = context.reader(records.topic.id, records.topic.name).source.cover(ranges)

@@ -35,19 +35,19 @@ def was_trimmed(reads: Statements | Driver, topic_id: str, removed: int) -> bool
 def check_compared(reads: Statements | Driver, point: OverwritePoint) -> list[OverwriteRanges]:
     """Returns the overwrites. Raises CommitConflict with the `spans` of the first that the writer has not compared."""
     if point.removed is not None and was_trimmed(reads, point.topic_id, point.removed):
-        raise Precondition.NOT_TRIMMED.failed(point.topic)
+        raise Precondition.NOT_TRIMMED.conflict(point.topic)
     (text,) = reads.row("meta", key=key_of(point)) or ("[]",)
     overwrites: list[OverwriteRanges] = json.loads(text)
     for overwrite in overwrites:
         if any(int(partition) >= len(point.places) for partition in overwrite):
-            raise Precondition.SAME_DEFINITION.failed(point.topic)
+            raise Precondition.SAME_DEFINITION.conflict(point.topic)
         offset_ranges = [
             [p, max(start, point.compared[p]), end]
             for p, (start, end, lineage) in zip(map(int, overwrite), overwrite.values(), strict=True)
             if end > point.compared[p] and lineage >= point._end_position(p).lineage
         ]
         if offset_ranges:
-            error = Precondition.NO_OVERLAPPING_OVERWRITE.failed(point.topic)
+            error = Precondition.NO_OVERLAPPING_OVERWRITE.conflict(point.topic)
             error.details["spans"] = offset_ranges[:_MAX_REPORTED]
             raise error
     return overwrites

@@ -25,7 +25,7 @@ from jjq.model import StagedFile, TopicRow, replaced_name
 from jjq.plans.corrections import Correction
 from jjq.plans.plan import Swap
 from jjq.plans.preconditions import Precondition, check_may_change
-from jjq.plans.repeating import losing_as_conflict
+from jjq.plans.repeating import replacement_as_conflict
 from jjq.plans.restoring import Restore
 from jjq.plans.target import WriteStore
 from jjq.storage.context import Context
@@ -68,7 +68,7 @@ def revert(
         ):
             raise _gained_records_error(name)
         if continuations.has_stable_offsets(tx, current_topic):
-            raise Precondition.SAME_READERS.failed(name)
+            raise Precondition.SAME_READERS.conflict(name)
 
     try:
         return swap.swap_back(context, name, check)
@@ -81,7 +81,7 @@ def revert(
 def _begin_correction(context: Context, open_topic: OpenTopic, store: WriteStore, row: TopicRow) -> Correction:
     correction = Correction(store, open_topic(context, row))
     if correction.topic.id != row.id:
-        raise Precondition.SAME_TOPIC.failed(row.name)
+        raise Precondition.SAME_TOPIC.conflict(row.name)
     return correction
 
 
@@ -107,11 +107,13 @@ class _RevertByCopy:
 
     def run(self) -> TopicRow:
         restore = self._restore
-        if restore.forgotten and not (self._force or self._undoes_load):
-            raise _needs_force_error(restore.forgotten, topic=self._name, forgotten_deletes=restore.forgotten_deletes)
+        if restore.forgotten_state_warning and not (self._force or self._undoes_load):
+            raise _needs_force_error(
+                restore.forgotten_state_warning, topic=self._name, forgotten_deletes=restore.forgotten_deletes
+            )
         if not restore.changes_nothing:
-            restore.warn_of_forgotten()
-            with losing_as_conflict(self._name):
+            restore.warn_of_forgotten_state()
+            with replacement_as_conflict(self._name):
                 self._outrun_writers()
         return topics.find(self._context, self._name)
 
@@ -135,7 +137,7 @@ class _RevertByCopy:
         partitions = self._restore.source.partitions
         draft = swap.draft(self._context, self._name, mode, partitions, schema, settings, gap=gap)
         files: list[StagedFile] = []
-        with Swap(draft.name).aborting(self._store, files), losing_as_conflict(draft.name):
+        with Swap(draft.name).aborting(self._store, files), replacement_as_conflict(draft.name):
             split = partial(split_at_gaps, self._context, draft.id)
             change = self._restore.copy_to(draft.name, files, split=split)
             self._store.commit(files)
@@ -152,7 +154,7 @@ class _RevertByCopy:
         row = tx.row("topic_by_name", name=self._name)
         current_topic = topic_row(row) if row else None
         if current_topic is None or current_topic.id != self._read_point.topic_id:
-            raise Precondition.SAME_TOPIC.failed(self._name)
+            raise Precondition.SAME_TOPIC.conflict(self._name)
         offsets = versions.closed_offsets(tx, current_topic.id)
         self._check_no_new_records(sum(bounds.end for bounds in offsets))
         expected_state = SwapState.seen_by(draft.swap)

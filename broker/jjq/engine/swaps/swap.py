@@ -189,7 +189,7 @@ def swap(
                 if handover is None and reuses_offsets(
                     draft_row, used_end_offsets(tx, old_topic, offsets_of(old_topic.id))
                 ):
-                    raise Precondition.SAME_READERS.failed(name)
+                    raise Precondition.SAME_READERS.conflict(name)
                 if label is None or label.change != _COPY_OF_REPLACED:
                     inherit_positions(tx, old_topic.id, draft_row.id)
             moves |= {draft_row.name: name, name: replaced_name(name)}

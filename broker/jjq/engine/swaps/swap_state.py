@@ -60,5 +60,5 @@ def check_state(name: str, expected_state: SwapState | None, current_state: Swap
     for precondition, is_met in outcomes.items():
         if not is_met:
             if expected_state is not None and expected_state.records is None:
-                raise precondition.failed(name)
-            raise precondition.failed(name, Hint("stop its writers, and write the replacement again"))
+                raise precondition.conflict(name)
+            raise precondition.conflict(name, Hint("stop its writers, and write the replacement again"))

@@ -50,7 +50,7 @@ def look_up(
     if not is_current or sum(map(pa.ipc.get_record_batch_size, rows.batches)) > MAX_REPLY_BYTES:
         return None
     check_named(topic.id, topic.name)
-    schema = output_schema(rows.user, rows.metadata)
+    schema = output_schema(rows.user_schema, rows.metadata)
     return b"".join([schema.serialize(), *(batch.serialize() for batch in rows.batches)])
 
 

@@ -65,12 +65,18 @@ class RecentBatch:
         except OverflowError:
             return None
 
-    def columns(self, topic: str, partition: int, user: pa.Schema, metadata: Sequence[str]) -> pa.RecordBatch:
+    def columns(self, topic: str, partition: int, user_schema: pa.Schema, metadata: Sequence[str]) -> pa.RecordBatch:
         """The records as `LogReader.read` gives them."""
         log_slice = Slice("", topic, partition, self.base_offset, self.end, 0, 0)
-        output = output_schema(user, metadata)
+        output = output_schema(user_schema, metadata)
         return project(
-            self.form("physical", self._physical), self.schema, self.base_offset, log_slice, user, metadata, output
+            self.form("physical", self._physical),
+            self.schema,
+            self.base_offset,
+            log_slice,
+            user_schema,
+            metadata,
+            output,
         )
 
     def _physical(self) -> pa.RecordBatch:

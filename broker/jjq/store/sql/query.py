@@ -130,9 +130,9 @@ class Query:
     def _add_view(self, path: Sequence[str], topic: Topic, point: ReadPoint, mentioned_columns: set[str]) -> None:
         """Shows a topic to DuckDB as `path`. With a schema, it has only the metadata in `mentioned_columns`."""
         if len(path) > 1 and path[0].lower() in ("memory", "system", "temp"):
-            raise InvalidArgument(f"DuckDB reserves the prefix {path[0]!r}; write the name as {quoted(topic.name)}")
+            raise InvalidArgument(f"DuckDB reserves the prefix {path[0]!r}; write the name as {quote_name(topic.name)}")
         schema_path = path[:-1] or ["main"]
-        view = quoted("memory", *schema_path, path[-1])
+        view = quote_name("memory", *schema_path, path[-1])
         owner = self._views.get(view.lower())
         if owner == topic.name:
             return
@@ -148,14 +148,14 @@ class Query:
             columns = _KAFKA_COLUMNS.format(timestamp_type)
         else:
             hidden_columns = METADATA_TYPES.keys() - mentioned_columns
-            columns = ", ".join(quoted(name) for name in rows.names if name not in hidden_columns)
+            columns = ", ".join(quote_name(name) for name in rows.names if name not in hidden_columns)
         source = f"scan {len(self._views)}"
         rows.register(self._connection, source)
         for depth in range(1, len(path)):
-            self._connection.execute(f"CREATE SCHEMA IF NOT EXISTS {quoted('memory', *path[:depth])}")
-        self._connection.execute(f"CREATE VIEW {view} AS SELECT {columns} FROM {quoted(source)}")  # noqa: S608 - quoted names
+            self._connection.execute(f"CREATE SCHEMA IF NOT EXISTS {quote_name('memory', *path[:depth])}")
+        self._connection.execute(f"CREATE VIEW {view} AS SELECT {columns} FROM {quote_name(source)}")  # noqa: S608 - quoted names
 
 
-def quoted(*path: str) -> str:
+def quote_name(*path: str) -> str:
     """Returns a dotted SQL name with each part in double quotes."""
     return ".".join('"' + name.replace('"', '""') + '"' for name in path)

@@ -17,8 +17,8 @@ from pyspark_jjq.read.event_time.column import (
     LAST_TIME,
     NULL_TIME,
     RECORD_TIME,
+    columns_to_read,
     find_column,
-    selection,
     time_of,
     times_of,
 )
@@ -33,12 +33,12 @@ _READ_TOGETHER = 256  # blocks in one request
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Block:
+class TimeBlock:
     """Consecutive records whose times are null, or from `min_time` to `max_time`. By default, nothing is known."""
 
     records: Slice
-    low: int = NULL_TIME
-    high: int = LAST_TIME
+    min_time: int = NULL_TIME
+    max_time: int = LAST_TIME
     nulls: int = 0
     is_sampled: bool = False
     is_file: bool = False  # the statistics of its batches have not been read
@@ -49,12 +49,14 @@ class Block:
 
     @property
     def is_unknown(self) -> bool:
-        return (self.low, self.high) == (NULL_TIME, LAST_TIME)
+        return (self.min_time, self.max_time) == (NULL_TIME, LAST_TIME)
 
-    def overlaps(self, first: int, last: int) -> bool:
-        return (self.low <= last and self.high >= first) or (first == NULL_TIME and self.nulls > 0)
+    def overlaps(self, first_time: int, last_time: int) -> bool:
+        return (self.min_time <= last_time and self.max_time >= first_time) or (
+            first_time == NULL_TIME and self.nulls > 0
+        )
 
-    def split(self, times: Times, rows: int) -> Iterator[Block]:
+    def split(self, times: Times, rows: int) -> Iterator[TimeBlock]:
         """Yield blocks of `rows` records, with the exact limits of their times."""
         for index in range(0, len(times), rows):
             block_times = times[index : index + rows]
@@ -63,7 +65,7 @@ class Block:
             high = int(block_times.max())
             low = int(block_times.min(initial=high, where=has_time))
             nulls = len(block_times) - int(np.count_nonzero(has_time))
-            yield Block(self.records.part(start, start + len(block_times)), low, high, nulls, is_sampled=True)
+            yield TimeBlock(self.records.part(start, start + len(block_times)), low, high, nulls, is_sampled=True)
 
 
 class TopicTimes:
@@ -73,24 +75,24 @@ class TopicTimes:
         self._topic = topic
         self._column = find_column(topic, name)
 
-    def blocks(self, partitions: Sequence[Sequence[Slice]]) -> list[Block]:
+    def batch_blocks(self, partitions: Sequence[Sequence[Slice]]) -> list[TimeBlock]:
         """Cover each partition's slices with blocks, without reading a record."""
         return self._cover_slices(partitions, batches=True)
 
-    def files(self, partitions: Sequence[Sequence[Slice]]) -> list[Block]:
+    def file_blocks(self, partitions: Sequence[Sequence[Slice]]) -> list[TimeBlock]:
         """Like `batch_blocks`, but with one block for each file with only known times. The catalog has most of them."""
         file_blocks = self._cover_slices(partitions, batches=False)
-        batch_blocks = self.batches([block for block in file_blocks if block.is_unknown or block.nulls])
+        batch_blocks = self.split_into_batches([block for block in file_blocks if block.is_unknown or block.nulls])
         return [child for block in file_blocks for child in batch_blocks.get(block, [block])]
 
-    def batches(self, files: Sequence[Block]) -> dict[Block, list[Block]]:
+    def split_into_batches(self, files: Sequence[TimeBlock]) -> dict[TimeBlock, list[TimeBlock]]:
         """Divide ordered blocks by the statistics in their files' footers."""
         partitions = itertools.groupby((file.records for file in files), lambda chunk: chunk.partition)
         try:
-            batch_blocks = iter(self.blocks([list(slices) for _, slices in partitions]))
+            batch_blocks = iter(self.batch_blocks([list(slices) for _, slices in partitions]))
         except TopicDeleted:  # the next micro-batch reports that
             return {file: [replace(file, is_file=False)] for file in files}
-        blocks_by_file: dict[Block, list[Block]] = {}
+        blocks_by_file: dict[TimeBlock, list[TimeBlock]] = {}
         for file in files:
             blocks = [next(batch_blocks)]
             while blocks[-1].records.end < file.records.end:
@@ -98,24 +100,25 @@ class TopicTimes:
             blocks_by_file[file] = blocks
         return blocks_by_file
 
-    def _cover_slices(self, partitions: Sequence[Sequence[Slice]], *, batches: bool) -> list[Block]:
+    def _cover_slices(self, partitions: Sequence[Sequence[Slice]], *, batches: bool) -> list[TimeBlock]:
         """Return a block for each batch or file that has statistics, and blocks of unknown times for the gaps."""
         slices = [chunk for group in partitions for chunk in group]
         name = name_of(self._column.path)
         statistics = self._topic.reader.bounds(slices, [name], batches=batches) if slices else ()
-        unknown_blocks = _split_unknown_slices if batches else functools.partial(map, Block)
+        unknown_blocks = _split_unknown_slices if batches else functools.partial(map, TimeBlock)
         ranges_by_partition: dict[int, list[tuple[int, int, tuple[int, int, int]]]] = {}
         for partition, start, end, (bounds,) in statistics:
             limits = self._time_limits(bounds)
             if limits is not None:
                 ranges_by_partition.setdefault(partition, []).append((start, end, limits))
-        blocks: list[Block] = []
+        blocks: list[TimeBlock] = []
         for group in filter(None, partitions):
             offset = group[0].start
             for start, end, (low, high, nulls) in ranges_by_partition.get(group[0].partition, ()):
                 blocks += unknown_blocks(intersect(group, [(offset, start)]))
                 blocks += [
-                    Block(chunk, low, high, nulls, is_file=not batches) for chunk in intersect(group, [(start, end)])
+                    TimeBlock(chunk, low, high, nulls, is_file=not batches)
+                    for chunk in intersect(group, [(start, end)])
                 ]
                 offset = end
             blocks += unknown_blocks(intersect(group, [(offset, group[-1].end)]))
@@ -132,7 +135,7 @@ class TopicTimes:
             return None
         return time_of(bounds.low), time_of(bounds.high), bounds.nulls
 
-    def read(self, blocks: Sequence[Block]) -> Iterator[tuple[Block, Times | None]]:
+    def read(self, blocks: Sequence[TimeBlock]) -> Iterator[tuple[TimeBlock, Times | None]]:
         """Yield each block with its times, or with None if records are gone. Their micro-batch reports that."""
         done_count = 0
         while next_blocks := blocks[done_count : done_count + _READ_TOGETHER]:
@@ -145,8 +148,8 @@ class TopicTimes:
                 yield blocks[done_count], None
                 done_count += 1
 
-    def _read_times(self, blocks: Sequence[Block]) -> Iterator[tuple[Block, Times]]:
-        columns, metadata = selection(self._column)
+    def _read_times(self, blocks: Sequence[TimeBlock]) -> Iterator[tuple[TimeBlock, Times]]:
+        columns, metadata = columns_to_read(self._column)
         slices = [block.records for block in blocks]
         batches = iter(self._topic.reader.read(slices, self._topic.select(columns), metadata, _BATCH_BYTES))
         buffered_times = np.empty(0, np.int64)
@@ -157,9 +160,9 @@ class TopicTimes:
             buffered_times = buffered_times[block.rows :]
 
 
-def _split_unknown_slices(slices: Sequence[Slice]) -> Iterator[Block]:
+def _split_unknown_slices(slices: Sequence[Slice]) -> Iterator[TimeBlock]:
     """Cut slices without statistics into blocks that are small enough for the driver to read."""
     for chunk in slices:
         rows = min(_BLOCK_ROWS, 1 + (chunk.end - chunk.start) * _BLOCK_BYTES // max(1, chunk.bytes))
         for start, end in itertools.pairwise([*range(chunk.start, chunk.end, rows), chunk.end]):
-            yield Block(chunk.part(start, end))
+            yield TimeBlock(chunk.part(start, end))

@@ -60,7 +60,7 @@ def find_column(topic: Topic, name: str) -> Column:
     is_top_level = unquoted_name.lower() in map(str.lower, fields)
     path = [unquoted_name] if is_top_level else unquoted_name.split(".")
     try:
-        column, _ = filter_columns.resolve(path, fields)
+        column, _ = filter_columns.resolve_column(path, fields)
     except ValueError as error:
         raise InvalidArgument(f"eventTimeOrder: in topic {topic.name!r}, {error}", option="eventTimeOrder") from None
     if not (pa.types.is_timestamp(column.type) or pa.types.is_date(column.type)):
@@ -72,7 +72,7 @@ def find_column(topic: Topic, name: str) -> Column:
     return column
 
 
-def selection(column: Column) -> tuple[list[str], list[str]]:
+def columns_to_read(column: Column) -> tuple[list[str], list[str]]:
     """The columns and the metadata that a read needs for `times_of`."""
     name = column.path[0]
     if name == RECORD_TIME:
@@ -104,12 +104,12 @@ class TimeRange:
     """The times of one micro-batch. Both limits are inclusive. `redaction_times` is copied from the `Backlog`."""
 
     column: str
-    first: int
-    last: int
-    redacted: Mapping[str, int]
+    first_time: int
+    last_time: int
+    redaction_times: Mapping[str, int]
 
     def filter(self, column: Column, batch: pa.RecordBatch) -> pa.RecordBatch:
         times = times_of(column, batch)
-        first, last = pa.array([self.first, self.last], pa.int64())
+        first, last = pa.array([self.first_time, self.last_time], pa.int64())
         is_in_range = pc.and_(pc.greater_equal(times, first), pc.less_equal(times, last))
         return batch if is_in_range.true_count == len(batch) else batch.filter(is_in_range)

@@ -14,36 +14,36 @@ import pyarrow as pa
 from jjq import JjqError, Slice, Topic
 from jjq.integration import counted
 from pyspark_jjq.options.parse import SourceOptions
-from pyspark_jjq.read.event_time.blocks import Block, TopicTimes
+from pyspark_jjq.read.event_time.blocks import TimeBlock, TopicTimes
 from pyspark_jjq.read.event_time.column import NULL_TIME, RECORD_TIME, WITHOUT_LIMIT, why_unordered
-from pyspark_jjq.read.offsets import Offsets
+from pyspark_jjq.read.offsets import StreamOffsets
 from pyspark_jjq.read.planning import ceil_div
 
 log = logging.getLogger("jjq.spark")
 
-Planned = Iterable[tuple[Topic, Sequence[Sequence[Slice]]]]
+BacklogSlices = Iterable[tuple[Topic, Sequence[Sequence[Slice]]]]
 
 _HOUR_US = 3600 * 10**6  # what counts as far older; a source does not know the watermark's delay
 # Limits on the effort for one backlog.
 _MAX_FILES = 256  # about how many files have their statistics fetched
-_BYTES = 16 << 20  # the bytes that are read to get finer blocks
+_MAX_SAMPLE_BYTES = 16 << 20  # the bytes that are read to get finer blocks
 _MAX_SUBBLOCKS = 64  # the most finer blocks that one sample is split into
 _MAX_SAMPLES = 32  # the most blocks to read in a backlog that exceeds those bytes
 _PAUSE_S = 60  # between two surveys, for a stream that is always a little behind
 
 
-class Disorder:
+class DisorderWatch:
     """Compares the minimum and maximum times of a sample of the backlog, so it can miss a few old records."""
 
     def __init__(self, options: SourceOptions) -> None:
         self.has_watermark = False  # only the catalog can tell
         self._options = options
         self._unorderable_columns: set[str] = set()  # the columns that eventTimeOrder does not accept
-        self._blocks: dict[str, list[Block]] = {}  # by column
+        self._blocks: dict[str, list[TimeBlock]] = {}  # by column
         self._next_survey = 0.0
         self._has_warned = False
 
-    def check(self, end: Offsets, backlog: Callable[[], Planned]) -> None:
+    def check(self, end: StreamOffsets, backlog: Callable[[], BacklogSlices]) -> None:
         """Warn, once per run, if a micro-batch leaves records unread that a watermark may drop."""
         if self._has_warned:
             return
@@ -97,7 +97,7 @@ class Disorder:
         self._blocks = {}
         self._has_warned = True
 
-    def _survey_backlog(self, backlog: Planned) -> None:
+    def _survey_backlog(self, backlog: BacklogSlices) -> None:
         """Collect a sample of the backlog's blocks for each time column that all of its topics have.
 
         A block is a range of records with their minimum and maximum time. Blocks come from stored statistics.
@@ -116,19 +116,19 @@ class Disorder:
             column_blocks = [
                 block
                 for topic, partitions in topics
-                for block in times[topic.id].blocks([slices[::step] for slices in partitions])
+                for block in times[topic.id].batch_blocks([slices[::step] for slices in partitions])
             ]
-            sample = _sample_blocks([block for block in column_blocks if block.high - block.low > _HOUR_US])
+            sample = _sample_blocks([block for block in column_blocks if block.max_time - block.min_time > _HOUR_US])
             for topic_id, blocks in itertools.groupby(sample, key=lambda block: block.records.topic_id):
                 for block, values in times[topic_id].read(list(blocks)):
                     if values is not None:
                         # The original block stays, because the sample may cover only its first records.
                         column_blocks += block.split(values, ceil_div(block.rows, _MAX_SUBBLOCKS))
-            self._blocks[column] = [block for block in column_blocks if block.low != NULL_TIME]
+            self._blocks[column] = [block for block in column_blocks if block.min_time != NULL_TIME]
 
 
 def _read_and_unread_times(
-    blocks: Sequence[Block], end_offsets: Mapping[tuple[str, int], int]
+    blocks: Sequence[TimeBlock], end_offsets: Mapping[tuple[str, int], int]
 ) -> tuple[list[int], list[int]]:
     """Return the highest read time and the lowest unread time of each block that has such records."""
     read_times = []
@@ -138,25 +138,25 @@ def _read_and_unread_times(
         end_offset = end_offsets.get((records.topic_id, records.partition), records.end)
         is_partly_read = records.start < end_offset < records.end
         if is_partly_read:  # assume the harmless case
-            read_times.append(block.low)
-            unread_times.append(block.high)
+            read_times.append(block.min_time)
+            unread_times.append(block.max_time)
         elif end_offset > records.start:
-            read_times.append(block.high)
+            read_times.append(block.max_time)
         elif end_offset < records.end:
-            unread_times.append(block.low)
+            unread_times.append(block.min_time)
     return read_times, unread_times
 
 
-def _sample_blocks(blocks: Sequence[Block]) -> Sequence[Block]:
+def _sample_blocks(blocks: Sequence[TimeBlock]) -> Sequence[TimeBlock]:
     """Sample the whole backlog within the byte budget, by taking the first records of evenly spaced blocks."""
-    if sum(block.records.bytes for block in blocks) <= _BYTES:
+    if sum(block.records.bytes for block in blocks) <= _MAX_SAMPLE_BYTES:
         return blocks
     slices = [block.records for block in blocks[:: 1 + len(blocks) // _MAX_SAMPLES]]
-    share = _BYTES / max(_BYTES, sum(records.bytes for records in slices))
+    share = _MAX_SAMPLE_BYTES / max(_MAX_SAMPLE_BYTES, sum(records.bytes for records in slices))
     sample = []
     for records in slices:
         rows = math.ceil((records.end - records.start) * share)
-        sample.append(Block(records.part(records.start, records.start + rows)))
+        sample.append(TimeBlock(records.part(records.start, records.start + rows)))
     return sample
 
 

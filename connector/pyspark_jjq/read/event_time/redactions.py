@@ -23,7 +23,7 @@ def report_erased_times(
     `unread_ranges` has partitions, starts and ends. `topic` must have been opened after they were planned or read.
     """
     column = find_column(topic, times.column)
-    last_known_redaction = times.redacted.get(topic.id, 0)
+    last_known_redaction = times.redaction_times.get(topic.id, 0)
     for redaction in erased_times(topic.row, column.path[0], last_known_redaction):
         erased_ranges = {partition: (low, high) for partition, low, high in redaction.offset_ranges}
         for partition, start, end in unread_ranges:
@@ -32,7 +32,7 @@ def report_erased_times(
                 finish_advice = (
                     "" if redaction.finished_at else "let the redaction finish, or repeat it if it has stopped. Then "
                 )
-                policy.lost(
+                policy.report_loss(
                     f"a redaction erased {times.column!r} in topic {topic.name!r} while eventTimeOrder was reading its "
                     f"backlog, so any redacted records that were unread are skipped. To get each record once, {finish_advice}"
                     f"{START_OVER}",
@@ -46,6 +46,6 @@ def _has_null(topic: Topic, column: str, partition: int, start: int, end: int) -
     if start >= end:
         return False
     source = TopicTimes(topic, column)
-    blocks = source.blocks([topic.reader.plan(partition, start, end, skip_lost=True)])
+    blocks = source.batch_blocks([topic.reader.plan(partition, start, end, skip_lost=True)])
     block_times = source.read([block for block in blocks if block.overlaps(NULL_TIME, NULL_TIME)])
     return any(times is not None and NULL_TIME in times for _, times in block_times)

@@ -15,9 +15,9 @@ import numpy as np
 
 from jjq import Slice, Topic
 from pyspark_jjq.options.parse import SourceOptions
-from pyspark_jjq.read.event_time.blocks import Block, TopicTimes
+from pyspark_jjq.read.event_time.blocks import TimeBlock, TopicTimes
 from pyspark_jjq.read.event_time.column import LAST_TIME, NULL_TIME
-from pyspark_jjq.read.offsets import Backlog, Offsets
+from pyspark_jjq.read.offsets import Backlog, StreamOffsets
 from pyspark_jjq.read.planning import ceil_div
 
 RangesByPartition = dict[tuple[str, int], list[tuple[int, int]]]  # ordered offset ranges, by topic ID and partition
@@ -35,12 +35,12 @@ class _Estimate(NamedTuple):
     overflow_time: int  # the first time whose rows no longer fit
     end: int  # exclusive; the range includes `overflow_time` only if it would otherwise be empty
 
-    def cuts(self, block: Block) -> bool:
+    def cuts(self, block: TimeBlock) -> bool:
         """Return whether the block may have rows on both sides of the limit."""
-        return block.low < min(self.end, block.high) and block.high >= self.overflow_time
+        return block.min_time < min(self.end, block.max_time) and block.max_time >= self.overflow_time
 
 
-class Replay:
+class BacklogReplay:
     """The plan for one backlog. It is a cache: a restarted query builds it again from the offsets."""
 
     def __init__(
@@ -49,10 +49,10 @@ class Replay:
         self._options = options
         self._backlog = backlog
         self._topics: dict[str, TopicTimes] = {}
-        self._blocks: list[Block] = []
+        self._blocks: list[TimeBlock] = []
         for topic, slices in topics:
             self._topics[topic.id] = TopicTimes(topic, backlog.column)
-            self._blocks += self._topics[topic.id].files(slices)
+            self._blocks += self._topics[topic.id].file_blocks(slices)
         self._share_per_sample = max(1 / _SAMPLES_PER_RANGE, self._size(self._blocks) / _MAX_SAMPLES)
         # The sampled times in ascending order, and the fraction of the limit that each stands for.
         self._times = np.empty(0, np.int64)
@@ -64,16 +64,16 @@ class Replay:
         own_backlog = self._backlog
         return replace(own_backlog, time=backlog.time) == backlog and own_backlog.time <= backlog.time
 
-    def advance(self, backlog: Backlog, before: int | None = None) -> Offsets:
+    def advance(self, backlog: Backlog, before_time: int | None = None) -> StreamOffsets:
         """Return the offsets after the range that starts at the backlog's time. `before_time` sets its end."""
         self._backlog = backlog
-        self._blocks = [block for block in self._blocks if block.high >= backlog.time]
-        time = self._range_end(backlog.time) if before is None else before
+        self._blocks = [block for block in self._blocks if block.max_time >= backlog.time]
+        time = self._range_end(backlog.time) if before_time is None else before_time
         if time is None:
-            return Offsets(backlog.until)
+            return StreamOffsets(backlog.until)
         unread_ranges = self.offset_ranges(time, LAST_TIME)
         if not unread_ranges:
-            return Offsets(backlog.until)
+            return StreamOffsets(backlog.until)
         start_positions = {}
         for name, topic in backlog.until.items():
             partitions = dict(topic.partitions)
@@ -82,7 +82,7 @@ class Replay:
                     first_unread, _ = unread_ranges[topic.id, p][0]
                     partitions[p] = replace(end, offset=first_unread)
             start_positions[name] = replace(topic, partitions=partitions)
-        return Offsets(start_positions, backlog=replace(backlog, time=time))
+        return StreamOffsets(start_positions, backlog=replace(backlog, time=time))
 
     def offset_ranges(self, first_time: int, last_time: int) -> RangesByPartition:
         """Return the offsets at which a record may have a time from `first_time` to `last_time`."""
@@ -114,10 +114,10 @@ class Replay:
                 self._sample_times(cut_blocks, first_time)
         return None
 
-    def _expand_files(self, files: Sequence[Block]) -> None:
+    def _expand_files(self, files: Sequence[TimeBlock]) -> None:
         """Replace the blocks of whole files with those of their batches."""
         for topic_id, topic_files in _group_by_topic(files).items():
-            subblocks = self._topics[topic_id].batches(topic_files)
+            subblocks = self._topics[topic_id].split_into_batches(topic_files)
             self._blocks = [child for block in self._blocks for child in subblocks.get(block, [block])]
 
     def _estimate_end(self, first_time: int) -> _Estimate | None:
@@ -129,7 +129,7 @@ class Replay:
             for block in unsampled_blocks
             if block.nulls
         ]
-        points += [(block.high, self._size([block])) for block in unsampled_blocks if block.high != NULL_TIME]
+        points += [(block.max_time, self._size([block])) for block in unsampled_blocks if block.max_time != NULL_TIME]
         times = np.concatenate([self._times, np.array([time for time, _ in points], np.int64)])
         sizes = np.concatenate([self._sizes, [size for _, size in points]])
         read_count = np.count_nonzero(times < first_time)
@@ -141,13 +141,13 @@ class Replay:
         earliest_time = int(times[order[0]])
         return _Estimate(overflow_time, end=max(overflow_time, earliest_time + 1))
 
-    def _sample_times(self, blocks: Sequence[Block], first_time: int) -> None:
+    def _sample_times(self, blocks: Sequence[TimeBlock], first_time: int) -> None:
         """Read the blocks' times, keep evenly spaced quantiles, and replace the blocks with smaller ones."""
         if not blocks:
             return
         times = [self._times]
         sizes = [self._sizes]
-        subblocks = dict[Block, list[Block]]()
+        subblocks = dict[TimeBlock, list[TimeBlock]]()
         for topic_id, topic_blocks in _group_by_topic(blocks).items():
             for block, block_times in self._topics[topic_id].read(topic_blocks):
                 if block_times is None:
@@ -169,7 +169,7 @@ class Replay:
         self._sizes = np.concatenate(sizes)[order]
         self._times = all_times[order]
 
-    def _row_size(self, block: Block) -> float:
+    def _row_size(self, block: TimeBlock) -> float:
         """Return the fraction of the stricter limit that one row of the block uses."""
         max_rows = self._options.max_offsets_per_trigger
         max_bytes = self._options.max_bytes_per_trigger
@@ -179,12 +179,12 @@ class Replay:
         row_bytes = max(1, block.records.bytes) / block.rows
         return max(share_of_rows, row_bytes / max_bytes)
 
-    def _size(self, blocks: Iterable[Block]) -> float:
+    def _size(self, blocks: Iterable[TimeBlock]) -> float:
         return sum(block.rows * self._row_size(block) for block in blocks)
 
 
-def _group_by_topic(blocks: Iterable[Block]) -> Mapping[str, list[Block]]:
-    blocks_by_topic: dict[str, list[Block]] = {}
+def _group_by_topic(blocks: Iterable[TimeBlock]) -> Mapping[str, list[TimeBlock]]:
+    blocks_by_topic: dict[str, list[TimeBlock]] = {}
     for block in blocks:
         blocks_by_topic.setdefault(block.records.topic_id, []).append(block)
     return blocks_by_topic

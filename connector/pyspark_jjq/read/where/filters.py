@@ -10,7 +10,7 @@ import pyarrow as pa
 from pyspark.sql import datasource as spark
 
 from jjq.integration import NEVER, Column, Compare, IsNull, Junction, Matches, OneOf, Predicate
-from pyspark_jjq.predicate_columns import Fields, comparable, resolve
+from pyspark_jjq.predicate_columns import Fields, comparable_column, resolve_column
 
 # Each filter's Arrow function, and that of its negation.
 _ORDERINGS = {
@@ -40,13 +40,13 @@ def _translate_filter(spark_filter: Any, negated: bool, fields: Fields) -> Predi
     if kind is spark.Not:
         return _translate_filter(spark_filter.child, not negated, fields)
     if kind in (spark.IsNull, spark.IsNotNull) or (kind is spark.EqualNullSafe and spark_filter.value is None):
-        column, _ = resolve(spark_filter.attribute, fields)
+        column, _ = resolve_column(spark_filter.attribute, fields)
         if kind is spark.IsNotNull:
             negated = not negated
         return IsNull(column, negated)
     if kind not in (spark.EqualTo, spark.EqualNullSafe, spark.In, *_ORDERINGS, *_MATCHES):
         return None
-    column = comparable(spark_filter.attribute, fields)
+    column = comparable_column(spark_filter.attribute, fields)
     values = spark_filter.value if kind is spark.In else (spark_filter.value,)
     constants = tuple(_convert_constant(value, column) for value in values if value is not None)
     if not constants or (negated and len(constants) < len(values)):

@@ -32,8 +32,10 @@ class _InterruptibleLocator(Locator):
         super().__init__(context, topic, False)
         self._check_running = check_running
 
-    def read(self, slices: Sequence[Slice], user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
-        for batch in super().read(slices, user, metadata):
+    def read(
+        self, slices: Sequence[Slice], user_schema: pa.Schema, metadata: Sequence[str]
+    ) -> Iterator[pa.RecordBatch]:
+        for batch in super().read(slices, user_schema, metadata):
             self._check_running()
             yield batch
 
@@ -87,7 +89,7 @@ def read_changes(
     metadata = tuple(dict.fromkeys((*copy.metadata, "_partition", "_offset")))
     batches = []
     free_bytes = STEP_BYTES
-    for batch in log.read(slices, copy.user, metadata) if slices else ():
+    for batch in log.read(slices, copy.user_schema, metadata) if slices else ():
         batches.append(pa.concat_batches([batch]))  # a slice would hold its whole batch
         free_bytes -= batches[-1].get_total_buffer_size()
         if free_bytes <= 0:
@@ -100,7 +102,7 @@ def read_changes(
         if topic.config.sequence_by:
             records = _without_late_records(copy, records, topic.config.sequence_by)
         for partition, own_records in latest.partition_runs(records):
-            winners[partition] = [own_records.select([*copy.user.names, *copy.metadata])]
+            winners[partition] = [own_records.select([*copy.user_schema.names, *copy.metadata])]
     changes = []
     for bounds in targets:
         reached_bounds = bounds if free_bytes > 0 else replace(bounds, end=end_offsets[bounds.partition])

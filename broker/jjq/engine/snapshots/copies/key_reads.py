@@ -41,7 +41,7 @@ def read_keys(
     topic = topic._fixed()  # another thread may refresh the caller's handle
     if not state.definition == definition == topic.row:
         return None
-    output_names = [*request.user.names, *request.metadata]
+    output_names = [*request.user_schema.names, *request.metadata]
     names = list(dict.fromkeys((*output_names, "_key", DELETED)))
     unanswered_partitions = set(partitions)
     batches = []
@@ -67,7 +67,7 @@ def read_keys(
         if keeper.wait_if_cheaper(len(keys)):
             return read_keys(context, topic, request, may_wait=False)
     parts = [_ending_at(part, state.offsets) for part in planning.lookup_parts(topic, keys.keys.to_pylist())]
-    batches += reading.read(context, topic, TableRead(parts, request.user, request.metadata, request.skip))
+    batches += reading.read(context, topic, TableRead(parts, request.user_schema, request.metadata, request.skip))
     return batches
 
 
@@ -110,10 +110,10 @@ def read_parts(context: Context, topic: Topic, request: TableRead) -> Iterator[p
     return (batch.select([*request.user.names, *request.metadata]) for batch in rows.take(order).to_batches())
 
 
-def count_miss(context: Context, topic: Topic, key_count: int, user: pa.Schema, metadata: Sequence[str]) -> None:
+def count_miss(context: Context, topic: Topic, key_count: int, user_schema: pa.Schema, metadata: Sequence[str]) -> None:
     """Counts a lookup that `find_in_copies` could not answer towards building copies."""
-    if _has_own_types(topic, user):
-        keeper_of(context, topic.id).count_miss(context, topic, key_count, [*user.names, *metadata], {})
+    if _has_own_types(topic, user_schema):
+        keeper_of(context, topic.id).count_miss(context, topic, key_count, [*user_schema.names, *metadata], {})
 
 
 def _has_own_types(topic: Topic, user_schema: pa.Schema) -> bool:
@@ -127,7 +127,7 @@ def find_in_copies(
     topic: Topic,
     parts: Sequence[TablePart],
     keys: pa.Array,
-    user: pa.Schema,
+    user_schema: pa.Schema,
     metadata: Sequence[str],
     max_bytes: float = math.inf,
 ) -> list[pa.RecordBatch] | None:
@@ -138,12 +138,12 @@ def find_in_copies(
     """
     keeper = keeper_of(context, topic.id)
     copies = keeper.copies.all()
-    if not copies or not _has_own_types(topic, user):
+    if not copies or not _has_own_types(topic, user_schema):
         return None
     partitions = {part.partition for part in parts}
     state = context.reader(topic.id, topic.name).source.state(sorted(partitions))
     targets = {part.partition: _target_of(topic, _ending_at(part, state.offsets), state.offsets) for part in parts}
-    names = [*user.names, *metadata]
+    names = [*user_schema.names, *metadata]
     copies = list(_usable(keeper, copies, state.definition, partitions, names))
     is_covered = partitions <= {partition for copy in copies for partition in copy.offsets}
     if not is_covered or not all(targets.values()) or not is_same_table(topic.row, state.definition):
@@ -166,7 +166,7 @@ def find_in_copies(
         for records in current_copy.find_with_erased(hashed_keys.within(own_targets, topic.partitions), names):
             if _has_later_record(records, own_targets):
                 return None
-            batches.append(pa.RecordBatch.from_arrays(records.columns, schema=output_schema(user, metadata)))
+            batches.append(pa.RecordBatch.from_arrays(records.columns, schema=output_schema(user_schema, metadata)))
     return batches
 
 

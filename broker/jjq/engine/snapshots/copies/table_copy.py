@@ -42,7 +42,7 @@ class TableCopy:
     """The runs have the columns `user_schema` and `metadata`, including `_key`, `_deleted` and any `sequence_by`."""
 
     definition: TopicRow
-    user: pa.Schema
+    user_schema: pa.Schema
     metadata: tuple[str, ...]
     built_at: Mapping[int, PartitionOffsets]  # by partition
     offsets: Mapping[int, PartitionOffsets]
@@ -52,7 +52,7 @@ class TableCopy:
 
     @functools.cached_property
     def names(self) -> frozenset[str]:
-        return frozenset((*self.user.names, *self.metadata))
+        return frozenset((*self.user_schema.names, *self.metadata))
 
     @functools.cached_property
     def files(self) -> list[str]:

@@ -283,7 +283,7 @@ def reads(subscriber: jjq.Subscriber, ends: list[int], act: Callable[[], int], t
         began = time.perf_counter()
         done += act()
         spent = time.perf_counter() - began
-        feed = subscriber._polling or subscriber._popping
+        feed = subscriber._poll_fetcher or subscriber._pop_fetcher
         assert feed is not None
         after = feed._windows[0].end
         if after != before:

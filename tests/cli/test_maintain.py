@@ -60,7 +60,7 @@ def test_service_maintains_and_serves_metrics_until_it_is_stopped(cli):
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 def test_service_fails_if_its_thread_dies(tmp_path, monkeypatch):
     monkeypatch.setattr(scheduler, "INTERVAL_S", 0.01)
-    monkeypatch.setattr(scheduler.MaintenanceScheduler, "turn", lambda *_: 1 / 0)
+    monkeypatch.setattr(scheduler.MaintenanceScheduler, "run_if_due", lambda *_: 1 / 0)
     with jjq.open(tmp_path / "store", maintenance=False) as store, pytest.raises(jjq.JjqError):
         maintainer.run(store)
 

@@ -63,9 +63,9 @@ def test_restore_of_a_released_backup_does_not_cost_a_newer_backup_its_records(d
 @pytest.fixture
 def turns(monkeypatch):
     """Speeds up background maintenance, and queues whether it ran each time."""
-    results, turn = queue.SimpleQueue(), scheduler.MaintenanceScheduler.turn
+    results, turn = queue.SimpleQueue(), scheduler.MaintenanceScheduler.run_if_due
     monkeypatch.setattr(scheduler, "INTERVAL_S", 0.02)
-    monkeypatch.setattr(scheduler.MaintenanceScheduler, "turn", lambda *arguments: results.put(turn(*arguments)))
+    monkeypatch.setattr(scheduler.MaintenanceScheduler, "run_if_due", lambda *arguments: results.put(turn(*arguments)))
     return results
 
 

@@ -285,7 +285,7 @@ def test_delivery_received_by_a_cancelled_wait_comes_next(store: jjq.Store, topi
     channel = store.channel("letters", "work", create=True, max_in_flight=1)
 
     async def run() -> list[jjq.Delivery]:
-        with channel._mutex if isinstance(channel, RemoteChannel) else channel._own().dispatch_lock:
+        with channel._mutex if isinstance(channel, RemoteChannel) else channel._ensure_owner().dispatch_lock:
             task = asyncio.ensure_future(first(channel, 1))
             for _ in range(20):
                 await asyncio.sleep(0)

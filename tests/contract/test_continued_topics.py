@@ -133,7 +133,7 @@ def test_retention_is_no_conflict(store, before_swap, is_during_copy):
 
 
 def test_retention_waits_for_a_correction_that_began_after_it_listed_the_topics(store, before_swap, monkeypatch):
-    monkeypatch.setattr("jjq.engine.maintenance.run.being_corrected", lambda *_: set())
+    monkeypatch.setattr("jjq.engine.maintenance.run.topics_being_corrected", lambda *_: set())
     topic, expired = store.create_topic("t", schema={"n": int}, retention_segments=1, segment_rows=1), []
     for n in range(3):
         topic.push_table(pa.table({"n": [n]}), writer_id="w", batch_id=n)

@@ -152,14 +152,14 @@ def test_start_that_leaves_out_a_push_by_its_timestamp_warns(store, caplog):
 def test_late_push_during_a_read_is_in_exactly_one_range(store, monkeypatch):
     topic = create(store, timestamps="producer")
     topic.push({"id": 1, "n": 1})
-    time, record = moment(), feed_commits.record_current
+    time, record = moment(), feed_commits.record_current_version
 
     def record_after_a_push(*arguments, **options):
         monkeypatch.undo()
         topic.push({"id": 2, "n": 2}, timestamp=time - TICK)
         return record(*arguments, **options)
 
-    monkeypatch.setattr(feed_commits, "record_current", record_after_a_push)
+    monkeypatch.setattr(feed_commits, "record_current_version", record_after_a_push)
     assert values(topic, end=time) + values(topic, time) == [1, 2]
 
 

@@ -9,7 +9,7 @@ import pytest
 
 import jjq
 from jjq import recovery
-from jjq.engine.pipes.runner import Runner
+from jjq.engine.pipes.runner import PipeRunner
 from jjq.engine.swaps import swap as swapping
 from tests.support.continued_topics import create, numbers, rows, stored
 from tests.support.stores import assert_intact
@@ -142,7 +142,7 @@ def test_a_rebuilt_table_follows_rows_and_marks_that_came_during_the_rebuild(sto
     store.run_pipes()
     if not is_marked_late:
         mark()
-    old_pipe = Runner(store.backend.context, lambda pipe: not pipe.rebuild)
+    old_pipe = PipeRunner(store.backend.context, lambda pipe: not pipe.rebuild)
     before_swaps.append(mark if is_marked_late else old_pipe.catch_up)
     store.rebuild_pipe("p", wait=False)
     for n in (1, 2):

@@ -52,7 +52,7 @@ def fail(*args, **options):
 
 def test_failed_trim_does_not_fail_the_push(store, monkeypatch):
     topic = store.create_topic("t", ephemeral=True)
-    monkeypatch.setattr("jjq.engine.write.ephemeral.Bound.appended", fail)
+    monkeypatch.setattr("jjq.engine.write.ephemeral.RecordLimit.trim_after_append", fail)
     assert topic.push(b"1").offset == 0
 
 

@@ -60,7 +60,7 @@ def test_missing_object_is_reported_even_if_the_push_died_after_its_record(place
             records = check_objects(store)
             for each in kept(store):
                 each.unlink()
-            found = [why for _, why in objects.problems(store.context) if "missing" in why]
+            found = [why for _, why in objects.find_problems(store.context) if "missing" in why]
             assert found or not records
             said += bool(found)
     assert said > 1

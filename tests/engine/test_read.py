@@ -6,7 +6,7 @@ import threading
 import pytest
 
 import jjq
-from jjq.engine.read import Loss, PartitionRead, PartitionRequest, WaitingRead, batches_of, read
+from jjq.engine.read import PartitionRead, PartitionRequest, ReadLoss, WaitingRead, batches_of, read
 from tests.support.shared import LARGE
 
 
@@ -58,11 +58,11 @@ def test_records_that_expire_after_the_check_are_a_loss(store):
     topic = store.create_topic("t")
     topic.push(LARGE)
     (part,) = read([PartitionRequest(topic, 0, 0, 0)])
-    assert part.check() is None
+    assert part.find_loss() is None
     topic.empty()
     store.maintain(grace_us=0)
     found = part.read()
-    assert isinstance(found, Loss)
+    assert isinstance(found, ReadLoss)
     assert (found.kind, found.error.earliest) == ("expired", 1)
 
 

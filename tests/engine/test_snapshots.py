@@ -280,7 +280,7 @@ def test_a_snapshot_with_later_producer_timestamps_is_not_used(store):
 
 def test_maintenance_does_not_plan_a_snapshot_with_the_offsets_of_a_replacement(store, monkeypatch):
     change(create(store), 10)
-    draft, due_caches = store.draft_topic("t", mode="overwrite"), building.Snapshots.due_caches
+    draft, due_caches = store.draft_topic("t", mode="overwrite"), building.SnapshotMaintenance.due_caches
     change(draft, 100)
     drafts = [draft]
 
@@ -289,5 +289,5 @@ def test_maintenance_does_not_plan_a_snapshot_with_the_offsets_of_a_replacement(
             store.swap_topic(drafts.pop())
         return due_caches(self, topics)
 
-    monkeypatch.setattr(building.Snapshots, "due_caches", swap_first)
+    monkeypatch.setattr(building.SnapshotMaintenance, "due_caches", swap_first)
     assert (store.maintain().errors, drafts) == ([], [])

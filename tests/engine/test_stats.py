@@ -140,7 +140,7 @@ def test_stats_include_the_hot_store_and_the_last_maintenance_run(store: jjq.Sto
     subscriber = store.create_subscriber("t", "s")
     subscriber.pop()
     maintenance_scheduler = scheduler.MaintenanceScheduler(store.context)
-    assert maintenance_scheduler.turn(store.context)
+    assert maintenance_scheduler.run_if_due(store.context)
     maintenance_scheduler.stop()
     found = store.stats()
     assert [each["for"] for each in found["hot"]["segments"]] == [["s"]]

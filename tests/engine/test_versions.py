@@ -203,6 +203,6 @@ def test_repair_keeps_the_sources_and_restrictions_of_dead_letters(tmp_path):
 def test_listing_a_topic_that_is_deleted_meanwhile_raises(tmp_path, monkeypatch):
     with jjq.open(tmp_path, maintenance=False) as store:
         topic = store.create_topic("t")
-        monkeypatch.setattr("jjq.engine.past.record_current", lambda *_: store.delete_topic("t"))
+        monkeypatch.setattr("jjq.engine.past.record_current_version", lambda *_: store.delete_topic("t"))
         with pytest.raises(jjq.TopicDeleted):
             topic.versions()

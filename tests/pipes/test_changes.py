@@ -9,7 +9,7 @@ import pytest
 
 import jjq
 from jjq.decoding.names import SOURCE
-from jjq.engine.pipes.runner import Runner
+from jjq.engine.pipes.runner import PipeRunner
 from jjq.engine.swaps import swap
 from jjq.recovery import repair
 from tests.crash.losing import lose_catalog
@@ -164,7 +164,7 @@ def test_two_runners_finish_a_rebuild_at_once(store, location, monkeypatch):
 @contextlib.contextmanager
 def running(context):
     """Run all pipes in a thread until the block ends."""
-    runner = Runner(context, lambda _: True)
+    runner = PipeRunner(context, lambda _: True)
     thread = threading.Thread(target=runner.run_until_stopped)
     thread.start()
     try:

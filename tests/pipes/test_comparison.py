@@ -9,7 +9,7 @@ import pytest
 
 import jjq
 from jjq.engine.pipes import comparison
-from jjq.engine.pipes.runner import Runner
+from jjq.engine.pipes.runner import PipeRunner
 from jjq.engine.swaps import swap
 from jjq.format import spill
 from tests.pipes.decoding import encoded
@@ -132,7 +132,7 @@ def test_write_just_before_the_swap_is_not_lost(store, monkeypatch, writer):
     def late(*arguments, **options):
         if not seen:
             push(source, {"id": 2}) if writer == "pipe" else store.topic("table").push({"id": 2})
-            Runner(store.context, lambda pipe: not pipe.rebuild).catch_up()
+            PipeRunner(store.context, lambda pipe: not pipe.rebuild).catch_up()
             seen.append(column(store))
         real(*arguments, **options)
         seen.append(column(store))

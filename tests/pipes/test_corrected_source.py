@@ -8,7 +8,12 @@ from jjq.engine.pipes import runner
 
 @pytest.mark.parametrize(
     ("owner", "step"),
-    [(runner._Active, "__init__"), (jjq.Topic, "offsets"), (runner.Runner, "_round"), (runner, "_decode")],
+    [
+        (runner._ActivePipe, "__init__"),
+        (jjq.Topic, "offsets"),
+        (runner.PipeRunner, "_run_round"),
+        (runner, "_run_batch"),
+    ],
 )
 def test_a_run_decodes_every_record_despite_a_correction(tmp_path, monkeypatch, owner, step):
     with jjq.open(tmp_path, maintenance=False) as store:

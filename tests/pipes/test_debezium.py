@@ -138,8 +138,8 @@ def test_batch_can_end_between_the_halves_of_a_changed_key(store, monkeypatch):
     table.change_key({"id": 1}, id=2, n=0, note=UNCHANGED)
     for index in (0, 3, 1):
         source.push(table.sent[index][1], key=table.sent[index][0], partition=int(index == 3))
-    merged = runner.merged
-    monkeypatch.setattr(runner, "merged", lambda *given: merged(*given).first(2))
+    merged = runner.merge_by_time
+    monkeypatch.setattr(runner, "merge_by_time", lambda *given: merged(*given).first(2))
     mirror(store)
     assert rows(store) == [(2, 0, "long")]
 

@@ -96,7 +96,7 @@ def test_one_broker_runs_all_partitions(store):
     store.create_pipe("orders", "table", key="id")
     lags = []
     for share in (False, True):
-        runner.Runner(store.context, lambda _, own=share: own).catch_up()
+        runner.PipeRunner(store.context, lambda _, own=share: own).catch_up()
         lags.append(store.pipe("table").lag)
     assert (lags, versions(store)) == ([2, 0], {1: 2})
 
@@ -114,12 +114,12 @@ def test_target_created_after_its_pipe_gives_it_a_key(store):
 def test_partition_that_the_runner_has_not_noticed_is_not_passed_over(store):
     source_of(store)
     store.create_pipe("orders", "table", key="id")
-    running = runner.Runner(store.context, lambda *_: True)
+    running = runner.PipeRunner(store.context, lambda *_: True)
     running._refresh()
     source = store.alter_topic("orders", partitions=2)
     push(source, {"id": 1, "v": 1}, partition=1, timestamp=TIME)
     push(source, {"id": 1, "v": 2}, partition=0, timestamp=TIME + 1)
-    running._round(list(running._active.values()), 0)
+    running._run_round(list(running._active_pipes.values()), 0)
     assert (progress(store), versions(store)) == (("running", 0, 2, 0), {1: 2})
 
 
@@ -132,7 +132,7 @@ def test_records_that_arrive_between_two_partitions_checks_keep_their_order(stor
     offsets, checks = read.PartitionRead.offsets.fget, []
 
     def late(part):
-        if part.wanted.partition == 1 and part not in checks:
+        if part.request.partition == 1 and part not in checks:
             checks.append(part)
             if len(checks) == check:
                 push(source, {"id": 1, "v": 1}, partition=0, timestamp=TIME + 1)
@@ -149,19 +149,21 @@ def test_record_from_the_future_is_applied_at_once(store):
     push(source, {"id": 1, "v": 1}, timestamp=3 * TIME)
     push(source, {"id": 2, "v": 1}, partition=1)
     store.create_pipe("orders", "table", key="id")
-    running = runner.Runner(store.context, lambda *_: True)
+    running = runner.PipeRunner(store.context, lambda *_: True)
     running._refresh()
-    running._round(list(running._active.values()), 0)
+    running._run_round(list(running._active_pipes.values()), 0)
     assert versions(store) == {1: 1, 2: 1}
 
 
 def test_busy_partition_gets_most_of_each_batch(store, monkeypatch):
     monkeypatch.setattr(runner, "_PIPE_BYTES", 100_000)
     monkeypatch.setattr(runner, "_MIN_PARTITION_BYTES", 1000)
-    source, sizes, write = source_of(store, partitions=100), [], runner.Worker.write
+    source, sizes, write = source_of(store, partitions=100), [], runner.PipeWorker.write
     source.push_many([encoded({"id": n}) for n in range(5000)], partition=7)
     store.create_pipe("orders", "table", key="id", partitions=1)
-    monkeypatch.setattr(runner.Worker, "write", lambda self, batch: [sizes.append(len(batch[0])), write(self, batch)])
+    monkeypatch.setattr(
+        runner.PipeWorker, "write", lambda self, batch: [sizes.append(len(batch[0])), write(self, batch)]
+    )
     assert progress(store) == ("running", 0, 5000, 0)
     assert len(sizes) <= 6, sizes
 
@@ -170,13 +172,13 @@ def test_busy_partition_gets_most_of_each_batch(store, monkeypatch):
 def test_pipe_without_a_key_keeps_its_partitions_together(store, monkeypatch, odd):
     monkeypatch.setattr(runner, "_PIPE_BYTES", 10_000)
     monkeypatch.setattr(runner, "_MIN_PARTITION_BYTES", 2000)
-    source, states, write = source_of(store, partitions=2), [], runner.Worker.write
+    source, states, write = source_of(store, partitions=2), [], runner.PipeWorker.write
     seconds = [[n for n in range(1000) if n % 5], list(range(0, 1000, 5))]
     for partition, own in enumerate(seconds):
         times = [odd if odd is not None and n in (101, 300) else TIME + n * 10**6 for n in own]
         source.push_many([encoded({"id": n}) for n in own], timestamps=times, partition=partition)
     store.create_pipe("orders", "table")
-    monkeypatch.setattr(runner.Worker, "write", lambda *given: [write(*given), states.append(column(store))])
+    monkeypatch.setattr(runner.PipeWorker, "write", lambda *given: [write(*given), states.append(column(store))])
     assert (progress(store), column(store)) == (("running", 0, 1000, 0), seconds[0] + seconds[1])
     assert 3 < len(states) < 20
     assert max(max(ids) - len(ids) for ids in states) <= 5

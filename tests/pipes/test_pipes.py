@@ -10,7 +10,7 @@ import pytest
 import jjq
 from jjq.catalog.history import HistoryCatalog
 from jjq.catalog.pipes import PipeCatalog
-from jjq.engine.pipes.runner import Runner
+from jjq.engine.pipes.runner import PipeRunner
 from jjq.engine.write import staging
 from jjq.migration import migrate
 from jjq.recovery import repair
@@ -323,11 +323,11 @@ def test_deleted_topic_stops_a_pipe(store, deleted):
 def test_source_deleted_under_a_running_pipe_gives_the_usual_problem(store):
     source_of(store)
     store.create_pipe("orders", "first")
-    runner = Runner(store.context, lambda *_: True)
+    runner = PipeRunner(store.context, lambda *_: True)
     runner._refresh()
     store.create_pipe("orders", "second")
     store.delete_topic("orders")
-    runner._round(list(runner._active.values()), 0)
+    runner._run_round(list(runner._active_pipes.values()), 0)
     runner._refresh()
     assert {(each.state, each.problem) for each in store.pipes()} == {("stopped", store.pipe("second").problem)}
 
@@ -386,7 +386,7 @@ def test_silent_registry_holds_up_no_other_pipe(store, registry):
     store.create_pipe("orders", "a", format="avro", registry=registry.url)
     store.create_pipe("clicks", "b")
     registry.answering.clear()
-    runner = Runner(store.context, lambda *_: True)
+    runner = PipeRunner(store.context, lambda *_: True)
     thread = threading.Thread(target=runner.run_until_stopped)
     thread.start()
     try:

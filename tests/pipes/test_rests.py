@@ -13,13 +13,13 @@ def test_a_slow_batch_is_followed_by_a_long_rest_only_if_it_was_small(tmp_path, 
     clock = types.SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
     decoded = []
 
-    def decode_slowly(context, active, parts, decode=runner._decode):
+    def decode_slowly(context, active, parts, decode=runner._run_batch):
         clock.now += 10
         decoded.append(active)
         return decode(context, active, parts)
 
     monkeypatch.setattr(runner, "time", clock)
-    monkeypatch.setattr(runner, "_decode", decode_slowly)
+    monkeypatch.setattr(runner, "_run_batch", decode_slowly)
     with jjq.open(tmp_path, maintenance=False) as store:
         store.create_topic("events", sync="none").push_many([b'{"n": 1}'] * records)
         store.create_pipe("events", "table")

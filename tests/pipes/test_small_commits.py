@@ -5,7 +5,7 @@ from unittest import mock
 
 from jjq.decoding import json_format
 from jjq.engine.pipes import worker
-from jjq.engine.pipes.runner import Runner
+from jjq.engine.pipes.runner import PipeRunner
 from jjq.engine.write import staging
 
 
@@ -19,7 +19,7 @@ def rows(topic, **options):
 
 
 def started(store):
-    source, runner = store.create_topic("source", partitions=3), Runner(store.context, lambda _: True)
+    source, runner = store.create_topic("source", partitions=3), PipeRunner(store.context, lambda _: True)
     store.create_pipe("source", "table", partitions=2)
     push(source, 0)
     runner.catch_up()

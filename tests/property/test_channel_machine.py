@@ -135,7 +135,7 @@ class ChannelMachine(RuleBasedStateMachine):
         self.stores[0].context.catalog.advance_start(self.topic.id, partition, start, [], now_us())
         self.start[partition] = start
         for each in self.handles:
-            each._owner and each._owner.leaser.reader.forget()
+            each._owner and each._owner.leaser.reader.drop_buffers()
 
     @rule(seconds=st.integers(1, 12))
     def wait(self, seconds: int) -> None:

@@ -102,7 +102,7 @@ def test_choice_of_segments_to_compact(shared, seed):
     for size, age, timestamps in itertools.product((4096, 4097, 10_000, 1 << 20), (None, 3, 25), (None, "producer")):
         config = TopicConfig(segment_bytes=size, retention_us=age and 7 * age * SECOND)
         config = replace(config, timestamps=timestamps or config.timestamps)
-        plan = partial(compaction.plan_partition, config=config, skip=frozenset(), fewest_files=True)
+        plan = partial(compaction.plan_partition, config=config, skipped_ids=frozenset(), fewest_files=True)
         wanted = [(row, config) for row in rows]
         selected = {
             each[0].partition: each[1] for each in housekeeping(store).compactable(wanted, bucket_is_down=False)

@@ -12,7 +12,7 @@ import pytest
 
 import jjq
 from jjq.engine import background
-from jjq.engine.pipes.worker import Worker
+from jjq.engine.pipes.worker import PipeWorker
 from jjq.reports import BrokerInfo
 from jjq.server.run import Broker
 from jjq.server.settings import load
@@ -33,12 +33,12 @@ scheduler.INTERVAL_S = 0.2
 # Each batch logs a line, which shows its process.
 TRACED = """
 import logging
-from jjq.engine.pipes.worker import Worker
-write = Worker.write
+from jjq.engine.pipes.worker import PipeWorker
+write = PipeWorker.write
 def traced(worker, batch):
     write(worker, batch)
     logging.getLogger("jjq.pipes").info("batch", extra={"fields": {"pipe": worker.pipe.name}})
-Worker.write = traced
+PipeWorker.write = traced
 """
 
 
@@ -204,7 +204,7 @@ def test_broker_without_pipes_leaves_them_to_another_runner(tmp_path):
 def test_long_step_counts_as_work_before_it_ends(tmp_path, monkeypatch):
     monkeypatch.setattr(background, "LONG_STEP_S", 0)
     released = threading.Event()
-    monkeypatch.setattr(Worker, "write", lambda *_: released.wait())
+    monkeypatch.setattr(PipeWorker, "write", lambda *_: released.wait())
     with jjq.open(tmp_path, maintenance=False) as store:
         Piped(store).push()
         with background.BackgroundWork(store.context, pipes=True) as work:

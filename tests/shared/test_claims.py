@@ -118,9 +118,9 @@ def test_compaction_reports_no_error_if_its_first_input_expires(shared, monkeypa
 
 def test_trim_starts_again_if_its_segment_is_sealed_meanwhile(shared, monkeypatch):
     one, two = shared.open(), shared.open()
-    topic, copy = one.create_topic("t"), trimming._copy
+    topic, copy = one.create_topic("t"), trimming._copy_segment_suffix
     topic.push_many(VALUES)
-    monkeypatch.setattr(trimming, "_copy", lambda *given: (two.maintain(), copy(*given)))
+    monkeypatch.setattr(trimming, "_copy_segment_suffix", lambda *given: (two.maintain(), copy(*given)))
     topic.trim(3)
     assert values(topic) == VALUES[3:]
 

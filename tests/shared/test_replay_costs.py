@@ -46,7 +46,7 @@ def fetching(_, topic):
     for _ in range(COUNT // 2000):
         for partition, start in enumerate(positions):
             while (at := positions[partition]) < start + 2000:
-                batch = PartitionRead(PartitionRequest(topic, partition, at, rows=start + 2000 - at)).read()
+                batch = PartitionRead(PartitionRequest(topic, partition, at, max_rows=start + 2000 - at)).read()
                 assert pa.table(batch.select(ROWS.column_names)) == ROWS.slice(at, len(batch))
                 positions[partition] += len(batch)
         yield

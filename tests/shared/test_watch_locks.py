@@ -38,7 +38,7 @@ def is_queued(channel):
     if (
         owner is None
         or (lock := owner._watch_lock) is None
-        or not owner._dispatch_state.ready
+        or not owner._dispatch_state.ready_receives
         or owner._dispatch_state.runners
     ):
         return False
@@ -131,7 +131,7 @@ def test_a_frozen_holder_is_passed_over_and_then_removed(shared, topic, monkeypa
 
 
 def test_a_worker_that_others_keep_outrunning_joins_the_queue(shared, topic, monkeypatch):
-    rival, slow, request = shared.open().channel("t", "c"), shared.open(), ChannelLeaser._request
+    rival, slow, request = shared.open().channel("t", "c"), shared.open(), ChannelLeaser._add_lease_requests
 
     def late_request(leaser, dispatch, offers):
         if leaser._context is slow.context:
@@ -142,10 +142,10 @@ def test_a_worker_that_others_keep_outrunning_joins_the_queue(shared, topic, mon
     with proxy(shared.database.port) as network:
         frozen = waiting(shared.open(network.port))
         network.hang()
-        monkeypatch.setattr(ChannelLeaser, "_request", late_request)
+        monkeypatch.setattr(ChannelLeaser, "_add_lease_requests", late_request)
         topic.push(b"first")
         receive = waiting(slow)
-        monkeypatch.setattr(ChannelLeaser, "_request", request)
+        monkeypatch.setattr(ChannelLeaser, "_add_lease_requests", request)
         frozen.consumer._interrupt()
         network.flow()
         assert value_of(receive) == b"next"

@@ -124,7 +124,7 @@ def test_small_fetches_of_a_base_decode_it_once(store, decoded):
     assert topic.offsets()[0].start == 500
     decoded.clear()
     for offset in range(0, 500, 50):
-        batch = PartitionRead(PartitionRequest(topic, 0, offset, rows=50, with_base=True)).read()
+        batch = PartitionRead(PartitionRequest(topic, 0, offset, max_rows=50, with_base=True)).read()
         assert batch["id"].to_pylist() == list(range(offset, offset + 50))
     assert list(map(len, decoded.values())) == [1]
 
@@ -172,7 +172,7 @@ def test_concurrent_reads_equal_the_written_rows(tmp_path, monkeypatch, hot_byte
             names = chance.choice([["text"], ["text", "tags"]])
             expected = rows.select(names)[start:end]
             assert topic.read(start, end, columns=names).read_all() == expected
-            batches = PartitionRead(PartitionRequest(topic, 0, start, rows=end - start, max_bytes=3000)).batches(
+            batches = PartitionRead(PartitionRequest(topic, 0, start, max_rows=end - start, max_bytes=3000)).batches(
                 names, ()
             )
             assert pa.Table.from_batches(batches) == expected

@@ -54,7 +54,7 @@ def test_consumers_decode_each_batch_once(store, decoded):
     topic, positions = fill(store, partitions=2, filled=2), [0, 0]
     while positions[0] < ROWS:
         for partition, at in enumerate(positions):
-            batch = PartitionRead(PartitionRequest(topic, partition, at, rows=3000)).read()
+            batch = PartitionRead(PartitionRequest(topic, partition, at, max_rows=3000)).read()
             assert batch["n"] == batch["_offset"] == arange(at, at + len(batch))
             positions[partition] += len(batch)
     assert decoded.call_count == 2

@@ -18,7 +18,7 @@ def copies_of(topic):
 
 
 def settle(topic):
-    assert wait_until(lambda: all(table_keeper._settled.is_set() for table_keeper in keepers_of(topic)))
+    assert wait_until(lambda: all(table_keeper._work_done.is_set() for table_keeper in keepers_of(topic)))
 
 
 def earn_copy(topic, keys=range(100), **options):

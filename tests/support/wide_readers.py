@@ -71,9 +71,9 @@ def fetches(store, topic):
         for part in read([PartitionRequest(topic, *position, max_bytes=256 << 10) for position in positions.items()]):
             batch = part.read()
             if batch is None:
-                del positions[part.wanted.partition]
+                del positions[part.request.partition]
             else:
-                positions[part.wanted.partition] += len(batch)
+                positions[part.request.partition] += len(batch)
                 yield len(batch)
 
 

@@ -44,18 +44,18 @@ def partial(error: JjqError, ranges: Sequence[PositionRange]) -> JjqError:
     return amended_error
 
 
-def extend(written: list[PositionRange], ranges: Sequence[PositionRange]) -> None:
+def extend(written_ranges: list[PositionRange], ranges: Sequence[PositionRange]) -> None:
     """Adds ranges to `written_ranges`. Adjacent ranges are merged, and those of dropped records are left out."""
     for offsets in ranges:
         if offsets.start < 0:
             continue
-        index = _last_index(written, offsets.partition)
-        if index is not None and written[index].end == offsets.start:
-            written[index] = PositionRange(
-                offsets.partition, written[index].start, offsets.end, written[index].timestamp
+        index = _last_index(written_ranges, offsets.partition)
+        if index is not None and written_ranges[index].end == offsets.start:
+            written_ranges[index] = PositionRange(
+                offsets.partition, written_ranges[index].start, offsets.end, written_ranges[index].timestamp
             )
         else:
-            written.append(offsets)
+            written_ranges.append(offsets)
 
 
 def _last_index(ranges: Sequence[PositionRange], partition: int) -> int | None:

@@ -119,12 +119,12 @@ def table_redacted_at(row: TopicRow) -> int:
     return max(last_redacted(row), int(row.config.get("predecessor_redacted_at", 0)))
 
 
-def inherit_redaction_time(old: TopicRow, new: TopicRow) -> TopicRow:
+def inherit_redaction_time(old_topic: TopicRow, new_topic: TopicRow) -> TopicRow:
     """Gives a new topic the redaction time of the one it replaces, so that copies of the table still notice it."""
-    redacted_at = table_redacted_at(old)
-    if redacted_at <= table_redacted_at(new):
-        return new
-    return replace(new, config=new.config | {"predecessor_redacted_at": redacted_at})
+    redacted_at = table_redacted_at(old_topic)
+    if redacted_at <= table_redacted_at(new_topic):
+        return new_topic
+    return replace(new_topic, config=new_topic.config | {"predecessor_redacted_at": redacted_at})
 
 
 def last_emptied(row: TopicRow) -> int:

@@ -70,9 +70,9 @@ class Backend(Protocol):
         self,
         name: str,
         partitions: int | None,
-        added: pa.Schema | None,
+        added_columns: pa.Schema | None,
         settings: dict[str, Any],
-        changed: pa.Schema | None,
+        changed_columns: pa.Schema | None,
     ) -> Topic: ...
     def delete_topic(self, name: str) -> None: ...
     def draft_topic(

@@ -13,7 +13,7 @@ from jjq.model import LogPosition, PartitionOffsets, Record, TopicRow
 
 
 def resumed(
-    row: TopicRow, offsets: Sequence[PartitionOffsets], old: TopicRow | str, reached: Mapping[int, LogPosition]
+    row: TopicRow, offsets: Sequence[PartitionOffsets], old_topic: TopicRow | str, reached: Mapping[int, LogPosition]
 ) -> dict[int, LogPosition]:
     """Returns where a subscription continues after a correction, which can change the offsets of records.
 
@@ -24,7 +24,7 @@ def resumed(
     for partition in reached.keys() & positions.keys():
         start, lineage = positions[partition]
         old_offset, _ = reached[partition]
-        offset = resume_at(row, old, partition, old_offset)
+        offset = resume_at(row, old_topic, partition, old_offset)
         positions[partition] = LogPosition(max(start, offset), lineage)
     return positions
 

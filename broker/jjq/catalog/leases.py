@@ -40,15 +40,15 @@ class ByteBudget:
     """
 
     def __init__(self, max_bytes: int, sizes: Mapping[Address, int]) -> None:
-        self.left = max_bytes
+        self.remaining_bytes = max_bytes
         self._sizes = sizes
         self.full = self._has_admitted = False
         self.unmeasured: list[Address] = []
 
     def admit(self, size: int) -> bool:
-        self.full = self.full or (self._has_admitted and size > self.left)
+        self.full = self.full or (self._has_admitted and size > self.remaining_bytes)
         if not self.full:
-            self.left -= size
+            self.remaining_bytes -= size
             self._has_admitted = True
         return not self.full
 
@@ -340,7 +340,7 @@ class Leasing:
     def _lease_offers(self, offers: Sequence[Offer]) -> None:
         if self._is_full():
             return
-        if self._budget is not None and sum(offer.max_bytes for offer in offers) <= self._budget.left:
+        if self._budget is not None and sum(offer.max_bytes for offer in offers) <= self._budget.remaining_bytes:
             self._budget = None  # the common case: everything fits, so no record needs measuring
         for index, offer in enumerate(offers):
             if not self._is_full():

@@ -101,17 +101,19 @@ class Client(Backend):
         self,
         name: str,
         partitions: int | None,
-        added: pa.Schema | None,
+        added_columns: pa.Schema | None,
         settings: dict[str, Any],
-        changed: pa.Schema | None,
+        changed_columns: pa.Schema | None,
     ) -> Topic:
-        optional_args: dict[str, Any] = {} if changed is None else {"change_columns": wire.pack_schema(changed)}
+        optional_args: dict[str, Any] = (
+            {} if changed_columns is None else {"change_columns": wire.pack_schema(changed_columns)}
+        )
         return self._topic(
             self.connection.act(
                 "alter_topic",
                 name=name,
                 partitions=partitions,
-                add_columns=wire.pack_schema(added),
+                add_columns=wire.pack_schema(added_columns),
                 settings=settings,
                 **optional_args,
             )

@@ -56,14 +56,14 @@ class RemoteChannel(RemoteHandle, Channel):
         process = self._process or (host(), os.getpid())
         return {"channel": [self._topic.id, self.name, self.id, self._max_in_flight, *process]}
 
-    def _receive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
+    def _receive(self, max_records: int, seconds: float | None, max_bytes: int) -> list[Delivery]:
         for wait in self._session.connection.waits(seconds):
-            self._fetch(most, wait, most_bytes)
-            if deliveries := self._take_ahead(most, most_bytes):
+            self._fetch(max_records, wait, max_bytes)
+            if deliveries := self._take_ahead(max_records, max_bytes):
                 return deliveries
         return []
 
-    async def _areceive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
+    async def _areceive(self, max_records: int, seconds: float | None, max_bytes: int) -> list[Delivery]:
         """Waits for deliveries without blocking the event loop.
 
         Records that a blocked loop does not collect are released before they time out, and the call asks again.
@@ -74,7 +74,7 @@ class RemoteChannel(RemoteHandle, Channel):
         while wait is not None:
             reclaims = self._reclaims
             collections = self._collections.count
-            if deliveries := await self._await_fetch(most, wait, most_bytes, keeps=misses >= _MOST_MISSES):
+            if deliveries := await self._await_fetch(max_records, wait, max_bytes, keeps=misses >= _MOST_MISSES):
                 self._collections.count += 1
                 return deliveries
             is_reclaimed = self._reclaims != reclaims
@@ -82,8 +82,8 @@ class RemoteChannel(RemoteHandle, Channel):
             wait = next(waits, 0.0 if is_reclaimed else None)
         return []
 
-    async def _await_fetch(self, most: int, wait: float, most_bytes: int, *, keeps: bool) -> list[Delivery]:
-        fetch = functools.partial(self._fetch, most, most_bytes=most_bytes)
+    async def _await_fetch(self, max_records: int, wait: float, max_bytes: int, *, keeps: bool) -> list[Delivery]:
+        fetch = functools.partial(self._fetch, max_records, max_bytes=max_bytes)
         collected = threading.Event()
         deadline = time.monotonic() + wait
         while wait and sum(request.is_set() for request in self._requests.copy()) >= _MOST_CANCELLED:
@@ -107,7 +107,7 @@ class RemoteChannel(RemoteHandle, Channel):
                 await in_thread(request, undo=lambda _: self._return_ahead(), interrupt=self._interrupt)
             elif not self._ahead:  # an older broker cannot end a cancelled request, so it is reused
                 await self._wait_once(fetch, wait)
-            return await with_lock(self._mutex, lambda: self._take_ahead(most, most_bytes))
+            return await with_lock(self._mutex, lambda: self._take_ahead(max_records, max_bytes))
         finally:
             collected.set()
 
@@ -117,10 +117,10 @@ class RemoteChannel(RemoteHandle, Channel):
                 self._reclaims += 1
                 self._return_ahead()
 
-    def _take_ahead(self, most: int, most_bytes: int) -> list[Delivery]:
+    def _take_ahead(self, max_records: int, max_bytes: int) -> list[Delivery]:
         with self._mutex:
             self._check_open()
-            return self._take_many_ahead(most, most_bytes) if self._ahead and not self._closing else []
+            return self._take_many_ahead(max_records, max_bytes) if self._ahead and not self._closing else []
 
     @contextlib.contextmanager
     def _marking_thread_busy(self) -> Iterator[None]:
@@ -130,20 +130,20 @@ class RemoteChannel(RemoteHandle, Channel):
         finally:
             self._busy_threads.discard(threading.get_ident())
 
-    def _fetch(self, most: int, wait: float, most_bytes: int) -> None:
+    def _fetch(self, max_records: int, wait: float, max_bytes: int) -> None:
         """Fills an empty buffer, first with the replies that earlier calls missed."""
-        limit = {} if most_bytes == TAKE_BYTES else {"max_bytes": most_bytes}  # older brokers reject the argument
+        limit = {} if max_bytes == TAKE_BYTES else {"max_bytes": max_bytes}  # older brokers reject the argument
         with self._marking_thread_busy():
             if self._closing:
                 raise self._closed_error()
             while self._lost and not self._ahead:
-                self._take("receive", 0.0, self._buffer_reply, max_records=most, **limit)
+                self._take("receive", 0.0, self._buffer_reply, max_records=max_records, **limit)
             if self._ahead:
                 return
             suspect_beside = self._suspect_beside
             isolation = {"suspect_beside": suspect_beside} if suspect_beside is not None and self._releases else {}
             try:
-                self._take("receive", wait, self._buffer_reply, max_records=most, **limit, **isolation)
+                self._take("receive", wait, self._buffer_reply, max_records=max_records, **limit, **isolation)
             except InvalidArgument:
                 if not isolation or self._session.current_features().releases:  # else an older broker has taken over
                     raise

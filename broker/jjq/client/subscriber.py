@@ -109,11 +109,11 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
             self._skipped_before = self.skipped
         self.skipped = self._skipped_before + broker_count
 
-    def _poll(self, most: int, seconds: float | None, most_bytes: int) -> list[Record]:
+    def _poll(self, max_records: int, seconds: float | None, max_bytes: int) -> list[Record]:
         if not self._ahead:
-            self._fetch(most, seconds, most_bytes)
+            self._fetch(max_records, seconds, max_bytes)
         with self._mutex:  # the buffer may have been filled under other limits
-            records = list(itertools.islice(self._ahead, fitting(self._ahead, most, most_bytes)))
+            records = list(itertools.islice(self._ahead, fitting(self._ahead, max_records, max_bytes)))
             saved_positions = dict(self._returned_positions)
             remaining_count = len(self._ahead) - len(records)
             try:
@@ -151,17 +151,17 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
             if self._retired_handle == retired_handle:  # another thread may have retired the next one meanwhile
                 self._retired_handle = None
 
-    def _fetch(self, most: int, seconds: float | None, most_bytes: int = TAKE_BYTES) -> None:
+    def _fetch(self, max_records: int, seconds: float | None, max_bytes: int = TAKE_BYTES) -> None:
         """Fills the buffer, waiting up to `seconds`."""
         for wait in self._session.connection.waits(seconds):
-            if self._fetch_once(most, wait, most_bytes):
+            if self._fetch_once(max_records, wait, max_bytes):
                 return
 
     def _is_at_end(self) -> bool:
         """Asks whether all records have been fetched. The broker answers this while a poll is waiting."""
         return all(lag.end == self._fetched_positions.get(lag.partition, (lag.position,))[0] for lag in self.lag())
 
-    def _fetch_once(self, most: int, wait: float, most_bytes: int = TAKE_BYTES) -> bool:
+    def _fetch_once(self, max_records: int, wait: float, max_bytes: int = TAKE_BYTES) -> bool:
         if self._fetching.locked():  # by a cancelled fetch, which ends as soon as there is a record
             deadline = time.monotonic() + wait
             if self._fetching.acquire(timeout=wait):
@@ -177,14 +177,14 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
                 handle = self._handle
             if self._live is not None and wait and not self._ahead and not self._popped_end_offsets:
                 deadline = time.monotonic() + wait
-                if self._fetch_live(handle, most, wait, most_bytes):
+                if self._fetch_live(handle, max_records, wait, max_bytes):
                     return bool(self._ahead)
                 self._live, wait = None, max(0.0, deadline - time.monotonic())
             if not self._ahead:
                 self._popped_end_offsets = {}  # the broker knows of earlier pops, and the cursor may have moved back
                 self._in_doubt = True  # until the reply is in the buffer
                 try:
-                    reply = self._wait(handle, "poll", wait, max_records=most, max_bytes=most_bytes)
+                    reply = self._wait(handle, "poll", wait, max_records=max_records, max_bytes=max_bytes)
                 except JjqError as error:
                     self._in_doubt = error.outcome is not None
                     raise
@@ -213,10 +213,10 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
                     self._live = live_epoch
             return bool(self._ahead)
 
-    def _fetch_live(self, handle: int, most: int, wait: float, most_bytes: int) -> bool:
+    def _fetch_live(self, handle: int, max_records: int, wait: float, max_bytes: int) -> bool:
         """Returns False if live delivery has ended. The broker keeps no position for it, so a failure loses nothing."""
         positions = [position for _, position in sorted(self._fetched_positions.items())]
-        reply = self._session.connection.grant([handle, self._live, most, most_bytes, wait, positions], wait)
+        reply = self._session.connection.grant([handle, self._live, max_records, max_bytes, wait, positions], wait)
         with self._seeking, self._mutex:
             if handle != self._handle:
                 return True  # the records may predate a seek, so fetch again
@@ -248,12 +248,14 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
         with self._mutex:
             return self._take_locked()
 
-    async def _apoll(self, most: int, seconds: float | None, most_bytes: int, *, iterating: bool) -> list[Record]:
+    async def _apoll(self, max_records: int, seconds: float | None, max_bytes: int, *, iterating: bool) -> list[Record]:
         def take() -> list[Record]:
             self._check_open()
-            return self._poll(most, 0.0, most_bytes) if self._ahead else []
+            return self._poll(max_records, 0.0, max_bytes) if self._ahead else []
 
-        fetch = functools.partial(self._fetch_once, _PREFETCH_RECORDS if iterating else most, most_bytes=most_bytes)
+        fetch = functools.partial(
+            self._fetch_once, _PREFETCH_RECORDS if iterating else max_records, max_bytes=max_bytes
+        )
         is_current = True
         for wait in self._session.connection.waits(seconds, in_thread=True):
             is_current = bool(self._ahead) or await self._wait_once(fetch, wait)

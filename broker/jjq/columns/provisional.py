@@ -16,7 +16,7 @@ from jjq.columns import compute as pc
 # The field metadata that marks a provisional type. It also marks an inferred double, which refuses to round a number,
 # and an inferred timestamp, which refuses to guess a time zone.
 INFERRED = b"jjq.inferred"
-Path = tuple[str, ...]  # a column and its nested fields; lists and maps add no step
+FieldPath = tuple[str, ...]  # a column and its nested fields; lists and maps add no step
 
 
 def is_inferred(field: pa.Field) -> bool:
@@ -52,9 +52,9 @@ def known_type(field: pa.Field) -> pa.DataType:
     return with_innermost(field.type, pa.null()) if is_placeholder(field) else field.type
 
 
-def leaves(fields: Iterable[pa.Field], parent: Path = ()) -> dict[Path, pa.Field]:
+def leaves(fields: Iterable[pa.Field], parent: FieldPath = ()) -> dict[FieldPath, pa.Field]:
     """The fields, at any depth, that have no fields inside them."""
-    fields_by_path: dict[Path, pa.Field] = {}
+    fields_by_path: dict[FieldPath, pa.Field] = {}
     for field in fields:
         inner_type = innermost(field.type)
         path = (*parent, field.name)
@@ -63,10 +63,10 @@ def leaves(fields: Iterable[pa.Field], parent: Path = ()) -> dict[Path, pa.Field
 
 
 def replacements(
-    old_fields: Iterable[pa.Field], new_fields: Iterable[pa.Field], parent: Path = ()
-) -> dict[Path, pa.Field]:
+    old_fields: Iterable[pa.Field], new_fields: Iterable[pa.Field], parent: FieldPath = ()
+) -> dict[FieldPath, pa.Field]:
     """The fields of `new_fields` that replace a provisional type in `old_fields`."""
-    changes = dict[Path, pa.Field]()
+    changes = dict[FieldPath, pa.Field]()
     fields_by_name = {field.name: field for field in new_fields}
     for field in old_fields:
         if (new_field := fields_by_name.get(field.name)) is None or new_field.equals(field, check_metadata=True):
@@ -95,7 +95,7 @@ def _refines_placeholder(placeholder: pa.DataType, kind: pa.DataType) -> bool:
     )
 
 
-def replaced(fields: Iterable[pa.Field], changes: Mapping[Path, pa.Field | None]) -> pa.Schema:
+def replaced(fields: Iterable[pa.Field], changes: Mapping[FieldPath, pa.Field | None]) -> pa.Schema:
     """Returns a schema with the fields at these paths replaced. None makes a field's present type final."""
 
     def change_field(field: pa.Field) -> pa.Field:
@@ -114,7 +114,7 @@ def updated(old_schema: pa.Schema, new_schema: pa.Schema) -> pa.Schema:
     return replaced(old_schema, replacements(old_schema, new_schema))
 
 
-def can_replace(values: pa.Array, path: Path) -> bool:
+def can_replace(values: pa.Array, path: FieldPath) -> bool:
     """Whether no value of the provisional field at `path` in a struct array would change with its type."""
     kind = values.type
     if pa.types.is_list(kind):

@@ -9,14 +9,14 @@ from jjq.decoding.connect_types import DECIMAL, PRIMITIVES, TEMPORALS, VARIABLE_
 from jjq.errors import InvalidArgument
 
 
-def converts(declared: ConnectSchema, sent: ConnectSchema) -> bool:
+def converts(declared_schema: ConnectSchema, sent: ConnectSchema) -> bool:
     """Return whether to convert a field to its declared type, because its usual type cannot hold every value."""
-    if declared["type"] == sent["type"] == "array":
-        return converts(declared["items"], sent["items"])
-    if declared.get("name") == sent.get("name") == DECIMAL:
+    if declared_schema["type"] == sent["type"] == "array":
+        return converts(declared_schema["items"], sent["items"])
+    if declared_schema.get("name") == sent.get("name") == DECIMAL:
         return int(sent["parameters"].get("connect.decimal.precision", 0)) > MAX_DIGITS
-    declared_unit, sent_unit = (temporal_name(schema.get("name")) or "" for schema in (declared, sent))
-    is_text = declared["type"] == "string" != sent["type"]
+    declared_unit, sent_unit = (temporal_name(schema.get("name")) or "" for schema in (declared_schema, sent))
+    is_text = declared_schema["type"] == "string" != sent["type"]
     return bool(sent_unit) and (is_text or (sent_unit.endswith("Time") and declared_unit.endswith("Duration")))
 
 

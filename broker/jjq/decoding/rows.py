@@ -15,7 +15,7 @@ from jjq.columns.casting import conform, convert
 from jjq.columns.declared_key import DELETED, check_keeps_keys
 from jjq.columns.evolution import merge_schemas
 from jjq.columns.provisional import (
-    Path,
+    FieldPath,
     can_replace,
     innermost,
     leaves,
@@ -340,7 +340,7 @@ class Rows:
         return chunks[0] if len(chunks) == 1 else pa.concat_arrays([pa.nulls(0, field.type), *chunks])
 
 
-def only_leaves(fields: Iterable[pa.Field], paths: set[Path], parent: Path = ()) -> Iterator[pa.Field]:
+def only_leaves(fields: Iterable[pa.Field], paths: set[FieldPath], parent: FieldPath = ()) -> Iterator[pa.Field]:
     for field in fields:
         leaf_type = innermost(field.type)
         path = (*parent, field.name)

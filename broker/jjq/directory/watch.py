@@ -221,10 +221,10 @@ class DirectoryWatch:
         )
         return Tail(offsets, partition.name, partition.partitions, (row.active, partition.name), active)
 
-    def load(self, wanted: Sequence[tuple[TailCache, Segment, int]]) -> list[RecentBatch | None]:
-        partitions = [partition for cache, _, _ in wanted if (partition := self._partitions.get(cache))]
+    def load(self, requests: Sequence[tuple[TailCache, Segment, int]]) -> list[RecentBatch | None]:
+        partitions = [partition for cache, _, _ in requests if (partition := self._partitions.get(cache))]
         try:
-            return [self._load(*request) for request in wanted]
+            return [self._load(*request) for request in requests]
         finally:
             self._release_ended(partitions)
 

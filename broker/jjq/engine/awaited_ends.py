@@ -33,7 +33,7 @@ class _PartitionWatch:
 
         Raises TopicDeleted also for a replaced topic, whose offsets never move. A live read needs no such check.
         """
-        for topic_id in {read.wanted.topic.id for read in reads if not read.is_live}:
+        for topic_id in {read.request.topic.id for read in reads if not read.is_live}:
             row = self._context.topic_row(topic_id)
             check_named(topic_id, row.name)
             self.topics[topic_id] = open_topic(self._context, row)
@@ -41,7 +41,7 @@ class _PartitionWatch:
 
 
 def _have_moved(reads: Sequence[PartitionRead]) -> bool:
-    return any(read.offsets.end != read.wanted.offset for read in reads)
+    return any(read.offsets.end != read.request.offset for read in reads)
 
 
 class AwaitedEndOffsets:
@@ -62,7 +62,8 @@ class AwaitedEndOffsets:
         watch.used_at = time.monotonic() + seconds
         watch.listener.arm()
         requests = [
-            PartitionRequest(watch.topics[topic_id], partition, end, rows=0) for topic_id, partition, end in end_offsets
+            PartitionRequest(watch.topics[topic_id], partition, end, max_rows=0)
+            for topic_id, partition, end in end_offsets
         ]
         with WaitingRead(self._context, seconds) as waiting_read:
             return _have_moved(waiting_read.read_partitions(requests, 1, watch.has_moved))

@@ -41,7 +41,7 @@ from jjq.engine.swaps import drafts, hidden_topics, reverts, swap
 from jjq.engine.topic_log import all_topics, find_topic, log_reader, open_topic
 from jjq.engine.transactions.held import PendingTransactions
 from jjq.engine.write import ephemeral, objects, query_writers, staging, table_writers
-from jjq.engine.writer_positions import EnginePositions
+from jjq.engine.writer_positions import EngineWriterPositions
 from jjq.format.requests import Append
 from jjq.format.statistics import Bounds
 from jjq.history.epochs import TopicLineages
@@ -118,13 +118,13 @@ class Engine(Backend):
         self,
         name: str,
         partitions: int | None,
-        added: pa.Schema | None,
+        added_columns: pa.Schema | None,
         settings: dict[str, Any],
-        changed: pa.Schema | None,
+        changed_columns: pa.Schema | None,
     ) -> Topic:
         def alter(find: Callable[[str], Topic]) -> Topic:
             topic = find(name)
-            topics.alter(self.context, topic, partitions, added, settings, changed)
+            topics.alter(self.context, topic, partitions, added_columns, settings, changed_columns)
             return topic
 
         topic = by_name(self.topic, alter)
@@ -231,12 +231,12 @@ class Engine(Backend):
         return described_writers(self.context.catalog.driver)
 
     def last_run(self, writer_id: str) -> str | None:
-        last_batch = writer_lookup(self.context.catalog.driver, writer_id).last
+        last_batch = writer_lookup(self.context.catalog.driver, writer_id).last_batch
         return None if last_batch is None else str(last_batch.run)
 
-    def writer_positions(self) -> EnginePositions:
+    def writer_positions(self) -> EngineWriterPositions:
         self.context.check_open()
-        return EnginePositions(self.context)
+        return EngineWriterPositions(self.context)
 
     def reset_writer(self, writer_id: str) -> bool:
         return table_writers.reset(self.context, writer_id)
@@ -278,7 +278,7 @@ class Engine(Backend):
         max_in_flight: int,
         clock: Callable[[], int],
     ) -> Channel:
-        check = functools.partial(channel_admin.new, name=name, settings=settings)
+        check = functools.partial(channel_admin.plan_channel, name=name, settings=settings)
         target = self.topic_on_first_use(topic, check) if create else self.topic(topic)
         row = channel_admin.get(self.context, target, name, create, settings)
         return EngineChannel(self.context, target, row, max_in_flight, clock)
@@ -358,7 +358,7 @@ class Engine(Backend):
 
     def begin_maintenance(self) -> None:
         self.context.check_open(write=True)
-        self.context.start_scheduler(MaintenanceScheduler.begun)
+        self.context.start_scheduler(MaintenanceScheduler.try_start)
 
     def verify(self, progress: Progress | None, sample: float | None) -> VerifyReport:
         from jjq.engine.verify import verify
@@ -424,9 +424,9 @@ class Engine(Backend):
         """Raises StagedFileMissing unless a client's description matches the staged file."""
         check_description(self.context.sink, file, self.context.metadata(file.topic_id))
 
-    def hold_topic(self, topic: Topic) -> ephemeral.Holder:
+    def hold_topic(self, topic: Topic) -> ephemeral.TopicHolder:
         """Keeps an ephemeral topic alive until the holder is released."""
-        return ephemeral.Holder(self.context, topic)
+        return ephemeral.TopicHolder(self.context, topic)
 
     def subscription(self) -> Registration:
         """Lets a caller that reads topics by itself count as a subscription."""

@@ -12,7 +12,7 @@ from typing import Self
 
 from jjq.catalog.pipes import PipeRow
 from jjq.engine.maintenance.scheduler import MaintenanceScheduler
-from jjq.engine.pipes.runner import Runner
+from jjq.engine.pipes.runner import PipeRunner
 from jjq.storage.cluster import PipeShare
 from jjq.storage.context import Context
 
@@ -22,7 +22,7 @@ _STOP_S = 10.0
 
 
 @dataclass(eq=False)
-class _Step:
+class _RunningStep:
     """A pipe's batch or a pass of maintenance that is in progress."""
 
     duty: str
@@ -47,20 +47,20 @@ class BackgroundWork:
         self.inherited_share: PipeShare | None = None  # that of the broker, in one of its children
         self._context = context
         self._runs_pipes = pipes and not context.read_only
-        self._runner: Runner | None = None
+        self._runner: PipeRunner | None = None
         self._mutex = threading.Lock()
-        self._seconds = defaultdict[str, float](float)
-        self._steps: set[_Step] = set()
+        self._seconds_by_duty = defaultdict[str, float](float)
+        self._steps: set[_RunningStep] = set()
 
     def __enter__(self) -> Self:
         scheduler = self._context.scheduler
         if isinstance(scheduler, MaintenanceScheduler):
             scheduler.is_delegated = lambda: not self.runs_here(MAINTENANCE)
             # Maintenance also works in other threads, so its own CPU time would be too low.
-            scheduler.measured = lambda: self._measure_duty(MAINTENANCE, time.monotonic)
+            scheduler.measure_run = lambda: self._measure_duty(MAINTENANCE, time.monotonic)
         if self._runs_pipes:
-            self._runner = Runner(self._context, self._owns)
-            self._runner.measured = lambda pipe: self._measure_duty(_duty_of(pipe), time.thread_time)
+            self._runner = PipeRunner(self._context, self._owns)
+            self._runner.measure_batch = lambda pipe: self._measure_duty(_duty_of(pipe), time.thread_time)
             self._thread = threading.Thread(target=self._runner.run_until_stopped, name="jjq-pipes", daemon=True)
             self._thread.start()
         return self
@@ -74,7 +74,7 @@ class BackgroundWork:
         """Limits this process to a fraction of the cache's budgets, which a broker shares with its children."""
         self._context.hot.set_share(share)
 
-    def share(self) -> PipeShare:
+    def pipe_share(self) -> PipeShare:
         """Returns the broker's part of its cluster's pipes."""
         if self.inherited_share is not None:
             return self.inherited_share
@@ -92,11 +92,11 @@ class BackgroundWork:
             for step in self._steps:
                 uncounted_s = now - step.counted_until
                 if uncounted_s > LONG_STEP_S:
-                    self._seconds[step.duty] += uncounted_s
+                    self._seconds_by_duty[step.duty] += uncounted_s
                     step.counted_s += uncounted_s
                     step.counted_until = now
-            seconds_by_duty = dict(self._seconds)
-            self._seconds.clear()
+            seconds_by_duty = dict(self._seconds_by_duty)
+            self._seconds_by_duty.clear()
         return seconds_by_duty
 
     def has_failed(self) -> bool:
@@ -105,12 +105,12 @@ class BackgroundWork:
         return isinstance(scheduler, MaintenanceScheduler) and not scheduler.is_alive()
 
     def _owns(self, pipe: PipeRow) -> bool:
-        return self.runs_here(_duty_of(pipe)) and self.share().includes(f"{pipe.source_id} 0")
+        return self.runs_here(_duty_of(pipe)) and self.pipe_share().includes(f"{pipe.source_id} 0")
 
     @contextlib.contextmanager
     def _measure_duty(self, duty: str, clock: Callable[[], float]) -> Iterator[None]:
         """Adds the time of the block to a duty, unless it fails, as it does during an outage."""
-        step = _Step(duty, time.monotonic())
+        step = _RunningStep(duty, time.monotonic())
         started_at = clock()
         with self._mutex:
             self._steps.add(step)
@@ -120,4 +120,4 @@ class BackgroundWork:
             with self._mutex:
                 self._steps.remove(step)
         with self._mutex:
-            self._seconds[duty] += max(0.0, clock() - started_at - step.counted_s)
+            self._seconds_by_duty[duty] += max(0.0, clock() - started_at - step.counted_s)

@@ -16,8 +16,8 @@ from jjq.api.topic import Topic
 from jjq.base.background import overlapped
 from jjq.columns import compute as pc
 from jjq.config import has_snapshots
-from jjq.engine.snapshots.files import SnapshotFile, Unusable
-from jjq.engine.snapshots.locator import Locator
+from jjq.engine.snapshots.files import SnapshotFile, UnusableSnapshot
+from jjq.engine.snapshots.locator import SnapshotLocator
 from jjq.engine.topic_log import context_of, log_reader
 from jjq.model import TablePart, TableSnapshot
 from jjq.scans import latest
@@ -51,14 +51,14 @@ def _open_base(topic: Topic, base_snapshot: TableSnapshot) -> Iterator[SnapshotF
     context = context_of(topic)
     try:
         yield SnapshotFile(context, topic.name, base_snapshot)
-    except Unusable as error:
-        Locator(context, topic, skip=False).recover(
+    except UnusableSnapshot as error:
+        SnapshotLocator(context, topic, skip=False).recover(
             error, [TablePart(base_snapshot.partition, base_snapshot.start, base_snapshot.end, None, ())]
         )
         raise BaseReplaced from error
 
 
-def rows_of(
+def read_base_rows(
     topic: Topic, base_snapshot: TableSnapshot, offset: int, user_schema: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[pa.RecordBatch]:
     """The rows from an offset on. `_offset` is added to `metadata`. Raises BaseReplaced or DamagedSegment."""
@@ -123,7 +123,7 @@ def highest_times(topic: Topic) -> dict[int, int]:
     )
 
 
-def unread_rows(context: Context, positions: Sequence[tuple[str, TableSnapshot, int]]) -> list[int]:
+def count_unread_rows(context: Context, positions: Sequence[tuple[str, TableSnapshot, int]]) -> list[int]:
     """For each topic name, base snapshot and offset, counts the rows from that offset on.
 
     It reads at most one batch of each snapshot.
@@ -132,7 +132,7 @@ def unread_rows(context: Context, positions: Sequence[tuple[str, TableSnapshot, 
     def count(position: tuple[str, TableSnapshot, int]) -> int:
         name, base_snapshot, offset = position
         if base_snapshot.start < offset < base_snapshot.end:
-            with contextlib.suppress(Unusable):  # the consumer's read reports any damage
+            with contextlib.suppress(UnusableSnapshot):  # the consumer's read reports any damage
                 file = SnapshotFile(context, name, base_snapshot)
                 later_counts = {start: rows for start, rows, _ in file.outline(()) if start >= offset}
                 partial_batch = file.rows(

@@ -72,7 +72,7 @@ def commit(context: Context, request: CommitRequest) -> Commit:
 
 
 def _commit_if_unchanged(context: Context, request: CommitRequest) -> Commit:
-    all_conditions = [_Condition(context, point, request.staged) for point in request.read_at]
+    all_conditions = [_CommitCondition(context, point, request.staged) for point in request.read_at]
     conditions = [condition for condition in all_conditions if condition.files]
     empty_loads = [condition for condition in all_conditions if condition.is_empty_load]
     scope = next(filter(None, [condition.scope() for condition in conditions]), None)
@@ -101,7 +101,7 @@ def _commit_if_unchanged(context: Context, request: CommitRequest) -> Commit:
     return attempt(is_last=True)
 
 
-class _Condition:
+class _CommitCondition:
     """One topic's read point and staged files."""
 
     def __init__(self, context: Context, point: ReadPoint, staged: Sequence[StagedFile]) -> None:

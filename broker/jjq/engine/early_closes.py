@@ -39,26 +39,30 @@ def close_early(context: Context, lock: TopicLock, topic: TopicRow) -> TopicRow:
     return topic
 
 
-def weighting(topic: TopicRow, partition: int) -> Weighting:
+def weighting_of(topic: TopicRow, partition: int) -> Weighting:
     return Weighting(
         {end for number, end in topic.config.get(CLOSED_EARLY, ()) if number == partition},
         [Weight(*entry[1:]) for entry in topic.config.get(WEIGHTS, ()) if entry[0] == partition],
     )
 
 
-def still_expired(context: Context, topic: TopicRow, due: Sequence[Expired], now: int) -> Sequence[Expired]:
+def shorten_expired_prefixes(
+    context: Context, topic: TopicRow, expired_prefixes: Sequence[Expired], now: int
+) -> Sequence[Expired]:
     """Shortens the expired prefixes that a backend has found by counting every segment."""
     config = TopicConfig.from_dict(topic.config)
     if not (config.retention_segments or config.retention_bytes) or CLOSED_EARLY not in topic.config:
-        return due
+        return expired_prefixes
     prefixes = []
     source = context.reader(topic.id, topic.name).source
-    listings = source.listing([prefix.partition for prefix in due])
+    listings = source.listing([prefix.partition for prefix in expired_prefixes])
     topic = context.topic_row(topic.id)  # read last, so that it covers the listed segments
-    for prefix, (segments, active_id) in zip(due, listings, strict=True):
+    for prefix, (segments, active_id) in zip(expired_prefixes, listings, strict=True):
         closed_segments = [segment for segment in segments if segment.uuid != active_id]
         active_bytes = next((segment.length for segment in segments[len(closed_segments) :] if segment.rows), None)
-        if expired_segments := expired(closed_segments, active_bytes, config, now, weighting(topic, prefix.partition)):
+        if expired_segments := expired(
+            closed_segments, active_bytes, config, now, weighting_of(topic, prefix.partition)
+        ):
             prefixes.append(
                 Expired(
                     topic.id,

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import pyarrow as pa
 
 from jjq.columns.records import METADATA
-from jjq.engine.read import Loss, PartitionRead
+from jjq.engine.read import PartitionRead, ReadLoss
 from jjq.errors import JjqError
 from jjq.format.type_index import Matcher
 from jjq.model import Slice
@@ -17,7 +17,7 @@ _NEAR_ROWS = 4096  # matches this close are read together
 
 def read_matching(
     partition_read: PartitionRead, column: str, matches: Matcher, max_bytes: int
-) -> tuple[list[pa.RecordBatch], int] | Loss:
+) -> tuple[list[pa.RecordBatch], int] | ReadLoss:
     """The matching records with METADATA, and the offset at which the search stopped.
 
     Sealed batches without a match are skipped, and away from the matches only `column` is read. An error is raised only
@@ -26,7 +26,7 @@ def read_matching(
 
     def search(plan: list[Slice]) -> tuple[list[pa.RecordBatch], int]:
         reader = partition_read.reader
-        start = partition_read.wanted.offset
+        start = partition_read.request.offset
         slices = reader.of_types(plan, matches)
         end = plan[-1].end if plan else start
         user_schema = partition_read.schema(slices)
@@ -55,7 +55,7 @@ def read_matching(
             end = searched_end
         return batches, end
 
-    return partition_read.or_loss(search)
+    return partition_read.read_or_loss(search)
 
 
 def _extend_ranges(ranges: list[tuple[int, int]], offsets: Sequence[int]) -> None:

@@ -10,7 +10,7 @@ from jjq.catalog import commit_times, feed_versions
 from jjq.catalog.feed_versions import FeedVersionRow
 from jjq.catalog.rows import MAX_OFFSET
 from jjq.catalog.versions import may_have_lost_versions
-from jjq.engine.past import record_current
+from jjq.engine.past import record_current_version
 from jjq.errors import StoreError, StoreReadOnly
 from jjq.history.versions import FeedPage, FeedVersion
 from jjq.model import TopicRow
@@ -52,7 +52,9 @@ class FeedCommits:
         driver = self._driver
         topic = self._topic
         if record:
-            record_current(self._context, topic, for_feed=True, end_offsets=None if isinstance(after, int) else after)
+            record_current_version(
+                self._context, topic, for_feed=True, end_offsets=None if isinstance(after, int) else after
+            )
         if isinstance(after, int):
             start_row = next(iter(feed_versions.up_to(driver, topic, after)), None)
         else:
@@ -110,7 +112,7 @@ class FeedCommits:
             self._reader.source.await_writes(partitions, ts)
             if ts > self._context.now_us():
                 return [bounds.end for bounds in self._reader.source.offsets(partitions)], True
-            min_offsets, max_offsets, is_exact = self._end_bounds(ts)
+            min_offsets, max_offsets, is_exact = self._end_offset_limits(ts)
             if min_offsets != max_offsets:  # the version may have pushes that are not visible yet
                 self._reader.source.await_writes(partitions, ts)
         end_offsets = [bounds.end for bounds in self._reader.source.offsets(partitions)]
@@ -129,7 +131,7 @@ class FeedCommits:
         # A push before the cut may have arrived after `ts` with an older timestamp.
         return max_offsets, is_exact and (has_times or max_offsets == min_offsets)
 
-    def _end_bounds(self, ts: int) -> tuple[list[int], list[int], bool]:
+    def _end_offset_limits(self, ts: int) -> tuple[list[int], list[int], bool]:
         """Returns the lowest and highest end offsets that the versions allow at a past time.
 
         The third value says whether they rule out a change that arrives late.
@@ -146,7 +148,7 @@ class FeedCommits:
         is_open = not next_rows
         if is_open:
             # The catalog must show that all later records came after this time, whatever their timestamps.
-            is_recorded = record_current(self._context, topic, for_feed=True)
+            is_recorded = record_current_version(self._context, topic, for_feed=True)
             next_rows = feed_versions.after(driver, topic, number, 1)
             if not next_rows:
                 if not is_recorded:
@@ -154,7 +156,7 @@ class FeedCommits:
                 is_saved = self._set_current_until(number, ts)
                 return min_offsets, min_offsets, is_saved
         if next_rows[0].recorded_at < ts:  # a concurrent listing had read the clock already
-            return self._end_bounds(ts)
+            return self._end_offset_limits(ts)
         is_known = self._directly_follows(last_row, next_rows[0])
         if is_known and next_rows[0].operation not in ("push", "unknown"):
             return min_offsets, min_offsets, True

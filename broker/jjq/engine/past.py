@@ -65,16 +65,16 @@ def check_end(context: Context, topic: TopicState, ts_us: int) -> None:
     check_replaced(topic, [At(ts_us)])
 
 
-def list_versions(context: Context, topic: TopicRow, count: int | None, newest: int | None) -> list[Version]:
+def list_versions(context: Context, topic: TopicRow, count: int | None, newest_version: int | None) -> list[Version]:
     """See `TopicLog.versions`."""
-    if newest is None:
-        record_current(context, topic)  # the caller warns of a failure
-    rows = versions.find(context.catalog.driver, topic.table_id, count, newest)
+    if newest_version is None:
+        record_current_version(context, topic)  # the caller warns of a failure
+    rows = versions.find(context.catalog.driver, topic.table_id, count, newest_version)
     ids = {row.state.topic_id for row in rows}
     retained_topics = [topic]
     if ids - {topic.id}:
         name = visible_name(topic.name)
-        retained_topics += filter(None, (context.catalog.topic(name), *hidden_topics.replaced(context, name)))
+        retained_topics += filter(None, (context.catalog.topic(name), *hidden_topics.find_replaced(context, name)))
     topics_by_id = {row.id: row for row in retained_topics}
     completeness = functools.cache(lambda topic_id: _completeness_test(context, topics_by_id[topic_id]))
 
@@ -106,20 +106,20 @@ def _state_in(topic: TopicRow, state: versions.VersionState, recorded_at: int) -
     )
 
 
-def record_current(
+def record_current_version(
     context: Context, topic: TopicRow, *, for_feed: bool = False, end_offsets: Mapping[int, int] | None = None
 ) -> bool:
     """Gives a version to any latest pushes, or to those before `end_offsets`. Returns False if it cannot."""
     try:
         # A concurrent listing can win with an earlier state. A second winner has read the table after this call began.
-        if not _record_current(context, topic, for_feed, end_offsets or {}):
-            _record_current(context, topic, for_feed, end_offsets or {})
+        if not _try_record_version(context, topic, for_feed, end_offsets or {}):
+            _try_record_version(context, topic, for_feed, end_offsets or {})
     except (StoreReadOnly, StoreError, TopicDeleted, DamagedSegment):
         return False
     return True
 
 
-def _record_current(context: Context, topic: TopicRow, for_feed: bool, end_offsets: Mapping[int, int]) -> bool:
+def _try_record_version(context: Context, topic: TopicRow, for_feed: bool, end_offsets: Mapping[int, int]) -> bool:
     """Gives a version to the pushes and trims since the last one. Returns False if another version came first."""
     context.check_open(write=True)
     catalog = context.catalog

@@ -25,7 +25,7 @@ from jjq.api.topic import Topic
 from jjq.base.background import overlapped
 from jjq.base.checks import MAX_INT
 from jjq.columns.records import METADATA
-from jjq.engine.bases import BaseReplaced, base_snapshots_of, rows_of
+from jjq.engine.bases import BaseReplaced, base_snapshots_of, read_base_rows
 from jjq.engine.topic_log import context_of, log_reader
 from jjq.errors import DamagedSegment, DataLoss, JjqError, TopicDeleted
 from jjq.format.sealed import BATCH_BYTES, rebatch
@@ -54,12 +54,12 @@ class PartitionRequest(NamedTuple):
     partition: int
     offset: int
     lineage: int | None = None
-    rows: int = MAX_ROWS
+    max_rows: int = MAX_ROWS
     max_bytes: int = BATCH_BYTES
     with_base: bool = False
 
 
-class Loss(NamedTuple):
+class ReadLoss(NamedTuple):
     """Why a position cannot be read. Reading can resume at `error.earliest`.
 
     The records have `expired`, are `missing` because a repair gave them up, or the end of the log was `rewound` to
@@ -73,27 +73,36 @@ class Loss(NamedTuple):
 class PartitionRead:
     """The result for one position. Its members raise TopicDeleted, DamagedSegment or StoreError for it alone."""
 
-    __slots__ = ("_base_snapshots", "_name", "_offsets", "_slices", "max_bytes", "position", "reader", "wanted")
+    __slots__ = (
+        "_base_snapshots",
+        "_checked_name",
+        "_offsets",
+        "_slices",
+        "max_bytes",
+        "next_offset",
+        "reader",
+        "request",
+    )
     is_live = False
 
-    def __init__(self, wanted: PartitionRequest, pinned: LogReader | None = None) -> None:
-        self.wanted = wanted
-        self.max_bytes = wanted.max_bytes
-        self.reader = pinned or log_reader(wanted.topic)
-        self._offsets = None if pinned is None else pinned.offsets(wanted.partition)
+    def __init__(self, request: PartitionRequest, pinned_reader: LogReader | None = None) -> None:
+        self.request = request
+        self.max_bytes = request.max_bytes
+        self.reader = pinned_reader or log_reader(request.topic)
+        self._offsets = None if pinned_reader is None else pinned_reader.offsets(request.partition)
         self._slices: list[Slice] | None = None
-        self._name = self.reader.pinned_name
+        self._checked_name = self.reader.pinned_name
         # By topic ID and partition. All results of one `read` share it.
         self._base_snapshots: dict[str, dict[int, TableSnapshot]] = {}
-        self.position = wanted.offset  # after the batches that have been taken
+        self.next_offset = request.offset  # after the batches that have been taken
 
     @property
     def offsets(self) -> PartitionOffsets:
         if self._offsets is None:
             try:
-                self._offsets = self.reader.offsets(self.wanted.partition)
+                self._offsets = self.reader.offsets(self.request.partition)
             except TopicDeleted:
-                if not self._switch():
+                if not self._switch_to_successor():
                     raise
                 return self.offsets
         return self._offsets
@@ -101,8 +110,8 @@ class PartitionRead:
     @property
     def base_snapshot(self) -> TableSnapshot | None:
         """The partition's base snapshot, if the request allows it and the position is in it."""
-        topic, partition, offset, *_ = self.wanted
-        if not self.wanted.with_base or offset >= self.offsets.start:
+        topic, partition, offset, *_ = self.request
+        if not self.request.with_base or offset >= self.offsets.start:
             return None
         snapshot = self._base_snapshots.get(topic.id, {}).get(partition)
         # A directory's offsets may have been read after another partition's read looked up the bases.
@@ -114,29 +123,31 @@ class PartitionRead:
     @property
     def known_rows(self) -> int:
         """How many of the requested records are known to exist, without asking the store."""
-        return 0 if self._offsets is None else max(0, min(self.wanted.rows, self._offsets.end - self.wanted.offset))
+        return (
+            0 if self._offsets is None else max(0, min(self.request.max_rows, self._offsets.end - self.request.offset))
+        )
 
     def has_news(self) -> bool:
         """Whether `read` would give a batch or a loss, or fail."""
         try:
-            return self.offsets.end != self.wanted.offset or self.check() is not None
+            return self.offsets.end != self.request.offset or self.find_loss() is not None
         except (TopicDeleted, DamagedSegment):
             return True
 
     def check_name(self) -> None:
         """Raises TopicDeleted if there is news, but the topic has lost the name by which the reader was authorized."""
-        topic = self.wanted.topic
-        if self.offsets.end != self.wanted.offset and self._name != topic.name and not is_replaced(topic.name):
+        topic = self.request.topic
+        if self.offsets.end != self.request.offset and self._checked_name != topic.name and not is_replaced(topic.name):
             try:  # only after the offsets have been read
                 context_of(topic).catalog.check_current(self.reader.topic_id, topic.name)
             except TopicDeleted:
-                if not self._switch():
+                if not self._switch_to_successor():
                     raise
-            self._name = topic.name
+            self._checked_name = topic.name
 
-    def _switch(self) -> bool:
+    def _switch_to_successor(self) -> bool:
         """Moves a subscriber's or channel's read to the successor of a corrected topic. Returns whether it moved."""
-        topic = self.wanted.topic
+        topic = self.request.topic
         if topic._switches != "to consume":
             return False
         topic.catch_up()
@@ -145,11 +156,11 @@ class PartitionRead:
             self._drop_cached_state()
         return has_moved
 
-    def check(self) -> Loss | None:
+    def find_loss(self) -> ReadLoss | None:
         """Returns the loss if the position has expired or its offset was reused. Only `read` finds missing records."""
-        topic, partition, offset, lineage, *_ = self.wanted
+        topic, partition, offset, lineage, *_ = self.request
         if not self.offsets.start <= offset <= self.offsets.end:  # another consumer may have gone on in a successor
-            self._switch()
+            self._switch_to_successor()
         bounds = self.offsets
         resume_offset = None
         if lineage is not None and (bounds.lineage > lineage or offset > bounds.end):
@@ -157,12 +168,14 @@ class PartitionRead:
             if resume_offset is not None and bounds.lineage <= lineage:  # the check has noticed a failover
                 self._drop_cached_state()
                 return (
-                    self.check() if self.offsets.lineage > lineage else rewound(topic, partition, offset, resume_offset)
+                    self.find_loss()
+                    if self.offsets.lineage > lineage
+                    else rewind_loss(topic, partition, offset, resume_offset)
                 )
         if resume_offset is not None or offset > bounds.end:
-            return rewound(topic, partition, offset, bounds.end if resume_offset is None else resume_offset)
+            return rewind_loss(topic, partition, offset, bounds.end if resume_offset is None else resume_offset)
         if offset < bounds.start and self.base_snapshot is None:
-            return Loss("expired", self.reader.lost(partition, offset, bounds.start, bounds.end))
+            return ReadLoss("expired", self.reader.lost(partition, offset, bounds.start, bounds.end))
         return None
 
     def _drop_cached_state(self) -> None:
@@ -170,13 +183,13 @@ class PartitionRead:
         self._offsets = None
         self._slices = None
         self._base_snapshots = {}
-        self._name = None
+        self._checked_name = None
 
     @property
     def slices(self) -> list[Slice]:
         """The plan of the batch, which ends before any missing records. Raises DataLoss if it starts with them."""
         if self._slices is None:
-            _, partition, offset, _, rows, *_ = self.wanted
+            _, partition, offset, _, rows, *_ = self.request
             end = min(self.offsets.end, offset + rows)
             lineage = self.offsets.lineage
             try:
@@ -190,10 +203,10 @@ class PartitionRead:
 
     def read(
         self, columns: Sequence[str] | None = None, *, max_objects: int = MAX_INT, pins: SegmentPins | None = None
-    ) -> pa.RecordBatch | Loss | None:
+    ) -> pa.RecordBatch | ReadLoss | None:
         """The first of `batches`, with METADATA, or None at the end of the partition."""
         batches = self.batches(columns, METADATA, max_objects=max_objects, pins=pins)
-        return batches if isinstance(batches, Loss) else next(batches, None)
+        return batches if isinstance(batches, ReadLoss) else next(batches, None)
 
     def batches(
         self,
@@ -202,7 +215,7 @@ class PartitionRead:
         *,
         max_objects: int = MAX_INT,
         pins: SegmentPins | None = None,
-    ) -> Iterator[pa.RecordBatch] | Loss:
+    ) -> Iterator[pa.RecordBatch] | ReadLoss:
         """Consecutive records from the position on, in batches of about `max_bytes`. The caller may stop at any.
 
         The first is read now. An error after it ends the batches, and is left to the next read. The topic's handle is
@@ -219,17 +232,17 @@ class PartitionRead:
             else:
                 if any(log_slice.cold_url for log_slice in slices):
                     slices = self._slices = slices[:max_objects]
-                cache = pins or context_of(self.wanted.topic).hot.consumer
+                cache = pins or context_of(self.request.topic).hot.consumer
                 batches = self.reader.read(slices, self.schema(slices, columns), metadata, self.max_bytes, cache=cache)
             return self._advance_through(next(batches, None), batches, base_snapshot)
 
-        return self.or_loss(start)
+        return self.read_or_loss(start)
 
     def _base_rows(
         self, base_snapshot: TableSnapshot, user_schema: pa.Schema, metadata: Sequence[str]
     ) -> Iterator[pa.RecordBatch]:
-        rows = rows_of(self.wanted.topic, base_snapshot, self.wanted.offset, user_schema, metadata)
-        return rebatch(rows, self.max_bytes, self.wanted.rows)
+        rows = read_base_rows(self.request.topic, base_snapshot, self.request.offset, user_schema, metadata)
+        return rebatch(rows, self.max_bytes, self.request.max_rows)
 
     def _advance_through(
         self,
@@ -239,20 +252,22 @@ class PartitionRead:
     ) -> Iterator[pa.RecordBatch]:
         with contextlib.suppress(JjqError, BaseReplaced):
             for batch in itertools.chain(() if first_batch is None else (first_batch,), later_batches):
-                self.position = self.position + len(batch) if snapshot is None else batch["_offset"][-1].as_py() + 1
+                self.next_offset = (
+                    self.next_offset + len(batch) if snapshot is None else batch["_offset"][-1].as_py() + 1
+                )
                 yield batch
             if snapshot is not None:
-                self.position = snapshot.end
+                self.next_offset = snapshot.end
 
     def schema(self, slices: Sequence[Slice], columns: Sequence[str] | None = None) -> pa.Schema:
         """The columns to read from these slices."""
-        topic = self.wanted.topic
+        topic = self.request.topic
         topic.catch_up_with(slices)
         return topic.select(topic._with_deleted(columns))
 
-    def or_loss(self, read: Callable[[list[Slice]], Result]) -> Result | Loss:
+    def read_or_loss(self, read: Callable[[list[Slice]], Result]) -> Result | ReadLoss:
         """Calls `read` with the plan, unless the position is lost. In a base, the plan is empty."""
-        while (loss := self.check()) is None:
+        while (loss := self.find_loss()) is None:
             self.check_name()
             lineage = self.offsets.lineage
             try:
@@ -261,30 +276,30 @@ class PartitionRead:
                 self._drop_cached_state()
             except DataLoss as error:  # a gap, unless the log has changed since the check
                 self._drop_cached_state()
-                if self.offsets.lineage == lineage and self.check() is None and self.base_snapshot is None:
+                if self.offsets.lineage == lineage and self.find_loss() is None and self.base_snapshot is None:
                     gap = self.reader.lost(error.partition, error.asked, error.earliest, error.earliest)
-                    return Loss("missing", gap)
+                    return ReadLoss("missing", gap)
         return loss
 
     def read_surviving(self) -> Iterator[pa.RecordBatch]:
         """Returns all the requested records that still exist, with METADATA."""
-        _, partition, offset, _, rows, max_bytes, _ = self.wanted
+        _, partition, offset, _, rows, max_bytes, _ = self.request
         slices = self.reader.plan(partition, offset, min(self.offsets.end, offset + rows), skip_lost=True)
-        cache = context_of(self.wanted.topic).hot.consumer
+        cache = context_of(self.request.topic).hot.consumer
         return self.reader.read(slices, self.schema(slices), METADATA, max_bytes, cache=cache)
 
 
 class LivePartitionRead(PartitionRead):
     """A read whose offsets and records come from the tail cache. Only its `slices` need the store."""
 
-    __slots__ = ("recent",)
+    __slots__ = ("recent_batches",)
     is_live = True
 
-    def __init__(self, wanted: PartitionRequest, unread: Unread) -> None:
-        super().__init__(wanted)
+    def __init__(self, request: PartitionRequest, unread: Unread) -> None:
+        super().__init__(request)
         self._offsets = unread.offsets
-        self._name = wanted.topic.name
-        self.recent = unread.batches
+        self._checked_name = request.topic.name
+        self.recent_batches = unread.batches
 
     def batches(
         self,
@@ -293,31 +308,31 @@ class LivePartitionRead(PartitionRead):
         *,
         max_objects: int = MAX_INT,
         pins: SegmentPins | None = None,
-    ) -> Iterator[pa.RecordBatch] | Loss:
-        _, partition, offset, _, rows, *_ = self.wanted
+    ) -> Iterator[pa.RecordBatch] | ReadLoss:
+        _, partition, offset, _, rows, *_ = self.request
         user_schema = self.schema((), columns)
         stop = offset + rows
         batches = (
             batch.columns(self.reader.topic, partition, user_schema, metadata)[
                 max(0, offset - batch.base_offset) : stop - batch.base_offset
             ]
-            for batch in self.recent
+            for batch in self.recent_batches
             if batch.base_offset < stop and rows
         )
         return self._advance_through(None, rebatch(batches, self.max_bytes), None)
 
 
-def rewound(topic: Topic, partition: int, offset: int, resume: int) -> Loss:
+def rewind_loss(topic: Topic, partition: int, offset: int, resume_offset: int) -> ReadLoss:
     message = (
         f"partition {partition} of topic {topic.name!r} lost its end in a power cut, failover or restore: offsets from "
-        f"{resume} on are gone or were reused, so position {offset} is no longer valid"
+        f"{resume_offset} on are gone or were reused, so position {offset} is no longer valid"
     )
-    details = {"topic": topic.name, "partition": partition, "asked": offset, "earliest": resume}
-    return Loss("rewound", DataLoss(message, **details, lost=offset - resume))
+    details = {"topic": topic.name, "partition": partition, "asked": offset, "earliest": resume_offset}
+    return ReadLoss("rewound", DataLoss(message, **details, lost=offset - resume_offset))
 
 
 def read(
-    wanted: Sequence[PartitionRequest], max_bytes: int = MAX_INT, *, max_rows: int = MAX_INT, wait: Wait | None = None
+    requests: Sequence[PartitionRequest], max_bytes: int = MAX_INT, *, max_rows: int = MAX_INT, wait: Wait | None = None
 ) -> list[PartitionRead]:
     """Returns a `PartitionRead` for each request. All must be for one store. Raises StoreError.
 
@@ -325,24 +340,24 @@ def read(
     records are left until they are read. With `wait`, the tail cache answers from memory where it can. The
     end offsets are then not those of one moment.
     """
-    live_reads = {} if wait is None else _live_reads(wanted, wait)
-    store_requests = [request for number, request in enumerate(wanted) if number not in live_reads]
+    live_reads = {} if wait is None else _live_reads(requests, wait)
+    store_requests = [request for number, request in enumerate(requests) if number not in live_reads]
     store_reads = map(
         PartitionRead,
         store_requests,
         pin_readers([(log_reader(request.topic), _offset_range(request)) for request in store_requests]),
     )
-    reads = [live_reads.get(number) or next(store_reads) for number in range(len(wanted))]
+    reads = [live_reads.get(number) or next(store_reads) for number in range(len(requests))]
     due_reads = []
     checked_handles = set()
     for partition_read in reads:
-        topic = partition_read.wanted.topic
-        if partition_read._name != topic.name and (
+        topic = partition_read.request.topic
+        if partition_read._checked_name != topic.name and (
             id(topic) not in checked_handles or topic.id != partition_read.reader.topic_id
         ):
             checked_handles.add(id(topic))
             with contextlib.suppress(TopicDeleted):  # it is raised when the read is used
-                partition_read._switch()  # even without news, which a corrected topic never has again
+                partition_read._switch_to_successor()  # even without news, which a corrected topic never has again
         partition_read._base_snapshots = reads[0]._base_snapshots
         if partition_read.known_rows and max_rows > 0:
             due_reads.append(partition_read)
@@ -363,11 +378,11 @@ def read(
     return reads
 
 
-def _live_reads(wanted: Sequence[PartitionRequest], wait: Wait) -> dict[int, PartitionRead]:
-    positions = [(request.topic.row, request.partition, request.offset, request.lineage) for request in wanted]
-    unread_tails = context_of(wanted[0].topic).tail_caches.unread(positions, wait) if wanted else ()
+def _live_reads(requests: Sequence[PartitionRequest], wait: Wait) -> dict[int, PartitionRead]:
+    positions = [(request.topic.row, request.partition, request.offset, request.lineage) for request in requests]
+    unread_tails = context_of(requests[0].topic).tail_caches.unread(positions, wait) if requests else ()
     return {
-        number: LivePartitionRead(wanted[number], unread)
+        number: LivePartitionRead(requests[number], unread)
         for number, unread in enumerate(unread_tails)
         if unread is not None
     }
@@ -375,15 +390,15 @@ def _live_reads(wanted: Sequence[PartitionRequest], wait: Wait) -> dict[int, Par
 
 def _offset_range(request: PartitionRequest) -> OffsetRange:
     start = min(request.offset, MAX_INT)  # a client may send any offset
-    return OffsetRange(request.partition, start, start + request.rows)
+    return OffsetRange(request.partition, start, start + request.max_rows)
 
 
 def batches_of(
     reads: Sequence[PartitionRead], metadata: Sequence[str]
-) -> Iterator[Iterator[pa.RecordBatch] | Loss | JjqError]:
+) -> Iterator[Iterator[pa.RecordBatch] | ReadLoss | JjqError]:
     """Yields `PartitionRead.batches`, or its error, for each read in order. Requests for archived records overlap."""
 
-    def start(partition_read: PartitionRead) -> Iterator[pa.RecordBatch] | Loss | JjqError:
+    def start(partition_read: PartitionRead) -> Iterator[pa.RecordBatch] | ReadLoss | JjqError:
         try:
             return partition_read.batches(None, metadata)
         except JjqError as error:
@@ -412,7 +427,7 @@ class WaitingRead(Waiting):
     """
 
     def __init__(self, context: Context, seconds: float) -> None:
-        requests = self._wanted = list[PartitionRequest]()
+        requests = self._requests = list[PartitionRequest]()
         listener = context.listen_to(lambda: [(request.topic.id, request.partition) for request in requests])
         super().__init__(listener, seconds, _POLL_S)
         self._may_wait = seconds > 0
@@ -426,23 +441,23 @@ class WaitingRead(Waiting):
 
     def read_partitions(
         self,
-        wanted: Sequence[PartitionRequest],
+        requests: Sequence[PartitionRequest],
         max_bytes: int,
-        suffice: Callable[[list[PartitionRead]], bool] = _have_news,
+        are_enough: Callable[[list[PartitionRead]], bool] = _have_news,
     ) -> list[PartitionRead]:
         """Returns the reads as soon as they satisfy `are_enough`, and otherwise at the end of the wait."""
 
         def attempt(wait: Wait) -> list[PartitionRead]:
-            reads = self.poll(wanted, max_bytes, wait)
-            return reads if suffice(reads) or wait.is_last else []
+            reads = self.poll(requests, max_bytes, wait)
+            return reads if are_enough(reads) or wait.is_last else []
 
         return self.until(attempt) if self.left_s else attempt(self.next_attempt())
 
-    def poll(self, wanted: Sequence[PartitionRequest], max_bytes: int, wait: Wait) -> list[PartitionRead]:
-        self._wanted[:] = wanted
+    def poll(self, requests: Sequence[PartitionRequest], max_bytes: int, wait: Wait) -> list[PartitionRead]:
+        self._requests[:] = requests
         if self._should_arm:
             super()._arm()
-        return read(wanted, max_bytes, wait=wait if self._may_wait else None)
+        return read(requests, max_bytes, wait=wait if self._may_wait else None)
 
     def _arm(self) -> None:
         """Leaves the arming to `poll`, because an attempt may switch to other partitions."""

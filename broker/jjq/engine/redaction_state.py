@@ -26,7 +26,7 @@ RECHECK_S = 1.0
 def with_redaction(
     row: TopicRow,
     now: int,
-    erased: Iterable[ErasedTimes],
+    erased_times: Iterable[ErasedTimes],
     keys_end: Mapping[str, int],
     effects: Sequence[Mapping[str, Any]],
     *,
@@ -37,7 +37,7 @@ def with_redaction(
     `keys_end` has, by partition, the offset after the last record that loses its key but keeps values.
     """
     now = max(now, last_redacted(row) + 1)  # streams rely on the order, even if the clock steps back
-    entry = {"at": now, "finished": finished, "times": with_erased_times(row, erased, now if finished else None)}
+    entry = {"at": now, "finished": finished, "times": with_erased_times(row, erased_times, now if finished else None)}
     if key_end_offsets := [*row.config.get(REDACTED, {}).get("keys_end", {}).items(), *keys_end.items()]:
         entry["keys_end"] = dict(sorted(key_end_offsets))  # the highest of each partition
     if effects and not finished:
@@ -59,17 +59,17 @@ class RedactionWatch:
 
     def __init__(self, topic: Topic) -> None:
         self._topic = topic
-        self.seen = str(topic.row.config.get(REDACTED))
+        self.last_state = str(topic.row.config.get(REDACTED))
         self._due_at = time.monotonic() + RECHECK_S
         self._topic_id = topic.id
 
     def is_due(self) -> bool:
         return time.monotonic() >= self._due_at
 
-    def check(self, has_buffers: bool) -> bool:
+    def must_drop_buffers(self, has_buffers: bool) -> bool:
         """Returns whether the buffers must be dropped. It queries the catalog only if `has_buffers` is set."""
         started_at = time.monotonic()
-        previous_state = self.seen
+        previous_state = self.last_state
         if has_buffers:
             with contextlib.suppress(StoreError, TopicDeleted):  # buffered records are still delivered
                 row = context_of(self._topic).catalog.topic_by_id(self._topic.id)
@@ -77,6 +77,6 @@ class RedactionWatch:
                     self._topic.refresh()  # a correction may have updated buffered rows
                     row = self._topic.row
                 if row is not None:
-                    self.seen = str(row.config.get(REDACTED)) + row.id * (row.id != self._topic_id)
+                    self.last_state = str(row.config.get(REDACTED)) + row.id * (row.id != self._topic_id)
         self._due_at = started_at + RECHECK_S
-        return self.seen != previous_state
+        return self.last_state != previous_state

@@ -87,7 +87,9 @@ class EngineTopicLog(TopicLog):
         self._id = row.id
         self._name = row.name
         self._metadata = context.metadata(row.id)
-        self._bound = ephemeral.Bound(context, topics.state_of(context, row)) if row.config.get("ephemeral") else None
+        self._record_limit = (
+            ephemeral.RecordLimit(context, topics.state_of(context, row)) if row.config.get("ephemeral") else None
+        )
 
     def row(self) -> TopicRow:
         return self._metadata.row()
@@ -111,19 +113,19 @@ class EngineTopicLog(TopicLog):
         self._metadata.written_as = self._name
 
     def append(self, partition: int, request: Append) -> None:
-        if self._bound is None:
+        if self._record_limit is None:
             self.appender(partition).append(request)
-        elif self._bound.admits(partition, request.rows, request.partition_count):
+        elif self._record_limit.admits(partition, request.rows, request.partition_count):
             self.appender(partition).append(request)
             try:
-                self._bound.appended(partition, request.offset + request.rows)
+                self._record_limit.trim_after_append(partition, request.offset + request.rows)
             except JjqError as error:  # the records are written, and a later push trims again
                 _log.warning("could not trim topic %r to max_records: %s", self._name, error)
 
     def append_all(self, requests: Sequence[tuple[int, Append]], partition_count: int) -> None:
         if self._metadata.written_as != self._name:
             self._write_as_own_name()
-        if self._bound is None:
+        if self._record_limit is None:
             self._context.storage.appender.append(self._id, requests, partition_count)
         else:
             super().append_all(requests, partition_count)
@@ -133,7 +135,7 @@ class EngineTopicLog(TopicLog):
             log: write
             for log, write in writes.items()
             if isinstance(log, EngineTopicLog)
-            and (log._id, log._bound) == (write.topic_id, None)
+            and (log._id, log._record_limit) == (write.topic_id, None)
             and log._metadata.written_as == log._name
         }
         self._context.storage.appender.append_topics(list(direct_writes.values()))

@@ -79,7 +79,7 @@ def create(
     settings: Mapping[str, Any],
     *,
     defaults: TopicConfig | None = None,
-    stored: Mapping[str, Any] | None = None,
+    stored_state: Mapping[str, Any] | None = None,
     schema_version: int = 1,
     topic_id: str | None = None,
 ) -> TopicRow:
@@ -95,7 +95,7 @@ def create(
         config = replace(config, key=key, sequence_by=sequence)
     existing_row = context.catalog.topic(name)
     while existing_row is None:
-        entries = {**config.to_dict(), **(stored or {})}
+        entries = {**config.to_dict(), **(stored_state or {})}
         row = TopicRow(
             topic_id or uuid.uuid4().hex, name, partitions or 1, entries, schema_version, context.now_us(), schema
         )
@@ -172,9 +172,9 @@ def alter(
     context: Context,
     topic: TopicState,
     partitions: int | None,
-    added: pa.Schema | None,
+    added_columns: pa.Schema | None,
     settings: Mapping[str, Any],
-    changed: pa.Schema | None = None,
+    changed_columns: pa.Schema | None = None,
 ) -> None:
     """See `Store.alter_topic`."""
 
@@ -182,13 +182,13 @@ def alter(
         config = topic.config.changed(settings, ("partitions", "add_columns", "change_columns"))
         schema = topic.schema
         version = topic.schema_version
-        if added is not None:
-            schema = add_columns(schema, added)
-        if changed is not None:
-            schema = change_columns(schema, changed)
+        if added_columns is not None:
+            schema = add_columns(schema, added_columns)
+        if changed_columns is not None:
+            schema = change_columns(schema, changed_columns)
         if schema is not None:
             schema = with_declarations(topic.schema, schema)
-            version += not schema.equals(topic.schema, check_metadata=changed is not None)
+            version += not schema.equals(topic.schema, check_metadata=changed_columns is not None)
         count = partitions or topic.partitions
         if count < topic.partitions:
             raise InvalidArgument(

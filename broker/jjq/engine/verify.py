@@ -28,7 +28,7 @@ from jjq.storage.upkeep import PartitionSegments
 _MAX_PASSES = 20  # over a partition that keeps changing
 
 
-class _Consumer(NamedTuple):
+class _ConsumerPositions(NamedTuple):
     label: str
     topic_id: str
     positions: dict[int, LogPosition]  # by partition
@@ -92,7 +92,7 @@ class Verifier:
             partition_counts = {topic.id: topic.partitions for topic in topics}
             for consumer in consumers:
                 self._check_consumer(consumer, partition_counts.get(consumer.topic_id, 0))
-            for path, message in objects.problems(self._context):
+            for path, message in objects.find_problems(self._context):
                 self._add_problem("damaged", message, "Push the object again, or restore its file", path=path)
             self._storage.check_inventory()
             self._check_cold_store()
@@ -309,20 +309,20 @@ class Verifier:
                 self._add_row_problem(files, "row", f"lineage {number} starts beyond the end", start, None)
         return True
 
-    def _list_consumers(self) -> list[_Consumer]:
+    def _list_consumers(self) -> list[_ConsumerPositions]:
         """Lists the subscribers and channels. One without any position is damaged, unless it was just deleted."""
         catalog = self._catalog
         return [
-            _Consumer(f"subscriber {subscriber.name!r}", subscriber.topic_id, positions)
+            _ConsumerPositions(f"subscriber {subscriber.name!r}", subscriber.topic_id, positions)
             for subscriber in catalog.subscribers()
             if (positions := catalog.cursors(subscriber.id)) or subscriber in catalog.subscribers()
         ] + [
-            _Consumer(f"channel {channel.name!r} of topic {channel.topic!r}", channel.topic_id, positions)
+            _ConsumerPositions(f"channel {channel.name!r} of topic {channel.topic!r}", channel.topic_id, positions)
             for channel in catalog.channels()
             if (positions := catalog.channel_positions(channel.id)) or channel in catalog.channels()
         ]
 
-    def _check_consumer(self, consumer: _Consumer, partitions: int) -> None:
+    def _check_consumer(self, consumer: _ConsumerPositions, partitions: int) -> None:
         for partition in sorted(set(range(partitions)) - consumer.positions.keys()):
             self._add_problem(
                 "cursor", f"{consumer.label} has no position in partition {partition}", partition=partition

@@ -24,7 +24,7 @@ from jjq.model import check_name
 from jjq.storage.context import Context
 
 
-class EnginePositions:
+class EngineWriterPositions:
     """Implements `WriterPositions`."""
 
     def __init__(self, context: Context) -> None:
@@ -64,7 +64,7 @@ class EnginePositions:
         staging.commit(self._context, CommitRequest([], (writer_id, number, str(uuid.uuid4())), str(run)))
 
     def removals(self, writer_id: str) -> list[Removal]:
-        last_commit = writer_lookup(self._context.catalog.driver, check_name(writer_id, "writer")).last
+        last_commit = writer_lookup(self._context.catalog.driver, check_name(writer_id, "writer")).last_batch
         if last_commit is None:
             return []
         removals = []

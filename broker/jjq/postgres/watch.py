@@ -67,8 +67,8 @@ class PostgresWatch:
     def check(self, caches: Sequence[TailCache], *, with_starts: bool) -> list[Tail | None]:
         return self._tails.read_tails([cache.key for cache in caches])
 
-    def load(self, wanted: Sequence[tuple[TailCache, Segment, int]]) -> list[RecentBatch | None]:
-        ranges = [(cache.key[0], StreamRange(active, start, active.end)) for cache, active, start in wanted]
+    def load(self, requests: Sequence[tuple[TailCache, Segment, int]]) -> list[RecentBatch | None]:
+        ranges = [(cache.key[0], StreamRange(active, start, active.end)) for cache, active, start in requests]
         return list(map(self._build_batch, ranges, self._bulk.scan(ranges)))
 
     def _build_batch(self, topic_range: tuple[str, StreamRange], scan: Batches) -> RecentBatch | None:

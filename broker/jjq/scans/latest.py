@@ -247,7 +247,7 @@ def size_of(changes: Changes) -> int:
     return sum(column.nbytes for column in changes)
 
 
-def winners(changes: Iterator[Changes], most_bytes: float = math.inf) -> Changes:
+def winners(changes: Iterator[Changes], max_bytes: float = math.inf) -> Changes:
     """The winning change of each key, in no particular order.
 
     A result that is larger than `max_bytes` may cover only the first changes. The others remain in the iterator.
@@ -258,10 +258,10 @@ def winners(changes: Iterator[Changes], most_bytes: float = math.inf) -> Changes
         pending_changes.append(batch)
         if (free_bytes := free_bytes - size_of(batch)) <= 0:
             pending_changes = [deduplicated(pending_changes)]
-            if (size := size_of(pending_changes[0])) > most_bytes:
+            if (size := size_of(pending_changes[0])) > max_bytes:
                 return pending_changes[0]
             free_bytes = max(
-                _MIN_PENDING_BYTES, min(_GROWTH_FACTOR * size, max(most_bytes - size, 2 * _MIN_PENDING_BYTES))
+                _MIN_PENDING_BYTES, min(_GROWTH_FACTOR * size, max(max_bytes - size, 2 * _MIN_PENDING_BYTES))
             )
     return (
         deduplicated(pending_changes) if pending_changes else (pa.nulls(0, pa.large_binary()), pa.nulls(0, pa.int64()))

@@ -85,15 +85,15 @@ def integer_key(topic: TopicState) -> pa.Field | None:
     return None if topic.config.sequence_by else latest.integer_key(topic)
 
 
-def chunks(batches: Iterable[pa.RecordBatch], most_bytes: int) -> Iterator[pa.Table]:
+def chunks(batches: Iterable[pa.RecordBatch], max_bytes: int) -> Iterator[pa.Table]:
     pending_batches = []
-    free_bytes = most_bytes
+    free_bytes = max_bytes
     for batch in batches:
         pending_batches.append(batch)
         if (free_bytes := free_bytes - batch.get_total_buffer_size()) <= 0:
             yield pa.Table.from_batches(pending_batches)
             pending_batches = []
-            free_bytes = most_bytes
+            free_bytes = max_bytes
     if pending_batches:
         yield pa.Table.from_batches(pending_batches)
 

@@ -203,7 +203,7 @@ def test_an_acknowledgement_makes_room_for_a_thread_that_waits(store: jjq.Store)
     got: list[jjq.Delivery] = []
     thread = threading.Thread(target=lambda: got.extend(channel.receive(1, FOR_EVER)))
     thread.start()
-    while channel._owner._dispatch_state.may_have_more and channel not in channel._owner._dispatch_state.full:
+    while channel._owner._dispatch_state.may_have_more and channel not in channel._owner._dispatch_state.full_consumers:
         threading.Event().wait(0.001)
     first.ack()
     thread.join()

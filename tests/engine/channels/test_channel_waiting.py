@@ -64,14 +64,14 @@ def started(store, value=b"", **settings):
 def poll(channel, most=10, most_bytes=BYTES):
     """What a receive that has been waiting gets before it would sleep again."""
     receive = Receive(channel, most, most_bytes, lambda: None, channel._opened_at)
-    channel._new_receive(receive).receive(receive, is_last=False)
+    channel._add_receive(receive).receive(receive, is_last=False)
     return channel.end_receive(receive)
 
 
 def waiting(store, count, **settings):
     """Consumers of different channels of the topic `t`, which have found nothing."""
     channels = [store.channel("t", f"c{n}", create=True, start="latest", **settings) for n in range(count)]
-    listener = channels[0]._own().leaser.listener
+    listener = channels[0]._ensure_owner().leaser.listener
     armed = listener.arm()
     if is_shared(store):  # the start of LISTEN wakes every listener
         wait_until(lambda: listener.woken(armed))
@@ -147,8 +147,8 @@ def test_waiting_consumers_share_one_periodic_query(store, no_timers):
         assert len(made) == expected
         for channel in channels:
             channel._owner._dispatch_state = channel._owner._dispatch_state.check()
-        shared = channels[0]._shared
-        shared._survey = shared._survey._replace(began=float("-inf"))
+        shared = channels[0]._open_channels
+        shared._survey = shared._survey._replace(began_at=float("-inf"))
 
 
 @pytest.mark.parametrize("count", [2, 10])
@@ -184,7 +184,7 @@ def test_threads_share_a_transaction_and_repeat_it_alone_if_one_breaks_it(store,
     store.create_topic("t").push(b"a")
     channels = [store.channel("t", f"c{n}", create=True) for n in range(4)]
     deliveries = [channel.receive()[0] for channel in channels]
-    requests, apply, sizes, begun = channels[0]._shared.requests, channel_requests._apply, [], threading.Event()
+    requests, apply, sizes, begun = channels[0]._open_channels.requests, channel_requests._apply, [], threading.Event()
 
     def faulty(tx, group):
         if not begun.is_set():
@@ -225,7 +225,7 @@ def test_a_locked_channel_holds_up_no_other(store):
         blocked, served = queued([locked, free])
         found = outcome(served)
         assert values(found) == [b"a"]
-        wait_until(lambda: free._shared.requests._running)
+        wait_until(lambda: free._open_channels.requests._running)
         free.ack_many(found)
         assert not blocked.is_done
     assert values(outcome(blocked)) == [b"a"]

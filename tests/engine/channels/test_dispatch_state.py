@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from jjq.engine.channels.dispatch_state import DispatchState, shares
+from jjq.engine.channels.dispatch_state import DispatchState, divide_records
 
 LIMITS = {"a": 1, "b": 3, "c": 1000, "d": 1000}  # each consumer's max_in_flight
 
@@ -56,11 +56,11 @@ class Simulation:
         return True
 
     def run_dispatch(self):
-        ready, self.dispatch_state = self.dispatch_state.ready, self.dispatch_state.begin_dispatch()
+        ready, self.dispatch_state = self.dispatch_state.ready_receives, self.dispatch_state.begin_dispatch()
         yield True
         offered, served, full = self.available, {}, []
         yield True
-        for receive, share in zip(ready, shares([each.most for each in ready], offered), strict=False):
+        for receive, share in zip(ready, divide_records([each.most for each in ready], offered), strict=False):
             room = LIMITS[receive.consumer] - self.in_flight[receive.consumer]
             if count := min(share, room, offered):
                 served[receive], offered, self.available = count, offered - count, self.available - count
@@ -111,7 +111,7 @@ def test_only_a_periodic_check_makes_a_process_on_standby_dispatch():
     ],
 )
 def test_records_are_divided_evenly(wanted, available, expected):
-    assert shares(wanted, available) == expected
+    assert divide_records(wanted, available) == expected
 
 
 def test_owner_wakes_at_the_earliest_deadline_that_applies():

@@ -432,7 +432,7 @@ def test_holding_a_deleted_topic_fails_and_leaves_nothing(store: jjq.Store) -> N
     store.delete_topic("t#ephemeral")
     before = open_files_under(store.path)
     with pytest.raises(jjq.TopicDeleted):
-        ephemeral.Holder(store, topic)
+        ephemeral.TopicHolder(store, topic)
     assert not (store.path / "topics" / topic.id / "holders").exists()
     assert open_files_under(store.path) == before
 

@@ -23,7 +23,7 @@ def store(tmp_path: Path) -> Iterator[jjq.Store]:
 
 def ready(subscriber: jjq.Subscriber) -> int:
     """The bytes of records that are decoded but not yet returned."""
-    return sum(len(record.value) for window in subscriber._polling._windows.values() for record in window.ready)
+    return sum(len(record.value) for window in subscriber._poll_fetcher._windows.values() for record in window.records)
 
 
 @pytest.mark.slow

@@ -248,8 +248,8 @@ def test_large_records_are_read_ahead_by_bytes(store: jjq.Store) -> None:
     subscriber = store.create_subscriber("big")
     for offset in range(40):
         assert subscriber.pop().offset == offset
-        window = subscriber._popping._windows[0]
-        held = sum(len(record.value) for record in window.ready) + (window.batch.nbytes if window.batch else 0)
+        window = subscriber._pop_fetcher._windows[0]
+        held = sum(len(record.value) for record in window.records) + (window.batch.nbytes if window.batch else 0)
         assert held <= 2 * windows._WINDOW_BYTES[1]
 
 
@@ -257,11 +257,11 @@ def test_sleep_releases_every_record(store: jjq.Store, topic: jjq.Topic) -> None
     subscriber = store.create_subscriber("t")
     subscriber.pop(), subscriber.poll(1)
     subscriber.sleep()
-    for each in (subscriber._popping, subscriber._polling):
-        assert not each._windows[0].ready
+    for each in (subscriber._pop_fetcher, subscriber._poll_fetcher):
+        assert not each._windows[0].records
         assert each._windows[0].batch is None
     subscriber.wakeup()
-    assert [record.value for record in subscriber._popping._windows[0].ready] == [b"%d" % i for i in range(1, 10)]
+    assert [record.value for record in subscriber._pop_fetcher._windows[0].records] == [b"%d" % i for i in range(1, 10)]
 
 
 def test_follower_and_later_reader_get_the_same_records_of_every_form(store: jjq.Store) -> None:

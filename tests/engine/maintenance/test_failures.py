@@ -14,7 +14,7 @@ from jjq.base.activity import MAINTENANCE
 from jjq.directory.segments import PartitionFiles
 from jjq.engine.maintenance import failed_builds, scheduler
 from jjq.engine.maintenance.run import Maintenance
-from jjq.engine.maintenance.snapshots import Snapshots
+from jjq.engine.maintenance.snapshots import SnapshotMaintenance
 from jjq.server import settings
 from tests.support.maintenance import VALUES, needs_sealing, needs_snapshot
 from tests.support.shared import values, wait_until
@@ -39,7 +39,7 @@ def test_a_failing_snapshot_backs_off_and_stays_in_the_report(store, monkeypatch
     needs_snapshot(store, "t")
     failures, attempts = failed_builds.FailedBuilds(), []
     monkeypatch.setattr(failed_builds, "time", SimpleNamespace(monotonic=lambda: now))
-    with mock.patch.object(Snapshots, "build", side_effect=jjq.StoreError("no space")) as build:
+    with mock.patch.object(SnapshotMaintenance, "build", side_effect=jjq.StoreError("no space")) as build:
         for now in range(0, 80, 10):
             with Maintenance(store.context, failed_builds=failures) as work:
                 work.run(thorough=False)

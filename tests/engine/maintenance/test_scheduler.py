@@ -77,8 +77,8 @@ def test_read_only_store_has_no_background_maintenance(store_path: Path) -> None
 def test_run_waits_for_its_interval_regardless_of_which_handle_ran_last(tmp_path: Path) -> None:
     with jjq.open(tmp_path / "store", maintenance=False) as one, jjq.open(one.path, maintenance=False) as two:
         first, second = scheduler.MaintenanceScheduler(one.context), scheduler.MaintenanceScheduler(two.context)
-        assert first.turn(one.context)
-        assert not second.turn(two.context)
+        assert first.run_if_due(one.context)
+        assert not second.run_if_due(two.context)
         first.stop()
         second.stop()
 
@@ -109,13 +109,13 @@ def test_clock_going_back_does_not_delay_a_run(tmp_path: Path, monkeypatch: pyte
         maintenance_scheduler = scheduler.MaintenanceScheduler(store.context)
         try:
             monkeypatch.setattr("jjq.directory.storage.now_us", lambda: now + 5 * 3_600_000_000)
-            assert maintenance_scheduler.turn(store.context)
+            assert maintenance_scheduler.run_if_due(store.context)
             monkeypatch.setattr("jjq.directory.storage.now_us", lambda: now)
-            assert maintenance_scheduler.turn(store.context)
+            assert maintenance_scheduler.run_if_due(store.context)
             last = scheduler.last_run(store.context)
             assert last is not None
             assert (last["at"], last["thorough_at"]) == (now, now)
-            assert not maintenance_scheduler.turn(store.context)
+            assert not maintenance_scheduler.run_if_due(store.context)
         finally:
             maintenance_scheduler.stop()
 

@@ -91,16 +91,16 @@ def test_modified_object_is_refused(store: jjq.Store) -> None:
     path.write_bytes(b"wrong")
     with pytest.raises(jjq.DamagedSegment):
         store.open_object(record)
-    assert len(objects.problems(store.context)) == 1
+    assert len(objects.find_problems(store.context)) == 1
     store.topic("t").push_file(b"right")  # as the error advises
     assert content(store, record) == b"right"
-    assert objects.problems(store.context) == []
+    assert objects.find_problems(store.context) == []
     path.unlink()
     with pytest.raises(jjq.InvalidArgument):
         store.open_object(record)
-    assert "missing" in objects.problems(store.context)[0][1]
+    assert "missing" in objects.find_problems(store.context)[0][1]
     path.mkdir()
-    assert "Is a directory" in objects.problems(store.context)[0][1]
+    assert "Is a directory" in objects.find_problems(store.context)[0][1]
 
 
 def test_a_push_that_fails_leaves_nothing_behind(store: jjq.Store, tmp_path: Path) -> None:
@@ -137,7 +137,7 @@ def test_crash_during_a_push_never_leaves_a_record_without_its_object(
     assert [content(store, record) for record in records(store, "t")] == [b"before"]
     topic.push_file(b"during")
     assert [content(store, record) for record in records(store, "t")] == [b"before", b"during"]
-    assert objects.problems(store.context) == []
+    assert objects.find_problems(store.context) == []
 
 
 DAY_US = 86_400_000_000

@@ -80,7 +80,7 @@ def test_a_read_continues_in_the_base_that_replaces_its_own(broker):
     topic.push_many([b"3", None], keys=["c", "a"])
     pass_history(broker.store)
     broker.store.context.hot.release_files(part.base_snapshot.uuid)  # an open file outlives its removal
-    assert ([each["_offset"].to_pylist() for each in part.batches()], part.position) == ([[1, 2]], 4)
+    assert ([each["_offset"].to_pylist() for each in part.batches()], part.next_offset) == ([[1, 2]], 4)
 
 
 def test_a_missing_base_is_an_error_for_a_fetch_but_not_for_lag(broker, tmp_path):

@@ -217,7 +217,7 @@ def test_rebuilt_catalog_has_the_rows_of_a_contested_commit_once(broker, monkeyp
 
     def fence_through_another_process():
         with monkeypatch.context() as patch:
-            patch.setattr("jjq.engine.transactions.held._committing", {})
+            patch.setattr("jjq.engine.transactions.held._committing_revisions", {})
             assert successor.init() == 0
 
     before_append(monkeypatch, fence_through_another_process)

@@ -486,11 +486,11 @@ class Channel(HidesInternals, Handle):
         """Ends this consumer and releases its unsettled deliveries. Closing it again has no effect."""
 
     @abstractmethod
-    def _receive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
+    def _receive(self, max_records: int, seconds: float | None, max_bytes: int) -> list[Delivery]:
         """`receive` with checked arguments."""
 
     @abstractmethod
-    async def _areceive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
+    async def _areceive(self, max_records: int, seconds: float | None, max_bytes: int) -> list[Delivery]:
         """`areceive` with checked arguments. If it is cancelled, it passes what it has leased to `_give_back`."""
 
     @abstractmethod

@@ -30,8 +30,8 @@ class Credit(NamedTuple):
     """Lets a broker make one live delivery from `positions`, which has every partition in order."""
 
     epoch: int  # the listener's count of changes when live delivery began
-    most: int
-    most_bytes: int
+    max_records: int
+    max_bytes: int
     seconds: float  # until the credit expires
     positions: Sequence[LogPosition]
 
@@ -136,7 +136,7 @@ class Subscriber(HidesInternals, Handle):
         return await self._poll_async(record_limit, timeout_s(timeout), size_limit)
 
     async def _poll_async(
-        self, most: int, seconds: float | None, most_bytes: int, *, iterating: bool = False
+        self, max_records: int, seconds: float | None, max_bytes: int, *, iterating: bool = False
     ) -> list[Record]:
         claim = object()
         try:
@@ -145,7 +145,7 @@ class Subscriber(HidesInternals, Handle):
                 await in_thread(self._take_lock)
             else:
                 await with_lock(self._mutex, self._take_lock)
-            return await self._apoll(most, seconds, most_bytes, iterating=iterating)
+            return await self._apoll(max_records, seconds, max_bytes, iterating=iterating)
         finally:
             if self._consumer is claim:
                 self._consumer = None
@@ -179,7 +179,7 @@ class Subscriber(HidesInternals, Handle):
         await with_lock(self._mutex, begin)
         try:
             while True:
-                records = await self._poll_async(most=1, seconds=None, most_bytes=TAKE_BYTES, iterating=True)
+                records = await self._poll_async(max_records=1, seconds=None, max_bytes=TAKE_BYTES, iterating=True)
                 yield records[0]
         finally:
             self._iterating = None
@@ -295,7 +295,7 @@ class Subscriber(HidesInternals, Handle):
         """`peek` with checked arguments."""
 
     @abstractmethod
-    def _poll(self, most: int, seconds: float | None, most_bytes: int) -> list[Record]:
+    def _poll(self, max_records: int, seconds: float | None, max_bytes: int) -> list[Record]:
         """`poll` with checked arguments."""
 
     @abstractmethod
@@ -303,7 +303,7 @@ class Subscriber(HidesInternals, Handle):
         """Waits for the next record of an iterator."""
 
     @abstractmethod
-    async def _apoll(self, most: int, seconds: float | None, most_bytes: int, *, iterating: bool) -> list[Record]:
+    async def _apoll(self, max_records: int, seconds: float | None, max_bytes: int, *, iterating: bool) -> list[Record]:
         """Reads ahead in a thread and takes the records on the event loop, so that cancellation loses none."""
 
     @abstractmethod

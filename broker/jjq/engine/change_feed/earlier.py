@@ -15,7 +15,7 @@ from jjq.engine.snapshots import reading, tail_index
 from jjq.engine.snapshots.caching import cache_on_disk
 from jjq.engine.snapshots.copies import key_reads
 from jjq.engine.snapshots.files import SnapshotFile
-from jjq.engine.snapshots.locator import Locator
+from jjq.engine.snapshots.locator import SnapshotLocator
 from jjq.engine.snapshots.tail_index import TailIndex, scan
 from jjq.filters.pruning import intersect, offset_ranges_of
 from jjq.format.snapshots import erased
@@ -33,15 +33,15 @@ _AHEAD_BYTES = 1 << 20  # a snapshot of up to this size is fetched from object s
 class EarlierRecords:
     """The lookups of one read. `user_schema` and `metadata` are those of `working_columns`."""
 
-    def __init__(self, locator: Locator, user_schema: pa.Schema, metadata: Sequence[str]) -> None:
+    def __init__(self, locator: SnapshotLocator, user_schema: pa.Schema, metadata: Sequence[str]) -> None:
         self._locator = locator
         self._topic = locator.topic
-        self._user = user_schema
+        self._user_schema = user_schema
         self._metadata = metadata
         self._sequence_by = self._topic.config.sequence_by
         self._indexes = indexes_of(locator.context)
         column = merging.integer_key(self._topic)
-        self.key: str = "_key" if column is None else column.name
+        self.key_column: str = "_key" if column is None else column.name
         self._key_type = pa.large_binary() if column is None else pa.int64()
         self._key_columns = (
             pa.schema(filter(None, (latest.sequence_field(self._topic), column))),
@@ -60,7 +60,7 @@ class EarlierRecords:
         is_small_step = sum(batch.nbytes for batch in records.values()) <= _SMALL_STEP_BYTES
         if is_small_step:
             copied_batches = key_reads.find_in_copies(
-                context, self._topic, parts, keys, self._user, self._metadata, _SCAN_BYTES
+                context, self._topic, parts, keys, self._user_schema, self._metadata, _SCAN_BYTES
             )
             if copied_batches is not None:
                 yield from copied_batches
@@ -69,17 +69,19 @@ class EarlierRecords:
         tails = {plan.part.partition: tail for plan, tail in plans if tail}
         snapshots = [plan.snapshot for plan, _ in plans if plan.snapshot]
         if is_small_step and len(keys) * _LOOKUP_ROWS < sum(snapshot.rows for snapshot in snapshots):
-            key_reads.count_miss(context, self._topic, len(keys), self._user, self._metadata)
+            key_reads.count_miss(context, self._topic, len(keys), self._user_schema, self._metadata)
         segments = [log_slice.segment for tail in tails.values() for log_slice in tail[-_CACHED_SEGMENTS:]]
         # Snapshots first, in case the cache fills.
         for segment in (*(snapshot.file for snapshot in snapshots), *segments):
             cache_on_disk(self._locator.context, segment)
         winners = dict(self._find_in_tails(tails, records))
         context.hot.decoded.charge(self._indexes, self._indexes.size)
-        for file in reading.for_each(self._locator.context, self._open, snapshots):
-            key_rows = records[p := file.snapshot.partition].select(list({self.key, "_key"}))
+        for file in reading.map_snapshots(self._locator.context, self._open, snapshots):
+            key_rows = records[p := file.snapshot.partition].select(list({self.key_column, "_key"}))
             if p in winners and self._sequence_by is None:
-                key_rows = key_rows.filter(pc.invert(pc.is_in(key_rows[self.key].cast(self._key_type), winners[p][0])))
+                key_rows = key_rows.filter(
+                    pc.invert(pc.is_in(key_rows[self.key_column].cast(self._key_type), winners[p][0]))
+                )
             yield from self._find_in_snapshot(file, key_rows)
         offsets = {p: changes[1].sort() for p, changes in winners.items()}
         slices = [
@@ -87,20 +89,22 @@ class EarlierRecords:
             for p, numbers in offsets.items()
             for log_slice in _slices_around(latest.numbers_of(numbers), tails[p])
         ]
-        for partition_slices, read in latest.by_partition(slices, self._locator.read, self._user, self._metadata):
+        for partition_slices, read in latest.by_partition(
+            slices, self._locator.read, self._user_schema, self._metadata
+        ):
             yield from latest.records_at(
-                offsets[partition_slices[0].partition], partition_slices, read, self._user, self._metadata
+                offsets[partition_slices[0].partition], partition_slices, read, self._user_schema, self._metadata
             )
 
     def _open(self, snapshot: TableSnapshot) -> SnapshotFile:
         file = SnapshotFile(self._locator.context, self._topic.name, snapshot)
         if snapshot.length <= _AHEAD_BYTES:
-            file.prefetch([(snapshot.start, snapshot.end)], _AHEAD_BYTES, self._user, self._metadata)
+            file.prefetch([(snapshot.start, snapshot.end)], _AHEAD_BYTES, self._user_schema, self._metadata)
         return file
 
     def _find_in_snapshot(self, file: SnapshotFile, key_rows: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
         snapshot = file.snapshot
-        keys = key_rows[self.key].unique()
+        keys = key_rows[self.key_column].unique()
 
         @functools.cache
         def keys_and_digests() -> pa.Array:
@@ -108,9 +112,9 @@ class EarlierRecords:
 
         if len(keys) * _LOOKUP_ROWS < snapshot.rows and (snapshot.key is None or snapshot.length > _AHEAD_BYTES):
             stored_keys = key_rows["_key"] if self._sequence_by is None else keys_and_digests()
-            batches = file.rows_with(set(stored_keys.to_pylist()), self._user, self._metadata)
+            batches = file.rows_with(set(stored_keys.to_pylist()), self._user_schema, self._metadata)
         else:
-            batches = file.rows([(snapshot.start, snapshot.end)], self._user, self._metadata)
+            batches = file.rows([(snapshot.start, snapshot.end)], self._user_schema, self._metadata)
         for rows in merging.chunks(batches, _SCAN_BYTES):
             if self._sequence_by is not None and pc.any(rows[DELETED]).as_py():
                 plain_keys = pa.concat_arrays([keys, keys]).take(pc.index_in(rows["_key"], keys_and_digests()))
@@ -118,7 +122,7 @@ class EarlierRecords:
                     plain_keys.is_valid()
                 )
             else:
-                matches = rows.filter(pc.is_in(rows[self.key], keys))
+                matches = rows.filter(pc.is_in(rows[self.key_column], keys))
             yield from matches.to_batches()
 
     def _find_in_tails(
@@ -131,7 +135,7 @@ class EarlierRecords:
         readers = latest.by_partition(slices, self._locator.read, *self._key_columns)
         for p, (initial_index, max_bytes) in indexes.items():
             index = initial_index
-            keys = records[p][self.key].cast(self._key_type)
+            keys = records[p][self.key_column].cast(self._key_type)
             matches: list[latest.Changes] = []
             size_limit = max_bytes
             batches = next(readers)[1](unread_slices[p], *self._key_columns) if unread_slices[p] else ()
@@ -143,7 +147,7 @@ class EarlierRecords:
                     matches = _merge_winners([*matches, scan(changes, keys)])
                     size_limit = 0
                 else:
-                    index = index.extended(latest.deduplicated([changes]), offsets[-1].as_py() + 1, ratio=2)
+                    index = index.with_changes(latest.deduplicated([changes]), offsets[-1].as_py() + 1, ratio=2)
             self._indexes.keep((self._topic.id, p), index, initial_index)
             self._current_index = {p: index}
             if matches := _merge_winners([*search(index.runs, keys), *matches]):
@@ -160,8 +164,8 @@ class EarlierRecords:
             and index.end <= tail[-1].end
         ):
             return index, tail_index.MAX_BYTES
-        if (index := self._indexes.nearest(name, basis, tail[-1].end)) is not None:
-            return index, self._indexes.room(name)
+        if (index := self._indexes.find_nearest(name, basis, tail[-1].end)) is not None:
+            return index, self._indexes.max_index_bytes(name)
         return TailIndex(basis, tail[0].start), 0
 
 

@@ -14,9 +14,11 @@ from jjq.scans.change_feed import CHANGE_TYPE, INSERT
 _PREIMAGE = "update_preimage"
 
 
-def images(rows: pa.RecordBatch, first: int, key: str, sequence_by: str | None, schema: pa.Schema) -> pa.RecordBatch:
+def build_images(
+    rows: pa.RecordBatch, first_change: int, key_column: str, sequence_by: str | None, schema: pa.Schema
+) -> pa.RecordBatch:
     """Returns the feed of `rows[first_change:]`. The other rows are their keys' earlier records, oldest first."""
-    slots = rows[key].dictionary_encode().indices.cast(pa.int64())
+    slots = rows[key_column].dictionary_encode().indices.cast(pa.int64())
     order = pc.array_sort_indices(slots).cast(pa.int64())  # stable, so each key's records stay in order
     if sequence_by is not None:
         # Every score of a key exceeds those of the keys before it, so one running maximum serves all keys.
@@ -24,7 +26,7 @@ def images(rows: pa.RecordBatch, first: int, key: str, sequence_by: str | None, 
         scores = pc.add(pc.multiply(slots, len(rows)), ranks).take(order)
         order = order.filter(pc.equal(scores, pc.cumulative_max(scores)))
     previous_rows = pa.concat_arrays([pa.nulls(1, pa.int64()), order[:-1]])
-    is_change = pc.greater_equal(order, first)
+    is_change = pc.greater_equal(order, first_change)
     is_row = pc.invert(rows[DELETED])
     order = order.filter(is_change)
     previous_rows = previous_rows.filter(is_change)
@@ -43,7 +45,7 @@ def images(rows: pa.RecordBatch, first: int, key: str, sequence_by: str | None, 
     return pa.RecordBatch.from_arrays(columns, schema=schema)
 
 
-def in_batches(feed: pa.RecordBatch, target_bytes: int) -> Iterator[pa.RecordBatch]:
+def split_into_batches(feed: pa.RecordBatch, target_bytes: int) -> Iterator[pa.RecordBatch]:
     """Splits a feed into batches of about `target_bytes`.
 
     The two images of an update stay together, so that a read can resume after the last offset of a batch.

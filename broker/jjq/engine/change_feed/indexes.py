@@ -22,17 +22,17 @@ _PER_PARTITION = 4
 _SEARCH_ROWS = 10  # a binary search for a key takes about as long as scanning this many
 _SEARCH_FROM = 50_000  # a shorter run is scanned
 
-Name = tuple[str, int]  # topic ID and partition
+IndexName = tuple[str, int]  # topic ID and partition
 
 
-class Indexes:
+class FeedIndexes:
     """The tail indexes of a store's change feeds. Thread-safe.
 
     As in `TailIndexes`, the partitions of one topic do not displace each other.
     """
 
     def __init__(self) -> None:
-        self._indexes: dict[Name, list[TailIndex]] = {}  # least recently used first, at both levels
+        self._indexes: dict[IndexName, list[TailIndex]] = {}  # least recently used first, at both levels
         self._mutex = threading.Lock()
 
     @property
@@ -40,13 +40,13 @@ class Indexes:
         with self._mutex:
             return sum(index.size for indexes in self._indexes.values() for index in indexes)
 
-    def nearest(self, name: Name, basis: object, end: int) -> TailIndex | None:
+    def find_nearest(self, name: IndexName, basis: object, end: int) -> TailIndex | None:
         """The longest index that does not pass `end`."""
         with self._mutex:
             candidates = [index for index in self._indexes.get(name, ()) if index.basis == basis and index.end <= end]
         return max(candidates, key=lambda index: index.end, default=None)
 
-    def room(self, name: Name) -> int:
+    def max_index_bytes(self, name: IndexName) -> int:
         """The size of the largest index that `keep` accepts."""
         with self._mutex:
             used_bytes = sum(
@@ -54,11 +54,11 @@ class Indexes:
             )
         return tail_index.MAX_BYTES - used_bytes
 
-    def keep(self, name: Name, index: TailIndex, replaced: TailIndex | None) -> None:
-        if index.size > self.room(name):
+    def keep(self, name: IndexName, index: TailIndex, replaced_index: TailIndex | None) -> None:
+        if index.size > self.max_index_bytes(name):
             return
         with self._mutex:
-            other_indexes = [old_index for old_index in self._indexes.pop(name, ()) if old_index is not replaced]
+            other_indexes = [old_index for old_index in self._indexes.pop(name, ()) if old_index is not replaced_index]
             self._indexes[name] = [*other_indexes, index][-_PER_PARTITION:]
             excess_bytes = (
                 sum(cached_index.size for indexes in self._indexes.values() for cached_index in indexes)
@@ -71,12 +71,12 @@ class Indexes:
                     del self._indexes[other_name]
 
 
-_by_store: weakref.WeakKeyDictionary[Context, Indexes] = weakref.WeakKeyDictionary()
+_by_store: weakref.WeakKeyDictionary[Context, FeedIndexes] = weakref.WeakKeyDictionary()
 register_at_fork(after_in_child=_by_store.clear)
 
 
-def indexes_of(context: Context) -> Indexes:
-    return _by_store.setdefault(context, Indexes())
+def indexes_of(context: Context) -> FeedIndexes:
+    return _by_store.setdefault(context, FeedIndexes())
 
 
 def search(runs: Sequence[Changes], keys: pa.Array) -> Iterator[Changes]:

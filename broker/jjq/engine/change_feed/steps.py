@@ -10,9 +10,9 @@ import pyarrow as pa
 from jjq.api.topic import Topic
 from jjq.columns import compute as pc
 from jjq.engine.change_feed.earlier import EarlierRecords
-from jjq.engine.change_feed.images import images, in_batches
-from jjq.engine.snapshots.files import Unusable
-from jjq.engine.snapshots.locator import Locator
+from jjq.engine.change_feed.images import build_images, split_into_batches
+from jjq.engine.snapshots.files import UnusableSnapshot
+from jjq.engine.snapshots.locator import SnapshotLocator
 from jjq.errors import DataLoss, Hint
 from jjq.format.sealed import rebatch
 from jjq.model import TablePart, TableRead
@@ -31,7 +31,7 @@ class FeedRead:
     def __init__(self, context: Context, topic: Topic, request: TableRead) -> None:
         self._topic = topic = copy.copy(topic)  # another thread may refresh the caller's handle
         self._request = request
-        self._locator = Locator(context, topic, request.skip)
+        self._locator = SnapshotLocator(context, topic, request.skip)
         self._parts = {part.partition: part for part in request.parts if part.spans}
         self._columns = merging.working_columns(topic, request.user, (*request.metadata, "_partition"))
         self._earlier_records = EarlierRecords(self._locator, *self._columns)
@@ -57,8 +57,10 @@ class FeedRead:
             if rows is not None:
                 schema = feed_schema(self._request.user, self._request.metadata)
                 first_change = len(rows) - len(records)
-                rows = images(rows, first_change, self._earlier_records.key, self._topic.config.sequence_by, schema)
-                yield from in_batches(rows, self._request.target_bytes)
+                rows = build_images(
+                    rows, first_change, self._earlier_records.key_column, self._topic.config.sequence_by, schema
+                )
+                yield from split_into_batches(rows, self._request.target_bytes)
                 return
             smaller_steps = [records[: len(records) // 2], records[len(records) // 2 :]]
         for step in filter(len, smaller_steps):
@@ -78,7 +80,7 @@ class FeedRead:
                     if (free_bytes := free_bytes - batches[-1].get_total_buffer_size()) < 0 and len(records) > 1:
                         return None
                 return pa.concat_batches([*batches, records])
-            except (Unusable, DataLoss) as error:
+            except (UnusableSnapshot, DataLoss) as error:
                 self._locator.recover(error, parts)
 
     def _table_before(self, partition: int, offset: int) -> TablePart:

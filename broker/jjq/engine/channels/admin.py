@@ -33,11 +33,11 @@ def get(context: Context, topic: Topic, name: str, create: bool, settings: Mappi
 def _find_or_create(context: Context, topic: Topic, name: str, create: bool, settings: Mapping[str, Any]) -> ChannelRow:
     catalog = context.catalog
     stored_row = catalog.channel(topic.id, name)
-    append_only = isinstance(settings.get("dead_letter"), dead_letter_topics.AppendOnly)
+    append_only = isinstance(settings.get("dead_letter"), dead_letter_topics.AppendOnlyName)
     if stored_row is None and create:
         context.check_open(write=True)
-        dead_letter = dead_letter_topics.newly_used(context, topic.name, name, None, settings)
-        row, positions = new(topic, name, {**settings, "dead_letter": dead_letter})
+        dead_letter = dead_letter_topics.newly_used_topic(context, topic.name, name, None, settings)
+        row, positions = plan_channel(topic, name, {**settings, "dead_letter": dead_letter})
         if row.max_attempts is not None:
             dead_letter_topics.check_fits(context, topic, row.dead_letter, append_only=append_only)
         channel_id = catalog.add_channel(row, positions, append_only)
@@ -63,7 +63,7 @@ def _find_or_create(context: Context, topic: Topic, name: str, create: bool, set
         context.check_open(write=True)
         state = catalog.channel_state(row)
         append_only |= row.dead_letter == stored_row.dead_letter and state.is_append_only()
-        if row.max_attempts is not None and dead_letter_topics.newly_used(
+        if row.max_attempts is not None and dead_letter_topics.newly_used_topic(
             context, topic.name, name, stored_row, settings
         ):
             dead_letter_topics.check_fits(context, topic, row.dead_letter, append_only=append_only)
@@ -71,7 +71,7 @@ def _find_or_create(context: Context, topic: Topic, name: str, create: bool, set
     return row
 
 
-def new(topic: Topic, name: str, settings: Mapping[str, Any]) -> tuple[ChannelRow, dict[int, LogPosition]]:
+def plan_channel(topic: Topic, name: str, settings: Mapping[str, Any]) -> tuple[ChannelRow, dict[int, LogPosition]]:
     """The row and start positions of a new channel. Writes nothing."""
     dead_letter = dead_letter_name(topic.name, name, settings.get("dead_letter"))
     ordered = settings.get("ordered", False)

@@ -39,7 +39,9 @@ _log = logging.getLogger("jjq.channel")
 
 
 class _ThreadState(threading.local):
-    closing: list[EngineChannel] | None = None  # during `_call_guarded`, the handles that a signal handler has closed
+    channels_to_close: list[EngineChannel] | None = (
+        None  # during `_call_guarded`, the handles that a signal handler has closed
+    )
 
 
 _thread = _ThreadState()
@@ -47,14 +49,14 @@ _thread = _ThreadState()
 
 def _call_guarded(call: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
     """Makes a call that uses locks or a transaction. A signal handler's `close` takes effect after it."""
-    if _thread.closing is not None:
+    if _thread.channels_to_close is not None:
         return call(*arguments, **keywords)
     channels_to_close: list[EngineChannel] = []
     try:
-        _thread.closing = channels_to_close
+        _thread.channels_to_close = channels_to_close
         return call(*arguments, **keywords)
     finally:
-        _thread.closing = None
+        _thread.channels_to_close = None
         for channel in channels_to_close:
             with contextlib.suppress(StoreClosed):
                 channel.close()
@@ -94,10 +96,10 @@ class EngineChannel(Channel):
     def _init_process_state(self) -> None:
         """Initialises the state that a fork resets."""
         self._mutex = threading.RLock()
-        self._shared = open_channels(self._context.catalog.driver)
+        self._open_channels = open_channels(self._context.catalog.driver)
         self._owner: ChannelOwner | None = None  # set by the first receive
         self._receives: set[Receive] = set()
-        self._closing: Future[None] | None = None
+        self._close_future: Future[None] | None = None
         self._opened_at = time.monotonic()
         self._ahead.clear()
 
@@ -107,24 +109,24 @@ class EngineChannel(Channel):
 
     # Receiving
 
-    def _own(self) -> ChannelOwner:
+    def _ensure_owner(self) -> ChannelOwner:
         if self._owner is None:
             self._check_writable("receive")
             self._owner = owner_for(self, self._context, self._clock)
         return self._owner
 
-    def _new_receive(self, receive: Receive) -> ChannelOwner:
-        owner = self._own()
+    def _add_receive(self, receive: Receive) -> ChannelOwner:
+        owner = self._ensure_owner()
         self._receives.add(receive)
         self._check_open()  # last, so that a concurrent `close` cannot miss the receive
         return owner
 
-    def _receive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
+    def _receive(self, max_records: int, seconds: float | None, max_bytes: int) -> list[Delivery]:
         wakeup = threading.Lock()
         wakeup.acquire()
-        receive = Receive(self, most, most_bytes, wakeup.release)
+        receive = Receive(self, max_records, max_bytes, wakeup.release)
         try:
-            owner = _call_guarded(self._new_receive, receive)
+            owner = _call_guarded(self._add_receive, receive)
             _call_guarded(owner.receive, receive, is_last=seconds == 0, directly=seconds == 0)
             if seconds != 0 and not wakeup.acquire(timeout=min(seconds or -1, threading.TIMEOUT_MAX)):
                 _call_guarded(owner.receive, receive, is_last=True)
@@ -133,18 +135,18 @@ class EngineChannel(Channel):
             _call_guarded(self.cancel_receive, receive)
             raise
 
-    async def _areceive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
+    async def _areceive(self, max_records: int, seconds: float | None, max_bytes: int) -> list[Delivery]:
         """Waits for deliveries in an event loop.
 
         Records that a blocked loop does not collect are released before they time out, and the call asks again.
         """
-        owner: ChannelOwner = _call_guarded(self._own)
+        owner: ChannelOwner = _call_guarded(self._ensure_owner)
         deadline = None if seconds is None else time.monotonic() + seconds
         is_starved = False
         while True:
             collections = owner.collections
             collect_s = None if is_starved else self._collect_s
-            if (deliveries := await self._await_dispatch(most, seconds, most_bytes, collect_s)) is not None:
+            if (deliveries := await self._await_dispatch(max_records, seconds, max_bytes, collect_s)) is not None:
                 owner.collections += bool(deliveries)
                 return deliveries
             # If something other than these jobs keeps blocking the loop, one call at a time keeps its records.
@@ -169,7 +171,7 @@ class EngineChannel(Channel):
         receive = Receive(self, max_records, max_bytes, wake, collect_s=collect_s)
         timer = None
         try:
-            owner = _call_guarded(self._new_receive, receive)
+            owner = _call_guarded(self._add_receive, receive)
             if seconds != 0:
                 _call_guarded(owner.join, receive)
                 timer = None if seconds is None else loop.call_later(seconds, wakeup.set)
@@ -185,15 +187,15 @@ class EngineChannel(Channel):
             if timer is not None:
                 timer.cancel()
 
-    def begin_receive(self, most: int, most_bytes: int, wake: Callable[[], object]) -> Receive:
+    def begin_receive(self, max_records: int, max_bytes: int, wake: Callable[[], object]) -> Receive:
         """Joins the channel's queue without blocking. The caller may change `max_records` while the receive waits."""
-        receive = Receive(self, most, most_bytes, wake, self._opened_at)  # a subscription is one long wait
-        self._new_receive(receive).join(receive)
+        receive = Receive(self, max_records, max_bytes, wake, self._opened_at)  # a subscription is one long wait
+        self._add_receive(receive).join(receive)
         return receive
 
     def end_receive(self, receive: Receive) -> list[Delivery]:
         """Leaves the queue without blocking. Returns the deliveries so far, or raises the receive's error."""
-        deliveries: list[Delivery] = _call_guarded(self._own().leave, receive)
+        deliveries: list[Delivery] = _call_guarded(self._ensure_owner().leave, receive)
         self._receives.discard(receive)
         if not deliveries:
             self._check_open()
@@ -221,7 +223,7 @@ class EngineChannel(Channel):
             self._give_back([self._ahead.popleft() for _ in range(len(self._ahead))])
 
     def join(self, ack_timeout: float | None = None) -> str:
-        owner = self._own()
+        owner = self._ensure_owner()
         with owner.dispatch_lock:
             self._check_writable("receive")
             if ack_timeout is not None:
@@ -232,7 +234,7 @@ class EngineChannel(Channel):
             return self._consumer_id
 
     def seconds_until_due(self) -> float:
-        return self._own().leaser.seconds_until_due(is_notified=True)
+        return self._ensure_owner().leaser.seconds_until_due(is_notified=True)
 
     # Settling
 
@@ -264,12 +266,12 @@ class EngineChannel(Channel):
                 future.set_result(None)
 
         future.set_running_or_notify_cancel()
-        self._own().acknowledge(request, on_served, is_urgent=self.ordered)
+        self._ensure_owner().acknowledge(request, on_served, is_urgent=self.ordered)
         return future
 
     def flush_acks(self) -> None:
         """Commits the acknowledgements of `ack_soon` now."""
-        _call_guarded(self._own().flush)
+        _call_guarded(self._ensure_owner().flush)
 
     def _settle(self, deliveries: list[Delivery], how: str, **options: Any) -> None:
         _call_guarded(self._apply_outcome, deliveries, how, **options)
@@ -278,7 +280,7 @@ class EngineChannel(Channel):
         now = self._clock()
         bitmaps = _lease_bitmaps(deliveries)
         if outcome == "acknowledged":
-            self._shared.requests.serve(request := FinishRequest(self._state, now, bitmaps))
+            self._open_channels.requests.serve(request := FinishRequest(self._state, now, bitmaps))
             request.check()
             late_bitmaps = request.late
         elif outcome == "requeued":
@@ -304,14 +306,14 @@ class EngineChannel(Channel):
             renewals, late_bitmaps = self._state.touch(bitmaps, now + self.row.ack_timeout_us, now)
             new_leases = {key: lease for bitmap, lease in renewals for key in _keys_in_bitmap(bitmap)}
             for delivery in deliveries:
-                delivery._lease = new_leases.get(_key(delivery), delivery._lease)
+                delivery._lease = new_leases.get(_delivery_key(delivery), delivery._lease)
         self._record_settled(deliveries, outcome, late_bitmaps)
 
     def _record_settled(self, deliveries: list[Delivery], outcome: str, late_bitmaps: Sequence[LeaseBitmap]) -> None:
         expired_keys = {key for bitmap in late_bitmaps for key in _keys_in_bitmap(bitmap)}
         state = None if outcome == "touched" else outcome
         for delivery in deliveries:
-            delivery._settled = "expired" if expired_keys and _key(delivery) in expired_keys else state
+            delivery._settled = "expired" if expired_keys and _delivery_key(delivery) in expired_keys else state
         if outcome == "touched":
             return
         if outcome != "acknowledged" or self.ordered:
@@ -408,8 +410,8 @@ class EngineChannel(Channel):
 
     def close(self) -> None:
         self._closed = True
-        if _thread.closing is not None:
-            _thread.closing.append(self)
+        if _thread.channels_to_close is not None:
+            _thread.channels_to_close.append(self)
         elif (owner := self._owner) is not None:
             _call_guarded(self._close if self._context.cluster is None else self._close_in_thread, owner)
 
@@ -418,8 +420,8 @@ class EngineChannel(Channel):
 
         In an outage, each step would retry for `retry_s`, and so would the threads whose locks it needs.
         """
-        if self._closing is not None:
-            wait([self._closing], _CLOSE_S)
+        if self._close_future is not None:
+            wait([self._close_future], _CLOSE_S)
             return
         future = Future[None]()
 
@@ -434,7 +436,7 @@ class EngineChannel(Channel):
             threading.Thread(target=close, name="jjq-channel-close", daemon=True).start()
         except RuntimeError:  # the interpreter is exiting
             close()
-        self._closing = future
+        self._close_future = future
         if wait([future], _CLOSE_S).done:
             future.result()
         else:
@@ -466,7 +468,7 @@ class EngineChannel(Channel):
         self._init_process_state()
 
 
-def _key(delivery: Delivery) -> tuple[int, int, int]:
+def _delivery_key(delivery: Delivery) -> tuple[int, int, int]:
     """Distinguishes two deliveries of a record, and two records that got the same offset after a failed sync."""
     return delivery._lease.id, delivery.attempts, delivery.record.offset
 

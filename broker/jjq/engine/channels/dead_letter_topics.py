@@ -31,7 +31,7 @@ from jjq.storage.context import Context
 PREFIX = "jjq-dead-"
 
 
-class AppendOnly(str):
+class AppendOnlyName(str):
     """The name of a dead-letter topic, chosen by a caller who may not alter that topic."""
 
     __slots__ = ()
@@ -42,7 +42,7 @@ def source_headers_of(record: Record) -> dict[str, bytes]:
     return {name.removeprefix(PREFIX): value or b"" for name, value in record.headers or () if name.startswith(PREFIX)}
 
 
-def created_for(context: Context, row: TopicRow) -> tuple[str, str] | None:
+def find_owning_channel(context: Context, row: TopicRow) -> tuple[str, str] | None:
     """The names of the topic and channel for whose dead letters a topic was created."""
     owner = context.catalog.driver.row("meta", key=Meta.DEAD_LETTERS.key(row.id))
     if owner is not None:
@@ -58,22 +58,22 @@ def created_for(context: Context, row: TopicRow) -> tuple[str, str] | None:
             topic, channel = (
                 source_headers_of(record).get(header, b"").decode("ascii", "replace") for header in ("topic", "channel")
             )
-            if is_default(row.name, topic, channel):
+            if is_default_name(row.name, topic, channel):
                 return topic, channel
     return None
 
 
-def is_default(name: str, topic: str, channel: str) -> bool:
+def is_default_name(name: str, topic: str, channel: str) -> bool:
     """Whether a name has the form of this channel's default dead-letter topic."""
     unnumbered_name = f"{topic.removesuffix(EPHEMERAL)}.{channel.removesuffix(EPHEMERAL)}.dead"
     return re.fullmatch(rf"{re.escape(unnumbered_name)}(-\d+)?", name) is not None
 
 
-def named_by_pipes(context: Context) -> set[str]:
+def topics_named_by_pipes(context: Context) -> set[str]:
     return {str(pipe.settings.dead_letter) for pipe in PipeCatalog(context.catalog.driver).all()}
 
 
-def used_by_channels(context: Context) -> set[str]:
+def topics_used_by_channels(context: Context) -> set[str]:
     """The topics that a channel names for its dead letters, or to which one has sent any."""
     return {name for (name,) in context.catalog.driver.rows("channel_letter_topics")}
 
@@ -82,21 +82,21 @@ def default_name(context: Context, topic: str, channel: str, *, unused: bool = F
     """`<topic>.<channel>.dead`, with `-2`, `-3` and so on if a pipe or channel has it or, with `unused`, a topic."""
     unnumbered_name = dead_letter_name(topic, channel, None)
     used_names = {row.dead_letter for row in context.catalog.channels() if (row.topic, row.name) != (topic, channel)}
-    used_names |= named_by_pipes(context)
+    used_names |= topics_named_by_pipes(context)
 
     def is_free(name: str) -> bool:
         if name in used_names:
             return False
         existing_topic = context.catalog.topic(name)
         return existing_topic is None or (
-            not unused and created_for(context, existing_topic) in (None, (topic, channel))
+            not unused and find_owning_channel(context, existing_topic) in (None, (topic, channel))
         )
 
     numbered_names = (check_name(f"{unnumbered_name}-{number}", "topic") for number in itertools.count(2))
     return next(filter(is_free, itertools.chain([unnumbered_name], numbered_names)))
 
 
-def newly_used(
+def newly_used_topic(
     context: Context, topic: str, channel: str, stored_row: ChannelRow | None, settings: Mapping[str, Any]
 ) -> str | None:
     """The topic to which these settings begin to send dead letters, or that they choose for later, if any."""
@@ -111,7 +111,7 @@ def newly_used(
 
 
 def may_alter(context: Context, source: str, target: TopicRow, *, append_only: bool) -> bool:
-    return not append_only or (created_for(context, target) or ("", ""))[0] == source
+    return not append_only or (find_owning_channel(context, target) or ("", ""))[0] == source
 
 
 def check_fits(context: Context, topic: Topic, name: str, *, append_only: bool) -> None:

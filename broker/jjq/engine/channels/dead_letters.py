@@ -210,7 +210,7 @@ def revive(context: Context, topic: Topic, channel: ChannelRow, state: ChannelSt
         )
         revivals = [
             (source.partition, source.offset, key_hash(source.dead_letter.key) if channel.ordered else None)
-            for source in letter_origins.remaining(topic, source_positions)
+            for source in letter_origins.find_surviving(topic, source_positions)
         ]
         guard = position[1] & REVIVAL_GUARD if end < bounds.end else 0
         if state.revive(position, (dead_letter_topic.id, end | guard), revivals, now):

@@ -18,7 +18,7 @@ _MAX_SLEEP_S = 3600.0  # `poll` refuses a timeout of more than 24 days
 _log = logging.getLogger("jjq.channel")
 
 
-class Owner(Protocol):
+class DispatchOwner(Protocol):
     def begin_shared_dispatch(self) -> tuple[list[Request], Callable[[], None]] | None:
         """The requests of a dispatch and the function that ends it, or None if there is nothing to do here."""
 
@@ -29,27 +29,27 @@ class Dispatcher:
     def __init__(self, requests: ChannelRequests) -> None:
         self._requests = requests
         self._mutex = threading.RLock()
-        self._due_times: dict[Owner, float] = {}
-        self._watching_owners: set[Owner] = set()
-        self._riders: set[Owner] = set()  # their acknowledgements can join any transaction
+        self._due_times: dict[DispatchOwner, float] = {}
+        self._watching_owners: set[DispatchOwner] = set()
+        self._owners_with_acks: set[DispatchOwner] = set()  # their acknowledgements can join any transaction
         self._alarm = Listener(list)
         self._alarm.is_notified = True  # so its `sleep` reads the process's file events, if there are any
         self._thread: threading.Thread | None = None
         self._sleep: tuple[float, bool] | None = None  # when the current sleep ends, and whether it reads file events
 
-    def call_at(self, owner: Owner, at: float, is_watching: bool, rides_along: bool) -> None:
+    def call_at(self, owner: DispatchOwner, due_at: float, is_watching: bool, has_acks: bool) -> None:
         """Sets the `time.monotonic` of an owner's next dispatch, or cancels that with infinity."""
         with self._mutex:
             (self._watching_owners.add if is_watching else self._watching_owners.discard)(owner)
-            (self._riders.add if rides_along else self._riders.discard)(owner)
-            if at == math.inf:
+            (self._owners_with_acks.add if has_acks else self._owners_with_acks.discard)(owner)
+            if due_at == math.inf:
                 self._due_times.pop(owner, None)
                 return
-            self._due_times[owner] = at
+            self._due_times[owner] = due_at
             if self._thread is None or not self._thread.is_alive():
                 self._sleep, self._thread = None, threading.Thread(target=self._run, name="jjq-dealer", daemon=True)
                 self._thread.start()
-            elif self._sleep is not None and (at < self._sleep[0] or (is_watching and not self._sleep[1])):
+            elif self._sleep is not None and (due_at < self._sleep[0] or (is_watching and not self._sleep[1])):
                 self._alarm.wake()
                 self._sleep = None
 
@@ -85,7 +85,7 @@ class Dispatcher:
             now = monotonic()
             if not (due_owners := [owner for owner, due_at in self._due_times.items() if due_at <= now]):
                 return
-            due_owners += self._riders.difference(due_owners)
+            due_owners += self._owners_with_acks.difference(due_owners)
             for owner in due_owners:  # each calls `call_at` again
                 self.call_at(owner, math.inf, False, False)
         requests: list[Request] = []

@@ -14,7 +14,7 @@ from jjq.base.checks import MAX_INT
 from jjq.base.clock import monotonic
 from jjq.catalog.channel_requests import LeaseRequest
 from jjq.catalog.leases import NEVER, Address, Grant, Lease, LeaseState, Offer, SizesNeeded
-from jjq.engine.channels.dispatch_state import shares
+from jjq.engine.channels.dispatch_state import divide_records
 from jjq.engine.channels.open_channels import open_channels
 from jjq.engine.channels.reader import ChannelReader
 from jjq.model import ChannelRow, Record
@@ -27,7 +27,7 @@ _POLL_S = 0.02  # the interval between dispatches without notifications
 _BULK_RECORDS = 256  # receiving this many at once gains nothing from the tail cache
 
 
-class Consumer(Protocol):
+class ChannelConsumer(Protocol):
     """What the owner and the leaser use of an `EngineChannel`."""
 
     row: ChannelRow
@@ -51,17 +51,17 @@ class Consumer(Protocol):
 class Receive:
     """A call that waits for records. `wake` is called once, in any thread, and must not block."""
 
-    consumer: Consumer
-    most: int
-    most_bytes: int
+    consumer: ChannelConsumer
+    max_records: int
+    max_bytes: int
     wake: Callable[[], object]
-    began: float = field(default_factory=time.monotonic)
+    began_at: float = field(default_factory=time.monotonic)
     collect_s: float | None = None  # its records are released if the caller has not collected them after this time
     is_reclaimed: bool = False  # its records were released for that reason
     is_done: bool = False
     deliveries: list[Delivery] = field(default_factory=list)
     error: Exception | None = None
-    measured: tuple[dict[Address, int], dict[Address, Record]] | None = None  # due records, for its next request
+    measurement: tuple[dict[Address, int], dict[Address, Record]] | None = None  # due records, for its next request
 
 
 @dataclass(eq=False, slots=True)
@@ -78,7 +78,9 @@ class Dispatch:
     may_block: bool
     requests: dict[Receive, LeaseRequest] = field(default_factory=dict)
     results: dict[Receive, list[Delivery] | Exception] = field(default_factory=dict)
-    full: list[Consumer] = field(default_factory=list)  # the consumers that must settle deliveries first
+    full_consumers: list[ChannelConsumer] = field(
+        default_factory=list
+    )  # the consumers that must settle deliveries first
     at_end: bool = False  # nothing is left to dispatch
     is_outrun: bool = False  # other processes took the records that it offered
     is_blocked: bool = False  # a dispatch that may block must follow
@@ -89,7 +91,7 @@ class _CachedState(NamedTuple):
 
     state: LeaseState
     token: int  # the listener's, before the state was read
-    at: float  # the `time.monotonic` before it was read
+    read_at: float  # the `time.monotonic` before it was read
 
 
 class ChannelLeaser:
@@ -103,10 +105,10 @@ class ChannelLeaser:
         self._clock = clock
         self._id = row.id
         self._state = context.catalog.channel_state(row)
-        self._shared = open_channels(context.catalog.driver)
+        self._open_channels = open_channels(context.catalog.driver)
         topics = self._topics = [topic]
         self.listener = context.listen(lambda: topics, channel=row.id)
-        self.reader = ChannelReader(topic, row, self._state, self._shared.requests)
+        self.reader = ChannelReader(topic, row, self._state, self._open_channels.requests)
         self.local_consumers: Callable[[], set[str | None]] = set  # those that are known to be alive
         self.is_behind = True  # working off a backlog, for which the tail cache would only add cost
         self.is_outdated = False  # others have probably moved the positions, so reading them saves a transaction
@@ -125,8 +127,8 @@ class ChannelLeaser:
 
     def admit(self, topic: Topic, row: ChannelRow) -> None:
         """Prepares for a new consumer, which must get no record or schema that was buffered before it was opened."""
-        reader = ChannelReader(topic, row, self._state, self._shared.requests)
-        reader.learn(self._state.fetch_positions())
+        reader = ChannelReader(topic, row, self._state, self._open_channels.requests)
+        reader.update_positions(self._state.fetch_positions())
         self.reader = reader
         self._topics[0] = topic
         self._cached_state = None
@@ -155,7 +157,7 @@ class ChannelLeaser:
             return
         offers, error = self._gather_offers(dispatch)
         if offers:
-            self._request(dispatch, offers)
+            self._add_lease_requests(dispatch, offers)
         elif cached_state is not None and error is None:
             self._reach_end(dispatch, cached_state)
         elif (state := self._read_state(dispatch)) is None:
@@ -163,7 +165,7 @@ class ChannelLeaser:
         elif state.paused:
             self._reach_end(dispatch, state)
         elif state.ready:
-            self._request(dispatch, [])
+            self._add_lease_requests(dispatch, [])
         elif error is not None:
             raise error
         elif is_surveyed or has_checked or not self._release_dead_holders():
@@ -172,11 +174,11 @@ class ChannelLeaser:
     def _arm_and_survey(self, dispatch: Dispatch, wait: Wait) -> bool:
         """Arms the listener and applies the process's latest survey. Returns whether that is recent enough."""
         self.listener.arm()
-        surveyed_at, summaries = self._shared.survey(self._id, CHECK_S)
+        surveyed_at, summaries = self._open_channels.survey(self._id, CHECK_S)
         summary = summaries.get(self._id)
         self._check_at = surveyed_at + CHECK_S
         cached_state = self._cached_state
-        if cached_state is not None and surveyed_at > cached_state.at:
+        if cached_state is not None and surveyed_at > cached_state.read_at:
             if summary is None or (summary.paused, summary.partitions) != (
                 cached_state.state.paused,
                 len(cached_state.state.positions),
@@ -184,7 +186,7 @@ class ChannelLeaser:
                 self._cached_state = None
             else:
                 cached_state.state.next_due = summary.next_due
-                self._cached_state = cached_state._replace(at=surveyed_at)
+                self._cached_state = cached_state._replace(read_at=surveyed_at)
         if summary is not None and summary.holders:
             if dead_consumers := self._find_dead_consumers(summary.holders):
                 _check_may_block(dispatch)
@@ -211,33 +213,33 @@ class ChannelLeaser:
         is_stable = dispatch.wait is not None and (state.paused or not state.ready)
         self._cached_state = _CachedState(state, *self._before_request) if is_stable else None
         self.next_due = state.next_due
-        return self.reader.learn(state.positions)
+        return self.reader.update_positions(state.positions)
 
     def _reach_end(self, dispatch: Dispatch, state: LeaseState) -> None:
         for receive in dispatch.receives:
-            receive.measured = None
+            receive.measurement = None
         dispatch.at_end, self.is_behind, self.next_due = True, False, NEVER if state.paused else state.next_due
 
     def _gather_offers(self, dispatch: Dispatch) -> tuple[list[Offer], Exception | None]:
         receives = dispatch.receives
         wait = dispatch.wait
-        wanted_rows = sum([receive.most for receive in receives])
+        wanted_rows = sum([receive.max_records for receive in receives])
         if wait is not None:
             is_shared = all(receive.consumer._shares_records for receive in receives)
             if (live_offers := self.reader.live_offers(wanted_rows, wait, shared=is_shared)) is not None:
                 return live_offers, None
         _check_may_block(dispatch)
-        return self.reader.offers(wanted_rows, min(MAX_INT, sum([receive.most_bytes for receive in receives])), wait)
+        return self.reader.offers(wanted_rows, min(MAX_INT, sum([receive.max_bytes for receive in receives])), wait)
 
-    def _request(self, dispatch: Dispatch, offers: list[Offer]) -> None:
+    def _add_lease_requests(self, dispatch: Dispatch, offers: list[Offer]) -> None:
         now = self._clock()  # after the read, which must not use up the ack timeout
-        limits = [receive.most for receive in dispatch.receives]
-        counts = shares(limits, self.reader.count(offers)) if len(limits) > 1 else limits
+        limits = [receive.max_records for receive in dispatch.receives]
+        counts = divide_records(limits, self.reader.count_unfetched(offers)) if len(limits) > 1 else limits
         for receive, count in zip(dispatch.receives, counts, strict=False):
             consumer = receive.consumer
             consumer._leased_at = monotonic()
             # With object storage, due records are always read first, so that an outage costs no delivery attempt.
-            reads_first = (count > 1 and receive.most_bytes < MAX_INT) or self._context.cold.is_set()
+            reads_first = (count > 1 and receive.max_bytes < MAX_INT) or self._context.cold.is_set()
             dispatch.requests[receive] = LeaseRequest(
                 self._state,
                 now,
@@ -246,8 +248,8 @@ class ChannelLeaser:
                 consumer.max_in_flight,
                 now + consumer.row.ack_timeout_us,
                 offers,
-                receive.most_bytes,
-                (receive.measured or ({}, {}))[0] if reads_first else None,
+                receive.max_bytes,
+                (receive.measurement or ({}, {}))[0] if reads_first else None,
                 only_fresh=not dispatch.may_block,
                 suspect_beside=consumer._suspect_beside,
             )
@@ -262,8 +264,8 @@ class ChannelLeaser:
         """
         is_blocked = False
         for receive, request in dispatch.requests.items():
-            measurement = receive.measured
-            receive.measured = None
+            measurement = receive.measurement
+            receive.measurement = None
             try:
                 try:
                     if not request.check():
@@ -272,7 +274,7 @@ class ChannelLeaser:
                 except SizesNeeded as size_request:
                     # They are read between two transactions, so the catalog is never locked during a read of the log.
                     if not is_blocked:
-                        receive.measured = self.reader.measure(size_request.addresses, receive.most_bytes)
+                        receive.measurement = self.reader.measure(size_request.addresses, receive.max_bytes)
                     is_blocked = True
             except WouldBlock:
                 is_blocked = True
@@ -305,12 +307,14 @@ class ChannelLeaser:
                 Delivery(cast(Channel, consumer), record, lease, lease.attempts, lease.is_suspect)
                 for record, lease in records
             ]
-            self.is_behind = len(records) == receive.most and (receive.most >= _BULK_RECORDS or not self.reader.is_live)
+            self.is_behind = len(records) == receive.max_records and (
+                receive.max_records >= _BULK_RECORDS or not self.reader.is_live
+            )
             dispatch.at_end = self._cached_state is not None and self.reader.is_at_end()
             return
         self.is_outdated = not dispatch.results
         if state.in_flight >= consumer.max_in_flight or grant.must_drain:
-            dispatch.full.append(consumer)
+            dispatch.full_consumers.append(consumer)
         elif not (has_grown or _has_changed(grant)):
             self._reach_end(dispatch, state)
         else:

@@ -40,7 +40,7 @@ def source_positions(topic: Topic, channel: ChannelRow, dead_letters: Iterable[R
     return positions
 
 
-def remaining(topic: Topic, candidates: Sequence[SourcePosition]) -> list[SourcePosition]:
+def find_surviving(topic: Topic, candidates: Sequence[SourcePosition]) -> list[SourcePosition]:
     """Returns the positions whose records the topic still has, with their current offsets.
 
     A record before a removed one has a higher offset now, and is found by its timestamp, key and value.

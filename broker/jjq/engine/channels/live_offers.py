@@ -20,13 +20,13 @@ class LiveOffer(NamedTuple):
     """An offer and its records. It serves one lease request."""
 
     offer: Offer
-    offered: list[Record]
+    offered_records: list[Record]
 
     def records(self, lease: Lease) -> list[Record]:
-        return [self.offered[offset - self.offer.start] for offset in lease.offsets()]
+        return [self.offered_records[offset - self.offer.start] for offset in lease.offsets()]
 
 
-def live_offer(topic: Topic, unread: Unread, start: int, want: int, *, shared: bool) -> LiveOffer | None:
+def live_offer(topic: Topic, unread: Unread, start: int, wanted_rows: int, *, shared: bool) -> LiveOffer | None:
     """Offers about `wanted_rows` records from `start` on.
 
     Returns None if they are in a much larger batch, which is better read ahead.
@@ -35,9 +35,9 @@ def live_offer(topic: Topic, unread: Unread, start: int, want: int, *, shared: b
     size = 0
     records: list[Record] = []
     for batch in unread.batches:
-        if len(records) >= want:
+        if len(records) >= wanted_rows:
             break
-        if batch.end - batch.base_offset > want + _SURPLUS_ROWS:
+        if batch.end - batch.base_offset > wanted_rows + _SURPLUS_ROWS:
             return None
         batch_records = live_records(topic, partition, batch, None, shared=shared)
         records += batch_records[max(0, start - batch.base_offset) :]

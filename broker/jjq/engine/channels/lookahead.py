@@ -55,7 +55,7 @@ class Lookahead:
         self._due_times = {}
         self._sizes = {}
 
-    def wanted(self, position: LogPosition, rows: int, read_ahead_bytes: int) -> PartitionRequest:
+    def next_request(self, position: LogPosition, rows: int, read_ahead_bytes: int) -> PartitionRequest:
         """The next read from a position. It exceeds `read_ahead_bytes` only for the `rows` that are needed now."""
         max_bytes = min(BATCH_BYTES, max(read_ahead_bytes, rows * self._row_bytes))
         max_rows = max(16, min(MAX_ROWS, max_bytes // self._row_bytes))
@@ -82,7 +82,7 @@ class Lookahead:
             self.end,
             self._lineage,
             self._due_times,
-            self._key,
+            self._key_hash_at,
             self._size_at,
             self._max_bytes,
         )
@@ -95,7 +95,7 @@ class Lookahead:
             self._sizes = {record.offset: bytes_of(record) for record in records}
         return self._sizes[offset]
 
-    def _key(self, offset: int) -> int | None:
+    def _key_hash_at(self, offset: int) -> int | None:
         assert self._batch is not None
         return key_hash(self._batch.column("_key")[offset - self.start].as_py())
 
@@ -118,7 +118,7 @@ def rows_at(topic: Topic, runs: Iterable[tuple[int, Sequence[int]]]) -> list[Ite
     """For each partition and its ascending offsets, the rows with METADATA. Missing rows are omitted."""
     grouped_runs = [(partition, list(_group_nearby_offsets(offsets))) for partition, offsets in runs]
     requests = [
-        PartitionRequest(topic, p, group[0], rows=group[-1] + 1 - group[0])
+        PartitionRequest(topic, p, group[0], max_rows=group[-1] + 1 - group[0])
         for p, groups in grouped_runs
         for group in groups
     ]

@@ -14,7 +14,7 @@ from jjq.base.clock import monotonic
 from jjq.catalog.channel_requests import ChannelRequests
 from jjq.catalog.leases import NEVER
 from jjq.catalog.rows import Driver
-from jjq.engine.channels.dispatcher import Dispatcher, Owner
+from jjq.engine.channels.dispatcher import Dispatcher, DispatchOwner
 from jjq.errors import JjqError
 
 
@@ -28,7 +28,7 @@ class ChannelSummary(NamedTuple):
 
 
 class ChannelSurvey(NamedTuple):
-    began: float  # a `time.monotonic`
+    began_at: float  # a `time.monotonic`
     channels: dict[int, ChannelSummary]
 
 
@@ -39,8 +39,8 @@ class OpenChannels:
         self._driver = driver
         self.requests = ChannelRequests(driver)
         self.dispatcher = Dispatcher(self.requests)
-        self.owners: weakref.WeakValueDictionary[Hashable, Owner] = weakref.WeakValueDictionary()
-        self.registry = threading.RLock()  # guards `owners` and their consumers
+        self.owners: weakref.WeakValueDictionary[Hashable, DispatchOwner] = weakref.WeakValueDictionary()
+        self.owners_lock = threading.RLock()  # guards `owners` and their consumers
         self._mutex = threading.RLock()
         self._survey = ChannelSurvey(-math.inf, {})
         self._ids = range(0)
@@ -51,7 +51,7 @@ class OpenChannels:
         stale_before = monotonic() - max_age_s
         earlier_failure = self._failure
         with self._mutex:
-            if self._survey.began > stale_before and channel_id in self._ids:
+            if self._survey.began_at > stale_before and channel_id in self._ids:
                 return self._survey
             if self._failure is not None and self._failure is not earlier_failure:
                 raise copy.copy(self._failure)  # or each caller would wait out an outage in turn

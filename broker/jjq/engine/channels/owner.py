@@ -23,7 +23,7 @@ from jjq.base.clock import monotonic
 from jjq.base.interrupts import despite_interrupts, in_main_thread
 from jjq.catalog.channel_requests import FinishRequest, Request
 from jjq.engine.channels.dispatch_state import DispatchState
-from jjq.engine.channels.leaser import ChannelLeaser, Consumer, Dispatch, Receive
+from jjq.engine.channels.leaser import ChannelConsumer, ChannelLeaser, Dispatch, Receive
 from jjq.engine.channels.open_channels import open_channels
 from jjq.errors import JjqError
 from jjq.model import ChannelRow
@@ -46,14 +46,14 @@ class ChannelOwner:
         self._context = context
         self._clock = clock
         self._id = row.id
-        self._shared = open_channels(context.catalog.driver)
+        self._open_channels = open_channels(context.catalog.driver)
         self._mutex = threading.RLock()
         self.dispatch_lock = threading.RLock()
         self._dispatch_state: DispatchState[Receive] = DispatchState()
         self._acks: dict[FinishRequest, Callable[[], object]] = {}  # with the function to call once each is served
         self._watch_lock: WatchLock | None = None
         self.collections = 0  # grows whenever a coroutine gets to collect records
-        consumers = self.consumers = weakref.WeakSet[Consumer]()
+        consumers = self.consumers = weakref.WeakSet[ChannelConsumer]()
         self.leaser = ChannelLeaser(context, topic, row, clock)
         self.leaser.local_consumers = lambda: {consumer._consumer_id for consumer in live_members(consumers)}
         self.leaser.listener.add_callback(_weak_callback(self._on_notified), 0)
@@ -84,10 +84,14 @@ class ChannelOwner:
                 self._join_locked(receive)
                 if not is_last and not self._dispatch_state.needs_dispatch(is_watching=self._update_watch_lock()):
                     return
-                if not is_last and sole_receive is not None and self._dispatch_state.ready[0] is not sole_receive:
+                if (
+                    not is_last
+                    and sole_receive is not None
+                    and self._dispatch_state.ready_receives[0] is not sole_receive
+                ):
                     return  # it waits for its turn
             with self.dispatch_lock:
-                while receive in self._dispatch_state.ready:  # it leaves the queue when it is done
+                while receive in self._dispatch_state.ready_receives:  # it leaves the queue when it is done
                     dispatch = self._run_dispatch(sole_receive, is_last=is_last, directly=directly)
                     if dispatch.at_end and (directly or dispatch.wait is not None):
                         break
@@ -121,19 +125,19 @@ class ChannelOwner:
                 self._dispatch_state = self._dispatch_state.collect(receive)
             return deliveries
 
-    def free(self, consumer: Consumer) -> None:
+    def free(self, consumer: ChannelConsumer) -> None:
         """Resumes the receives of a consumer that may have been at `max_in_flight`."""
         with self._mutex:
             if self._dispatch_state.queue:
-                was_full = consumer in self._dispatch_state.full
+                was_full = consumer in self._dispatch_state.full_consumers
                 self._dispatch_state = self._dispatch_state.free(consumer)
                 if was_full:
                     self._schedule()
 
-    def acknowledge(self, request: FinishRequest, served: Callable[[], object], *, is_urgent: bool) -> None:
+    def acknowledge(self, request: FinishRequest, on_served: Callable[[], object], *, is_urgent: bool) -> None:
         """Adds an acknowledgement to the next dispatch, without blocking. `on_served` must not block either."""
         with self._mutex:
-            self._acks[request] = served
+            self._acks[request] = on_served
             self._dispatch_state = self._dispatch_state.acknowledge_by(monotonic() + (0 if is_urgent else ACK_DELAY_S))
             self._schedule()
 
@@ -143,19 +147,19 @@ class ChannelOwner:
             if self._acks:
                 self._serve(Dispatch((), None, may_block=True))
 
-    def remove(self, consumer: Consumer) -> None:
+    def remove(self, consumer: ChannelConsumer) -> None:
         """Closes the owner with its last consumer."""
-        with self._shared.registry:
+        with self._open_channels.owners_lock:
             self.consumers.discard(consumer)
-            if self.consumers or self._shared.owners.get((self._id, self._clock)) is not self:
+            if self.consumers or self._open_channels.owners.get((self._id, self._clock)) is not self:
                 return
-            del self._shared.owners[self._id, self._clock]
+            del self._open_channels.owners[self._id, self._clock]
         self.leaser.listener.close()
-        self.leaser.reader.forget()
+        self.leaser.reader.drop_buffers()
         if self._watch_lock is not None:
             self._watch_lock.close()
 
-    def register(self, consumer: Consumer) -> None:
+    def register(self, consumer: ChannelConsumer) -> None:
         """Adds a consumer to the catalog. The caller holds `dispatch_lock`."""
         self.leaser.admit(consumer.topic, consumer.row)
         consumer._register()
@@ -174,7 +178,9 @@ class ChannelOwner:
         with self._mutex:
             lock = self._watch_lock
             dispatch_state = self._dispatch_state.notify()
-            is_check = lock is not None and lock.schedules_checks and not lock.is_held and bool(dispatch_state.ready)
+            is_check = (
+                lock is not None and lock.schedules_checks and not lock.is_held and bool(dispatch_state.ready_receives)
+            )
             self._dispatch_state = dispatch_state.check() if is_check else dispatch_state
             self.leaser.is_outdated = True
             self._schedule()
@@ -182,7 +188,7 @@ class ChannelOwner:
     def _update_watch_lock(self) -> bool:
         """Whether this process is the one that watches the channel. It tries to be while any receive is ready."""
         lock = self._watch_lock
-        if not self._dispatch_state.ready:
+        if not self._dispatch_state.ready_receives:
             if lock is not None:
                 lock.release()
             return False
@@ -199,7 +205,7 @@ class ChannelOwner:
         """Arranges the next dispatch after any change. The caller holds `_mutex`."""
         is_watching = self._update_watch_lock()
         now = monotonic()
-        for collect_by, receive in self._dispatch_state.uncollected:
+        for collect_by, receive in self._dispatch_state.uncollected_receives:
             if now >= collect_by:
                 receive.is_reclaimed = True
                 receive.consumer._return_later(self.leave(receive))
@@ -207,15 +213,15 @@ class ChannelOwner:
             return
         dispatch_state = self._dispatch_state = self._dispatch_state.check_if_due(now, is_watching=is_watching)
         if not dispatch_state.is_due(now, is_watching=is_watching):
-            self._shared.dispatcher.call_at(
+            self._open_channels.dispatcher.call_at(
                 self, dispatch_state.wake_at(is_watching=is_watching), is_watching, bool(self._acks)
             )
-        elif dispatch_state.needs_thread or (self.leaser.is_behind and dispatch_state.ready):
+        elif dispatch_state.needs_thread or (self.leaser.is_behind and dispatch_state.ready_receives):
             # In this order, an interrupt cannot leave a runner without a thread.
             in_background(functools.partial(self._run_in_thread, runner := object()))
             self._dispatch_state = self._dispatch_state.start_running(runner)
         else:
-            self._shared.dispatcher.call_at(self, now, is_watching, bool(self._acks))
+            self._open_channels.dispatcher.call_at(self, now, is_watching, bool(self._acks))
 
     def _run_in_thread(self, runner: object) -> None:
         try:
@@ -264,7 +270,7 @@ class ChannelOwner:
         acks = list(self._acks)
         try:
             if acks or dispatch.requests:
-                self._shared.requests.serve(*acks, *dispatch.requests.values())
+                self._open_channels.requests.serve(*acks, *dispatch.requests.values())
         except Exception as error:  # each request has the error, unless it comes from a signal handler
             if in_main_thread() and not isinstance(error, JjqError):
                 raise
@@ -279,7 +285,7 @@ class ChannelOwner:
         if leaser.is_outdated or is_standby:  # this process may not have read its notifications for a while
             self._context.tail_caches.watch.receive()
         with self._mutex:
-            ready_receives = self._dispatch_state.ready
+            ready_receives = self._dispatch_state.ready_receives
             receives = (
                 ready_receives[:_DISPATCH_RECEIVES]
                 if sole_receive is None
@@ -297,7 +303,7 @@ class ChannelOwner:
                         raise WouldBlock
                     self.register(receive.consumer)
             if receives and not (directly or leaser.is_behind):
-                dispatch.wait = Wait(max([receive.began for receive in receives]), is_last)
+                dispatch.wait = Wait(max([receive.began_at for receive in receives]), is_last)
             elif receives and not may_block:
                 raise WouldBlock
             if receives:
@@ -341,12 +347,12 @@ class ChannelOwner:
             and not lock.is_held
         )
 
-    def _hand_out_locked(self, dispatch: Dispatch) -> list[tuple[Consumer, list[Delivery]]]:
+    def _hand_out_locked(self, dispatch: Dispatch) -> list[tuple[ChannelConsumer, list[Delivery]]]:
         """Gives the receives their results. Returns the deliveries of those that ended during the dispatch."""
         if must_queue := self._must_queue(dispatch):
             self.leaser.is_behind = False  # so the next dispatch arms the listener, whose connection the lock needs
         dispatch_state = self._dispatch_state.end_dispatch(
-            dispatch.results, dispatch.full, at_end=dispatch.at_end or must_queue
+            dispatch.results, dispatch.full_consumers, at_end=dispatch.at_end or must_queue
         )
         # Until a dispatch has armed the listener, there may be records that no notification will announce.
         self._dispatch_state = dispatch_state.notify() if dispatch.wait is None or must_queue else dispatch_state
@@ -373,10 +379,10 @@ class ChannelOwner:
         return orphaned_deliveries
 
 
-def owner_for(consumer: Consumer, context: Context, clock: Callable[[], int]) -> ChannelOwner:
+def owner_for(consumer: ChannelConsumer, context: Context, clock: Callable[[], int]) -> ChannelOwner:
     """The owner that a consumer joins. Consumers with their own clocks cannot share one."""
     channels = open_channels(context.catalog.driver)
-    with channels.registry:
+    with channels.owners_lock:
         owner = channels.owners.get((consumer.row.id, clock))
         if not isinstance(owner, ChannelOwner):
             owner = channels.owners[consumer.row.id, clock] = ChannelOwner(context, consumer.topic, consumer.row, clock)

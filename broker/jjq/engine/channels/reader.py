@@ -15,7 +15,7 @@ from jjq.catalog.leases import Address, Grant, Lease, LeaseBitmap, Offer
 from jjq.columns.records import bytes_of, to_records
 from jjq.engine.channels.live_offers import LiveOffer, live_offer
 from jjq.engine.channels.lookahead import Lookahead, rows_at
-from jjq.engine.read import Loss, PartitionRead, read
+from jjq.engine.read import PartitionRead, ReadLoss, read
 from jjq.engine.redaction_state import RedactionWatch
 from jjq.engine.topic_log import context_of, log_reader
 from jjq.errors import ChannelNotFound, JjqError, ObjectStoreUnavailable, StoreClosed, StoreError, TopicDeleted
@@ -50,7 +50,7 @@ class ChannelReader:
         self._end_positions: dict[int, LogPosition] | None = None  # likewise
         self._has_buffers = False
 
-    def learn(self, positions: Mapping[int, LogPosition]) -> bool:
+    def update_positions(self, positions: Mapping[int, LogPosition]) -> bool:
         """Updates the channel's positions. Returns whether they include new partitions."""
         self._positions.update(positions)
         known_count = len(self._lookaheads)
@@ -60,7 +60,7 @@ class ChannelReader:
         self._topic.catch_up()
         return True
 
-    def forget(self) -> None:
+    def drop_buffers(self) -> None:
         """Frees the read-ahead buffers."""
         for lookahead in self._lookaheads:
             lookahead.forget()
@@ -75,7 +75,7 @@ class ChannelReader:
                 lookahead.forget()
         self._live_offers = {}
 
-    def count(self, offers: Sequence[Offer]) -> int:
+    def count_unfetched(self, offers: Sequence[Offer]) -> int:
         """The number of offered records that the channel has not yet fetched."""
         return sum([offer.end - self._positions[offer.partition].offset for offer in offers])
 
@@ -118,9 +118,9 @@ class ChannelReader:
             if unread.batches and wanted_rows > 0:
                 if (offer := live_offer(topic, unread, offset, wanted_rows, shared=shared)) is None:
                     return None
-                offers[partition], wanted_rows = offer, wanted_rows - len(offer.offered)
+                offers[partition], wanted_rows = offer, wanted_rows - len(offer.offered_records)
         if self._has_buffers:
-            self.forget()
+            self.drop_buffers()
         if offers:
             self._first_partition = (next(iter(offers)) + 1) % len(positions)
         self._live_offers = offers
@@ -129,8 +129,8 @@ class ChannelReader:
 
     def offers(self, wanted_rows: int, max_bytes: int, wait: Wait | None) -> tuple[list[Offer], Exception | None]:
         """Offers from enough partitions to cover `wanted_rows` records, and the first error of any partition."""
-        if self._redactions.is_due() and self._redactions.check(self._has_buffered_rows()):
-            self.forget()
+        if self._redactions.is_due() and self._redactions.must_drop_buffers(self._has_buffered_rows()):
+            self.drop_buffers()
         self._live_offers = {}
         self._end_positions = None
         self._has_buffers = True
@@ -150,12 +150,12 @@ class ChannelReader:
             if is_short and reads_by_partition is None:
                 allowed_bytes = self._cache.read_ahead_bytes()
                 requests = [
-                    later_lookahead.wanted(self._positions[later_lookahead.partition], wanted_rows, allowed_bytes)
+                    later_lookahead.next_request(self._positions[later_lookahead.partition], wanted_rows, allowed_bytes)
                     for later_lookahead in order[step - 1 :]
                 ]
                 try:
                     reads = read(requests, _OFFER_BYTES, max_rows=wanted_rows - rows, wait=wait)
-                    reads_by_partition = {pending_read.wanted.partition: pending_read for pending_read in reads}
+                    reads_by_partition = {pending_read.request.partition: pending_read for pending_read in reads}
                 except StoreError:
                     if not offers:
                         raise
@@ -184,9 +184,11 @@ class ChannelReader:
         partition = lookahead.partition
         while True:
             position = offset, lineage = self._positions[partition]
-            if pending_read is None or (pending_read.wanted.offset, pending_read.wanted.lineage) != position:
-                pending_read = PartitionRead(lookahead.wanted(position, wanted_rows, self._cache.read_ahead_bytes()))
-            outcome: pa.RecordBatch | Loss | None = pending_read.check()
+            if pending_read is None or (pending_read.request.offset, pending_read.request.lineage) != position:
+                pending_read = PartitionRead(
+                    lookahead.next_request(position, wanted_rows, self._cache.read_ahead_bytes())
+                )
+            outcome: pa.RecordBatch | ReadLoss | None = pending_read.find_loss()
             if outcome is None and pending_read.offsets.lineage <= lineage:
                 if lookahead.rows_from(position) >= pending_read.offsets.end - offset:
                     return offset < pending_read.offsets.end
@@ -195,7 +197,7 @@ class ChannelReader:
             pending_read = None
             if outcome is None:
                 self._move_position(partition, position, LogPosition(offset, newest_lineage), 0)
-            elif not isinstance(outcome, Loss):
+            elif not isinstance(outcome, ReadLoss):
                 lookahead.fill(position, outcome)
                 return True
             elif outcome.kind == "rewound":
@@ -208,7 +210,7 @@ class ChannelReader:
     def _move_position(self, partition: int, position: LogPosition, new_position: LogPosition, lost_count: int) -> None:
         if self._state.skip_lost(partition, position, new_position, lost_count) and lost_count:
             self._warn_of_loss(partition, lost_count)
-        self.learn(self._state.fetch_positions())
+        self.update_positions(self._state.fetch_positions())
 
     def _move_back(self, partition: int, position: LogPosition, new_position: LogPosition) -> None:
         lost_count = self._state.rewind_position(partition, position, new_position)
@@ -222,7 +224,7 @@ class ChannelReader:
                 partition,
                 counted(lost_count, "record beyond it was", "records beyond it were"),
             )
-        self.learn(self._state.fetch_positions())
+        self.update_positions(self._state.fetch_positions())
 
     def _warn_of_loss(self, partition: int, lost_count: int) -> None:
         _log.warning(
@@ -292,7 +294,7 @@ class ChannelReader:
             except READ_ERRORS:
                 continue
 
-    def records(self, grant: Grant, now: int, measured: Mapping[Address, Record]) -> list[tuple[Record, Lease]]:
+    def records(self, grant: Grant, now: int, measured_records: Mapping[Address, Record]) -> list[tuple[Record, Lease]]:
         """A grant's records with their leases: redeliveries first, then the rest by partition and offset.
 
         Unreadable records are deferred by one ack timeout so that they block no others. Their error is raised only if
@@ -303,9 +305,10 @@ class ChannelReader:
         for partition in sorted({lease.partition for lease in grant.redelivered}):
             leases = [lease for lease in grant.redelivered if lease.partition == partition]
             leases_by_offset = {offset: lease for lease in leases for offset in lease.offsets()}
-            if all((partition, offset) in measured for offset in leases_by_offset):
+            if all((partition, offset) in measured_records for offset in leases_by_offset):
                 redeliveries += [
-                    (measured[partition, offset], leases_by_offset[offset]) for offset in sorted(leases_by_offset)
+                    (measured_records[partition, offset], leases_by_offset[offset])
+                    for offset in sorted(leases_by_offset)
                 ]
                 continue
             try:

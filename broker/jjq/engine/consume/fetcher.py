@@ -18,7 +18,7 @@ from jjq.api.topic import Topic
 from jjq.base.checks import MAX_INT
 from jjq.columns.records import bytes_of
 from jjq.engine.consume.live import LiveRecords, live_records
-from jjq.engine.consume.windows import DECODE_ROWS, Window, WindowReader
+from jjq.engine.consume.windows import DECODE_ROWS, ReadWindow, WindowReader
 from jjq.engine.redaction_state import RedactionWatch
 from jjq.engine.topic_log import context_of, log_reader
 from jjq.errors import DamagedSegment, DataLoss, JjqError, StoreError
@@ -41,38 +41,38 @@ class _ByteBudget:
     nothing.
     """
 
-    __slots__ = ("_counted", "_counted_bytes", "_full", "_most", "_others_bytes")
+    __slots__ = ("_counted_bytes", "_counted_records", "_is_full", "_max_bytes", "_others_bytes")
 
     def __init__(self, max_bytes: int) -> None:
-        self._most = max_bytes
-        self._counted = self._counted_bytes = 0  # the number and size of the records measured so far
+        self._max_bytes = max_bytes
+        self._counted_records = self._counted_bytes = 0  # the number and size of the records measured so far
         self._others_bytes = 0  # an upper bound for the other taken records
-        self._full = False
+        self._is_full = False
 
     def is_full(self) -> bool:
         """Whether a record failed to fit."""
-        return self._full
+        return self._is_full
 
     @property
-    def left(self) -> int:
+    def remaining_bytes(self) -> int:
         """A lower bound of the remaining bytes."""
-        return self._most - self._counted_bytes - self._others_bytes
+        return self._max_bytes - self._counted_bytes - self._others_bytes
 
-    def fitting(self, taken_records: list[Record], window: Window, count: int) -> int:
+    def reserve(self, taken_records: list[Record], window: ReadWindow, count: int) -> int:
         """Reserves space for up to `count` records and returns how many fit. The first of a take always fits."""
-        if window.most_bytes <= self.left:
-            self._others_bytes += window.most_bytes
+        if window.max_bytes <= self.remaining_bytes:
+            self._others_bytes += window.max_bytes
             return count
-        self._counted_bytes += sum(map(bytes_of, itertools.islice(taken_records, self._counted, None)))
+        self._counted_bytes += sum(map(bytes_of, itertools.islice(taken_records, self._counted_records, None)))
         self._others_bytes = fit_count = 0
-        for record in itertools.islice(window.ready, count):
+        for record in itertools.islice(window.records, count):
             size = bytes_of(record)
-            if size > self.left and (taken_records or fit_count):
-                self._full = True
+            if size > self.remaining_bytes and (taken_records or fit_count):
+                self._is_full = True
                 break
             self._counted_bytes += size
             fit_count += 1
-        self._counted = len(taken_records) + fit_count
+        self._counted_records = len(taken_records) + fit_count
         return fit_count
 
 
@@ -99,7 +99,7 @@ class Fetcher:
         shared: bool = False,
     ) -> None:
         self._columns = columns
-        self._shared = shared
+        self._shares_records = shared
         self._context = context_of(topic)
         self._live_partitions: set[int] = set()  # those for which the tail cache has answered in the running call
         self._newest_batch: LiveRecords | None = None
@@ -108,13 +108,15 @@ class Fetcher:
         self._new_partitions = new_partitions
         self._new_positions = new_positions
         self.recheck_s = self._reader.read_ahead.recheck_s
-        self._windows = {partition: Window(partition, *position) for partition, position in sorted(positions.items())}
+        self._windows = {
+            partition: ReadWindow(partition, *position) for partition, position in sorted(positions.items())
+        }
         self._order = list(self._windows)
         self._index = {partition: index for index, partition in enumerate(self._order)}
         # The partition to try first, which rotates with each take. It is derived from the positions, so that consumers
         # which create a fetcher for every record are fair too.
         self._first_index = sum(window.offset for window in self._windows.values()) % max(1, len(self._order))
-        self._reader.share(len(self._windows))
+        self._reader.divide_read_ahead(len(self._windows))
         self._filled_partitions: deque[int] = deque()  # the partitions that had records at the last refresh
         self._recheck_at = 0.0
         self._redactions = RedactionWatch(topic)
@@ -143,10 +145,10 @@ class Fetcher:
         return len(self._windows) > known_count or self._topic.id != topic_id
 
     def _add_window(self, partition: int, position: LogPosition) -> None:
-        self._windows[partition] = Window(partition, *position)
+        self._windows[partition] = ReadWindow(partition, *position)
         self._index[partition] = len(self._order)
         self._order.append(partition)
-        self._reader.share(len(self._windows))
+        self._reader.divide_read_ahead(len(self._windows))
 
     def partitions(self) -> list[int]:
         return list(self._windows)
@@ -170,13 +172,13 @@ class Fetcher:
         offset, lineage = position
         if lineage != window.lineage or offset < window.offset:
             window.clear()
-        while window.ready and window.ready[0].offset < offset:
-            window.ready.popleft()
-        if not window.ready:
+        while window.records and window.records[0].offset < offset:
+            window.records.popleft()
+        if not window.records:
             window.clear()
         window.offset = offset
         window.lineage = lineage
-        window.checked = False
+        window.is_checked = False
         return True
 
     def skip_to(self, partition: int, position: LogPosition) -> None:
@@ -213,7 +215,7 @@ class Fetcher:
             self._live_partitions.add(window.partition)
             if unread.batches:
                 batches = [
-                    live_records(topic, window.partition, batch, self._columns, shared=self._shared)
+                    live_records(topic, window.partition, batch, self._columns, shared=self._shares_records)
                     for batch in unread.batches
                 ]
                 self._reader.fill_with(window, batches)
@@ -221,14 +223,14 @@ class Fetcher:
                 is_quiet = False
         return is_quiet
 
-    def forget(self, partition: int | None = None) -> None:
+    def drop_buffers(self, partition: int | None = None) -> None:
         """Frees the read-ahead of one partition, or of all. Positions are kept."""
         for window in self._windows.values() if partition is None else (self._windows[partition],):
             window.clear()
 
     def _drop_redacted(self) -> None:
-        if self._redactions.is_due() and self._redactions.check(not self.is_drained()):
-            self.forget()
+        if self._redactions.is_due() and self._redactions.must_drop_buffers(not self.is_drained()):
+            self.drop_buffers()
 
     def wake(self) -> None:
         """Reads enough for the next take and starts prefetching."""
@@ -239,25 +241,25 @@ class Fetcher:
 
     def sleep(self) -> None:
         """Frees the read-ahead and its cached segments."""
-        self.forget()
+        self.drop_buffers()
         self._postponed_errors.clear()  # the errors may be out of date by the next read
         self._reader.release()
 
-    def waiting(self, wait: Wait | None = None) -> int | None:
+    def next_partition(self, wait: Wait | None = None) -> int | None:
         """The next partition in rotation that has a record, or None if all are at their ends."""
         try:
             return (
                 None
                 if wait and not self._has_next() and self._fill_from_tail_caches(wait)
-                else self._find_waiting_partition()
+                else self._find_next_partition()
             )
         finally:
             self._live_partitions.clear()
 
     def _has_next(self) -> bool:
-        return bool(self._order and self._windows[self._order[self._first_index]].ready)
+        return bool(self._order and self._windows[self._order[self._first_index]].records)
 
-    def _find_waiting_partition(self) -> int | None:
+    def _find_next_partition(self) -> int | None:
         if self._reader.may_have_grown:
             self._add_new_partitions()
         while True:
@@ -269,13 +271,13 @@ class Fetcher:
             if next_partition is not None or not self._add_new_partitions():
                 return next_partition
 
-    def ready(self) -> int | None:
+    def next_decoded_partition(self) -> int | None:
         """The next partition in rotation that has a decoded record, if any. After None, use `next_partition`."""
         if self._redactions.is_due():
             return None
-        return next((partition for partition in self._rotation() if self._windows[partition].ready), None)
+        return next((partition for partition in self._rotation() if self._windows[partition].records), None)
 
-    def buffered(self) -> int | None:
+    def next_buffered_partition(self) -> int | None:
         """Like `next_partition`, but only among the records that a recent refresh found.
 
         After None, use `next_partition` or `take_many`. The cost does not depend on the number of partitions.
@@ -284,7 +286,7 @@ class Fetcher:
         filled_partitions = self._filled_partitions
         if filled_partitions and not self._postponed_errors and time.monotonic() < self._recheck_at:
             while filled_partitions:
-                if self._windows[partition := filled_partitions[0]].ready or self._load_window(partition):
+                if self._windows[partition := filled_partitions[0]].records or self._load_window(partition):
                     filled_partitions.rotate(-1)
                     return partition
                 filled_partitions.popleft()
@@ -321,7 +323,7 @@ class Fetcher:
         order = self._order[self._first_index :] + self._order[: self._first_index]
         live_partitions = self._live_partitions
         return (
-            [partition for partition in order if partition not in live_partitions or self._windows[partition].ready]
+            [partition for partition in order if partition not in live_partitions or self._windows[partition].records]
             if live_partitions
             else order
         )
@@ -329,7 +331,7 @@ class Fetcher:
     def _rotate_past(self, partition: int) -> None:
         self._first_index = (self._index[partition] + 1) % len(self._order)
 
-    def has(self, partition: int) -> bool:
+    def has_record(self, partition: int) -> bool:
         """Whether a partition has a record. Read errors are postponed."""
         self._drop_redacted()
         if not self._windows[partition].has_records():
@@ -341,7 +343,7 @@ class Fetcher:
         if partition in self._postponed_errors:
             return False
         if partition in self._live_partitions:
-            return bool(self._windows[partition].ready)
+            return bool(self._windows[partition].records)
         try:
             return self._reader.load(self._windows[partition], rows)
         except (DamagedSegment, StoreError) as error:
@@ -381,22 +383,22 @@ class Fetcher:
 
     def head(self, partition: int) -> Record:
         """The next record of a partition that has one."""
-        return self._windows[partition].ready[0]
+        return self._windows[partition].records[0]
 
     def take(self, partition: int) -> Record:
         window = self._windows[partition]
-        record = window.ready[0]
+        record = window.records[0]
         # No call separates these two steps, so an interrupt cannot come between them.
         window.offset = record.offset + 1
-        window.ready.popleft()
-        if not window.ready:
+        window.records.popleft()
+        if not window.records:
             window.end_charge()
         if window.wants_prefetch:
             self._reader.prefetch(window)
         self._rotate_past(partition)
         return record
 
-    def take_many(self, most: int, most_bytes: int = TAKE_BYTES, wait: Wait | None = None) -> list[Record]:
+    def take_many(self, max_records: int, max_bytes: int = TAKE_BYTES, wait: Wait | None = None) -> list[Record]:
         """Takes up to `most` records and `most_bytes`, shared evenly among partitions and ordered within each.
 
         It stops at the first record that does not fit, but always takes at least one if there is any.
@@ -404,14 +406,14 @@ class Fetcher:
         start_offsets: dict[int, int] = {}
         try:
             try:
-                if wait and not (most == 1 and self._has_next()) and self._fill_from_tail_caches(wait):
+                if wait and not (max_records == 1 and self._has_next()) and self._fill_from_tail_caches(wait):
                     return []
-                records = self._take_many(most, most_bytes, start_offsets)
+                records = self._take_many(max_records, max_bytes, start_offsets)
                 newest_batch = self._newest_batch
                 is_batch = (
                     newest_batch and len(records) == len(newest_batch) and all(map(operator.is_, records, newest_batch))
                 )
-                return newest_batch if newest_batch and is_batch and self._shared else records
+                return newest_batch if newest_batch and is_batch and self._shares_records else records
             finally:
                 self._newest_batch = None
                 self._live_partitions.clear()
@@ -420,7 +422,7 @@ class Fetcher:
         except BaseException:  # after an interrupt the caller gets nothing, so rewind
             for partition, position in start_offsets.items():
                 self._windows[partition].offset = position
-                self.forget(partition)
+                self.drop_buffers(partition)
             raise
 
     def _take_many(self, max_records: int, max_bytes: int, start_offsets: dict[int, int]) -> list[Record]:
@@ -438,7 +440,7 @@ class Fetcher:
                 count_before, candidates = len(records), deque(self._rotation())
                 while candidates and len(records) < max_records and not budget.is_full():
                     partitions = self._load_next_partitions(
-                        candidates, max_records - len(records), even_share, budget.left
+                        candidates, max_records - len(records), even_share, budget.remaining_bytes
                     )
                     start_offsets |= {
                         partition: self._windows[partition].offset
@@ -486,15 +488,15 @@ class Fetcher:
         """Moves up to `count` records of a partition to `records`. Returns False at the end of the partition."""
         window = self._windows[partition]
         while count and self._load_window(partition, count):
-            fit_count = budget.fitting(records, window, min(count, len(window.ready)))
+            fit_count = budget.reserve(records, window, min(count, len(window.records)))
             if not fit_count:
                 self._clear_if_over_budget(window)
                 return True
-            if fit_count == len(window.ready):
-                records += window.ready
-                window.ready.clear()
+            if fit_count == len(window.records):
+                records += window.records
+                window.records.clear()
             else:
-                records += [window.ready.popleft() for _ in range(fit_count)]
+                records += [window.records.popleft() for _ in range(fit_count)]
                 window.at_end = False  # the log may grow before the rest is taken
             window.offset = records[-1].offset + 1
             window.end_charge()
@@ -503,13 +505,13 @@ class Fetcher:
             self._rotate_past(partition)
             count -= fit_count
             # Skip a second read at the end of the log, which would double the latency of a wake-up.
-            if window.at_end and not window.ready:
+            if window.at_end and not window.records:
                 return False
         return not count
 
-    def _clear_if_over_budget(self, window: Window) -> None:
+    def _clear_if_over_budget(self, window: ReadWindow) -> None:
         """Keeps a window's records for the next take, unless too much is already buffered."""
-        if sum(other.bytes for other in self._windows.values() if other.ready) > _LARGE_BYTES:
+        if sum(other.bytes for other in self._windows.values() if other.records) > _LARGE_BYTES:
             window.clear()
 
 

@@ -9,7 +9,7 @@ from typing import Any
 from jjq.access.kept_offsets import translate
 from jjq.api.consume.groups import GroupInfo, GroupMember, GroupPartition
 from jjq.catalog.groups import GroupState, check_unused, not_found
-from jjq.engine.bases import unread_rows
+from jjq.engine.bases import count_unread_rows
 from jjq.engine.consume.cursors import resolve_positions
 from jjq.engine.topic_log import find_topic
 from jjq.errors import DamagedSegment, InvalidArgument
@@ -116,7 +116,7 @@ def _add_bases(context: Context, groups: list[GroupInfo], topic_offsets: dict[st
         if base_snapshot := base_snapshots.get((topic_id, lag.partition)):
             lags_with_base.append((group, index, base_snapshot))
             positions.append((lag.topic, base_snapshot, lag.position or 0))
-    counts = unread_rows(context, positions)
+    counts = count_unread_rows(context, positions)
     for (group, index, base_snapshot), base_rows in zip(lags_with_base, counts, strict=True):
         lag = group.partitions[index]
         lost = 0 if lag.position is None else max(base_snapshot.start - lag.position, 0)

@@ -18,7 +18,7 @@ class LiveRecords(list[Record]):
     def __init__(self, records: list[Record]) -> None:
         super().__init__(records)
         self.size = sum(map(bytes_of, records))
-        self.encoded: dict[Hashable, bytes] = {}
+        self.encoded_replies: dict[Hashable, bytes] = {}
 
 
 def live_records(

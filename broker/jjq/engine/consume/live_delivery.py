@@ -32,8 +32,8 @@ def take_live(tail_caches: TailCaches, topic: Topic, listener: Listener, credit:
 
     def attempt(wait: Wait) -> list[LiveRecords]:
         batches = []
-        remaining_records = credit.most
-        remaining_bytes = credit.most_bytes
+        remaining_records = credit.max_records
+        remaining_bytes = credit.max_bytes
         tails = tail_caches.unread(positions, wait, whole_topic=True)
         if listener.changes != credit.epoch or listener.is_closed or not listener.is_notified:
             raise _LiveDeliveryEnded

@@ -32,8 +32,8 @@ class _TopicReading:
 
     topic: Topic
     fetcher: Fetcher
-    holder: ephemeral.Holder | None
-    named: bool = False
+    holder: ephemeral.TopicHolder | None
+    is_named: bool = False
     patterns: list[str] = field(default_factory=list)
     idle_until: float = 0.0  # a topic that had no records comes after the others until then
 
@@ -47,7 +47,7 @@ class EnginePubSub(PubSub):
         self._departures: dict[str, tuple[TopicRow, dict[int, LogPosition]]] = {}
         self._registration = context.coordinator.registration()
         self._first_index = 0  # the index of the topic to try first; rotates for fairness
-        self._catalog_seen: tuple[tuple[str, str], ...] = ()
+        self._listed_topics: tuple[tuple[str, str], ...] = ()
         self._is_inherited = False  # forked from a parent process and not yet used in this one
         self._renew_locks()
         _subscriptions.add(self)
@@ -100,7 +100,7 @@ class EnginePubSub(PubSub):
         """Updates the fetchers. New topics are read from their start, or from their end if the interest is new."""
         topics = all_topics(self._context)
         missed_names = set()
-        previous_names = dict(self._catalog_seen)
+        previous_names = dict(self._listed_topics)
         names = {topic.id: topic.name for topic in topics.values()}
         for topic_id in [
             topic_id for topic_id, reading in self._readings.items() if names.get(topic_id) != reading.topic.name
@@ -117,15 +117,15 @@ class EnginePubSub(PubSub):
             if reading is None:
                 is_new = not joining and previous_names.get(topic_id) != topic.name
                 with contextlib.suppress(TopicDeleted):
-                    holder = ephemeral.Holder(self._context, topic) if topic.config.ephemeral else None
+                    holder = ephemeral.TopicHolder(self._context, topic) if topic.config.ephemeral else None
                     positions = self._start_positions(topic, is_new)
                     self._readings[topic_id] = reading = _TopicReading(topic, Fetcher(topic, positions), holder)
             if reading is not None:
-                reading.named = is_named
+                reading.is_named = is_named
                 reading.patterns = patterns
             else:  # it may have been corrected again
                 missed_names.add(topic.name)
-        self._catalog_seen = tuple(names.items())
+        self._listed_topics = tuple(names.items())
         self._departures = {name: departure for name, departure in self._departures.items() if name in missed_names}
 
     def _start_positions(self, topic: Topic, is_new: bool) -> dict[int, LogPosition]:
@@ -177,7 +177,7 @@ class EnginePubSub(PubSub):
         if wait is not None and not wait.is_last and wakes == self._last_listing[0] and now < self._last_listing[1]:
             return False
         is_armed = listener.is_notified and tail_cache.has_reader(listener)
-        has_changed = tuple(self._context.catalog.topic_ids().items()) != self._catalog_seen
+        has_changed = tuple(self._context.catalog.topic_ids().items()) != self._listed_topics
         self._last_listing = wakes if is_armed and not has_changed else -1, now + tail_cache.watch.poll_s
         return has_changed
 
@@ -190,7 +190,7 @@ class EnginePubSub(PubSub):
         for index in order:
             reading = readings[index]
             try:
-                partition = self._find_waiting_partition(reading, wait)
+                partition = self._find_next_partition(reading, wait)
             except TopicDeleted:
                 self._leave_topic(reading.topic.id)
                 continue
@@ -199,23 +199,23 @@ class EnginePubSub(PubSub):
                 continue
             record = reading.fetcher.take(partition)
             channel = reading.topic.name.encode()
-            if reading.named:
+            if reading.is_named:
                 self._waiting.append(self._message("message", None, channel, record.value))
             self._waiting.extend(
                 self._message("pmessage", pattern.encode(), channel, record.value) for pattern in reading.patterns
             )
             self._first_index = index + 1
             if reading.holder is not None:  # after buffering, because this can fail
-                reading.holder.at({partition: record.offset + 1})
+                reading.holder.advance_to({partition: record.offset + 1})
             return True
         return False
 
-    def _find_waiting_partition(self, reading: _TopicReading, wait: Wait | None) -> int | None:
+    def _find_next_partition(self, reading: _TopicReading, wait: Wait | None) -> int | None:
         """A partition with a record, if any. Skips and counts records that a bounded topic has dropped."""
         while True:
             try:
-                partition = reading.fetcher.buffered()
-                return reading.fetcher.waiting(wait) if partition is None else partition
+                partition = reading.fetcher.next_buffered_partition()
+                return reading.fetcher.next_partition(wait) if partition is None else partition
             except DataLoss as loss:
                 self.dropped += loss.lost
                 reading.fetcher.move(

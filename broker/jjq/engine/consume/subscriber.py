@@ -42,8 +42,8 @@ class EngineSubscriber(Subscriber):
         self._context = context
         self._lock: Lock | None = None
         self._peeked_partition: int | None = None  # the partition that peek showed, for the next pop
-        self._popping: Fetcher | None = None
-        self._polling: Fetcher | None = None
+        self._pop_fetcher: Fetcher | None = None
+        self._poll_fetcher: Fetcher | None = None
         self._committed_positions: dict[int, LogPosition] = {}  # the last committed polling position
         self._recheck_at = 0.0  # when `_poll_fetcher` is next compared with the cursor
         self.seeks = 0  # the subscriber's count of seeks, as known to `_poll_fetcher`
@@ -60,8 +60,10 @@ class EngineSubscriber(Subscriber):
     def _peek(self, seconds: float | None) -> Record | None:
         return wait_for_records(self._peek_once, seconds, self._listener)
 
-    def _poll(self, most: int, seconds: float | None, most_bytes: int) -> list[Record]:
-        return wait_for_records(lambda wait: self._poll_once(most, most_bytes, wait), seconds, self._listener) or []
+    def _poll(self, max_records: int, seconds: float | None, max_bytes: int) -> list[Record]:
+        return (
+            wait_for_records(lambda wait: self._poll_once(max_records, max_bytes, wait), seconds, self._listener) or []
+        )
 
     def _must_check_cursor(self, wait: Wait | None, *, pops: bool) -> bool:
         """Whether an attempt that found nothing must look for a seek or a deletion. Both notify the listener."""
@@ -82,12 +84,12 @@ class EngineSubscriber(Subscriber):
                 if self._context.catalog.move_cursor(self.id, partition, offset, offset + 1, lineage):
                     self._peeked_partition = None
                     # This handle must not also poll the record.
-                    if self._polling is not None:
-                        self._polling.skip_to(partition, LogPosition(offset + 1, lineage))
+                    if self._poll_fetcher is not None:
+                        self._poll_fetcher.skip_to(partition, LogPosition(offset + 1, lineage))
                     return fetcher.take(partition)
                 # Another consumer moved the cursor, or the lineage changed.
                 if not self._align_with_cursor(fetcher):
-                    fetcher.forget(partition)
+                    fetcher.drop_buffers(partition)
             return None
 
     def _peek_once(self, wait: Wait | None = None) -> Record | None:
@@ -99,17 +101,17 @@ class EngineSubscriber(Subscriber):
 
     def _ensure_pop_fetcher(self) -> Fetcher:
         self._check_open()
-        if self._popping is None:
-            self._popping = self._create_fetcher(self.cursors())
-        return self._popping
+        if self._pop_fetcher is None:
+            self._pop_fetcher = self._create_fetcher(self.cursors())
+        return self._pop_fetcher
 
     def _next_partition(self, fetcher: Fetcher, wait: Wait | None) -> int | None:
         """The partition to pop from next, allowing for cursor moves by other consumers."""
         while True:
             try:
-                if self._peeked_partition is not None and fetcher.has(self._peeked_partition):
+                if self._peeked_partition is not None and fetcher.has_record(self._peeked_partition):
                     return self._peeked_partition
-                partition = fetcher.waiting(wait)
+                partition = fetcher.next_partition(wait)
                 # Before giving up, check whether the cursor has moved back.
                 if partition is not None or not (
                     self._must_check_cursor(wait, pops=True) and self._align_with_cursor(fetcher)
@@ -149,21 +151,21 @@ class EngineSubscriber(Subscriber):
 
     def _next_record(self) -> Record:
         with self._mutex:
-            if (fetcher := self._polling) is not None and time.monotonic() < self._recheck_at:
+            if (fetcher := self._poll_fetcher) is not None and time.monotonic() < self._recheck_at:
                 try:
-                    if (partition := fetcher.buffered()) is not None:
+                    if (partition := fetcher.next_buffered_partition()) is not None:
                         return fetcher.take(partition)
                 except DataLoss:
                     pass  # the poll meets it again, and applies the policy
         return self._poll(1, None, TAKE_BYTES)[0]
 
-    async def _apoll(self, most: int, seconds: float | None, most_bytes: int, *, iterating: bool) -> list[Record]:
-        take = functools.partial(with_lock, self._mutex, lambda: self._take_ready(most, most_bytes))
+    async def _apoll(self, max_records: int, seconds: float | None, max_bytes: int, *, iterating: bool) -> list[Record]:
+        take = functools.partial(with_lock, self._mutex, lambda: self._take_ready(max_records, max_bytes))
         if iterating and time.monotonic() < self._recheck_at and (records := await take()):
             return records
         import asyncio
 
-        read_ahead = functools.partial(self._read_ahead, most)
+        read_ahead = functools.partial(self._read_ahead, max_records)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 while seconds != 0:
@@ -180,10 +182,10 @@ class EngineSubscriber(Subscriber):
         self._check_open()
         records: list[Record] = []
         while len(records) < max_records:
-            fetcher = self._polling
+            fetcher = self._poll_fetcher
             if fetcher is None:
                 break
-            partition = fetcher.ready()
+            partition = fetcher.next_decoded_partition()
             if partition is None:
                 break
             if max_records > 1:
@@ -197,11 +199,11 @@ class EngineSubscriber(Subscriber):
         """Reads ahead without taking a record. Returns whether there is one."""
 
         def read(fetcher: Fetcher) -> bool:
-            if fetcher.buffered() is None and fetcher.waiting(wait) is None:
+            if fetcher.next_buffered_partition() is None and fetcher.next_partition(wait) is None:
                 return False
             for partition in fetcher.partitions() if max_records > 1 else ():
                 with contextlib.suppress(JjqError):  # it recurs after the records of the other partitions
-                    fetcher.has(partition)
+                    fetcher.has_record(partition)
             return True
 
         return self._poll_with(read, wait)
@@ -211,10 +213,10 @@ class EngineSubscriber(Subscriber):
 
     def _ensure_poll_fetcher(self) -> Fetcher:
         self._check_open()
-        if self._polling is None:
+        if self._poll_fetcher is None:
             self.poll_from({})
-        assert self._polling is not None
-        return self._polling
+        assert self._poll_fetcher is not None
+        return self._poll_fetcher
 
     def _poll_with(self, read: Callable[[Fetcher], Result], wait: Wait | None) -> Result:
         with self._mutex:
@@ -247,9 +249,9 @@ class EngineSubscriber(Subscriber):
         return Fetcher(self._topic, positions, pins=pins, new_positions=new_positions, shared=self.shares_records)
 
     def _commit(self) -> bool:
-        if self._polling is not None:
-            self._commit_locked(self._polling.positions())
-        return bool(self._committed_positions) or self._popping is not None
+        if self._poll_fetcher is not None:
+            self._commit_locked(self._poll_fetcher.positions())
+        return bool(self._committed_positions) or self._pop_fetcher is not None
 
     def _commit_locked(self, positions: Mapping[int, LogPosition]) -> None:
         if self._is_fenced:
@@ -276,7 +278,7 @@ class EngineSubscriber(Subscriber):
     def polled(self) -> dict[int, LogPosition]:
         with self._mutex:
             self._check_open()  # a closed handle has lost its positions
-            return {} if self._polling is None else self._polling.positions()
+            return {} if self._poll_fetcher is None else self._poll_fetcher.positions()
 
     def poll_from(self, places: Mapping[int, LogPosition], seeks: int | None = None) -> None:
         """Polls from these positions on, and from the cursors in the other partitions.
@@ -288,13 +290,13 @@ class EngineSubscriber(Subscriber):
             self.seeks = self._context.catalog.seeks(self.id)  # before the cursors, so that no seek is missed
             self._committed_positions = self.cursors()
             self._is_fenced |= seeks not in (None, self.seeks)
-            self._polling = self._create_fetcher({**self._committed_positions, **places})
+            self._poll_fetcher = self._create_fetcher({**self._committed_positions, **places})
             self._recheck_at = time.monotonic() + RECHECK_S
 
     def begin_live(self) -> int | None:
         """The epoch for `poll_live`, or None if the last poll has left records or an error behind."""
         with contextlib.suppress(JjqError), self._mutex:  # the next poll meets the error again
-            if self._polling is not None and self._polling.is_drained():
+            if self._poll_fetcher is not None and self._poll_fetcher.is_drained():
                 epoch = self._listener.changes
                 self._listener.arm()
                 if self._listener.is_notified:
@@ -306,7 +308,7 @@ class EngineSubscriber(Subscriber):
 
     def poll_live(self, credit: Credit) -> list[LiveRecords] | None:
         """See `take_live`. The polling position stays behind until `skip_delivered`."""
-        if self._polling is None or self._lacks_lock() or not self._context.tail_caches.has_reader(self._listener):
+        if self._poll_fetcher is None or self._lacks_lock() or not self._context.tail_caches.has_reader(self._listener):
             return None
         batches = take_live(self._context.tail_caches, self._topic, self._listener, credit)
         if batches == []:
@@ -316,7 +318,7 @@ class EngineSubscriber(Subscriber):
     def skip_delivered(self, positions: Mapping[int, LogPosition], seeks: int | None) -> None:
         """Advances the polling position past the records that a client got live, unless a seek has followed them."""
         with self._mutex:
-            if (fetcher := self._polling) is not None and seeks == self.seeks:
+            if (fetcher := self._poll_fetcher) is not None and seeks == self.seeks:
                 for partition, (_, lineage) in fetcher.positions().items():
                     if partition in positions and positions[partition].lineage == lineage:
                         fetcher.skip_to(partition, positions[partition])
@@ -324,8 +326,8 @@ class EngineSubscriber(Subscriber):
     def commit_to(self, places: Mapping[int, LogPosition]) -> None:
         with self._mutex:
             self._check_open()  # under the mutex, so that a concurrent close cannot look like a successful commit
-            if self._polling is not None:
-                polled_positions = self._polling.positions()
+            if self._poll_fetcher is not None:
+                polled_positions = self._poll_fetcher.positions()
                 self._commit_locked(
                     {p: min(position, polled_positions[p]) for p, position in places.items() if p in polled_positions}
                 )
@@ -345,7 +347,7 @@ class EngineSubscriber(Subscriber):
         if self._is_fenced:
             lock = self._lock
             self._lock = None
-            self._polling = None
+            self._poll_fetcher = None
             self._committed_positions = {}
             self._is_fenced = False
             if lock is not None:
@@ -379,17 +381,17 @@ class EngineSubscriber(Subscriber):
                     positions = {partition: position for partition, position in positions.items() if partition in start}
                 self._is_fenced = True  # until the fetcher has moved too, since a seek that fails may have taken effect
                 self._set_cursors(positions, only_forward=False)
-                if self._polling is not None:
+                if self._poll_fetcher is not None:
                     for partition, position in positions.items():
-                        self._polling.move(partition, position)
+                        self._poll_fetcher.move(partition, position)
                         self._committed_positions[partition] = position
                 expected_seeks = self.seeks + 1
                 self.seeks = self._context.catalog.seeks(self.id)
-                self._is_fenced = self._polling is not None and self.seeks != expected_seeks
+                self._is_fenced = self._poll_fetcher is not None and self.seeks != expected_seeks
                 self._context.coordinator.notify_topic(self._topic.id)
                 self._peeked_partition = None
-                if self._popping is not None:
-                    self._align_with_cursor(self._popping)
+                if self._pop_fetcher is not None:
+                    self._align_with_cursor(self._pop_fetcher)
             finally:
                 if lock is not self._lock:
                     lock.close()
@@ -436,7 +438,7 @@ class EngineSubscriber(Subscriber):
 
     def sleep(self) -> None:
         with self._mutex:
-            for fetcher in (self._popping, self._polling):
+            for fetcher in (self._pop_fetcher, self._poll_fetcher):
                 if fetcher is not None:
                     fetcher.sleep()
             if not self._closed:
@@ -445,7 +447,7 @@ class EngineSubscriber(Subscriber):
     def wakeup(self) -> None:
         with self._mutex:
             self._ensure_pop_fetcher()
-            for fetcher in (self._popping, self._polling):
+            for fetcher in (self._pop_fetcher, self._poll_fetcher):
                 with contextlib.suppress(DataLoss):  # the next pop or poll reports it
                     if fetcher is not None:
                         fetcher.wake()
@@ -457,7 +459,7 @@ class EngineSubscriber(Subscriber):
         with self._mutex:
             lock = self._lock
             self._lock = None
-            self._popping = self._polling = None
+            self._pop_fetcher = self._poll_fetcher = None
             if lock is not None:
                 lock.close()
 
@@ -466,4 +468,6 @@ class EngineSubscriber(Subscriber):
         topic = self._topic  # the listener must not keep this handle alive
         self._mutex, self._listener, self._polls = threading.RLock(), self._context.listen(lambda: [topic]), False
         self._cursor_checks = {}
-        self._lock = self._consumer = self._iterating = self._peeked_partition = self._popping = self._polling = None
+        self._lock = self._consumer = self._iterating = self._peeked_partition = self._pop_fetcher = (
+            self._poll_fetcher
+        ) = None

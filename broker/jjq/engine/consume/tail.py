@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 import pyarrow as pa
 
 from jjq.api.topic import Topic
-from jjq.engine.read import LivePartitionRead, Loss, PartitionRequest, WaitingRead
+from jjq.engine.read import LivePartitionRead, PartitionRequest, ReadLoss, WaitingRead
 from jjq.errors import JjqError
 from jjq.format.sealed import BATCH_BYTES
 from jjq.model import LogPosition, Slice
@@ -36,19 +36,19 @@ def tail(
             for read in waiting_read.read_partitions(list(requests.values()), BATCH_BYTES):
                 if not read.has_news():
                     continue
-                if 0 < read.position <= read.offsets.start or isinstance(
-                    batches := read.batches(columns, metadata), Loss
+                if 0 < read.next_offset <= read.offsets.start or isinstance(
+                    batches := read.batches(columns, metadata), ReadLoss
                 ):
                     return
-                partition, lineage = read.wanted.partition, read.offsets.lineage
+                partition, lineage = read.request.partition, read.offsets.lineage
                 slices = (
                     []
-                    if isinstance(read, LivePartitionRead) and read.recent[-1].version <= shown_version
+                    if isinstance(read, LivePartitionRead) and read.recent_batches[-1].version <= shown_version
                     else read.slices
                 )
                 shown_version = max(
                     [shown_version, *(log_slice.segment.schema_version for log_slice in slices if log_slice.segment)]
                 )
                 for batch in batches:
-                    yield partition, LogPosition(read.position, lineage), slices, batch
-                requests[partition] = PartitionRequest(topic, partition, read.position, lineage)
+                    yield partition, LogPosition(read.next_offset, lineage), slices, batch
+                requests[partition] = PartitionRequest(topic, partition, read.next_offset, lineage)

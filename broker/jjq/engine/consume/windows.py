@@ -12,7 +12,7 @@ from jjq.api.topic import Topic
 from jjq.base.checks import MAX_INT
 from jjq.columns.records import METADATA, plain_records, to_records
 from jjq.engine.consume.live import LiveRecords
-from jjq.engine.read import MAX_ROWS, Loss, PartitionRead, PartitionRequest, read
+from jjq.engine.read import MAX_ROWS, PartitionRead, PartitionRequest, ReadLoss, read
 from jjq.engine.topic_log import context_of, log_reader
 from jjq.model import Record
 from jjq.storage.cache import SegmentPins
@@ -26,7 +26,7 @@ _VALUE_BYTES = 8  # the size that `bytes_of` assigns to values other than text a
 
 
 @dataclass(slots=True, weakref_slot=True)
-class Window:
+class ReadWindow:
     """One partition's read-ahead. `records` starts at `offset`, and the rest of `batch` follows it."""
 
     partition: int
@@ -35,43 +35,43 @@ class Window:
     rows: int = _FIRST_ROWS  # the size of the next read
     batch: pa.RecordBatch | None = None
     batch_bytes: int = 0
-    decoded: int = 0  # rows of `batch` already moved to `records`
-    ready: deque[Record] = field(default_factory=deque)
+    decoded_rows: int = 0  # rows of `batch` already moved to `records`
+    records: deque[Record] = field(default_factory=deque)
     bytes: int = 0  # an upper bound of the Arrow size of `records`
-    most_bytes: int = 0  # the same, as measured by `bytes_of`
-    checked: bool = False  # the position was checked against the catalog; needed once per file
-    file: str = ""  # the active file at that check; a later one may belong to another lineage
+    max_bytes: int = 0  # the same, as measured by `bytes_of`
+    is_checked: bool = False  # the position was checked against the catalog; needed once per file
+    checked_file: str = ""  # the active file at that check; a later one may belong to another lineage
     end: int = 0  # the offset after the read-ahead
     wants_prefetch: bool = False  # the next take should start a prefetch
     at_end: bool = False  # `records` reached the end of the partition when it was read
-    crossed: bool = False  # the read-ahead includes segments other than the active one
+    has_closed_segments: bool = False  # the read-ahead includes segments other than the active one
     # From the last refresh. Once it is used up, the window stays empty until the next one.
     partition_read: PartitionRead | None = None
     charged_to: DecodedCache | None = None  # the cache that counts the read-ahead
 
     def has_records(self) -> bool:
         """Whether any records are buffered, or known from a refresh."""
-        if self.ready or self.batch is not None:
+        if self.records or self.batch is not None:
             return True
         return (
             self.partition_read is not None
-            and self.partition_read.wanted.offset == self.offset
+            and self.partition_read.request.offset == self.offset
             and self.partition_read.known_rows > 0
         )
 
     def clear(self) -> None:
         self.partition_read = None
         self.batch = None
-        self.decoded = 0
-        self.checked = False
+        self.decoded_rows = 0
+        self.is_checked = False
         self.wants_prefetch = False
         self.at_end = False
-        self.ready.clear()
+        self.records.clear()
         self.end_charge()
 
     def end_charge(self) -> None:
         """Tells the cache if the read-ahead is used up."""
-        if self.charged_to is not None and self.batch is None and not self.ready:
+        if self.charged_to is not None and self.batch is None and not self.records:
             self.charged_to.charge(self, 0)
             self.charged_to = None
 
@@ -89,7 +89,7 @@ class WindowReader:
         self.read_ahead = log_reader(topic).source.read_ahead
         self.may_have_grown = False  # partitions may have been added since the fetcher last reset this
 
-    def share(self, window_count: int) -> None:
+    def divide_read_ahead(self, window_count: int) -> None:
         """Divides the read-ahead among this many windows."""
         min_bytes, max_bytes = _WINDOW_BYTES
         self._window_bytes = max(min_bytes, min(max_bytes, self.read_ahead.max_bytes // max(1, window_count)))
@@ -98,11 +98,11 @@ class WindowReader:
         if self._pins is not None:
             self._pins.leave()
 
-    def load(self, window: Window, rows: int) -> bool:
+    def load(self, window: ReadWindow, rows: int) -> bool:
         """Whether a window has a decoded record, after reading and decoding about `rows` if necessary."""
-        return bool(window.ready) or self._decode(window, rows) or (self._fill(window) and self._decode(window, rows))
+        return bool(window.records) or self._decode(window, rows) or (self._fill(window) and self._decode(window, rows))
 
-    def refresh(self, empty_windows: Collection[Window], filled_count: int) -> dict[int, int]:
+    def refresh(self, empty_windows: Collection[ReadWindow], filled_count: int) -> dict[int, int]:
         """Prepares the next fill of several windows in one read. Returns their partitions' end offsets.
 
         `filled_count` is the number of other windows that hold records.
@@ -114,40 +114,40 @@ class WindowReader:
         reads = read([self._read_request(window, max_bytes) for window in empty_windows], budget)
         for window, partition_read in zip(empty_windows, reads, strict=True):
             window.partition_read = partition_read
-        return {partition_read.wanted.partition: partition_read.offsets.end for partition_read in reads}
+        return {partition_read.request.partition: partition_read.offsets.end for partition_read in reads}
 
-    def fill_with(self, window: Window, batches: Sequence[LiveRecords]) -> None:
+    def fill_with(self, window: ReadWindow, batches: Sequence[LiveRecords]) -> None:
         """Gives an empty window the records from its position to the end of the partition."""
         records = [record for batch in batches for record in batch][window.offset - batches[0][0].offset :]
-        window.bytes = window.most_bytes = sum(batch.size for batch in batches)
+        window.bytes = window.max_bytes = sum(batch.size for batch in batches)
         window.end = records[-1].offset + 1
         window.partition_read = None
         window.wants_prefetch = False
         window.at_end = True
-        window.checked = False
-        window.ready.extend(records)
+        window.is_checked = False
+        window.records.extend(records)
         self._pin_active(window)
 
-    def _read_request(self, window: Window, max_bytes: int) -> PartitionRequest:
+    def _read_request(self, window: ReadWindow, max_bytes: int) -> PartitionRequest:
         return PartitionRequest(self._topic, window.partition, window.offset, window.lineage, window.rows, max_bytes)
 
-    def _decode(self, window: Window, rows: int) -> bool:
-        while window.batch is not None and not window.ready:
-            chunk = window.batch.slice(window.decoded, max(rows, DECODE_ROWS))
+    def _decode(self, window: ReadWindow, rows: int) -> bool:
+        while window.batch is not None and not window.records:
+            chunk = window.batch.slice(window.decoded_rows, max(rows, DECODE_ROWS))
             size = window.batch_bytes
             while size > _DECODE_BYTES and (size := chunk.nbytes) > _DECODE_BYTES and chunk.num_rows > 1:
                 chunk = chunk.slice(0, max(1, min(chunk.num_rows // 2, chunk.num_rows * _DECODE_BYTES // size)))
             records = to_records(self._topic.name, chunk, self._is_raw)
-            window.bytes, window.most_bytes = size, size if self._is_raw else self._max_record_bytes(chunk, size)
-            window.decoded += chunk.num_rows  # in one step with the next line, as in `Fetcher.take`
-            window.ready.extend(records)
-            if window.decoded >= window.batch.num_rows:
+            window.bytes, window.max_bytes = size, size if self._is_raw else self._max_record_bytes(chunk, size)
+            window.decoded_rows += chunk.num_rows  # in one step with the next line, as in `Fetcher.take`
+            window.records.extend(records)
+            if window.decoded_rows >= window.batch.num_rows:
                 window.batch = None
-                window.decoded = 0
+                window.decoded_rows = 0
             # The position may have moved past rows that were not yet decoded.
-            while window.ready and window.ready[0].offset < window.offset:
-                window.ready.popleft()
-        return bool(window.ready)
+            while window.records and window.records[0].offset < window.offset:
+                window.records.popleft()
+        return bool(window.records)
 
     def _max_record_bytes(self, chunk: pa.RecordBatch, size: int) -> int:
         """An upper bound of `bytes_of` for typed rows."""
@@ -158,11 +158,11 @@ class WindowReader:
         value_count: int = user_columns * chunk.num_rows
         return size + value_count * _VALUE_BYTES
 
-    def _fill(self, window: Window) -> bool:
+    def _fill(self, window: ReadWindow) -> bool:
         """Reads ahead from the position. Returns False at the end of the partition."""
         window.at_end = False
         if (partition_read := window.partition_read) is not None:
-            if partition_read.wanted.offset != window.offset:
+            if partition_read.request.offset != window.offset:
                 return False
             window.partition_read = None  # after an error, the next refresh checks the partition again
             has_batch = self._read(window, partition_read)
@@ -170,7 +170,7 @@ class WindowReader:
             return has_batch
         partition = window.partition
         reader = log_reader(self._topic)
-        if window.checked and self._is_raw:
+        if window.is_checked and self._is_raw:
             rows, is_at_end = reader.live.singles(partition, window.offset)
             if rows and self._is_on_checked_file(window):
                 window.at_end = is_at_end
@@ -178,12 +178,12 @@ class WindowReader:
                 base_offset = window.offset
                 timestamps, keys, values = zip(*rows, strict=True)
                 window.bytes = sum(map(len, filter(None, values))) + sum(map(len, filter(None, keys)))
-                window.most_bytes = window.bytes
-                window.ready.extend(plain_records(self._topic.name, partition, base_offset, timestamps, keys, values))
+                window.max_bytes = window.bytes
+                window.records.extend(plain_records(self._topic.name, partition, base_offset, timestamps, keys, values))
                 window.end = base_offset + len(rows)
                 window.wants_prefetch = False
                 return True
-        if window.checked:
+        if window.is_checked:
             user_schema = self._topic.select(self._topic._with_deleted(self._columns))
             live_batch = reader.live.tail(
                 partition, window.offset, window.rows, user_schema, METADATA, self._window_bytes
@@ -198,20 +198,20 @@ class WindowReader:
         )
         partition_read.offsets  # noqa: B018 - opens the active file
         if not self._is_on_checked_file(window) and (active_segments := reader.live.segments(partition)):
-            window.checked, window.file = False, active_segments[0].uuid
+            window.is_checked, window.checked_file = False, active_segments[0].uuid
             # Read the lineage again, now that the file is recorded.
-            partition_read = PartitionRead(partition_read.wanted)
+            partition_read = PartitionRead(partition_read.request)
         return self._read(window, partition_read)
 
-    def _read(self, window: Window, partition_read: PartitionRead) -> bool:
+    def _read(self, window: ReadWindow, partition_read: PartitionRead) -> bool:
         """Buffers a read's batch. Returns False if there is none, and raises DataLoss."""
         # Later archived segments are left to prefetching, which a peek does not start.
         outcome = partition_read.read(self._columns, max_objects=1, pins=self._pins)
-        if not isinstance(outcome, Loss) or outcome.kind != "rewound":
+        if not isinstance(outcome, ReadLoss) or outcome.kind != "rewound":
             window.lineage = max(window.lineage, partition_read.offsets.lineage)
-        if isinstance(outcome, Loss):
+        if isinstance(outcome, ReadLoss):
             raise outcome.error
-        window.checked = True
+        window.is_checked = True
         if outcome is None:
             return False
         self._buffer(window, outcome, partition_read.max_bytes)
@@ -222,35 +222,35 @@ class WindowReader:
                 reader, window.partition, [s.segment for s in slices if s.segment and s.start < window.end]
             )
             segment = next((log_slice for log_slice in slices if window.end < log_slice.end), slices[-1]).segment
-            window.crossed = True
+            window.has_closed_segments = True
             if segment is not None and window.end < partition_read.offsets.end:
                 stop_offset = window.end + window.rows
                 is_compressed = self._topic.config.compression is not None
                 window.wants_prefetch = reader.is_worth_loading(window.partition, segment, stop_offset, is_compressed)
         return True
 
-    def _is_on_checked_file(self, window: Window) -> bool:
+    def _is_on_checked_file(self, window: ReadWindow) -> bool:
         """Whether the shared live reader is still on the checked file. Another consumer may have moved it on."""
-        return log_reader(self._topic).live.mapped(window.partition, window.file) is not None
+        return log_reader(self._topic).live.mapped(window.partition, window.checked_file) is not None
 
-    def _pin_active(self, window: Window) -> None:
+    def _pin_active(self, window: ReadWindow) -> None:
         """Tells the cache that the reader now needs only the active segment."""
-        if window.crossed and self._pins is not None:
-            window.crossed = False
+        if window.has_closed_segments and self._pins is not None:
+            window.has_closed_segments = False
             reader = log_reader(self._topic)
             self._pins.enter(reader, window.partition, reader.live.segments(window.partition))
 
-    def prefetch(self, window: Window) -> None:
+    def prefetch(self, window: ReadWindow) -> None:
         window.wants_prefetch = False
         assert self._pins is not None
         self._pins.ask(log_reader(self._topic), window.partition, window.end, window.rows)
 
-    def _buffer(self, window: Window, batch: pa.RecordBatch, max_bytes: int) -> bool:
+    def _buffer(self, window: ReadWindow, batch: pa.RecordBatch, max_bytes: int) -> bool:
         window.batch = batch
         window.batch_bytes = batch.nbytes
         window.charged_to = self._cache
         self._cache.charge(window, window.batch_bytes)
-        window.decoded = 0
+        window.decoded_rows = 0
         window.end = window.offset + batch.num_rows
         window.wants_prefetch = False
         row_bytes = max(1, window.batch_bytes // batch.num_rows)

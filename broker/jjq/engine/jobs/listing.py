@@ -13,7 +13,7 @@ from jjq.engine.jobs.queries import load_queries, record_progress
 from jjq.engine.jobs.redeployments import Deployment, without_superseded
 from jjq.engine.jobs.sources import query_sources
 from jjq.engine.jobs.status import MeasuredJob, export_status, query_status, with_states
-from jjq.engine.jobs.tables import Tables
+from jjq.engine.jobs.tables import TopicListing
 from jjq.errors import InvalidArgument
 from jjq.storage.context import Context
 
@@ -39,7 +39,7 @@ class EngineJobs:
         if not exports and not queries:
             return []
 
-        tables = Tables(self._context)
+        tables = TopicListing(self._context)
         now = self._context.now_us()
         deployments = [Deployment(query, query_sources(tables, query.progress)) for query in queries]
         listed_deployments = [
@@ -47,13 +47,15 @@ class EngineJobs:
             for deployment in without_superseded(deployments, now)
             if deployment.query.written_at > entries.retired_writers.get(deployment.query.writer, 0)
         ]
-        rows = [tables.current(export.origin) for export in exports]
+        rows = [tables.find_current(export.origin) for export in exports]
         rows += [source.row for deployment in listed_deployments for source in deployment.sources]
         tables.load_offsets({row.name for row in rows if row is not None})
 
         query_jobs = [query_status(tables, query, sources, now) for query, sources in listed_deployments]
         export_jobs = [export_status(tables, export, now) for export in exports]
-        return with_states(self._context, _latest(query_jobs, topic) + _latest(export_jobs, topic))
+        return with_states(
+            self._context, _select_latest_jobs(query_jobs, topic) + _select_latest_jobs(export_jobs, topic)
+        )
 
     def retire(self, job_id: str) -> bool:
         for query in load_queries(self._context.catalog.driver, {}):
@@ -88,7 +90,7 @@ class EngineJobs:
         record_progress(self._context, query_id, checkpoint, source_offsets)
 
 
-def _latest(jobs: list[MeasuredJob | None], topic: str | None) -> list[MeasuredJob]:
+def _select_latest_jobs(jobs: list[MeasuredJob | None], topic: str | None) -> list[MeasuredJob]:
     existing_jobs = [measured_job for measured_job in jobs if measured_job is not None]
     selected_jobs = [
         measurement for measurement in existing_jobs if topic is None or topic in topics_of(measurement.job)

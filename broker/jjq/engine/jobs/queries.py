@@ -19,7 +19,7 @@ _ONE_OF_SEVERAL = re.compile(r"spark:[^:]+:\d+:")  # writes in foreachBatch are 
 
 
 @dataclass(frozen=True)
-class Query:
+class QueryWriter:
     """One writer of a query. `written_at` is the time of the query's last write, which `progress` may have passed."""
 
     writer: str
@@ -44,7 +44,7 @@ class Query:
         return not self.record.is_sink or _ONE_OF_SEVERAL.match(self.writer) is not None
 
 
-def load_queries(driver: Driver, reported: Mapping[str, QueryProgress]) -> list[Query]:
+def load_queries(driver: Driver, reported_progress: Mapping[str, QueryProgress]) -> list[QueryWriter]:
     """Returns the writers of queries. `reported_progress` has what their sources have recorded, by writer."""
     queries = []
     for writer, query_id, _, updated_at, run_id in driver.rows("writers_with_runs"):
@@ -52,15 +52,15 @@ def load_queries(driver: Driver, reported: Mapping[str, QueryProgress]) -> list[
         if record is None:
             continue
         committed_progress = QueryProgress(updated_at, record.info.source_offsets)
-        progress = max(committed_progress, reported.get(writer, committed_progress))
-        queries.append(Query(writer, query_id, record, updated_at, progress))
+        progress = max(committed_progress, reported_progress.get(writer, committed_progress))
+        queries.append(QueryWriter(writer, query_id, record, updated_at, progress))
     return _with_shared_progress(queries)
 
 
-def _with_shared_progress(queries: list[Query]) -> list[Query]:
+def _with_shared_progress(queries: list[QueryWriter]) -> list[QueryWriter]:
     """Gives the writers of one foreachBatch function their latest progress, so that a rare write does not seem stalled."""
     updated_queries = []
-    writers_by_query: dict[str | None, list[Query]] = {}
+    writers_by_query: dict[str | None, list[QueryWriter]] = {}
     for query in queries:
         if query.is_in_foreach_batch:
             writers_by_query.setdefault(query.query_id, []).append(query)

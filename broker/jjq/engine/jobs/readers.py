@@ -7,13 +7,13 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from jjq.api.jobs import Reader
-from jjq.engine.jobs.rule import BEHIND_S, judge
+from jjq.engine.jobs.rule import BEHIND_S, judge_lag
 from jjq.engine.jobs.status import MeasuredJob
-from jjq.engine.jobs.tables import Tables
-from jjq.engine.jobs.waiting import Backlog, waiting_seconds
+from jjq.engine.jobs.tables import TopicListing
+from jjq.engine.jobs.waiting import ReaderBacklog, waiting_seconds
 from jjq.storage.context import Context
 
-Entry = Mapping[str, Any]  # of one of the other lists in the statistics
+StatsEntry = Mapping[str, Any]  # of one of the other lists in the statistics
 
 _STATE_MESSAGES = {
     "behind": "its work has waited for over ten minutes",
@@ -41,12 +41,12 @@ class _ReaderStatus:
     unknown_s: float = 0.0
     # While the waiting time is still to be measured, one of these says where.
     positions: Mapping[int, int] | None = None
-    backlogs: Sequence[Backlog] = ()
+    backlogs: Sequence[ReaderBacklog] = ()
 
     def to_entry(self) -> Reader:
         has_work = bool(self.lag or self.lost or self.is_outdated)
         waiting_s = self.waiting_s if has_work else 0.0
-        state = self.halt or judge(waiting_s=waiting_s, unknown_s=self.unknown_s)
+        state = self.halt or judge_lag(waiting_s=waiting_s, unknown_s=self.unknown_s)
         return {
             "kind": self.kind,
             "id": self.id,
@@ -74,14 +74,14 @@ class _ReaderStatus:
 
 
 def describe_readers(
-    context: Context, stats: Mapping[str, Any], jobs: Sequence[MeasuredJob], broker_timed: Collection[str]
+    context: Context, stats: Mapping[str, Any], jobs: Sequence[MeasuredJob], broker_timed_topics: Collection[str]
 ) -> list[Reader]:
     """Returns the status of the readers in `stats`. In `broker_timed_topics`, a record's age is its waiting time."""
-    readers = [_job(measured_job) for measured_job in jobs]
-    readers += [_pipe(pipe) for pipe in stats["pipes"]]
-    readers += [_subscriber(subscriber, broker_timed) for subscriber in stats["subscribers"]]
-    readers += _channels(context, stats, broker_timed)
-    readers += [_group(group) for group in stats["groups"]]
+    readers = [_job_status(measured_job) for measured_job in jobs]
+    readers += [_pipe_status(pipe) for pipe in stats["pipes"]]
+    readers += [_subscriber_status(subscriber, broker_timed_topics) for subscriber in stats["subscribers"]]
+    readers += _channel_statuses(context, stats, broker_timed_topics)
+    readers += [_group_status(group) for group in stats["groups"]]
     _find_backlogs(context, [reader for reader in readers if reader.lag and reader.positions is not None])
 
     owners = [reader for reader in readers for _ in reader.backlogs]
@@ -91,7 +91,7 @@ def describe_readers(
     return [reader.to_entry() for reader in readers]
 
 
-def _job(measured_job: MeasuredJob) -> _ReaderStatus:
+def _job_status(measured_job: MeasuredJob) -> _ReaderStatus:
     job = measured_job.job
     copied_keys = ("kind", "id", "name", "sources", "lag", "lost", "targets", "dead", "dead_letter")
     return _ReaderStatus(
@@ -103,59 +103,61 @@ def _job(measured_job: MeasuredJob) -> _ReaderStatus:
     )
 
 
-def _reader_of(kind: str, topic: str, name: str, lag: int, lost: int = 0) -> _ReaderStatus:
+def _new_status(kind: str, topic: str, name: str, lag: int, lost: int = 0) -> _ReaderStatus:
     source = {"kind": "topic", "topic": topic, "lag": lag, "lost": lost}
     return _ReaderStatus(kind, f"{topic}/{name}", name, [source], lag, lost)
 
 
-def _positions(entry: Entry) -> dict[int, int]:
+def _parse_positions(entry: StatsEntry) -> dict[int, int]:
     return {int(partition): offset for partition, offset in entry["positions"].items()}
 
 
-def _pipe(pipe: Entry) -> _ReaderStatus:
-    reader = _reader_of("pipe", pipe["source"], pipe["name"], pipe["lag"])
+def _pipe_status(pipe: StatsEntry) -> _ReaderStatus:
+    reader = _new_status("pipe", pipe["source"], pipe["name"], pipe["lag"])
     reader.targets = [pipe["target"]]
     reader.dead = pipe["dead"]
     reader.dead_letter = pipe["dead_letter"]
     reader.warnings = pipe["warnings"]
-    reader.positions = _positions(pipe)
+    reader.positions = _parse_positions(pipe)
     if pipe["state"] != "running":
         reader.halt = pipe["state"]
         reader.halt_reason = pipe["problem"]
     return reader
 
 
-def _subscriber(subscriber: Entry, broker_timed: Collection[str]) -> _ReaderStatus:
-    reader = _reader_of(
+def _subscriber_status(subscriber: StatsEntry, broker_timed_topics: Collection[str]) -> _ReaderStatus:
+    reader = _new_status(
         "subscriber", subscriber["topic"], subscriber["name"], subscriber["records"], subscriber["lost"]
     )
-    if subscriber["topic"] in broker_timed and subscriber["seconds"] is not None:
+    if subscriber["topic"] in broker_timed_topics and subscriber["seconds"] is not None:
         reader.waiting_s = subscriber["seconds"]
     else:
-        reader.positions = _positions(subscriber)
+        reader.positions = _parse_positions(subscriber)
     return reader
 
 
-def _group(group: Entry) -> _ReaderStatus:
-    reader = _reader_of("group", group["topic"], group["name"], group["records"], group["lost"])
-    reader.positions = _positions(group)
+def _group_status(group: StatsEntry) -> _ReaderStatus:
+    reader = _new_status("group", group["topic"], group["name"], group["records"], group["lost"])
+    reader.positions = _parse_positions(group)
     return reader
 
 
-def _channels(context: Context, stats: Mapping[str, Any], broker_timed: Collection[str]) -> list[_ReaderStatus]:
+def _channel_statuses(
+    context: Context, stats: Mapping[str, Any], broker_timed_topics: Collection[str]
+) -> list[_ReaderStatus]:
     paused_topics = {topic["name"] for topic in stats["topics"] if topic["paused"]}
     readers = []
     fetch_offsets: dict[tuple[str, str], dict[int, int]] = {}  # by the names of the topic and the channel
     for channel in stats["channels"]:
         topic = channel["topic"]
-        reader = _reader_of("channel", topic, channel["name"], channel["depth"], channel["lost"])
+        reader = _new_status("channel", topic, channel["name"], channel["depth"], channel["lost"])
         readers.append(reader)
         reader.dead = channel["dead"]
         if channel["paused"] or topic in paused_topics:
             reader.halt = "paused"
         if not channel["depth"]:
             continue
-        if topic in broker_timed and _is_age_conclusive(channel):
+        if topic in broker_timed_topics and _is_age_conclusive(channel):
             reader.waiting_s = channel["seconds"]
         else:
             reader.positions = fetch_offsets.setdefault((topic, channel["name"]), {})
@@ -166,7 +168,7 @@ def _channels(context: Context, stats: Mapping[str, Any], broker_timed: Collecti
     return readers
 
 
-def _is_age_conclusive(channel: Entry) -> bool:
+def _is_age_conclusive(channel: StatsEntry) -> bool:
     """Returns whether a channel's `seconds` is enough to judge its lag.
 
     It may be the age of a record that is deferred or in flight, and so is not waiting.
@@ -180,10 +182,10 @@ def _find_backlogs(context: Context, readers: Sequence[_ReaderStatus]) -> None:
     """Gives each reader of one topic its first unread records. A partition without a position is unread."""
     if not readers:
         return
-    tables = Tables(context)
-    rows = [tables.named(reader.sources[0]["topic"]) for reader in readers]
+    tables = TopicListing(context)
+    rows = [tables.find_by_name(reader.sources[0]["topic"]) for reader in readers]
     tables.load_offsets({row.name for row in rows if row is not None})
     for reader, row in zip(readers, rows, strict=True):
         if row is not None and reader.positions is not None:
             positions = {partition: reader.positions.get(partition, 0) for partition in range(row.partitions)}
-            reader.backlogs = [Backlog(row, tables.lag(row, row.id, positions).first_unread)]
+            reader.backlogs = [ReaderBacklog(row, tables.lag(row, row.id, positions).first_unread_offsets)]

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from jjq.engine.jobs.queries import Query
+from jjq.engine.jobs.queries import QueryWriter
 from jjq.engine.jobs.rule import BEHIND_S
 from jjq.engine.jobs.sources import JobSource
 
 
 class Deployment(NamedTuple):
-    query: Query
+    query: QueryWriter
     sources: list[JobSource]
 
 

@@ -7,7 +7,7 @@ from typing import Literal
 BEHIND_S = 600
 
 
-def judge(*, waiting_s: float, unknown_s: float) -> Literal["ok", "behind", "unknown"]:
+def judge_lag(*, waiting_s: float, unknown_s: float) -> Literal["ok", "behind", "unknown"]:
     """A reader is behind once its work has waited for ten minutes. `unknown_s` is how long its lag has been unknown."""
     if waiting_s >= BEHIND_S:
         return "behind"

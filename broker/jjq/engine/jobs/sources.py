@@ -11,7 +11,7 @@ import pyarrow as pa
 from jjq.api.jobs import kafka_topics_in
 from jjq.catalog.job_list import QueryProgress
 from jjq.columns import compute as pc
-from jjq.engine.jobs.tables import Tables
+from jjq.engine.jobs.tables import TopicListing
 from jjq.history.queries import ReadTopic, topics_in, unselected_in
 from jjq.model import TopicRow
 
@@ -29,7 +29,7 @@ class JobSource:
     positions: dict[int, int] = field(default_factory=dict)
 
 
-def query_sources(tables: Tables, progress: QueryProgress) -> list[JobSource]:
+def query_sources(tables: TopicListing, progress: QueryProgress) -> list[JobSource]:
     """Returns a query's inputs. A topic that it reads twice is listed once, with the earlier positions."""
     sources = []
     sources_by_topic: dict[str, JobSource] = {}
@@ -50,7 +50,7 @@ def _merge_positions(merged_source: JobSource, other_source: JobSource) -> None:
         merged_source.positions[partition] = min(offset, merged_source.positions.get(partition, offset))
 
 
-def _sources_in(tables: Tables, offsets: str, finished_at: int) -> list[JobSource]:
+def _sources_in(tables: TopicListing, offsets: str, finished_at: int) -> list[JobSource]:
     """Returns the inputs of one Spark source."""
     topics = topics_in(offsets)
     if topics is None:
@@ -68,18 +68,18 @@ def _sources_in(tables: Tables, offsets: str, finished_at: int) -> list[JobSourc
     pattern = logged_offsets.get("pattern")
     read_names = {source.row.name for source in sources if source.row is not None}
     if isinstance(pattern, str) and read_names:  # without a known topic, the source may be in another store
-        other_topics = [row for row in tables.visible() if row.name not in read_names]
-        sources += _new_matches(pattern, other_topics, finished_at)
+        other_topics = [row for row in tables.visible_topics() if row.name not in read_names]
+        sources += _find_new_matches(pattern, other_topics, finished_at)
     return sources or [JobSource("other")]
 
 
-def _topic_source(tables: Tables, topic: ReadTopic, finished_at: int) -> JobSource:
-    row = tables.current(topic.id, topic.name)
+def _topic_source(tables: TopicListing, topic: ReadTopic, finished_at: int) -> JobSource:
+    row = tables.find_current(topic.id, topic.name)
     if row is not None:
         return source_at(row, topic.id, dict(topic.offsets))
-    row = tables.recreated(topic.name, since=finished_at)
+    row = tables.find_recreated(topic.name, since=finished_at)
     if row is not None:
-        return _unread(row)
+        return _unread_source(row)
     return JobSource("unknown", topic.name)
 
 
@@ -91,7 +91,7 @@ def source_at(row: TopicRow, topic_id: str, positions: dict[int, int]) -> JobSou
     return JobSource("topic", row.name, row, topic_id, positions)
 
 
-def _unread(row: TopicRow) -> JobSource:
+def _unread_source(row: TopicRow) -> JobSource:
     """Returns a topic that the query will read from its earliest record."""
     return source_at(row, "", {})
 
@@ -101,11 +101,11 @@ def _keep_assigned(source: JobSource, partitions: object) -> None:
         source.positions = {number: offset for number, offset in source.positions.items() if number in partitions}
 
 
-def _new_matches(pattern: str, rows: list[TopicRow], finished_at: int) -> list[JobSource]:
+def _find_new_matches(pattern: str, rows: list[TopicRow], finished_at: int) -> list[JobSource]:
     """Returns the topics that match a pattern, or an input of unknown lag if some new topic might."""
     matches = _match_names(pattern, [row.name for row in rows])
     if matches is not None:
-        return [_unread(row) for row, is_match in zip(rows, matches, strict=True) if is_match]
+        return [_unread_source(row) for row, is_match in zip(rows, matches, strict=True) if is_match]
     if any(row.named_at > finished_at for row in rows):
         return [JobSource("other")]
     return []

@@ -9,17 +9,17 @@ from typing import Literal, NamedTuple
 from jjq.access.read_point import last_emptied, last_redacted
 from jjq.api.jobs import Job
 from jjq.catalog.job_list import ExportRecord
-from jjq.engine.jobs.queries import Query
-from jjq.engine.jobs.rule import BEHIND_S, judge
+from jjq.engine.jobs.queries import QueryWriter
+from jjq.engine.jobs.rule import BEHIND_S, judge_lag
 from jjq.engine.jobs.sources import JobSource, source_at
-from jjq.engine.jobs.tables import Tables
-from jjq.engine.jobs.waiting import Backlog, waiting_seconds
+from jjq.engine.jobs.tables import TopicListing
+from jjq.engine.jobs.waiting import ReaderBacklog, waiting_seconds
 from jjq.storage.context import Context
 
 
 class MeasuredJob(NamedTuple):
     job: Job
-    backlogs: list[Backlog]
+    backlogs: list[ReaderBacklog]
 
     @property
     def is_silent(self) -> bool:
@@ -46,7 +46,7 @@ def with_states(context: Context, jobs: list[MeasuredJob]) -> list[MeasuredJob]:
         state = "active"
         if measured_job.is_silent:
             waiting_s = max([measured_job.undated_waiting_s, *islice(waiting_times, len(measured_job.backlogs))])
-            verdict = judge(waiting_s=waiting_s, unknown_s=measured_job.unknown_s)
+            verdict = judge_lag(waiting_s=waiting_s, unknown_s=measured_job.unknown_s)
             state = "idle" if verdict == "ok" else verdict
         judged_jobs.append(measured_job._replace(job={**measured_job.job, "state": state}))
     return judged_jobs
@@ -61,7 +61,7 @@ class _SourceLag:
 
 
 @dataclass
-class _Status:
+class _JobStatus:
     id: str
     kind: Literal["query", "export"]
     name: str
@@ -78,7 +78,7 @@ class _Status:
     version: int | None = None
     outdated: bool = False
 
-    def at(self, now: int) -> Job:
+    def to_entry(self, now: int) -> Job:
         """Returns the entry, with its totals and its age at a time. `with_states` completes it."""
         known_lags = [source.lag for source in self.sources if source.lag is not None]
         is_lag_known = bool(known_lags) and len(known_lags) == len(self.sources)
@@ -88,10 +88,10 @@ class _Status:
         return asdict(self) | {"lag": lag, "lost": lost, "seconds": seconds}
 
 
-def query_status(tables: Tables, query: Query, sources: list[JobSource], now: int) -> MeasuredJob | None:
+def query_status(tables: TopicListing, query: QueryWriter, sources: list[JobSource], now: int) -> MeasuredJob | None:
     """Describes a query, or returns None if all its targets were deleted."""
     info = query.record.info
-    rows = [tables.current(target.origin) for target in info.targets]
+    rows = [tables.find_current(target.origin) for target in info.targets]
     targets = sorted({row.name for row in rows if row is not None})
     if info.targets and not targets:
         return None
@@ -103,8 +103,8 @@ def query_status(tables: Tables, query: Query, sources: list[JobSource], now: in
             continue
         lag = tables.lag(source.row, source.topic_id, source.positions)
         source_lags.append(_SourceLag(source.kind, source.name, lag.records, lag.lost))
-        backlogs.append(Backlog(source.row, lag.first_unread))
-    status = _Status(
+        backlogs.append(ReaderBacklog(source.row, lag.first_unread_offsets))
+    status = _JobStatus(
         id=query.writer,
         kind="query",
         name=query.name,
@@ -116,21 +116,21 @@ def query_status(tables: Tables, query: Query, sources: list[JobSource], now: in
         dead=info.dead_letters,
     )
     if info.dead_letter is not None:
-        row = tables.current(info.dead_letter.origin)
+        row = tables.find_current(info.dead_letter.origin)
         status.dead_letter = None if row is None else row.name
-    return MeasuredJob(status.at(now), backlogs)
+    return MeasuredJob(status.to_entry(now), backlogs)
 
 
-def export_status(tables: Tables, export: ExportRecord, now: int) -> MeasuredJob | None:
+def export_status(tables: TopicListing, export: ExportRecord, now: int) -> MeasuredJob | None:
     """Describes an export, or returns None if its topic was deleted. It mirrors retention, so it loses no records."""
-    row = tables.current(export.origin)
+    row = tables.find_current(export.origin)
     if row is None:
         return None
     source = source_at(row, export.topic_id, dict(enumerate(export.ends)))
     lag = tables.lag(row, source.topic_id, source.positions)
     was_replaced = row.id != export.topic_id
     was_erased = last_redacted(row) > export.redacted_at or last_emptied(row) > export.ran_at
-    status = _Status(
+    status = _JobStatus(
         id=export.id,
         kind="export",
         name=export.location,
@@ -140,4 +140,4 @@ def export_status(tables: Tables, export: ExportRecord, now: int) -> MeasuredJob
         version=export.version,
         outdated=was_replaced or was_erased,
     )
-    return MeasuredJob(status.at(now), [Backlog(row, lag.first_unread)])
+    return MeasuredJob(status.to_entry(now), [ReaderBacklog(row, lag.first_unread_offsets)])

@@ -13,13 +13,13 @@ from jjq.model import TopicOffsets, TopicRow, is_hidden
 from jjq.storage.context import Context
 
 
-class Lag(NamedTuple):
+class JobLag(NamedTuple):
     records: int | None  # None if it is unknown
     lost: int = 0  # records that were deleted before the job read them
-    first_unread: Mapping[int, int] = {}  # the offset in each partition that has unread records
+    first_unread_offsets: Mapping[int, int] = {}  # the offset in each partition that has unread records
 
 
-class Tables:
+class TopicListing:
     """The store's topics at one moment."""
 
     def __init__(self, context: Context) -> None:
@@ -29,7 +29,7 @@ class Tables:
         self._by_table_id = {row.table_id: row for row in self._by_name.values()}
         self._offsets: dict[str, TopicOffsets] = {}
 
-    def current(self, topic_id: str, name: str = "") -> TopicRow | None:
+    def find_current(self, topic_id: str, name: str = "") -> TopicRow | None:
         """Returns what a topic has become after any renames, corrections and replacements.
 
         Returns None if the topic was deleted, or is another store's.
@@ -43,13 +43,13 @@ class Tables:
             return row
         return None
 
-    def visible(self) -> list[TopicRow]:
+    def visible_topics(self) -> list[TopicRow]:
         return list(self._by_name.values())
 
-    def named(self, name: str) -> TopicRow | None:
+    def find_by_name(self, name: str) -> TopicRow | None:
         return self._by_name.get(name)
 
-    def recreated(self, name: str, since: int) -> TopicRow | None:
+    def find_recreated(self, name: str, since: int) -> TopicRow | None:
         """Returns the topic that has taken the name of a deleted one after a time."""
         row = self._by_name.get(name)
         if row is not None and row.created_at > since and EarlierUse.load(row.config).name == name:
@@ -76,11 +76,11 @@ class Tables:
                 with contextlib.suppress(DamagedSegment, StoreError):
                     self._offsets |= topics.offsets([name], None)
 
-    def lag(self, row: TopicRow, topic_id: str, positions: Mapping[int, int]) -> Lag:
+    def lag(self, row: TopicRow, topic_id: str, positions: Mapping[int, int]) -> JobLag:
         """Counts the records of `row` after positions in the topic `topic_id`, which `row` may have replaced."""
         offsets = self._offsets.get(row.name)
         if offsets is None or offsets.id != row.id:
-            return Lag(None)
+            return JobLag(None)
         has_read_none = not topic_id or not row.stands_for(topic_id)  # the topic is new, or all rows were replaced
         earlier_topic = self._rows.get(topic_id, topic_id)
         records = 0
@@ -98,4 +98,4 @@ class Tables:
             if next_offset < bounds.end:
                 records += bounds.end - next_offset
                 first_unread_offsets[bounds.partition] = next_offset
-        return Lag(records, lost, first_unread_offsets)
+        return JobLag(records, lost, first_unread_offsets)

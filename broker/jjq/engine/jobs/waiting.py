@@ -26,18 +26,18 @@ from jjq.storage.reader import LogReader
 _UNREADABLE = (DamagedSegment, DataLoss, FileNotFoundError, InvalidArgument, StoreError, TopicDeleted)
 
 
-class Backlog(NamedTuple):
+class ReaderBacklog(NamedTuple):
     topic: TopicRow
-    first_unread: Mapping[int, int]  # by partition
+    first_unread_offsets: Mapping[int, int]  # by partition
 
 
-class _Position(NamedTuple):
+class _UnreadPosition(NamedTuple):
     topic_id: str
     partition: int
     offset: int
 
 
-class _Record(NamedTuple):
+class _UnreadRecord(NamedTuple):
     topic: TopicRow
     reader: LogReader
     slice: Slice
@@ -65,14 +65,14 @@ class _Record(NamedTuple):
         return self.arrival(batch.column(0).cast(pa.int64())[0].as_py())
 
 
-def waiting_seconds(context: Context, backlogs: Sequence[Backlog]) -> list[float]:
+def waiting_seconds(context: Context, backlogs: Sequence[ReaderBacklog]) -> list[float]:
     """Returns how long the oldest record of each backlog has waited."""
-    records = _locate(context, backlogs)
+    records = _locate_records(context, backlogs)
     now = context.now_us()
     arrivals = []
     oldest_positions = {}  # by the index of the backlog
     for index, backlog in enumerate(backlogs):
-        first_records = {position: records[position] for position in _positions(backlog) if position in records}
+        first_records = {position: records[position] for position in _unread_positions(backlog) if position in records}
         latest_arrivals = [record.appended_at or record.segment.appended_at for record in first_records.values()]
         arrivals.append(min(latest_arrivals, default=now))
         undated_positions = [position for position, record in first_records.items() if record.appended_at is None]
@@ -88,13 +88,16 @@ def waiting_seconds(context: Context, backlogs: Sequence[Backlog]) -> list[float
     return [max(0, now - arrival) / 1_000_000 for arrival in arrivals]
 
 
-def _positions(backlog: Backlog) -> list[_Position]:
-    return [_Position(backlog.topic.id, partition, offset) for partition, offset in backlog.first_unread.items()]
+def _unread_positions(backlog: ReaderBacklog) -> list[_UnreadPosition]:
+    return [
+        _UnreadPosition(backlog.topic.id, partition, offset)
+        for partition, offset in backlog.first_unread_offsets.items()
+    ]
 
 
-def _locate(context: Context, backlogs: Sequence[Backlog]) -> dict[_Position, _Record]:
+def _locate_records(context: Context, backlogs: Sequence[ReaderBacklog]) -> dict[_UnreadPosition, _UnreadRecord]:
     """Finds the segment of each first unread record."""
-    topics = {position: backlog.topic for backlog in backlogs for position in _positions(backlog)}
+    topics = {position: backlog.topic for backlog in backlogs for position in _unread_positions(backlog)}
     ranges = [
         (context.reader(topic.id, topic.name), OffsetRange(position.partition, position.offset, position.offset + 1))
         for position, topic in topics.items()
@@ -109,7 +112,7 @@ def _locate(context: Context, backlogs: Sequence[Backlog]) -> dict[_Position, _R
     return records
 
 
-def _record_at(topic: TopicRow, reader: LogReader, position: _Position) -> _Record | None:
+def _record_at(topic: TopicRow, reader: LogReader, position: _UnreadPosition) -> _UnreadRecord | None:
     slices = reader.plan(position.partition, position.offset, position.offset + 1, skip_lost=True)
     if not slices or slices[0].segment is None:
         return None
@@ -119,4 +122,4 @@ def _record_at(topic: TopicRow, reader: LogReader, position: _Position) -> _Reco
         appended_at = reader.source.stream_appended_at(slices[0], segment)
     if not (appended_at or segment.appended_at):  # an active file has no times in the catalog
         return None
-    return _Record(topic, reader, slices[0], segment, appended_at)
+    return _UnreadRecord(topic, reader, slices[0], segment, appended_at)

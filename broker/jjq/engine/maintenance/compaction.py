@@ -41,7 +41,12 @@ class SegmentRun:
 
 
 def plan_with_sizes(
-    segments: Sequence[Segment], sizes: Sequence[int], config: TopicConfig, skip: frozenset[str], *, fewest_files: bool
+    segments: Sequence[Segment],
+    sizes: Sequence[int],
+    config: TopicConfig,
+    skipped_ids: frozenset[str],
+    *,
+    fewest_files: bool,
 ) -> list[SegmentRun]:
     """Plans a partition as if its segments had these sizes, such as those before compression."""
     segments_by_id = {segment.uuid: segment for segment in segments}
@@ -51,7 +56,7 @@ def plan_with_sizes(
     ]
     return [
         replace(run, inputs=tuple(segments_by_id[segment.uuid] for segment in run.inputs))
-        for run in plan_partition(resized_segments, config, skip, fewest_files=fewest_files)
+        for run in plan_partition(resized_segments, config, skipped_ids, fewest_files=fewest_files)
     ]
 
 
@@ -65,7 +70,7 @@ def plan_alone(segments: Sequence[Segment], to_rewrite: Sequence[Segment]) -> li
 
 
 def plan_partition(
-    segments: Sequence[Segment], config: TopicConfig, skip: frozenset[str], *, fewest_files: bool
+    segments: Sequence[Segment], config: TopicConfig, skipped_ids: frozenset[str], *, fewest_files: bool
 ) -> list[SegmentRun]:
     """Plans each period separately, because a segment expires only with its last record."""
     planner = plan_fewest_files if fewest_files else plan
@@ -73,7 +78,7 @@ def plan_partition(
     return [
         replace(run, prefix_max_ts=_max_ts_before(segments_by_end.get(run.inputs[0].base), run.inputs[0]))
         for period_segments, has_ended in _group_by_period(segments, config)
-        for run in planner(period_segments, config.segment_bytes, skip, ended=has_ended)
+        for run in planner(period_segments, config.segment_bytes, skipped_ids, has_ended=has_ended)
     ]
 
 
@@ -91,7 +96,11 @@ def _group_by_period(segments: Sequence[Segment], config: TopicConfig) -> Iterat
 
 
 def plan(
-    segments: Sequence[Segment], segment_bytes: int, skip: frozenset[str] = frozenset(), *, ended: bool = False
+    segments: Sequence[Segment],
+    segment_bytes: int,
+    skipped_ids: frozenset[str] = frozenset(),
+    *,
+    has_ended: bool = False,
 ) -> list[SegmentRun]:
     """Returns the next runs to rewrite, in order. Plan again after them.
 
@@ -102,18 +111,18 @@ def plan(
 
     def category(segment: Segment) -> tuple[str | None, int]:
         is_full = segment.kind == "arrow" and segment.length >= segment_bytes // 2
-        return None if is_full or segment.uuid in skip else segment.kind, segment.schema_version
+        return None if is_full or segment.uuid in skipped_ids else segment.kind, segment.schema_version
 
     for (kind, _), group in itertools.groupby(segments, category):
         neighbours = list(group)
         if kind == "arrows":  # their sealed size is unknown, so `SegmentWriter.write` decides where to stop
             seals += [neighbours[start : start + MAX_INPUTS] for start in range(0, len(neighbours), MAX_INPUTS)]
         elif kind == "arrow":
-            for tier in [neighbours] if ended else _group_by_tier(neighbours):
+            for tier in [neighbours] if has_ended else _group_by_tier(neighbours):
                 merges += [
                     inputs
                     for inputs, size in _group_by_size(tier, segment_bytes)
-                    if len(inputs) >= (2 if ended or size >= segment_bytes // 2 else FAN_IN)
+                    if len(inputs) >= (2 if has_ended or size >= segment_bytes // 2 else FAN_IN)
                 ]
     segments_by_end = {segment.end: segment for segment in segments}
     # Sealing comes first, so that a rolled file does not divide the neighbours that it can then be merged with.
@@ -128,7 +137,7 @@ def plan(
 
 
 def plan_fewest_files(
-    segments: Sequence[Segment], segment_bytes: int, skip: frozenset[str], *, ended: bool = False
+    segments: Sequence[Segment], segment_bytes: int, skipped_ids: frozenset[str], *, has_ended: bool = False
 ) -> list[SegmentRun]:
     """Like `plan`, but merges small rolled segments directly with their small sealed neighbours where there are enough.
 
@@ -138,7 +147,7 @@ def plan_fewest_files(
     as_sealed = [replace(segment, kind="arrow") if segment.kind == "arrows" else segment for segment in segments]
     merges = [
         replace(run, inputs=tuple(segments_by_id[segment.uuid] for segment in run.inputs))
-        for run in plan(as_sealed, segment_bytes, skip, ended=ended)
+        for run in plan(as_sealed, segment_bytes, skipped_ids, has_ended=has_ended)
     ]
     mixed_runs = [
         run
@@ -146,8 +155,8 @@ def plan_fewest_files(
         if len({segment.kind for segment in run.inputs}) > 1
         and all(segment.kind == "arrow" or segment.length < _SMALL_ROLLED_BYTES for segment in run.inputs)
     ]
-    skip = skip.union(segment.uuid for run in mixed_runs for segment in run.inputs)
-    return mixed_runs + plan(segments, segment_bytes, skip, ended=ended)
+    skipped_ids = skipped_ids.union(segment.uuid for run in mixed_runs for segment in run.inputs)
+    return mixed_runs + plan(segments, segment_bytes, skipped_ids, has_ended=has_ended)
 
 
 def _group_by_tier(neighbours: Sequence[Segment]) -> list[list[Segment]]:

@@ -38,7 +38,7 @@ _SWAP_INPUTS = 2 * compaction.MAX_INPUTS  # in a directory, outputs share a tran
 _CLAIM_BYTES = 64 << 20  # one claim covers jobs with about this much input
 
 
-class _Job(NamedTuple):
+class _CompactionJob(NamedTuple):
     row: PartitionRow
     files: PartitionSegments
     run: compaction.SegmentRun
@@ -69,7 +69,7 @@ class Compactor:
         self._skipped_ids: set[str] = set()  # the inputs of failed jobs wait for the next run
         self._failed_partitions: set[PartitionRow] = set()
         self._bucket_is_down = False
-        self._pending_outputs: list[tuple[_Job, SegmentWriter]] = []
+        self._pending_outputs: list[tuple[_CompactionJob, SegmentWriter]] = []
 
     def compact(
         self, topics: Mapping[str, TopicRow], rows: Sequence[PartitionRow], *, merge: bool = True
@@ -95,7 +95,9 @@ class Compactor:
     def _is_stopped(self) -> bool:
         return self._stop is not None and self._stop.is_set()
 
-    def _plan_jobs(self, topics: Mapping[str, TopicRow], rows: Sequence[PartitionRow], merge: bool) -> list[_Job]:
+    def _plan_jobs(
+        self, topics: Mapping[str, TopicRow], rows: Sequence[PartitionRow], merge: bool
+    ) -> list[_CompactionJob]:
         configs = {
             topic_id: TopicConfig.from_dict(topics[topic_id].config) for topic_id in {row.topic_id for row in rows}
         }
@@ -123,7 +125,7 @@ class Compactor:
                 runs = compaction.plan_alone(segments, to_compress)
             if runs:
                 files = self._context.storage.segments(topics[row.topic_id], row.partition)
-                jobs += [_Job(row, files, run) for run in runs]
+                jobs += [_CompactionJob(row, files, run) for run in runs]
         return jobs
 
     def _awaits_compression(self, topic: TopicRow, partition: int, segment: Segment) -> bool:
@@ -137,7 +139,7 @@ class Compactor:
         except STEP_ERRORS:  # readers and `verify` report damage
             return False
 
-    def _share(self, jobs: Sequence[_Job]) -> None:
+    def _share(self, jobs: Sequence[_CompactionJob]) -> None:
         """Runs the jobs that no other process has claimed or finished."""
         coordinator = self._context.coordinator
         catalog = self._context.catalog
@@ -154,14 +156,14 @@ class Compactor:
                 # After the first group, the plan may be stale, so check that each job's input still exists.
                 self._run([job for job in claimed_jobs if number == 0 or catalog.segment(job.run.inputs[0].uuid)])
 
-    def _postpone(self, jobs: Sequence[_Job]) -> None:
+    def _postpone(self, jobs: Sequence[_CompactionJob]) -> None:
         self._skipped_ids.update(segment.uuid for job in jobs for segment in job.run.inputs)
         self._failed_partitions.update(job.row for job in jobs)
 
-    def _run(self, jobs: Sequence[_Job]) -> None:
+    def _run(self, jobs: Sequence[_CompactionJob]) -> None:
         was_down = self._bucket_is_down
         try:
-            with contextlib.closing(_ReadAhead(self._context, jobs)) as read_ahead:
+            with contextlib.closing(_InputReadAhead(self._context, jobs)) as read_ahead:
                 for job in jobs:
                     # After an outage begins, plan again, rather than wait for the bucket in every job.
                     if self._is_stopped() or self._bucket_is_down != was_down:
@@ -173,7 +175,7 @@ class Compactor:
             self._discard_pending_outputs()
 
     @contextlib.contextmanager
-    def _reporting_failure(self, jobs: Sequence[_Job]) -> Iterator[None]:
+    def _reporting_failure(self, jobs: Sequence[_CompactionJob]) -> Iterator[None]:
         """Reports a failure of these jobs instead of raising it."""
         try:
             yield
@@ -185,7 +187,7 @@ class Compactor:
             if not isinstance(error, TopicDeleted) and not self._were_dropped(jobs, error):
                 self._report.errors.append(f"{jobs[0].files.topic.name} partition {jobs[0].row.partition}: {error}")
 
-    def _were_dropped(self, jobs: Sequence[_Job], error: Exception) -> bool:
+    def _were_dropped(self, jobs: Sequence[_CompactionJob], error: Exception) -> bool:
         """Whether inputs are missing only because they were replaced or deleted after the plan."""
         if not isinstance(error.__cause__ or error, FileNotFoundError):
             return False
@@ -195,7 +197,7 @@ class Compactor:
             )
         return False
 
-    def _rewrite(self, job: _Job, read_ahead: _ReadAhead) -> None:
+    def _rewrite(self, job: _CompactionJob, read_ahead: _InputReadAhead) -> None:
         context = self._context
         files = job.files
         remaining_inputs = job.run.inputs
@@ -216,7 +218,7 @@ class Compactor:
             remaining_inputs = remaining_inputs[len(inputs) :]
             prefix_max_ts = inputs[-1].prefix_max_ts
 
-    def _scan(self, files: PartitionSegments, read_ahead: _ReadAhead, segment: Segment) -> Batches:
+    def _scan(self, files: PartitionSegments, read_ahead: _InputReadAhead, segment: Segment) -> Batches:
         if (file := read_ahead.take(segment)) is None:
             batches = files.scan(segment)
         else:
@@ -288,10 +290,10 @@ class Compactor:
         return sum(outcomes)
 
 
-def _group_for_claims(jobs: Sequence[_Job]) -> Iterator[list[_Job]]:
+def _group_for_claims(jobs: Sequence[_CompactionJob]) -> Iterator[list[_CompactionJob]]:
     """Divides jobs into those that are claimed together. Sealing comes first, and never shares a claim with a merge."""
     for is_merge in (False, True):
-        group = list[_Job]()
+        group = list[_CompactionJob]()
         size = 0
         for job in (job for job in jobs if job.run.is_merge == is_merge):
             group.append(job)
@@ -307,10 +309,10 @@ def _group_for_claims(jobs: Sequence[_Job]) -> Iterator[list[_Job]]:
 _OpenRequest = tuple[Segment, Callable[[], SealedReader]]
 
 
-class _ReadAhead:
+class _InputReadAhead:
     """Opens the jobs' inputs in object storage before they are needed, in order and within the pool's limits."""
 
-    def __init__(self, context: Context, jobs: Sequence[_Job]) -> None:
+    def __init__(self, context: Context, jobs: Sequence[_CompactionJob]) -> None:
         self._context = context
         self._packs = PackDownloads(context.cold.objects, (segment for job in jobs for segment in job.run.inputs))
         openers: list[_OpenRequest] = []
@@ -320,7 +322,7 @@ class _ReadAhead:
         self._pending_ids = {segment.uuid for segment, _ in openers}
         self._opened_files = ObjectStore.map(self._open, openers, lambda request: request[0].length)
 
-    def _opener(self, job: _Job, segment: Segment) -> Callable[[], SealedReader] | None:
+    def _opener(self, job: _CompactionJob, segment: Segment) -> Callable[[], SealedReader] | None:
         if not self._packs.has(segment):
             return job.files.opener(segment)
         packs = self._packs

@@ -14,7 +14,7 @@ from jjq.storage.upkeep import Housekeeping, MaintenanceRun
 _BATCH_ROWS = 1000  # rows dropped per transaction
 
 
-class Garbage:
+class GarbageCollector:
     """The garbage collection of one maintenance run."""
 
     def __init__(self, context: Context, housekeeping: Housekeeping, run: MaintenanceRun) -> None:

@@ -13,7 +13,7 @@ from jjq.columns import compute as pc
 from jjq.config import TopicConfig
 from jjq.engine.bases import BaseReplaced
 from jjq.engine.maintenance import moved_keys, retention
-from jjq.engine.maintenance.snapshots import TAIL_SHARE, Snapshots
+from jjq.engine.maintenance.snapshots import TAIL_SHARE, SnapshotMaintenance
 from jjq.engine.maintenance.tombstones import Tombstones
 from jjq.engine.snapshots.files import SnapshotFile
 from jjq.engine.topic_log import open_topic
@@ -29,7 +29,7 @@ from jjq.storage.upkeep import Expired, Housekeeping, MaintenanceRun
 _SMALL_BASE_BYTES = 64 << 10  # copies of such a base cost less to store than to upload
 
 
-class History:
+class HistoryMaintenance:
     """Applies `history` during one maintenance run."""
 
     def __init__(
@@ -37,7 +37,7 @@ class History:
         context: Context,
         housekeeping: Housekeeping,
         run: MaintenanceRun,
-        snapshots: Snapshots,
+        snapshots: SnapshotMaintenance,
         remove_obsolete: Callable[[], None],
     ) -> None:
         self._remove_obsolete = remove_obsolete
@@ -49,7 +49,7 @@ class History:
         self._snapshots = snapshots
         self._tombstones = Tombstones(context)
 
-    def due(
+    def find_due_topics(
         self, topics: Sequence[TopicRow]
     ) -> Iterator[tuple[TopicRow, list[Expired], Mapping[tuple[str, int], Floor]]]:
         """The topics with segments older than their history, and the consumers that those wait for."""
@@ -67,11 +67,13 @@ class History:
         )
         return ((configs[topic_id][0], ranges, floors) for topic_id, ranges in expired_by_topic.items())
 
-    def drop(self, topic: TopicRow, expired: Sequence[Expired], floors: Mapping[tuple[str, int], Floor]) -> None:
+    def drop_expired(
+        self, topic: TopicRow, expired_ranges: Sequence[Expired], floors: Mapping[tuple[str, int], Floor]
+    ) -> None:
         """Moves the bases past the expired segments that the awaited consumers have read."""
         config = TopicConfig.from_dict(topic.config)
         ranges = []
-        for expired_range in expired:
+        for expired_range in expired_ranges:
             floor = floors.get((topic.id, expired_range.partition))
             if floor is not None and floor.offset < expired_range.end:
                 self._report.waiting.append(
@@ -152,7 +154,7 @@ class History:
             self._catalog.snapshots.drop(caches, self._snapshots.dropped_due_at())
         return bool(caches)
 
-    def expired_deletes(self, topics: Sequence[TopicRow]) -> list[tuple[TopicRow, list[TableSnapshot]]]:
+    def bases_with_expired_deletes(self, topics: Sequence[TopicRow]) -> list[tuple[TopicRow, list[TableSnapshot]]]:
         """The bases to pass to `drop_deletes`. A recent one is left out, because its next move drops them too."""
         bases_by_topic: dict[str, list[TableSnapshot]] = {}
         topics_by_id = {topic.id: topic for topic in topics}
@@ -170,7 +172,7 @@ class History:
 
         with contextlib.suppress(BaseReplaced):  # the topic has just been emptied
             due_bases = list(
-                filter(partial(self._tombstones.has_expired, open_topic(self._context, topic)), base_snapshots)
+                filter(partial(self._tombstones.has_expired_deletes, open_topic(self._context, topic)), base_snapshots)
             )
             self._tombstones.record_tombstone_removal(
                 [snapshot for snapshot in base_snapshots if snapshot not in due_bases]
@@ -187,7 +189,7 @@ class History:
         has_deletes: bool = False,
     ) -> None:
         deletes_from = self._tombstones.first_retained_offsets(topic)
-        if has_deletes or deletes_from or moved_keys.can_hide(open_topic(self._context, topic)):
+        if has_deletes or deletes_from or moved_keys.may_have_moved_keys(open_topic(self._context, topic)):
             # A cache beyond the new base would keep the keys that the base erases. An earlier one may lack its deletes.
             end_offsets = {part.partition: 0 if deletes_from else part.end for part in parts}
             snapshots = self._catalog.snapshots.usable(topic.id, list(end_offsets))

@@ -15,7 +15,7 @@ from jjq.access.topic_state import TopicState
 from jjq.columns import compute as pc
 from jjq.columns.schema import RAW
 from jjq.engine.snapshots import reading
-from jjq.engine.snapshots.locator import Locator
+from jjq.engine.snapshots.locator import SnapshotLocator
 from jjq.model import TablePart, TableRead
 from jjq.scans.history import table_start_offsets
 
@@ -23,23 +23,25 @@ _VALUE = RAW.names[0]
 _METADATA = ("_key", "_offset")
 
 
-def can_hide(topic: TopicState) -> bool:
+def may_have_moved_keys(topic: TopicState) -> bool:
     """Whether a delete can be in another partition than the row of its key."""
     return topic.schema is None and topic.partitions > 1
 
 
-def base_filter(locator: Locator, planned: reading.Planned) -> Callable[[pa.RecordBatch], pa.RecordBatch]:
+def base_filter(
+    locator: SnapshotLocator, planned_parts: reading.PlannedParts
+) -> Callable[[pa.RecordBatch], pa.RecordBatch]:
     """Returns a function that removes the deletes which the planned bases do not need."""
     deleted_keys = [
         rows["_key"].filter(rows[_VALUE].is_null()).drop_null()
-        for _, batches in reading.winning_records(locator, planned, RAW, _METADATA)
+        for _, batches in reading.winning_records(locator, planned_parts, RAW, _METADATA)
         for rows in batches
     ]
     live_keys = _find_keys_with_rows(locator, pa.chunked_array(deleted_keys, pa.binary()))
     return lambda rows: rows.filter(pc.or_(rows[_VALUE].is_valid(), pc.is_in(rows["_key"], live_keys)))
 
 
-def _find_keys_with_rows(locator: Locator, keys: pa.ChunkedArray) -> pa.ChunkedArray:
+def _find_keys_with_rows(locator: SnapshotLocator, keys: pa.ChunkedArray) -> pa.ChunkedArray:
     """Those of the keys that have a row in any partition. A row that is written later is newer than the delete."""
     if not len(keys):
         return keys

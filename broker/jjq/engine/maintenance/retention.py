@@ -12,7 +12,7 @@ from jjq.catalog.base import Catalog
 from jjq.catalog.retention import Floor, awaited_groups
 from jjq.catalog.rows import Statements, topic_row
 from jjq.config import TopicConfig
-from jjq.engine.swaps.inherited_retention import may_expire
+from jjq.engine.swaps.inherited_retention import select_expiring_topics
 from jjq.model import TopicRow, visible_name
 from jjq.reports import MaintenanceReport
 from jjq.storage.reader import LOST
@@ -25,33 +25,35 @@ def has_limit(config: TopicConfig) -> bool:
     return (config.retention_us, config.retention_bytes, config.retention_segments) != (None, None, None)
 
 
-def has_same_limits(planned: TopicRow, tx: Statements) -> bool:
+def has_same_limits(planned_topic: TopicRow, tx: Statements) -> bool:
     """Whether a topic still has the settings under which its expired records were chosen.
 
     If it has not, the next pass chooses again. A replaced topic also depends on the limits of the current one.
     """
-    names = dict.fromkeys([planned.name, visible_name(planned.name)])
+    names = dict.fromkeys([planned_topic.name, visible_name(planned_topic.name)])
     rows = tx.row_each("topic_by_name", [{"name": name} for name in names])
-    expiring_topics = may_expire([topic_row(row) for row in rows if row is not None])
-    settings = TopicConfig.from_dict(planned.config)
-    return any(topic.id == planned.id and TopicConfig.from_dict(topic.config) == settings for topic in expiring_topics)
+    expiring_topics = select_expiring_topics([topic_row(row) for row in rows if row is not None])
+    settings = TopicConfig.from_dict(planned_topic.config)
+    return any(
+        topic.id == planned_topic.id and TopicConfig.from_dict(topic.config) == settings for topic in expiring_topics
+    )
 
 
 def drop(
     catalog: Catalog,
     topic: TopicRow,
-    expired: Sequence[Expired],
+    expiries: Sequence[Expired],
     floors: Mapping[tuple[str, int], Floor],
     due_at: int,
     report: MaintenanceReport,
 ) -> bool:
     """Drops expired segments, and reports those that an awaited consumer has not read. Returns whether any went."""
-    slowest_consumers = {expiry.partition: floors[expiry[:2]] for expiry in expired if expiry[:2] in floors}
+    slowest_consumers = {expiry.partition: floors[expiry[:2]] for expiry in expiries if expiry[:2] in floors}
     end_offsets = {
         expiry.partition: min(expiry.end, slowest_consumers[expiry.partition].offset)
         if expiry.partition in slowest_consumers
         else expiry.end
-        for expiry in expired
+        for expiry in expiries
         if expiry.partition not in slowest_consumers or expiry.first_end <= slowest_consumers[expiry.partition].offset
     }
     waits = TopicConfig.from_dict(topic.config).retention_waits
@@ -61,7 +63,7 @@ def drop(
     report.expired_records += sum(segment.rows for _, segment in dropped_segments if segment.kind != LOST)
     report.expired_bytes += sum(segment.length for _, segment in dropped_segments)
     dropped_counts = Counter(partition for partition, _ in dropped_segments)
-    for expiry in expired:
+    for expiry in expiries:
         floor = slowest_consumers.get(expiry.partition)
         retained_count = expiry.segments - dropped_counts[expiry.partition]
         if floor is not None and floor.offset < expiry.end and retained_count > 0:

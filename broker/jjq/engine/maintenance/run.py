@@ -22,12 +22,12 @@ from jjq.engine.channels import ephemeral as ephemeral_channels
 from jjq.engine.maintenance import retention, time_travel
 from jjq.engine.maintenance.compactor import STEP_ERRORS, Compactor
 from jjq.engine.maintenance.failed_builds import FailedBuilds
-from jjq.engine.maintenance.garbage import Garbage
-from jjq.engine.maintenance.history import History
-from jjq.engine.maintenance.snapshots import Snapshots
+from jjq.engine.maintenance.garbage import GarbageCollector
+from jjq.engine.maintenance.history import HistoryMaintenance
+from jjq.engine.maintenance.snapshots import SnapshotMaintenance
 from jjq.engine.maintenance.statistics import copy_statistics
 from jjq.engine.swaps import hidden_topics, inherited_retention
-from jjq.engine.swaps.correction_drafts import being_corrected
+from jjq.engine.swaps.correction_drafts import topics_being_corrected
 from jjq.engine.transactions.held import PendingTransactions
 from jjq.engine.write import ephemeral, objects
 from jjq.errors import JjqError, StoreClosed, TopicDeleted
@@ -103,13 +103,13 @@ class Maintenance:
             self.report, progress, grace_us, self._now, stop, context.hot.release_files, self._active_bytes
         )
         self._housekeeping = context.storage.housekeeping(run)
-        self._garbage = Garbage(context, self._housekeeping, run)
+        self._garbage = GarbageCollector(context, self._housekeeping, run)
         self._collect_at = time.monotonic() + _COLLECT_S
         self._compactor = Compactor(
             context, self._housekeeping, run, self._garbage.rewritten_due_at, self._free_space_between_steps
         )
-        self._snapshots = Snapshots(context, self._housekeeping, run, self._garbage)
-        self._history = History(context, self._housekeeping, run, self._snapshots, self._remove_all_obsolete)
+        self._snapshots = SnapshotMaintenance(context, self._housekeeping, run, self._garbage)
+        self._history = HistoryMaintenance(context, self._housekeeping, run, self._snapshots, self._remove_all_obsolete)
 
     def __enter__(self) -> Maintenance:
         self._catalog.check_not_replaced()  # never touch the files of a store that has replaced this one
@@ -125,7 +125,7 @@ class Maintenance:
     def __exit__(self, *_: object) -> None:
         self._lock.__exit__(None, None, None)
 
-    def run(self, *, thorough: bool = True, seen: dict[tuple[str, int], object] | None = None) -> None:
+    def run(self, *, thorough: bool = True, compacted_rows: dict[tuple[str, int], object] | None = None) -> None:
         """Runs all steps, ordered so that each handles the work that earlier ones create.
 
         Only a `thorough` run scans storage for leftovers. `compacted_rows` keeps partition rows between runs, so that
@@ -134,12 +134,12 @@ class Maintenance:
         topics = self._catalog.topics()
         with self._claim("cleanup", "store") as is_claimed:
             hidden_rows = [topic for topic in topics if is_hidden(topic.name)]
-            retired_times = hidden_topics.retired(self._context) if hidden_rows else {}
+            retired_times = hidden_topics.retirement_times(self._context) if hidden_rows else {}
             if is_claimed and hidden_rows:
                 for topic in hidden_rows:
                     if topic.id not in retired_times:
                         self._try_step(topic.name, hidden_topics.reap, self._context, topic, self._now())
-                for topic_id, retired_at in hidden_topics.retired(self._context).items():
+                for topic_id, retired_at in hidden_topics.retirement_times(self._context).items():
                     if self._grace_us <= 0 or self._now() - retired_at >= self._grace_us:
                         self._try_step("replaced topics", hidden_topics.delete_retired, self._context, topic_id)
                 topics = self._catalog.topics()
@@ -150,7 +150,9 @@ class Maintenance:
                 self._try_step("retention", self.expire, *expiring_topics)
         self._free_space_between_steps()
         self._try_step("history", self._drop_history, expiring_topics)
-        self._try_step("compaction", self._compact_changed, valid_topics, {} if seen is None else seen)
+        self._try_step(
+            "compaction", self._compact_changed, valid_topics, {} if compacted_rows is None else compacted_rows
+        )
         self._try_step("snapshots", self._build_snapshots, valid_topics, thorough)
         with self._claim("cleanup", "store") as is_claimed:
             if is_claimed:
@@ -232,7 +234,7 @@ class Maintenance:
         """Removes files that only running reads could use, until there is room. This needs no maintenance lock."""
         steps = (
             self._garbage.collect_rewritten,
-            self._snapshots.drop_earlier,
+            self._snapshots.drop_earlier_caches,
             self._garbage.collect_rewritten,
             self._garbage.collect_all,
         )
@@ -247,7 +249,7 @@ class Maintenance:
 
     def make_room(self, has_room: Callable[[], bool]) -> bool:
         """Runs the steps that free space, cheapest first, until there is room. Returns whether there is."""
-        retired_ids = hidden_topics.retired(self._context)
+        retired_ids = hidden_topics.retirement_times(self._context)
         topics = self._catalog.topics()
         valid_topics = self._select_valid_topics([topic for topic in topics if topic.id not in retired_ids])
         expiring_topics = self._select_expiring_topics(topics, valid_topics)
@@ -288,8 +290,12 @@ class Maintenance:
     def _select_expiring_topics(self, topics: list[TopicRow], valid_topics: list[TopicRow]) -> list[TopicRow]:
         """Those of the valid topics whose records may expire now."""
         has_hidden = any(is_hidden(topic.name) for topic in topics)
-        postponed_names = being_corrected(topics, self._context.now_us()) if has_hidden else set()
-        return [topic for topic in inherited_retention.may_expire(valid_topics) if topic.name not in postponed_names]
+        postponed_names = topics_being_corrected(topics, self._context.now_us()) if has_hidden else set()
+        return [
+            topic
+            for topic in inherited_retention.select_expiring_topics(valid_topics)
+            if topic.name not in postponed_names
+        ]
 
     def _roll(self, topics: list[TopicRow]) -> None:
         """Closes active segments that are past their age, so that idle topics also expire."""
@@ -312,7 +318,9 @@ class Maintenance:
         )
 
         def drop(topic: TopicRow) -> None:
-            expiries = early_closes.still_expired(self._context, topic, expired_by_topic[topic.id], self._now())
+            expiries = early_closes.shorten_expired_prefixes(
+                self._context, topic, expired_by_topic[topic.id], self._now()
+            )
             if retention.drop(self._catalog, topic, expiries, floors, self._garbage.dropped_due_at(), self.report):
                 self._housekeeping.save_topic(topic)
 
@@ -337,9 +345,9 @@ class Maintenance:
     # Tables
 
     def _drop_history(self, topics: list[TopicRow]) -> None:
-        for topic, expired_ranges, floors in self._history.due(topics):
-            self._run_build_step(self._history.drop, topic, expired_ranges, floors)
-        for topic, base_snapshots in self._history.expired_deletes(topics):
+        for topic, expired_ranges, floors in self._history.find_due_topics(topics):
+            self._run_build_step(self._history.drop_expired, topic, expired_ranges, floors)
+        for topic, base_snapshots in self._history.bases_with_expired_deletes(topics):
             self._run_build_step(self._drop_deletes, topic, base_snapshots)
 
     def _drop_deletes(self, topic: TopicRow, base_snapshots: list[TableSnapshot]) -> None:
@@ -363,7 +371,7 @@ class Maintenance:
         """Runs a step that writes a topic's snapshots. A cache must not be built while the base below it moves."""
         report = self.report
         build_key = (topic.id, step.__name__)
-        if earlier_errors := self._failed_builds.postponed(build_key):
+        if earlier_errors := self._failed_builds.errors_if_postponed(build_key):
             report.errors += earlier_errors  # the run must not look successful
             return
         count_before = report.snapshots

@@ -42,7 +42,7 @@ class MaintenanceScheduler:
         self._context = weakref.ref(context)  # lets an unclosed store be garbage collected
         self.is_wanted: Callable[[], bool] = lambda: True  # asked before each run
         self.is_delegated: Callable[[], bool] = lambda: False  # whether another process of this broker has the work
-        self.measured: Callable[[], AbstractContextManager[None]] = nullcontext  # surrounds each run
+        self.measure_run: Callable[[], AbstractContextManager[None]] = nullcontext  # surrounds each run
         self._stopped = threading.Event()
         self._compacted_rows: dict[tuple[str, int], object] = {}
         self._failed_builds = FailedBuilds()
@@ -63,7 +63,7 @@ class MaintenanceScheduler:
         self._threads.append(thread)
 
     @classmethod
-    def begun(cls, context: Context) -> MaintenanceScheduler | None:
+    def try_start(cls, context: Context) -> MaintenanceScheduler | None:
         """Starts a scheduler.
 
         Returns None if no thread can start, as at interpreter shutdown. Other processes then do the work.
@@ -85,7 +85,7 @@ class MaintenanceScheduler:
                     context.release_deleted()
                     context.release_removed_files()
                 elif self.is_wanted():
-                    with self.measured():
+                    with self.measure_run():
                         step(context)
                 quiet_until = 0.0
             except (JjqError, OSError) as error:
@@ -100,7 +100,7 @@ class MaintenanceScheduler:
         try:
             context.release_deleted()
             context.release_removed_files()
-            self.turn(context)
+            self.run_if_due(context)
             has_failed = self._has_errors
         finally:
             MAINTENANCE.add(count=1, errors=has_failed)
@@ -118,7 +118,7 @@ class MaintenanceScheduler:
                 return
             is_late = False
 
-    def turn(self, context: Context) -> bool:
+    def run_if_due(self, context: Context) -> bool:
         """Runs maintenance if it is due. Returns whether it ran."""
         if not context.is_live and context.storage.is_unwritten_copy():
             return False  # retention would empty a backup that is only being read
@@ -133,7 +133,7 @@ class MaintenanceScheduler:
         with Maintenance(context, stop=self._stopped, failed_builds=self._failed_builds) as maintenance:
             if maintenance.report.busy:
                 return False
-            maintenance.run(thorough=thorough, seen=self._compacted_rows)
+            maintenance.run(thorough=thorough, compacted_rows=self._compacted_rows)
             report = {name: value for name, value in maintenance.report.to_dict().items() if value}
         _log_errors(context, maintenance)
         self._has_errors = bool(maintenance.report.errors)

@@ -14,10 +14,10 @@ from jjq.columns import compute as pc
 from jjq.columns.schema import RAW
 from jjq.config import TopicConfig, has_snapshots
 from jjq.engine.maintenance import moved_keys, tombstones
-from jjq.engine.maintenance.garbage import Garbage
+from jjq.engine.maintenance.garbage import GarbageCollector
 from jjq.engine.snapshots import reading
-from jjq.engine.snapshots.files import SnapshotFile, Unusable
-from jjq.engine.snapshots.locator import Locator, Plan
+from jjq.engine.snapshots.files import SnapshotFile, UnusableSnapshot
+from jjq.engine.snapshots.locator import SnapshotLocator, SnapshotPlan
 from jjq.engine.topic_log import open_topic
 from jjq.errors import DamagedSegment, DataLoss, JjqError
 from jjq.format.codec import NO_TS
@@ -38,10 +38,12 @@ RETAINED_IN_BUCKET_US = 24 * 60 * MINUTE_US
 _SPACING = 4  # the gap between kept caches may be this many times their distance from the newest
 
 
-class Snapshots:
+class SnapshotMaintenance:
     """Builds and drops snapshots during one maintenance run."""
 
-    def __init__(self, context: Context, housekeeping: Housekeeping, run: MaintenanceRun, garbage: Garbage) -> None:
+    def __init__(
+        self, context: Context, housekeeping: Housekeeping, run: MaintenanceRun, garbage: GarbageCollector
+    ) -> None:
         self._context = context
         self._catalog = context.catalog
         self._housekeeping = housekeeping
@@ -71,7 +73,7 @@ class Snapshots:
 
         def is_usable(cache: TableSnapshot) -> bool:
             self._run.release_files(cache.uuid)  # an open file outlives its removal
-            with contextlib.suppress(Unusable):
+            with contextlib.suppress(UnusableSnapshot):
                 file = SnapshotFile(self._context, topics_by_id[cache.topic_id].name, cache, cached=False)
                 if self._run.stop is None and cache.key is None:  # otherwise a read finds the damage
                     file.check()
@@ -80,7 +82,7 @@ class Snapshots:
 
         unusable_caches = {
             cache
-            for cache, usable in zip(caches, reading.for_each(self._context, is_usable, caches), strict=True)
+            for cache, usable in zip(caches, reading.map_snapshots(self._context, is_usable, caches), strict=True)
             if not usable
         }
         unusable_caches.update(
@@ -92,7 +94,7 @@ class Snapshots:
         for topic_id, topic_snapshots in itertools.groupby(to_drop, lambda snapshot: snapshot.topic_id):
             self._drop(topics_by_id.get(topic_id), list(topic_snapshots))
 
-    def drop_earlier(self) -> None:
+    def drop_earlier_caches(self) -> None:
         """Drops all caches but the newest of each partition. Reads of the past then use the log."""
         usable_snapshots = self._catalog.snapshots.usable(None)
         newest_snapshots = set(self._catalog.snapshots.current(None))
@@ -179,7 +181,7 @@ class Snapshots:
         A base keeps the deletes from its partition's offset in `deletes_from` on.
         """
         topic = open_topic(self._context, row)
-        locator = Locator(self._context, topic, skip=False, with_gaps=True)
+        locator = SnapshotLocator(self._context, topic, skip=False, with_gaps=True)
         while parts and not self._is_stopped():
             planned_parts = reading.plan(locator, parts)
             topic.refresh()  # after planning, so that its columns hold every planned record
@@ -188,17 +190,21 @@ class Snapshots:
                     with self._discarding_uncommitted(snapshots):
                         commit(self._context.sink.persist_snapshots(snapshots))
                     parts = parts[len(snapshots) :]
-            except Unusable as error:
+            except UnusableSnapshot as error:
                 locator.recover(error, parts)
 
     def _write_in_groups(
-        self, locator: Locator, planned_parts: reading.Planned, is_base: bool, deletes_from: Mapping[int, int] | None
+        self,
+        locator: SnapshotLocator,
+        planned_parts: reading.PlannedParts,
+        is_base: bool,
+        deletes_from: Mapping[int, int] | None,
     ) -> Iterator[list[TableSnapshot]]:
         """Yields groups of finished files. Each group is uploaded or synced together."""
         topic = locator.topic
         group = list[TableSnapshot]()
         max_bytes = _UPLOAD_BYTES if self._housekeeping.writes_to_bucket else SYNC_BYTES
-        keeps_deletes = moved_keys.can_hide(topic)
+        keeps_deletes = moved_keys.may_have_moved_keys(topic)
         winners = reading.winning_records(
             locator,
             planned_parts,
@@ -265,7 +271,9 @@ class _Stopped(Exception):
     """The store is closing."""
 
 
-def _describe_snapshot(locator: Locator, plan: Plan, tail: Sequence[Slice], is_base: bool) -> TableSnapshot:
+def _describe_snapshot(
+    locator: SnapshotLocator, plan: SnapshotPlan, tail: Sequence[Slice], is_base: bool
+) -> TableSnapshot:
     """The row of a new snapshot, without what `write` adds."""
     (part, previous_snapshot, next_offset) = plan
     topic = locator.topic

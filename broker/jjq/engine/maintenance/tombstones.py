@@ -17,7 +17,7 @@ from jjq.api.topic import Topic
 from jjq.base.properties import cached_property
 from jjq.catalog.meta_keys import Meta
 from jjq.config import TopicConfig, has_bases
-from jjq.engine.bases import rows_of
+from jjq.engine.bases import read_base_rows
 from jjq.model import TableSnapshot, TopicRow
 from jjq.scans import latest
 from jjq.storage.context import Context
@@ -32,16 +32,16 @@ class _DeleteAges(NamedTuple):
     retention counts from the time `since`.
     """
 
-    removed: int = 0
-    expired: int = 0
+    removed_end: int = 0
+    expired_end: int = 0
     end: int = 0
     since: int = 0
 
-    def at(self, now: int, retention_us: int, base_snapshot: TableSnapshot) -> _DeleteAges:
-        expired_end = self.end if self.since + retention_us <= now else self.expired
+    def advance_to(self, now: int, retention_us: int, base_snapshot: TableSnapshot) -> _DeleteAges:
+        expired_end = self.end if self.since + retention_us <= now else self.expired_end
         if expired_end == self.end < base_snapshot.end:
-            return _DeleteAges(self.removed, expired_end, base_snapshot.end, now)
-        return self._replace(expired=expired_end)
+            return _DeleteAges(self.removed_end, expired_end, base_snapshot.end, now)
+        return self._replace(expired_end=expired_end)
 
 
 class Tombstones:
@@ -76,9 +76,11 @@ class Tombstones:
         for snapshot in base_snapshots:
             key = (snapshot.topic_id, snapshot.partition)
             retention_us = retentions.get(snapshot.topic_id)
-            if retention_us or (retention_us == 0 and key in stored_ages and stored_ages[key].removed < snapshot.end):
-                ages = self._ages[key] = stored_ages.get(key, _DeleteAges()).at(now_us, retention_us, snapshot)
-                due_bases += [snapshot] if ages.removed < ages.expired else []
+            if retention_us or (
+                retention_us == 0 and key in stored_ages and stored_ages[key].removed_end < snapshot.end
+            ):
+                ages = self._ages[key] = stored_ages.get(key, _DeleteAges()).advance_to(now_us, retention_us, snapshot)
+                due_bases += [snapshot] if ages.removed_end < ages.expired_end else []
         if self._ages != stored_ages:
             self._save(self._ages)
         return due_bases
@@ -87,13 +89,15 @@ class Tombstones:
         """The offset from which a new base must keep deletes, by partition. None if the topic keeps none."""
         if not TopicConfig.from_dict(topic.config).delete_retention_us:
             return None
-        return {p: self._ages.get((topic.id, p), _DeleteAges()).expired for p in range(topic.partitions)}
+        return {p: self._ages.get((topic.id, p), _DeleteAges()).expired_end for p in range(topic.partitions)}
 
-    def has_expired(self, topic: Topic, base_snapshot: TableSnapshot) -> bool:
+    def has_expired_deletes(self, topic: Topic, base_snapshot: TableSnapshot) -> bool:
         """Whether a base has expired deletes. It reads only the offsets that have expired since the last removal."""
         ages = self._ages[base_snapshot.topic_id, base_snapshot.partition]
-        for rows in rows_of(topic, base_snapshot, ages.removed, latest.with_marker(topic, pa.schema([])), ()):
-            expired_rows, later_rows = _split_at_offset(rows, ages.expired)
+        for rows in read_base_rows(
+            topic, base_snapshot, ages.removed_end, latest.with_marker(topic, pa.schema([])), ()
+        ):
+            expired_rows, later_rows = _split_at_offset(rows, ages.expired_end)
             if len(latest.without_deletes(topic, expired_rows)) < len(expired_rows):
                 return True
             if len(later_rows):
@@ -102,12 +106,12 @@ class Tombstones:
 
     def record_tombstone_removal(self, base_snapshots: Sequence[TableSnapshot]) -> None:
         removed_end_offsets = {
-            key: self._ages[key].expired
+            key: self._ages[key].expired_end
             for key in ((snapshot.topic_id, snapshot.partition) for snapshot in base_snapshots)
         }
         stored_ages = self._load()  # other processes may have saved during the build
         for key in removed_end_offsets.keys() & stored_ages.keys():
-            stored_ages[key] = stored_ages[key]._replace(removed=removed_end_offsets[key])
+            stored_ages[key] = stored_ages[key]._replace(removed_end=removed_end_offsets[key])
         self._save(stored_ages)
 
     def _save(self, entries: Mapping[tuple[str, int], _DeleteAges]) -> None:

@@ -19,7 +19,7 @@ from jjq.columns.evolution import schema_from_text
 from jjq.config import EMPTIED
 from jjq.decoding.protobuf_settings import with_compiled_proto
 from jjq.engine import topics
-from jjq.engine.channels.dead_letter_topics import used_by_channels
+from jjq.engine.channels.dead_letter_topics import topics_used_by_channels
 from jjq.engine.pipes.source import source_offsets, start_positions
 from jjq.engine.pipes.stored_warnings import WARNINGS, clear_warnings
 from jjq.engine.topic_log import find_topic, open_topic
@@ -65,7 +65,7 @@ class EnginePipes:
         exist_ok: bool,
         check_dead_letter: Callable[[str, bool], None],
     ) -> PipeInfo:
-        from jjq.engine.pipes.target import check_settings, declared_columns, find_source, inherited
+        from jjq.engine.pipes.target import check_settings, declared_columns, find_source, inherit_settings
 
         settings = with_compiled_proto(settings, declared_columns(settings))
         context = self._context
@@ -78,9 +78,9 @@ class EnginePipes:
         for pipe in pipes:
             is_retry = pipe.settings.dead_letter == source.name and pipe.settings.target == settings.target
             if is_retry and not pipe.rebuild:
-                settings = inherited(context, settings, pipe)
+                settings = inherit_settings(context, settings, pipe)
         dead_letter = settings.dead_letter or check_name(f"{name}.dead", "topic")
-        is_free = not context.catalog.topic(dead_letter) and dead_letter not in used_by_channels(context)
+        is_free = not context.catalog.topic(dead_letter) and dead_letter not in topics_used_by_channels(context)
         has_default_name = dead_letter == f"{default_name(pipes, settings)}.dead"
         check_dead_letter(dead_letter, has_default_name and is_free)
         settings = replace(settings, dead_letter=dead_letter)
@@ -98,7 +98,9 @@ class EnginePipes:
             added_columns = None if settings.schema is None else declared_columns(settings)
             if added_columns is not None or target.config.get("timestamps") != "producer":
                 state = topics.state_of(context, target)
-                topics.alter(context, state, partitions=None, added=added_columns, settings={"timestamps": "producer"})
+                topics.alter(
+                    context, state, partitions=None, added_columns=added_columns, settings={"timestamps": "producer"}
+                )
         target_id = None if target is None else target.id
         ids = {"id": uuid.uuid4().hex, "source_id": source.id, "target_id": target_id}
         # Retention does not wait for the pipe yet. If it passes the start, `add` raises PipeConflict and we start later.
@@ -220,7 +222,7 @@ class EnginePipes:
             raise InvalidArgument("a pipe's warnings cannot be set; pass None to clear them")
         while True:
             pipe = self._find_without_rebuild(name)
-            settings = targets.changed(pipe.settings, changes)
+            settings = targets.apply_changes(pipe.settings, changes)
             settings = replace(settings, dead_letter=settings.dead_letter or f"{name}.dead")
             if settings.dead_letter != pipe.settings.dead_letter:
                 check_dead_letter(str(settings.dead_letter), False)
@@ -257,7 +259,7 @@ class EnginePipes:
         hidden_pipe = self._rebuild_of(self._find(name))
         if hidden_pipe:
             if hidden_pipe.state == "running":
-                raise rebuild.in_progress(name)
+                raise rebuild.in_progress_error(name)
             rebuild.cancel(self._context, hidden_pipe)
         return self._find(name)
 
@@ -279,12 +281,14 @@ class EnginePipes:
                 own_topics.add(dead_letter)
         if not own_topics:
             return {}
-        return {name: routes[name] for name in own_topics - used_by_channels(self._context)}
+        return {name: routes[name] for name in own_topics - topics_used_by_channels(self._context)}
 
     def run(self, names: list[str] | None, follow: bool) -> None:
-        from jjq.engine.pipes.runner import Runner
+        from jjq.engine.pipes.runner import PipeRunner
 
-        runner = Runner(self._context, lambda pipe: names is None or pipe.visible_name in names, patient=not follow)
+        runner = PipeRunner(
+            self._context, lambda pipe: names is None or pipe.visible_name in names, waits_for_registry=not follow
+        )
         if follow:
             runner.run_until_stopped()
         else:

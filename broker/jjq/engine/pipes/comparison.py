@@ -62,20 +62,20 @@ class PipeOutput(NamedTuple):
 class _RequestedChanges(NamedTuple):
     """The settings of a column that the rebuild itself changes."""
 
-    retyped: bool
-    zone: bool
-    unit: bool
+    is_retyped: bool
+    has_new_zone: bool
+    has_new_unit: bool
 
     def explains(self, old: Any, new: Any) -> bool:
         """Returns whether the changed settings account for the difference between two values."""
-        if self.unit and isinstance(old, date | timedelta) and isinstance(new, date | timedelta):
+        if self.has_new_unit and isinstance(old, date | timedelta) and isinstance(new, date | timedelta):
             # Another epoch unit scales a time by a power of 1,000.
             small, large = sorted(abs(_seconds(value)) for value in (old, new))
             if any(abs(large / factor - small) <= _ZONE_DAYS * 86_400 for factor in (1e3, 1e6, 1e9)):
                 return True
         if isinstance(old, date) and isinstance(new, date):
-            return (self.retyped or self.zone) and abs(old.toordinal() - new.toordinal()) <= _ZONE_DAYS
-        if not self.retyped or str in (type(old), type(new)):
+            return (self.is_retyped or self.has_new_zone) and abs(old.toordinal() - new.toordinal()) <= _ZONE_DAYS
+        if not self.is_retyped or str in (type(old), type(new)):
             return False
         if isinstance(old, int | float | Decimal) and isinstance(new, int | float | Decimal):
             return _is_same_number(old, new)
@@ -84,7 +84,7 @@ class _RequestedChanges(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Comparison:
+class RebuildComparison:
     """Finds what would be lost if the output of a rebuild replaced that of the present pipe.
 
     `progress` is that of the pipe that wrote `old`. The `new` output has reached it, and may be ahead.
@@ -99,8 +99,8 @@ class Comparison:
     new: PipeOutput
     progress: Mapping[int, Progress]
     was_replaced: bool
-    retried: int
-    described: Collection[str] = ()
+    retried_end: int
+    described_columns: Collection[str] = ()
 
     def losses(self) -> list[str]:
         """Describes everything that replacing the old output would lose or undo."""
@@ -109,8 +109,8 @@ class Comparison:
         dead_letters = self._read_dead_letter_identities(self.old.dead_letter_topic)
         if self.old.table is not None and self.new.table is not None and has_source_columns(self.old.table.schema):
             pending_dead_letters = (
-                self._read_dead_letter_identities(self.old.dead_letter_topic, self.retried)
-                if self.retried
+                self._read_dead_letter_identities(self.old.dead_letter_topic, self.retried_end)
+                if self.retried_end
                 else dead_letters
             )
             losses += self._row_losses(self.old.table, self.new.table, pending_dead_letters["origin"].combine_chunks())
@@ -200,7 +200,7 @@ class Comparison:
             pairs = zip(
                 old_rows.take(differing_indices).to_pylist(), new_rows.take(differing_indices).to_pylist(), strict=True
             )
-            has_new_fields = bool(self.described)
+            has_new_fields = bool(self.described_columns)
             change_counts[RESCUED.name] = sum(
                 1 for old_row, new_row in pairs if not _keeps_rescued(old_row, new_row, has_new_fields)
             )
@@ -216,10 +216,12 @@ class Comparison:
             old_type = old_values.type
             is_retyped = old_type != values.type and declared_types.get(name.lower(), old_type) != old_type
             changes = _RequestedChanges(
-                retyped=is_retyped, zone=old_settings.timezone != new_settings.timezone, unit=has_new_unit
+                is_retyped=is_retyped,
+                has_new_zone=old_settings.timezone != new_settings.timezone,
+                has_new_unit=has_new_unit,
             )
             were_rescued = (
-                name in self.described or any(_belongs_to_column(path, name) for path in row_paths)
+                name in self.described_columns or any(_belongs_to_column(path, name) for path in row_paths)
                 for row_paths in paths
             )
             rows = zip(old_values.to_pylist(), values.to_pylist(), were_rescued, strict=True)
@@ -366,7 +368,7 @@ def _is_preserved(old: Any, new: Any, was_rescued: bool, changes: _RequestedChan
         return new is None or was_rescued
     if new is None:
         return False
-    if changes.retyped:
+    if changes.is_retyped:
         try:
             if type(old) is str and type(new) is not str:
                 old = _parse_like(old, like=new)

@@ -18,16 +18,19 @@ from jjq.errors import SchemaMismatch
 
 LOST = "lost"  # the key of the `SourceLosses` in a pipe's stored state
 # By source partition: the offset at which the pipe continued after its last loss, and the target's end offsets then.
-Losses = Mapping[str, tuple[int, Sequence[int]]]
+SourceLosses = Mapping[str, tuple[int, Sequence[int]]]
 
 
-def digest(key: Key | None) -> str:
+def key_digest(key: Key | None) -> str:
     """Returns a hash that identifies a key. The catalog stores this, because it must not hold the values of rows."""
     return hashlib.blake2b(repr(key).encode(), digest_size=8).hexdigest()
 
 
-def after_gaps(
-    events: Sequence[Event], rejected: Mapping[int, str], earlier: Mapping[str, Sequence[int]], target: Topic | None
+def find_events_after_gaps(
+    events: Sequence[Event],
+    rejected_digests: Mapping[int, str],
+    earlier_gaps: Mapping[str, Sequence[int]],
+    target: Topic | None,
 ) -> Iterator[Event]:
     """Yields the deletes, and the updates with a placeholder, whose row has missed its last change.
 
@@ -36,19 +39,19 @@ def after_gaps(
     """
     events_by_index = {event.index: event for event in events if event.op != TRUNCATE}
     is_behind = dict[str, bool]()  # by key digest, whether the row has missed its last change within this batch
-    for index in sorted([*events_by_index, *rejected]):
+    for index in sorted([*events_by_index, *rejected_digests]):
         event = events_by_index.get(index)
         if event is None:
-            is_behind[rejected[index]] = True
+            is_behind[rejected_digests[index]] = True
             continue
-        old_digest = digest(key_of(event.old_key or event.row, event.key_names))
+        old_digest = key_digest(key_of(event.old_key or event.row, event.key_names))
         is_affected = False
         needs_stored_row = event.is_delete or (event.unchanged and event.op != CREATE)
         if needs_stored_row:
             is_affected = is_behind.get(old_digest, False)
-            if old_digest not in is_behind and old_digest in earlier:
-                is_affected = _has_missed_change(target, event, *earlier[old_digest])
-        is_behind[digest(event.key)] = is_affected and not event.is_delete
+            if old_digest not in is_behind and old_digest in earlier_gaps:
+                is_affected = _has_missed_change(target, event, *earlier_gaps[old_digest])
+        is_behind[key_digest(event.key)] = is_affected and not event.is_delete
         if is_affected:
             yield event
 
@@ -61,7 +64,7 @@ def _has_missed_change(target: Topic | None, event: Event, partition: int, offse
     return stored_offset is None or (stored_partition == partition and stored_offset < offset)
 
 
-def flag_stale_events(events: Sequence[Event], losses: Mapping[str, Losses], target: Topic) -> None:
+def flag_stale_events(events: Sequence[Event], losses: Mapping[str, SourceLosses], target: Topic) -> None:
     """Sets `is_stale` where an event needs a row from before lost records, which may have changed any key.
 
     `losses` are by source topic.

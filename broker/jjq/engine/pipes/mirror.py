@@ -47,7 +47,7 @@ _AFTER_DEAD_LETTER = (
 _DeadLetterPositions = Mapping[bytes | None, tuple[int, int]]  # see `DeadLetterKeys.latest_positions`
 
 
-class Blocked(Exception):
+class BlockingEvent(Exception):
     """An event is valid, but the table would be wrong after it. This stops a pipe, whatever its `on_error`."""
 
     def __init__(self, index: int, reason: str) -> None:
@@ -55,7 +55,7 @@ class Blocked(Exception):
         self.reason = reason
 
 
-class Mirrored(NamedTuple):
+class MirroredBatch(NamedTuple):
     """The result of a batch of change events.
 
     A record can give any number of `rows`, whose last column is `_headers`. The next batch needs the `state`.
@@ -86,28 +86,28 @@ class Mirror:
     def decode(
         self,
         records: pa.RecordBatch,
-        refused: Mapping[int, str],
+        earlier_rejections: Mapping[int, str],
         target: Topic | None,
-        declared: pa.Schema,
+        declared_schema: pa.Schema,
         state: Mapping[str, Any],
         *,
         is_ordered: bool,
         read_dead_letter_positions: Callable[[], _DeadLetterPositions],
-        losses: Mapping[str, gaps.Losses],
-    ) -> Mirrored:
+        losses: Mapping[str, gaps.SourceLosses],
+    ) -> MirroredBatch:
         """Turns change events into rows and deletes. Raises BlockingEvent if one would make the table wrong.
 
         `records` have the `SOURCE` columns, and are ordered if their topic has one partition. `earlier_rejections` has
         the reasons for those that are rejected already, by index. `state` is from the previous batch.
         `read_dead_letter_positions` and `losses` show which rows may have missed a change; see `gaps`.
         """
-        if self._decoder is None or self._declared_columns != declared:
-            self._decoder = RecordDecoder(self._settings, declared, changes.key_schema(target), self._avro)
-            self._declared_columns = declared
+        if self._decoder is None or self._declared_columns != declared_schema:
+            self._decoder = RecordDecoder(self._settings, declared_schema, changes.key_schema(target), self._avro)
+            self._declared_columns = declared_schema
         target_schema = None if target is None else target.schema
         self._decoder.use_table(target_schema)
         truncates = dict(state.get("truncates", {}))
-        rejections = dict(refused)
+        rejections = dict(earlier_rejections)
         notes = Notes()
         events = list(self._decode_events(self._decoder, records, rejections))
         events = gaps.without_outdated(events, target, self._settings.source)
@@ -122,16 +122,16 @@ class Mirror:
         stored_table = target if may_have_rows else None
         allows_changes = bool(self._settings.allow_new_columns)
         described_events = [event for event in events if event.sent_columns]
-        table_columns = _last_columns(state, described_events, stored_table, declared)
+        table_columns = _last_columns(state, described_events, stored_table, declared_schema)
         types = types_from_json(state.get("types", {}))
         stored_schema = None if stored_table is None else stored_table.schema
-        type_changes = TypeChanges(types, stored_schema, declared, notes, allowed=allows_changes)
+        type_changes = TypeChanges(types, stored_schema, declared_schema, notes, allowed=allows_changes)
         alterations = Alterations(stored_table, table_columns, notes, allowed=allows_changes, ignored=_OWN_COLUMNS)
         try:
             changes.check_key(self._settings.target, key, events)
             if target is not None and losses:
                 gaps.flag_stale_events(events, losses, target)
-            current_schema = declared if target is None else target.schema
+            current_schema = declared_schema if target is None else target.schema
             schema = self._merge_event_schemas(current_schema, events)
             alterations.check(described_events, is_ordered=is_ordered)
             type_changes.check(described_events, is_ordered=is_ordered)
@@ -153,7 +153,7 @@ class Mirror:
         except SchemaMismatch as error:
             if "pipe_reason" not in error.details:
                 raise
-            raise Blocked(error.details["index"], _reason(error)) from None
+            raise BlockingEvent(error.details["index"], _reason(error)) from None
         snapshots = SnapshotTracker(state.get("snapshots", {}), has_rows=stored_table is not None)
         for repeat in snapshots.find_repeats(event for event in events if event.topic == self._settings.source):
             is_one_sequence = is_ordered and len(table_columns) == 1
@@ -167,7 +167,7 @@ class Mirror:
         }
         warnings = list(map(_stored_warning, notes.all))
         log_messages = [f"{text} ({where})" for text, where in notes.summary()]
-        return Mirrored(rows._replace(rejected=rejections), key, state, warnings, log_messages)
+        return MirroredBatch(rows._replace(rejected=rejections), key, state, warnings, log_messages)
 
     def _snapshot_warning(self, repeat: RepeatedSnapshot, *, is_one_sequence: bool) -> str:
         """Describes the repair. An offset identifies the outdated rows if the source has one table and one partition."""
@@ -198,7 +198,7 @@ class Mirror:
         def digest(key: bytes | None) -> str:
             assert self._decoder is not None
             topic = records[SOURCE_TOPIC][0].as_py()
-            return gaps.digest(self._decoder.dead_letter_key(key, topic))
+            return gaps.key_digest(self._decoder.dead_letter_key(key, topic))
 
         def rejected_keys() -> dict[int, str]:
             headers = records["_headers"] if self._avro else None
@@ -210,7 +210,7 @@ class Mirror:
             gap_positions += [(digest(key), list(position)) for key, position in read_dead_letter_positions().items()]
             if gap_positions or rejections:
                 last_gaps = dict(sorted(gap_positions))  # keeps the highest position of each key
-                for event in gaps.after_gaps(events, rejected_keys(), last_gaps, target):
+                for event in gaps.find_events_after_gaps(events, rejected_keys(), last_gaps, target):
                     if event.is_delete:
                         event.is_stale = True
                     else:

@@ -41,8 +41,8 @@ class SourceBatch(NamedTuple):
         return SourceBatch(self.records.slice(0, count), end_positions)
 
 
-def merged(
-    batch: SourceBatch, unfinished: Collection[int], earlier_end_offsets: Mapping[int, int] | None
+def merge_by_time(
+    batch: SourceBatch, unfinished_partitions: Collection[int], earlier_end_offsets: Mapping[int, int] | None
 ) -> SourceBatch:
     """Merges the partitions by timestamp, keeping the order of each, as far as no unread record can belong in between.
 
@@ -51,7 +51,7 @@ def merged(
     that the second pass has missed.
     """
     records = batch.records
-    if len(batch.end_positions) == 1 and not unfinished:
+    if len(batch.end_positions) == 1 and not unfinished_partitions:
         [(partition, (end, _))] = batch.end_positions.items()
         if earlier_end_offsets is None or end <= earlier_end_offsets[partition]:
             return batch
@@ -59,7 +59,7 @@ def merged(
     bounds = list(itertools.pairwise([0, *runs.run_ends.to_pylist()]))
     # By partition, the range of indices that its records have in the batch.
     index_ranges = dict(zip(runs.values.to_pylist(), bounds, strict=True))
-    if any(partition not in index_ranges for partition in unfinished):
+    if any(partition not in index_ranges for partition in unfinished_partitions):
         return batch.first(0)
     times = records["_timestamp"].cast(pa.int64())
     adjusted_times = pa.concat_arrays([_make_monotonic(times[start:end]) for start, end in bounds])
@@ -67,10 +67,10 @@ def merged(
     count = len(records)
     if len(index_ranges) > 1:
         records = records.take(order)
-    if unfinished:
+    if unfinished_partitions:
         # End the batch where the first unfinished partition runs out, since its next record could follow at once.
         last_usable_indices = []
-        for partition in unfinished:
+        for partition in unfinished_partitions:
             start, end = index_ranges[partition]
             lookahead_count = (end - start) // _LOOKAHEAD
             last_usable_indices.append(end - 1 - lookahead_count)
@@ -123,7 +123,7 @@ def _longest_rising(values: list[int]) -> list[int]:
     return indices[::-1]
 
 
-def counts(records: pa.RecordBatch) -> Counter[int]:
+def count_by_partition(records: pa.RecordBatch) -> Counter[int]:
     """Counts the records of each partition, in order of appearance."""
     if len(records) <= _FEW_RECORDS:
         return Counter(records["_partition"].to_pylist())

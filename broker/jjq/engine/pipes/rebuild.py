@@ -26,11 +26,11 @@ from jjq.columns.evolution import schema_to_text
 from jjq.decoding.names import SOURCE, column_name
 from jjq.engine import topics
 from jjq.engine.pipes import target as targets
-from jjq.engine.pipes.comparison import Comparison, PipeOutput
+from jjq.engine.pipes.comparison import PipeOutput, RebuildComparison
 from jjq.engine.pipes.gaps import LOST
 from jjq.engine.pipes.origin_columns import SOURCE_OFFSET, SOURCE_TOPIC
 from jjq.engine.pipes.source import start_positions
-from jjq.engine.pipes.stored import has_source_columns, stored_rows, updated_rows
+from jjq.engine.pipes.stored import count_updated_rows, has_source_columns, stored_rows
 from jjq.engine.pipes.stored_warnings import add_warnings
 from jjq.engine.redaction_state import REDACTED
 from jjq.engine.swaps import swap
@@ -102,7 +102,7 @@ def begin(context: Context, pipe: PipeRow, changes: dict[str, Any], accept_loss:
                     row | {"created_at": context.now_us()}, settings, initial_progress, earliest_offsets, rebuild, notes
                 ):
                     return
-                raise in_progress(pipe.name)
+                raise in_progress_error(pipe.name)
     except (DataLoss, InvalidArgument, TopicDeleted):
         _discard_draft(context, dead_letter_draft.id)
         raise
@@ -130,13 +130,13 @@ def _new_settings(context: Context, pipe: PipeRow, changes: dict[str, Any]) -> P
     settings = pipe.settings
     target = context.catalog.topic(settings.target)
     if target is not None:
-        declared_schema = targets.declared_in(context, settings, target.id)
-        settings = targets.as_stored(settings, target)
+        declared_schema = targets.columns_declared_in(context, settings, target.id)
+        settings = targets.with_target_settings(settings, target)
         schema = schema_to_text(declared_schema) if len(declared_schema) else None
         settings = replace(settings, schema=schema)
     if "key" in changes and not changes["key"]:
         settings = replace(settings, sequence_by=None, history=None)
-    return targets.changed(settings, changes)
+    return targets.apply_changes(settings, changes)
 
 
 def _check_source(context: Context, pipe: PipeRow, source: Topic, start_offsets: dict[int, int]) -> None:
@@ -234,7 +234,7 @@ def _check_only_writer(context: Context, name: str, settings: PipeSettings) -> N
             len(column) - pc.equal(column, settings.source).true_count for column in source_topic_columns
         )
         if not (foreign_count or settings.mirrors):  # one of Debezium's events can give several records
-            foreign_count = updated_rows(context, topic)
+            foreign_count = count_updated_rows(context, topic)
         if foreign_count:
             raise InvalidArgument(
                 f"{counted(foreign_count, 'record')} of {row.name!r} did not come from {settings.source!r}, so "
@@ -374,7 +374,7 @@ def _move_past_used_offsets(context: Context, draft: TopicRow, gap: int, cleanup
         exist_ok=False,
         settings={},
         defaults=source.config,
-        stored=state,
+        stored_state=state,
     )
     cleanup.callback(_discard_draft, context, copy.id)
     copy = start_at(context, copy, [end + gap for end in end_offsets])
@@ -440,14 +440,14 @@ def _compare_outputs(
     )
     retried_end = retries.get(0, Progress()).offset
     described_columns = _newly_described_columns(pipe, hidden_pipe)
-    comparison = Comparison(
+    comparison = RebuildComparison(
         context,
         old_output,
         new_output,
         progress=old_progress,
         was_replaced=was_replaced,
-        retried=retried_end,
-        described=described_columns,
+        retried_end=retried_end,
+        described_columns=described_columns,
     )
     losses = [] if rebuild.accepts_loss else comparison.losses()
     if losses:
@@ -507,7 +507,7 @@ def _discard_draft(context: Context, topic_id: str) -> None:
             topics.delete(context, row)
 
 
-def in_progress(name: str) -> InvalidArgument:
+def in_progress_error(name: str) -> InvalidArgument:
     """Returns the error for a change to a pipe that is being rebuilt."""
     ways = "cancel_rebuild", f"`jjq pipe rebuild {name} --cancel`", f"DELETE /api/pipes/{name}/rebuild"
     return InvalidArgument(

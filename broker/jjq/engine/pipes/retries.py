@@ -20,7 +20,7 @@ from jjq.engine.pipes.stored import has_source_columns, stored_rows, with_micros
 from jjq.engine.pipes.target import with_source_columns
 from jjq.storage.context import Context
 
-_FORGOTTEN = "the table's history no longer shows whether a later record deleted this key"
+_HISTORY_EXPIRED_REASON = "the table's history no longer shows whether a later record deleted this key"
 _UNMATCHED_DELETE_REASON = (
     "the delete found no row, but it may belong to an earlier dead letter, and is kept for the retry of that"
 )
@@ -74,7 +74,7 @@ def without_superseded(
         is_known.append(not may_revive)
     decoded = decoded.only(pa.array(is_current), reason=None)
     remaining_are_known = pa.array(itertools.compress(is_known, is_current), pa.bool_())
-    return decoded.only(remaining_are_known, reason=_FORGOTTEN)
+    return decoded.only(remaining_are_known, reason=_HISTORY_EXPIRED_REASON)
 
 
 def _mask_new_dead_letters(context: Context, target: Topic, dead_letters: pa.RecordBatch) -> pa.Array:
@@ -112,14 +112,14 @@ class DeadLetterKeys:
 
     def __init__(self, with_ids: bool = False) -> None:
         self._with_ids = with_ids
-        self._keys: dict[bytes | None, tuple[int, int]] = {}
+        self._positions_by_key: dict[bytes | None, tuple[int, int]] = {}
         self._end_offsets: dict[tuple[str, int], int] = {}
 
     def _keys_of(self, records: pa.RecordBatch) -> pa.Array:
         """Returns the records' keys, with their schema IDs if those are wanted."""
         return framed(records["_key"], records["_headers"] if self._with_ids else None, KEY_HEADER)
 
-    def latest(self, topic: Topic) -> Mapping[bytes | None, tuple[int, int]]:
+    def latest_positions(self, topic: Topic) -> Mapping[bytes | None, tuple[int, int]]:
         """Reads the new dead letters, and returns the source partition and offset of each key's last one."""
         offsets = topic.offsets()
         start_offsets = {}
@@ -132,12 +132,12 @@ class DeadLetterKeys:
             keys = self._keys_of(batch).to_pylist()
             sources = with_source_columns(batch, "")
             positions = zip(sources[SOURCE_PARTITION].to_pylist(), sources[SOURCE_OFFSET].to_pylist(), strict=True)
-            self._keys.update(zip(keys, positions, strict=True))
+            self._positions_by_key.update(zip(keys, positions, strict=True))
         self._end_offsets = {(topic.id, bounds.partition): bounds.end for bounds in offsets}
-        return self._keys
+        return self._positions_by_key
 
     def deletes_to_keep(
-        self, topic: Topic, records: pa.RecordBatch, unused: Collection[int], rejected: Collection[int]
+        self, topic: Topic, records: pa.RecordBatch, unused_indices: Collection[int], rejected_indices: Collection[int]
     ) -> dict[int, str]:
         """Returns the deletes that must become dead letters too, by index, each with its reason.
 
@@ -145,11 +145,11 @@ class DeadLetterKeys:
         """
         reasons = {}
         rejected_keys = set()
-        stored_keys = self.latest(topic)
+        stored_keys = self.latest_positions(topic)
         keys = self._keys_of(records)
-        for index in sorted([*unused, *rejected]):
+        for index in sorted([*unused_indices, *rejected_indices]):
             key = keys[index].as_py()
-            if index in rejected:
+            if index in rejected_indices:
                 rejected_keys.add(key)
                 continue
             has_dead_letter = key in rejected_keys or key in stored_keys

@@ -18,9 +18,9 @@ from jjq.decoding.extras import MissingExtra
 from jjq.decoding.registry import SchemaPending
 from jjq.decoding.values import reason_of
 from jjq.engine.pipes import rebuild
-from jjq.engine.pipes.order import SourceBatch, counts, merged
-from jjq.engine.pipes.worker import METADATA, Worker
-from jjq.engine.read import Loss, PartitionRead, PartitionRequest, WaitingRead, batches_of, read
+from jjq.engine.pipes.order import SourceBatch, count_by_partition, merge_by_time
+from jjq.engine.pipes.worker import METADATA, PipeWorker
+from jjq.engine.read import PartitionRead, PartitionRequest, ReadLoss, WaitingRead, batches_of, read
 from jjq.engine.topic_log import open_topic
 from jjq.errors import InvalidArgument, JjqError, TopicDeleted, TopicInUse
 from jjq.model import LogPosition
@@ -44,26 +44,26 @@ _LARGE_BATCH_RECORDS = 5000
 _MAX_BUSY_REST_S = 0.5
 
 
-class _Active:
+class _ActivePipe:
     """A running pipe. One process decodes all its partitions, so that it can merge their records by timestamp."""
 
-    def __init__(self, context: Context, worker: Worker) -> None:
+    def __init__(self, context: Context, worker: PipeWorker) -> None:
         self.worker = worker
         self.source = open_topic(context, context.topic_row(worker.pipe.source_id))
         self.partitions: list[int] = []
         self.shares = Counter[int]()  # records by partition in the last batch of a pipe with a backlog
         self.last_records = 0  # in the last batch
         self.due_at = 0.0
-        self.failed = False
+        self.has_failed = False
         self.backoff = Backoff(0.2, 10.0)
 
-    def wanted(self) -> list[PartitionRequest]:
+    def read_requests(self) -> list[PartitionRequest]:
         """Returns what to read from each partition. During a backlog, busier partitions get more bytes."""
         shares = self.shares or Counter(self.partitions)
         bytes_per_share = _PIPE_BYTES / shares.total()
         requests = []
         for partition in self.partitions:
-            progress = self.worker.at(partition)
+            progress = self.worker.progress_in(partition)
             size = max(int(bytes_per_share * shares[partition]), _MIN_PARTITION_BYTES)
             requests.append(
                 PartitionRequest(
@@ -73,26 +73,28 @@ class _Active:
         return requests
 
 
-class Runner:
+class PipeRunner:
     """Runs the pipes that `owns` selects. Others may run them too, since only one commit can succeed.
 
     With `waits_for_registry`, it waits for a schema registry instead of turning to other pipes.
     """
 
-    def __init__(self, context: Context, owns: Callable[[PipeRow], bool], *, patient: bool = False) -> None:
+    def __init__(self, context: Context, owns: Callable[[PipeRow], bool], *, waits_for_registry: bool = False) -> None:
         self._context = context
         self._owns = owns
         self._catalog = PipeCatalog(context.catalog.driver)
-        self._registry_wait_s = None if patient else _REGISTRY_WAIT_S
+        self._registry_wait_s = None if waits_for_registry else _REGISTRY_WAIT_S
         # A context manager around each batch. The caller can replace it to measure the work of each pipe.
-        self.measured: Callable[[PipeRow], contextlib.AbstractContextManager[object]] = contextlib.nullcontext
-        self._active: dict[str, _Active] = {}
+        self.measure_batch: Callable[[PipeRow], contextlib.AbstractContextManager[object]] = contextlib.nullcontext
+        self._active_pipes: dict[str, _ActivePipe] = {}
         self._refresh_at = 0.0
         self._is_stale = False  # whether the next refresh must reload the workers' progress
         self._stopping = threading.Event()
         self._read: WaitingRead | None = None
         # Keeps the sources in the tail cache between reads, and while a pipe rests.
-        self._sources = context.listen(lambda: [active_pipe.source for active_pipe in self._active.values()])
+        self._source_listener = context.listen(
+            lambda: [active_pipe.source for active_pipe in self._active_pipes.values()]
+        )
 
     def catch_up(self) -> None:
         """Runs until each pipe has reached its source's present end, or has stopped or failed once."""
@@ -103,24 +105,24 @@ class Runner:
             with contextlib.suppress(TopicDeleted):
                 offsets_by_source = {
                     active_pipe.source.row.numbered_by: active_pipe.source.offsets()
-                    for active_pipe in self._active.values()
+                    for active_pipe in self._active_pipes.values()
                 }
 
-        def is_behind(active_pipe: _Active) -> bool:
-            is_live = not active_pipe.failed and active_pipe.worker.pipe.state == "running"
+        def is_behind(active_pipe: _ActivePipe) -> bool:
+            is_live = not active_pipe.has_failed and active_pipe.worker.pipe.state == "running"
             source_offsets = offsets_by_source.get(active_pipe.source.row.numbered_by, ())
             is_before_end = any(
-                active_pipe.worker.at(offsets.partition).offset < offsets.end for offsets in source_offsets
+                active_pipe.worker.progress_in(offsets.partition).offset < offsets.end for offsets in source_offsets
             )
             return is_live and (is_before_end or active_pipe.worker.pipe.rebuild is not None)
 
         # Every pipe reads at least once. One whose position is beyond the end is not behind, but must report a loss.
-        lagging_pipes = list(self._active.values())
+        lagging_pipes = list(self._active_pipes.values())
         while lagging_pipes:
-            self._round(lagging_pipes, 0)  # does not wait for new records
+            self._run_round(lagging_pipes, 0)  # does not wait for new records
             if time.monotonic() >= self._refresh_at:
                 self._refresh()
-            lagging_pipes = list(filter(is_behind, self._active.values()))
+            lagging_pipes = list(filter(is_behind, self._active_pipes.values()))
 
     def run_until_stopped(self) -> None:
         """Runs until `stop` is called or the store closes."""
@@ -129,10 +131,12 @@ class Runner:
             try:
                 if time.monotonic() >= self._refresh_at:
                     self._refresh()
-                    self._sources.arm()
+                    self._source_listener.arm()
                 now = time.monotonic()
                 running_pipes = [
-                    active_pipe for active_pipe in self._active.values() if active_pipe.worker.pipe.state == "running"
+                    active_pipe
+                    for active_pipe in self._active_pipes.values()
+                    if active_pipe.worker.pipe.state == "running"
                 ]
                 wake_at = min(
                     [
@@ -142,7 +146,7 @@ class Runner:
                 )
                 due_pipes = [active_pipe for active_pipe in running_pipes if active_pipe.due_at <= now]
                 if due_pipes:
-                    self._round(due_pipes, wake_at - now)
+                    self._run_round(due_pipes, wake_at - now)
                 else:
                     self._stopping.wait(wake_at - now)
                 backoff.reset()
@@ -154,7 +158,7 @@ class Runner:
 
     def stop(self) -> None:
         self._stopping.set()
-        self._sources.close()
+        self._source_listener.close()
         waiting_read = self._read
         if waiting_read is not None:
             waiting_read.stop()
@@ -178,11 +182,11 @@ class Runner:
                 continue
             if pipe.state != "running" or not self._owns(pipe):
                 continue
-            active_pipe = self._active.get(pipe.id)
+            active_pipe = self._active_pipes.get(pipe.id)
             if active_pipe is None or active_pipe.worker.pipe.revision != pipe.revision or pipe.partitions is None:
-                worker = Worker(self._context, pipe, self._registry_wait_s)
+                worker = PipeWorker(self._context, pipe, self._registry_wait_s)
                 try:
-                    active_pipe = _Active(self._context, worker)
+                    active_pipe = _ActivePipe(self._context, worker)
                 except TopicDeleted:
                     try:
                         worker.stop_pipe(f"the source {pipe.settings.source!r} was deleted")
@@ -200,31 +204,31 @@ class Runner:
             progress = self._catalog.progress()
             for pipe_id, active_pipe in active_pipes.items():
                 active_pipe.worker.progress = progress.get(pipe_id, {})
-        self._active = active_pipes
+        self._active_pipes = active_pipes
         self._is_stale = False
         self._refresh_at = time.monotonic() + _REFRESH_S
 
-    def _round(self, due_pipes: Sequence[_Active], seconds: float) -> None:
+    def _run_round(self, due_pipes: Sequence[_ActivePipe], seconds: float) -> None:
         """Waits up to `seconds` for records in any source, and then runs one batch of each pipe that has work."""
         with WaitingRead(self._context, seconds) as self._read:
-            requests = [request for active_pipe in due_pipes for request in active_pipe.wanted()]
+            requests = [request for active_pipe in due_pipes for request in active_pipe.read_requests()]
             reads = iter(self._read.read_partitions(requests, _READ_BYTES))
         for active_pipe in due_pipes:
             pipe_reads = list(itertools.islice(reads, len(active_pipe.partitions)))
             has_work = active_pipe.worker.pipe.rebuild or any(pipe_read.has_news() for pipe_read in pipe_reads)
             if has_work and not self._stopping.is_set():
                 try:
-                    with self.measured(active_pipe.worker.pipe), draining():
+                    with self.measure_batch(active_pipe.worker.pipe), draining():
                         self._advance(active_pipe, pipe_reads)
                 except PipeConflict:
                     self._mark_stale()
 
-    def _advance(self, active_pipe: _Active, reads: list[PartitionRead]) -> None:
+    def _advance(self, active_pipe: _ActivePipe, reads: list[PartitionRead]) -> None:
         """Runs one batch of a pipe, finishes a rebuild that has caught up, and schedules the next batch."""
         worker = active_pipe.worker
         began_at = time.monotonic()
         try:
-            is_caught_up = _decode(self._context, active_pipe, reads)
+            is_caught_up = _run_batch(self._context, active_pipe, reads)
             if is_caught_up and worker.pipe.rebuild and worker.pipe.state == "running":
                 rebuild.finish(self._context, worker.pipe)
                 self._mark_stale()
@@ -244,13 +248,15 @@ class Runner:
         if worker.pipe.problem is not None:
             log.warning("%s has stopped: %s", _label(worker.pipe), worker.pipe.problem)
 
-    def _handle_failure(self, active_pipe: _Active, reads: list[PartitionRead], error: Exception) -> None:
+    def _handle_failure(self, active_pipe: _ActivePipe, reads: list[PartitionRead], error: Exception) -> None:
         """Stops the pipe if trying again cannot help, and otherwise delays it."""
         worker = active_pipe.worker
         reason = reason_of(error)
-        active_pipe.failed = True
+        active_pipe.has_failed = True
         active_pipe.due_at = time.monotonic() + active_pipe.backoff.next()
-        old_progress = {pipe_read.wanted.partition: worker.at(pipe_read.wanted.partition) for pipe_read in reads}
+        old_progress = {
+            pipe_read.request.partition: worker.progress_in(pipe_read.request.partition) for pipe_read in reads
+        }
         if isinstance(error, TopicDeleted) and self._context.catalog.topic_by_id(worker.pipe.source_id) is None:
             self._refresh_at = 0.0  # the next refresh finds the source deleted, and stops the pipe
         elif isinstance(error, (InvalidArgument, TopicDeleted, TopicInUse)) and not isinstance(error, MissingExtra):
@@ -271,7 +277,7 @@ def _label(pipe: PipeRow) -> str:
     return f"{kind} {pipe.visible_name!r}"
 
 
-def _decode(context: Context, active_pipe: _Active, reads: list[PartitionRead]) -> bool:
+def _run_batch(context: Context, active_pipe: _ActivePipe, reads: list[PartitionRead]) -> bool:
     """Commits the records of the reads, or handles their losses. Returns whether it has reached their end offsets."""
     worker = active_pipe.worker
     earlier_end_offsets = None
@@ -281,8 +287,8 @@ def _decode(context: Context, active_pipe: _Active, reads: list[PartitionRead]) 
         # A second read is needed for two reasons. Unless the partitions were read at one moment, the first read can
         # include a newer record and miss an older one that arrived in a partition it had already read. The first read
         # also gives every partition the same byte limit, which is too small for a busy partition with a backlog.
-        earlier_end_offsets = {pipe_read.wanted.partition: pipe_read.offsets.end for pipe_read in reads}
-        reads = read(active_pipe.wanted(), wait=Wait(time.monotonic(), is_last=True))
+        earlier_end_offsets = {pipe_read.request.partition: pipe_read.offsets.end for pipe_read in reads}
+        reads = read(active_pipe.read_requests(), wait=Wait(time.monotonic(), is_last=True))
     reads = [pipe_read for pipe_read in reads if pipe_read.has_news()]
     if worker.pipe.is_keyed:
         source = context.catalog.topic_by_id(worker.pipe.source_id)
@@ -295,39 +301,39 @@ def _decode(context: Context, active_pipe: _Active, reads: list[PartitionRead]) 
         return False
     reached_offsets = {partition: offset for partition, (offset, _) in end_positions.items()}
     unfinished_partitions = [
-        pipe_read.wanted.partition
+        pipe_read.request.partition
         for pipe_read in reads
-        if reached_offsets[pipe_read.wanted.partition] < pipe_read.offsets.end
+        if reached_offsets[pipe_read.request.partition] < pipe_read.offsets.end
     ]
     if not batches:
         new_progress = {
-            partition: worker.at(partition)._replace(offset=offset, lineage=lineage, delay=None)
+            partition: worker.progress_in(partition)._replace(offset=offset, lineage=lineage, delay=None)
             for partition, (offset, lineage) in end_positions.items()
         }
         worker.move(new_progress)
         return not unfinished_partitions
     batch = SourceBatch(pa.concat_batches(batches), end_positions)
     if len(active_pipe.partitions) > 1:
-        batch = merged(batch, unfinished_partitions, earlier_end_offsets)
-        active_pipe.shares = counts(batch.records) if unfinished_partitions else Counter()
+        batch = merge_by_time(batch, unfinished_partitions, earlier_end_offsets)
+        active_pipe.shares = count_by_partition(batch.records) if unfinished_partitions else Counter()
     worker.write(batch)
     return not unfinished_partitions
 
 
 def _read_records(
     reads: list[PartitionRead],
-) -> tuple[list[pa.RecordBatch], dict[int, LogPosition], dict[PartitionRead, Loss]]:
+) -> tuple[list[pa.RecordBatch], dict[int, LogPosition], dict[PartitionRead, ReadLoss]]:
     """Returns the records of the readable partitions, the positions after them, and the loss of each other read.
 
     Taking a batch from a read advances its `next_offset` past that batch.
     """
     batches: list[pa.RecordBatch] = []
     end_positions: dict[int, LogPosition] = {}
-    losses: dict[PartitionRead, Loss] = {}
+    losses: dict[PartitionRead, ReadLoss] = {}
     for pipe_read, outcome in zip(reads, batches_of(reads, METADATA), strict=True):
         if isinstance(outcome, JjqError):
             raise outcome
-        if isinstance(outcome, Loss):
+        if isinstance(outcome, ReadLoss):
             losses[pipe_read] = outcome
             continue
         size = 0
@@ -336,17 +342,17 @@ def _read_records(
             size += batch.nbytes
             if size >= pipe_read.max_bytes:
                 break
-        end_positions[pipe_read.wanted.partition] = LogPosition(pipe_read.position, pipe_read.offsets.lineage)
+        end_positions[pipe_read.request.partition] = LogPosition(pipe_read.next_offset, pipe_read.offsets.lineage)
     return batches, end_positions, losses
 
 
-def _handle_losses(worker: Worker, losses: dict[PartitionRead, Loss]) -> None:
+def _handle_losses(worker: PipeWorker, losses: dict[PartitionRead, ReadLoss]) -> None:
     """Skips lost records where the user has allowed that, and otherwise stops the pipe."""
     new_progress = {}
     problems = []
     for pipe_read, loss in losses.items():
-        partition = pipe_read.wanted.partition
-        old_progress = worker.at(partition)._replace(delay=None)
+        partition = pipe_read.request.partition
+        old_progress = worker.progress_in(partition)._replace(delay=None)
         if old_progress.blocked == MAY_SKIP or (worker.pipe.rebuild and worker.pipe.rebuild.accepts_loss):
             new_progress[partition] = old_progress._replace(
                 offset=loss.error.earliest, lineage=pipe_read.offsets.lineage, blocked=0

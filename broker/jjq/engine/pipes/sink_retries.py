@@ -31,7 +31,7 @@ _KEY_CHANGED_REASON = (
 )
 _HISTORY_EXPIRED_REASON = "the table's history no longer shows whether this key has changed since the letter"
 
-Change = dict[str, Any]  # the source position, deletion flag and sequence value of a row
+RowChange = dict[str, Any]  # the source position, deletion flag and sequence value of a row
 
 
 class _DeadLetter(NamedTuple):
@@ -120,17 +120,21 @@ def _find_conflicts(
     return reasons
 
 
-def _stored_changes(context: Context, target: Topic, keys: pa.Array, columns: list[str]) -> dict[bytes, list[Change]]:
+def _stored_changes(
+    context: Context, target: Topic, keys: pa.Array, columns: list[str]
+) -> dict[bytes, list[RowChange]]:
     if has_source_columns(target.schema):
         columns = [*SOURCE.names, *columns]
-    changes: dict[bytes, list[Change]] = {}
+    changes: dict[bytes, list[RowChange]] = {}
     for batch in stored_rows(context, target, columns, ["_key", "_partition", "_timestamp"]):
         for change in with_microseconds(batch.filter(pc.is_in(batch["_key"], keys))):
             changes.setdefault(change["_key"], []).append(change)
     return changes
 
 
-def _find_rival_changes(changes: Sequence[Change], dead_letter: Change, sequence: str | None) -> Iterator[Change]:
+def _find_rival_changes(
+    changes: Sequence[RowChange], dead_letter: RowChange, sequence: str | None
+) -> Iterator[RowChange]:
     """Yields each change that is neither the retry of an earlier dead letter nor ordered by `sequence_by`."""
     retried_offsets = set()
     for change in changes:
@@ -153,7 +157,7 @@ class _CommitTimes:
         self._topic = find_topic(context, source)
         self._last_segments: dict[int, Segment] = {}  # by partition
 
-    def precedes_any(self, dead_letter: Change, changes: Sequence[Change]) -> bool:
+    def precedes_any(self, dead_letter: RowChange, changes: Sequence[RowChange]) -> bool:
         """Whether a change is dated after the dead letter's commit. A pipe's row may itself be a late retry."""
         segment = self._find_segment(dead_letter["_partition"], dead_letter["_offset"])
         if segment is None or not segment.appended_at:

@@ -11,7 +11,7 @@ import pyarrow as pa
 from jjq.api.topic import Topic
 from jjq.catalog.pipes import PipeCatalog
 from jjq.columns import compute as pc
-from jjq.columns.provisional import Path, can_replace, replaced
+from jjq.columns.provisional import FieldPath, can_replace, replaced
 from jjq.columns.schema import check_schema
 from jjq.decoding.names import SOURCE
 from jjq.engine.early_closes import close_early
@@ -43,7 +43,7 @@ def with_microseconds(batch: pa.RecordBatch) -> list[dict[str, Any]]:
     return list(batch.set_column(index, "_timestamp", batch[index].cast(pa.int64())).to_pylist())
 
 
-def replace_types(context: Context, topic: Topic, new_fields: Mapping[Path, pa.Field]) -> None:
+def replace_types(context: Context, topic: Topic, new_fields: Mapping[FieldPath, pa.Field]) -> None:
     """Replaces provisional types, and makes final those that a stored value needs. No file is rewritten.
 
     It does nothing if the schema has changed since `topic` was opened. Otherwise the batches in flight of all pipes into
@@ -51,7 +51,7 @@ def replace_types(context: Context, topic: Topic, new_fields: Mapping[Path, pa.F
     """
     version = topic.schema_version
     columns = list({path[0] for path in new_fields})
-    changes: dict[Path, pa.Field | None] = dict(new_fields)
+    changes: dict[FieldPath, pa.Field | None] = dict(new_fields)
 
     def check_values(batches: Iterable[pa.RecordBatch]) -> None:
         """Sets the change to None, which makes the present type final, where these rows need that type."""
@@ -91,7 +91,7 @@ def source_end_offsets(context: Context, target: Topic, source: str) -> dict[int
     return end_offsets
 
 
-def updated_rows(context: Context, target: Topic) -> int:
+def count_updated_rows(context: Context, target: Topic) -> int:
     """Counts the source positions that several records of a keyed target share, as they do after SQL's UPDATE."""
     if not (target.key and has_source_columns(target.schema)):
         return 0

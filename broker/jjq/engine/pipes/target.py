@@ -61,7 +61,7 @@ def _override_fields(old: pa.Schema, new: pa.Schema) -> pa.Schema:
     return pa.schema({field.name.lower(): field for field in (*old, *new)}.values())
 
 
-def declared_in(context: Context, settings: PipeSettings, target_id: str) -> pa.Schema:
+def columns_declared_in(context: Context, settings: PipeSettings, target_id: str) -> pa.Schema:
     """The columns that pipes or users have declared, and those that the target had before any pipe wrote to it."""
     schemas = [schema for _, schema in sorted(context.catalog.schemas(target_id).items())]
     before_pipes = [schema for schema in schemas if not has_source_columns(schema)]
@@ -77,7 +77,7 @@ def declared_in(context: Context, settings: PipeSettings, target_id: str) -> pa.
     return pa.schema(field.with_type(flat_fields.get(field.name, field).type) for field in fields)
 
 
-def changed(settings: PipeSettings, changes: Mapping[str, Any]) -> PipeSettings:
+def apply_changes(settings: PipeSettings, changes: Mapping[str, Any]) -> PipeSettings:
     """Returns a pipe's settings with the `changes` applied.
 
     None restores a setting's default. The columns of a `schema` join those that are declared already.
@@ -94,7 +94,7 @@ def changed(settings: PipeSettings, changes: Mapping[str, Any]) -> PipeSettings:
     return new_settings
 
 
-def inherited(context: Context, retry: PipeSettings, original_pipe: PipeRow) -> PipeSettings:
+def inherit_settings(context: Context, retry: PipeSettings, original_pipe: PipeRow) -> PipeSettings:
     """Fills in the settings of a pipe that retries dead letters from those of the pipe that wrote them.
 
     The retry then reads times and rescues values as the original does, and would create the same table.
@@ -109,7 +109,7 @@ def inherited(context: Context, retry: PipeSettings, original_pipe: PipeRow) -> 
     if context.catalog.topic(retry.target) is None:
         names += ["key", "sequence_by", "history", "partitions"]
         parent = replace(parent, partitions=parent.partitions or original_pipe.partitions)
-        combined_settings = changed(parent, {"schema": retry.schema})
+        combined_settings = apply_changes(parent, {"schema": retry.schema})
         retry = replace(retry, schema=combined_settings.schema or parent.schema)
     return replace(retry, **{name: getattr(retry, name) or getattr(parent, name) for name in names})
 
@@ -131,7 +131,7 @@ def check_may_leave_dead_letters(context: Context, settings: PipeSettings) -> No
         )
 
 
-def as_stored(settings: PipeSettings, target: TopicRow) -> PipeSettings:
+def with_target_settings(settings: PipeSettings, target: TopicRow) -> PipeSettings:
     """Takes the table's settings from the target, which may have been created or altered outside the pipe."""
     config = TopicConfig.from_dict(target.config)
     history = settings.history
@@ -151,7 +151,7 @@ def find_source(context: Context, settings: PipeSettings) -> Topic:
     return source
 
 
-def own_columns(settings: PipeSettings, target: Topic | None) -> pa.Schema:
+def columns_to_decode(settings: PipeSettings, target: Topic | None) -> pa.Schema:
     """The columns to decode. One that this pipe declares no longer counts as inferred, if another pipe added it."""
     declared_fields = {field.name: field for field in declared_columns(settings)}
     fields = declared_fields.values() if target is None else target.schema or ()
@@ -167,9 +167,9 @@ def own_columns(settings: PipeSettings, target: Topic | None) -> pa.Schema:
     return pa.schema(columns)
 
 
-def with_inferred_times(columns: pa.Schema, declared: pa.Schema) -> pa.Schema:
+def with_inferred_times(columns: pa.Schema, declared_schema: pa.Schema) -> pa.Schema:
     """Flags the timestamps that nobody declared as inferred, since versions up to 0.5.0 did not."""
-    declared_paths = {tuple(map(str.lower, path)) for path in leaves(declared)}
+    declared_paths = {tuple(map(str.lower, path)) for path in leaves(declared_schema)}
     changes = {}
     for path, field in leaves(columns).items():
         is_unflagged_time = innermost(field.type) == TIMESTAMP and not is_inferred(field)
@@ -235,7 +235,7 @@ def alter_target(context: Context, pipe: str, settings: PipeSettings, changed_na
     if target is None:
         check_settings(context, settings)
         return
-    stored_settings = as_stored(settings, target)
+    stored_settings = with_target_settings(settings, target)
     declared_schema = declared_columns(settings)
     check_settings(context, stored_settings)
     types = {field.name.lower(): field.type for field in target.schema or ()}
@@ -263,7 +263,7 @@ def alter_target(context: Context, pipe: str, settings: PipeSettings, changed_na
         new_columns = pa.schema(new_fields) if new_fields else None
         partitions = settings.partitions if "partitions" in changed_names else None
         history = {"history": settings.history} if "history" in changed_names else {}
-        topics.alter(context, topics.state_of(context, target), partitions, added=new_columns, settings=history)
+        topics.alter(context, topics.state_of(context, target), partitions, added_columns=new_columns, settings=history)
 
 
 def _check_rescued(settings: PipeSettings, schema: pa.Schema) -> None:
@@ -288,7 +288,7 @@ def compress_if_sparse(context: Context, target: Topic, schema: pa.Schema, value
     # A pipe created the table if every version of its schema has the `SOURCE` columns that pipes add.
     if is_wasteful and all(map(has_source_columns, context.catalog.schemas(target.id).values())):
         state = topics.state_of(context, target.row)
-        topics.alter(context, state, partitions=None, added=None, settings={"compression": "zstd"})
+        topics.alter(context, state, partitions=None, added_columns=None, settings={"compression": "zstd"})
         target.refresh()
 
 
@@ -395,14 +395,14 @@ def dead_letter_columns(records: pa.RecordBatch, reasons: Mapping[int, str], pip
     return columns | {"headers": headers_array(headers)}
 
 
-def with_numeric_sequence(decoded: Decoded, name: str, declared: pa.Schema) -> pa.Schema | None:
+def with_numeric_sequence(decoded: Decoded, name: str, declared_schema: pa.Schema) -> pa.Schema | None:
     """Declares the `sequence_by` column as an integer, if it was inferred as text but holds whole numbers.
 
     As text, "9" would follow "10". Returns None if the column needs no declaration.
     """
     [name] = match_names([name], decoded.schema.names)
     index = decoded.schema.get_field_index(name)
-    if name in declared.names or index < 0:
+    if name in declared_schema.names or index < 0:
         return None
     values = decoded.columns[index]
     if values.type != pa.string():
@@ -410,10 +410,10 @@ def with_numeric_sequence(decoded: Decoded, name: str, declared: pa.Schema) -> p
     is_whole_number = pc.match_substring_regex(values, r"^(0|[1-9]\d{0,37})$")
     if not pc.all(is_whole_number).as_py():
         return None
-    return declared.append(pa.field(name, pa.int64()))
+    return declared_schema.append(pa.field(name, pa.int64()))
 
 
-def sequenced(decoded: Decoded, key: tuple[str, ...], name: str, target: Topic | None) -> Decoded:
+def require_sequence(decoded: Decoded, key: tuple[str, ...], name: str, target: Topic | None) -> Decoded:
     """Rejects the rows without a value in the `sequence_by` column.
 
     A delete without one gets its key's highest value so far, so it wins. If the key has no row, it is left out.

@@ -29,8 +29,8 @@ from jjq.decoding.values import reason_of
 from jjq.engine.channels.dead_letter_topics import record_source
 from jjq.engine.pipes import gaps, rebuild
 from jjq.engine.pipes import target as targets
-from jjq.engine.pipes.mirror import Blocked, Mirror, without_placeholders
-from jjq.engine.pipes.order import SourceBatch, counts
+from jjq.engine.pipes.mirror import BlockingEvent, Mirror, without_placeholders
+from jjq.engine.pipes.order import SourceBatch, count_by_partition
 from jjq.engine.pipes.origin_columns import SOURCE_TOPIC
 from jjq.engine.pipes.retries import DeadLetterKeys, without_superseded
 from jjq.engine.pipes.stored import replace_types
@@ -61,7 +61,7 @@ class _DecodeOutcome(NamedTuple):
     log_messages: list[str]
 
 
-class _Stop(NamedTuple):
+class _StoppingRecord(NamedTuple):
     """The source record at which a pipe stops, and why."""
 
     partition: int
@@ -69,15 +69,15 @@ class _Stop(NamedTuple):
     reason: str
 
 
-class _Columns(NamedTuple):
+class _TargetColumns(NamedTuple):
     """The columns that were declared, and those to decode, for one version of the target's schema."""
 
     version: tuple[str, int] | None  # the target's ID and schema version, or None before it exists
-    declared: pa.Schema
-    own: pa.Schema  # all except the `SOURCE` columns
+    declared_schema: pa.Schema
+    columns_to_decode: pa.Schema  # all except the `SOURCE` columns
 
 
-class Worker:
+class PipeWorker:
     """Decodes and commits the batches of one pipe.
 
     `progress` is what this process last saw in the catalog. Every change raises PipeConflict if that is out of date.
@@ -90,7 +90,7 @@ class Worker:
         self.progress: dict[int, Progress] = {}
         self._decoder = Decoder(self._settings, rescue=self._settings.on_error == "rescue", wait_s=registry_wait_s)
         self._target_handle: Topic | None = None  # the target, until its settings or schema change
-        self._columns: _Columns | None = None
+        self._columns: _TargetColumns | None = None
         self._creation_warnings: list[str] = []  # from choosing the columns of a new target, which happens only once
         self._mirror = Mirror(self._settings, registry_wait_s) if self._settings.mirrors else None
         self._placeholder = Placeholder(self._settings.placeholder)
@@ -102,7 +102,7 @@ class Worker:
                     self._decoder.field_names |= other.notes.get("fields", {})
                     self._decoder.avro_aliases.update(map(Alias._make, other.notes.get("aliases", ())))
 
-    def at(self, partition: int) -> Progress:
+    def progress_in(self, partition: int) -> Progress:
         """Returns the pipe's progress in a partition of its source."""
         return self.progress.get(partition, Progress())
 
@@ -110,17 +110,21 @@ class Worker:
         """Stops the pipe at its present positions."""
         self.move({}, problem)
 
-    def move(self, after: Mapping[int, Progress], problem: str | None = None, skipped: Collection[int] = ()) -> None:
+    def move(
+        self, new_progress: Mapping[int, Progress], problem: str | None = None, skipped_partitions: Collection[int] = ()
+    ) -> None:
         """Changes the progress without writing records. With a `problem`, it stops the pipe.
 
         The `skipped_partitions` move past lost records.
         """
-        old_progress = {partition: self.at(partition) for partition in after}
-        move = Move(self.pipe, old_progress, after, problem)
-        if skipped and self._mirror:
+        old_progress = {partition: self.progress_in(partition) for partition in new_progress}
+        move = Move(self.pipe, old_progress, new_progress, problem)
+        if skipped_partitions and self._mirror:
             target = self._open_target()
             target_end_offsets = [offsets.end for offsets in target.offsets()] if target else []
-            new_losses = {str(partition): (after[partition].offset, target_end_offsets) for partition in skipped}
+            new_losses = {
+                str(partition): (new_progress[partition].offset, target_end_offsets) for partition in skipped_partitions
+            }
             losses = self.pipe.notes.get(gaps.LOST, {}) | new_losses
             move = replace(move, notes=self.pipe.notes | {gaps.LOST: losses})
         PipeCatalog(self._context.catalog.driver).move(move)
@@ -258,7 +262,7 @@ class Worker:
 
     def _decode_until_stop(
         self, batch: SourceBatch, target: Topic | None, refusals: dict[tuple[int, int], str]
-    ) -> tuple[SourceBatch, _Stop | None, _DecodeOutcome]:
+    ) -> tuple[SourceBatch, _StoppingRecord | None, _DecodeOutcome]:
         """Decodes the records before the first one that stops the pipe. Returns them, the stop, and their result."""
         decode = self._decode_events if self._mirror else self._decode
         stop = None
@@ -266,7 +270,7 @@ class Worker:
             records = batch.records
             try:
                 outcome = decode(records, target, _reasons_by_index(records, refusals))
-            except Blocked as error:
+            except BlockingEvent as error:
                 misfits = {error.index: error.reason}
                 index = self._first_misfit(records, misfits)
                 if index is None:  # the event may be skipped, so it becomes a dead letter
@@ -278,7 +282,7 @@ class Worker:
                 if index is None:
                     return batch, stop, outcome
             partition, offset = _position_at(records, index)
-            stop = _Stop(partition, offset, reason=misfits[index])
+            stop = _StoppingRecord(partition, offset, reason=misfits[index])
             batch = batch.first(index)  # decodes again, so that the later records add no columns
 
     def _prepare_target(self, target: Topic | None, decoded: Decoded, row_sources: pa.RecordBatch) -> bool:
@@ -326,7 +330,7 @@ class Worker:
             return open_topic(context, context.topic_row(self.pipe.rebuild.dead_id))
         return open_topic(context, targets.dead_letter_topic(context, self._settings, self._source_row()))
 
-    def _columns_of(self, target: Topic | None) -> _Columns:
+    def _columns_of(self, target: Topic | None) -> _TargetColumns:
         """Returns the declared columns and those to decode, which are cached until the target's schema changes."""
         settings = self._settings
         version = None if target is None else (target.id, target.schema_version)
@@ -334,10 +338,12 @@ class Worker:
             if target is None:
                 declared_schema = targets.declared_columns(settings)
             else:
-                declared_schema = targets.declared_in(self._context, settings, target.id)
+                declared_schema = targets.columns_declared_in(self._context, settings, target.id)
             # Decode all columns except the `SOURCE` columns. Undeclared timestamps count as inferred.
-            columns_to_decode = targets.with_inferred_times(targets.own_columns(settings, target), declared_schema)
-            self._columns = _Columns(version, declared_schema, columns_to_decode)
+            columns_to_decode = targets.with_inferred_times(
+                targets.columns_to_decode(settings, target), declared_schema
+            )
+            self._columns = _TargetColumns(version, declared_schema, columns_to_decode)
         return self._columns
 
     def _columns_before_rebuild(self) -> pa.Schema:
@@ -361,7 +367,7 @@ class Worker:
             records,
             rejections,
             target,
-            self._columns_of(target).declared,
+            self._columns_of(target).declared_schema,
             self.pipe.notes,
             is_ordered=self.pipe.partitions == 1,
             read_dead_letter_positions=self._read_dead_letter_positions,
@@ -378,7 +384,7 @@ class Worker:
         """Returns the source partition and offset of each key's last dead letter."""
         if not self._may_have_dead_letters():
             return {}
-        return self._dead_letter_keys.latest(self._dead_letter_topic())
+        return self._dead_letter_keys.latest_positions(self._dead_letter_topic())
 
     def _decode(self, records: pa.RecordBatch, target: Topic | None, rejections: Mapping[int, str]) -> _DecodeOutcome:
         """Decodes JSON, Avro or Protobuf into rows with the `SOURCE` columns. Records in `rejections` give no row."""
@@ -410,7 +416,7 @@ class Worker:
         if target is not None:
             decoded = without_superseded(self._context, target, decoded, records, settings.source)
         if sequence_by is not None and len(decoded.indices):
-            decoded = targets.sequenced(decoded, key, sequence_by, target)
+            decoded = targets.require_sequence(decoded, key, sequence_by, target)
         if rejections:
             is_rejected = pc.is_in(decoded.indices, pa.array(rejections, pa.int64()))
             decoded = decoded.only(pc.invert(is_rejected), reason=None)
@@ -440,21 +446,21 @@ class Worker:
 
     def _may_skip(self, partition: int, offset: int) -> bool:
         """Returns whether the user has told the pipe to skip the record at this position."""
-        progress = self.at(partition)
+        progress = self.progress_in(partition)
         return progress.blocked == MAY_SKIP and progress.offset == offset
 
     def _plan_move(
         self,
         batch: SourceBatch,
-        stop: _Stop | None,
+        stop: _StoppingRecord | None,
         row_sources: pa.RecordBatch,
         rejects: pa.RecordBatch,
         target: Topic | None,
     ) -> Move:
         """Returns the move for a batch in which `row_sources` became rows, and `rejects` dead letters."""
-        row_counts = counts(row_sources)
-        reject_counts = counts(rejects)
-        old_progress = {partition: self.at(partition) for partition in batch.end_positions}
+        row_counts = count_by_partition(row_sources)
+        reject_counts = count_by_partition(rejects)
+        old_progress = {partition: self.progress_in(partition) for partition in batch.end_positions}
         new_progress = {}
         for partition, (offset, lineage) in batch.end_positions.items():
             if stop is not None and partition == stop.partition:
@@ -475,7 +481,7 @@ class Worker:
         return Move(self.pipe, old_progress, new_progress, problem, target_id)
 
     def _stage_dead_letters(
-        self, stage: Stage, records: pa.RecordBatch, rejected: Mapping[int, str]
+        self, stage: Stage, records: pa.RecordBatch, rejections: Mapping[int, str]
     ) -> Callable[[Statements, Positions], None] | None:
         """Stages the rejected records as dead letters.
 
@@ -483,12 +489,12 @@ class Worker:
         """
         topic = self._dead_letter_topic()
         record_source(self._context, self._source_row(), topic.row)
-        columns = targets.dead_letter_columns(records, rejected, self.pipe.visible_name)
+        columns = targets.dead_letter_columns(records, rejections, self.pipe.visible_name)
         if topic.config.timestamps != "producer":
             del columns["timestamp"]
         stage.write(topic, pa.table(columns), partition=0)
         objects = targets.large_objects(records)
-        digests = [objects.get(index) for index in sorted(rejected)]
+        digests = [objects.get(index) for index in sorted(rejections)]
         now = self._context.now_us()
 
         def keep_objects(tx: Statements, positions: Positions) -> None:
@@ -527,12 +533,12 @@ def _stage_rows(
     runs: Mapping[Any, int] = {None: len(table)}
     if not target.key:
         partitions = records["_partition"]
-        runs = counts(records)
+        runs = count_by_partition(records)
         if max(runs) >= target.partitions:
             # The target has fewer partitions than the source, so take `partitions % width`.
             width = pa.scalar(target.partitions, partitions.type)
             partitions = pc.subtract(partitions, pc.multiply(pc.divide(partitions, width), width))
-            runs = counts(pa.record_batch({"_partition": partitions}))
+            runs = count_by_partition(pa.record_batch({"_partition": partitions}))
         if len(runs) > 1:
             order = pc.sort_indices(partitions)
             table = table.take(order)

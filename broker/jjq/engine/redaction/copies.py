@@ -5,7 +5,7 @@ from __future__ import annotations
 from jjq.catalog.job_list import JobListCatalog
 from jjq.catalog.pipes import PipeCatalog
 from jjq.catalog.writers import described_writers
-from jjq.engine.jobs.tables import Tables
+from jjq.engine.jobs.tables import TopicListing
 from jjq.engine.swaps import hidden_topics
 from jjq.model import TopicRow, visible_name
 from jjq.storage.context import Context
@@ -33,7 +33,7 @@ def find_copies(context: Context, topic: TopicRow) -> list[dict[str, str]]:
                 (visible_name(names.get(source, value.split()[0])), visible_name(names[dead_letter_id]), "dead_letters")
             )
     links += [(target, source, "source") for source, target, _ in links]
-    tables = Tables(context)
+    tables = TopicListing(context)
     links += _query_links(context, tables)
     kinds = {topic.name: ""}
     topic_names = set(names.values())
@@ -43,27 +43,27 @@ def find_copies(context: Context, topic: TopicRow) -> list[dict[str, str]]:
         if source in kinds and target not in kinds and target in topic_names
     }:
         kinds |= new_kinds
-    replaced_names = {visible_name(row.name) for row in hidden_topics.replaced(context, None)}
+    replaced_names = {visible_name(row.name) for row in hidden_topics.find_replaced(context, None)}
     linked_topics = [*kinds.items(), *((name, "replaced") for name in replaced_names.intersection(kinds))]
     copies = [{"topic": name, "kind": kind} for name, kind in sorted(linked_topics) if kind]
     for export in JobListCatalog(catalog.driver).entries().exports:
-        row = tables.current(export.origin)
+        row = tables.find_current(export.origin)
         if row is not None and row.name in kinds:
             copies.append({"topic": row.name, "kind": "delta_export", "location": export.location})
     return copies
 
 
-def _query_links(context: Context, tables: Tables) -> list[tuple[str, str, str]]:
+def _query_links(context: Context, tables: TopicListing) -> list[tuple[str, str, str]]:
     """Links each query's sources to its targets, and both to its dead letters. A retired query has left copies too."""
     links = []
     for writer in described_writers(context.catalog.driver):
         query = writer.query
         if query is None:
             continue
-        sources = [tables.current(source.id, source.name) for source in query.sources]
-        targets = [tables.current(target.origin) for target in query.targets]
+        sources = [tables.find_current(source.id, source.name) for source in query.sources]
+        targets = [tables.find_current(target.origin) for target in query.targets]
         links += [(source, target, "query_target") for source in sources for target in targets]
         if query.dead_letter is not None:
-            dead_letter = tables.current(query.dead_letter.origin)
+            dead_letter = tables.find_current(query.dead_letter.origin)
             links += [(row, dead_letter, "dead_letters") for row in sources + targets]
     return [(source.name, target.name, kind) for source, target, kind in links if source and target]

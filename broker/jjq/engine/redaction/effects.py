@@ -15,18 +15,18 @@ from jjq.model import Slice
 from jjq.scans import latest
 from jjq.storage.context import Context
 
-_LISTED = 100  # positions; they are stored with the topic until the redaction ends
+_MAX_LISTED = 100  # positions; they are stored with the topic until the redaction ends
 
 
-def uncovered_offsets(topic: Topic, plan: Sequence[Slice], read: latest.Read, erased: pa.Array) -> list[int]:
+def uncovered_offsets(topic: Topic, plan: Sequence[Slice], read: latest.Read, matched_offsets: pa.Array) -> list[int]:
     """Returns the offsets that become their keys' latest once the records at `matched_offsets` lose their keys."""
-    matches = latest.records_at(erased, plan, read, NO_COLUMNS, ["_key", "_offset"])
+    matches = latest.records_at(matched_offsets, plan, read, NO_COLUMNS, ["_key", "_offset"])
     keys = pa.chunked_array([rows["_key"].cast(pa.large_binary()) for rows in matches], pa.large_binary())
     if not len(keys := keys.drop_null().unique()):
         return []
     last_erased_offsets = dict[bytes, int]()
     last_intact_offsets = dict[bytes, int]()
-    erased_offsets = set(erased.to_pylist())
+    erased_offsets = set(matched_offsets.to_pylist())
     for changes in latest.changes_in(topic, plan, read, []):
         is_affected = pc.is_in(changes[0], keys)
         for key, offset in zip(*(column.filter(is_affected).to_pylist() for column in changes), strict=True):
@@ -36,11 +36,16 @@ def uncovered_offsets(topic: Topic, plan: Sequence[Slice], read: latest.Read, er
 
 def older_values(topic: Topic, positions: Sequence[list[int]]) -> list[dict[str, Any]]:
     """The entry of a redaction's `copies` for the partitions and offsets from `uncovered_offsets`."""
-    entry = {"topic": topic.name, "kind": "older_values", "records": len(positions), "positions": positions[:_LISTED]}
+    entry = {
+        "topic": topic.name,
+        "kind": "older_values",
+        "records": len(positions),
+        "positions": positions[:_MAX_LISTED],
+    }
     return [entry] if positions else []
 
 
-def unread_changes(context: Context, topic: Topic, erased: Mapping[int, pa.Array]) -> list[dict[str, Any]]:
+def unread_changes(context: Context, topic: Topic, erased_offsets: Mapping[int, pa.Array]) -> list[dict[str, Any]]:
     """An entry of `copies` for each keyed table whose pipe has not read all of these offsets, given by partition."""
     pipes = PipeCatalog(context.catalog.driver)
     effects = []
@@ -50,7 +55,7 @@ def unread_changes(context: Context, topic: Topic, erased: Mapping[int, pa.Array
             progress = pipes.progress().get(pipe.id, {})
             unread_count = sum(
                 pc.greater_equal(offsets, progress.get(partition, Progress()).offset).true_count
-                for partition, offsets in erased.items()
+                for partition, offsets in erased_offsets.items()
             )
             if unread_count:
                 effects.append({"topic": pipe.settings.target, "kind": "unread_changes", "records": unread_count})

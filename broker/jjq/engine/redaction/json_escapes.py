@@ -50,18 +50,18 @@ class _LastBatch:
 class _UnescapedColumn(Column):
     """A column's values without optional escapes. All terms of a condition share the conversion of a batch."""
 
-    last: _LastBatch = field(default_factory=_LastBatch, compare=False)
+    last_batch: _LastBatch = field(default_factory=_LastBatch, compare=False)
 
     def values(self, batch: pa.RecordBatch) -> pa.Array:
-        if self.last.batch is not batch:
+        if self.last_batch.batch is not batch:
             values = super().values(batch).cast(self.type)
             has_escapes = pc.match_substring_regex(values, r"\\[u/]").fill_null(False)
             if has_escapes.true_count:
                 unescaped_values = [_unescape_text(value) for value in values.filter(has_escapes).to_pylist()]
                 values = pc.replace_with_mask(values, has_escapes, pa.array(unescaped_values, self.type))
-            self.last.batch = batch
-            self.last.values = values
-        return self.last.values
+            self.last_batch.batch = batch
+            self.last_batch.values = values
+        return self.last_batch.values
 
 
 class _IgnoresStatistics:

@@ -20,7 +20,7 @@ _FORMS |= {PREFIX + name: _NAME for name in ("topic", "topic-id", "channel", "pi
 _REASON = PREFIX + "reason"  # it may quote a value, but a dead letter is incomplete without it
 
 
-def only_own(headers: pa.Array) -> tuple[pa.Array, pa.Array]:
+def keep_own_headers(headers: pa.Array) -> tuple[pa.Array, pa.Array]:
     """Returns the column `_headers` without the producers' headers, and a mask of the rows that this changes."""
     if not pc.is_in(headers.flatten().field("key"), pa.array([*_FORMS, _REASON])).true_count:
         return null_headers(len(headers)), headers.is_valid()

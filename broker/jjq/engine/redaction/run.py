@@ -26,7 +26,7 @@ from jjq.engine.early_closes import close_early
 from jjq.engine.maintenance import claims
 from jjq.engine.redaction import effects
 from jjq.engine.redaction.copies import find_copies
-from jjq.engine.redaction.selection import Selection, check_topic
+from jjq.engine.redaction.selection import RedactionSelection, check_topic
 from jjq.engine.swaps import hidden_topics
 from jjq.engine.transactions.held import PendingTransactions
 from jjq.errors import DamagedSegment, DataLoss, JjqError, StoreError
@@ -46,7 +46,7 @@ _ONE_OUTPUT = {"segment_bytes": 1 << 40}  # repair prefers a copy to its origina
 
 def await_pending_transactions(context: Context, topic: Topic, where: str, columns: Sequence[str] | None) -> None:
     """Waits for the Kafka transactions with matching records, which would otherwise appear afterwards."""
-    selection = Selection(topic, where, columns)
+    selection = RedactionSelection(topic, where, columns)
     topic_offsets = functools.cache(topic.offsets)
     user_schema, metadata = selection.projection()
 
@@ -70,7 +70,7 @@ class Redaction:
         self._reader = context.reader(topic.id, topic.name)
         self._ranges = [OffsetRange(bounds.partition, bounds.start, bounds.end) for bounds in topic.offsets()]
         topic.refresh()  # after the offsets, so that the schema covers their records
-        self._selection = Selection(topic, where, columns)
+        self._selection = RedactionSelection(topic, where, columns)
         self._erased_times: list[ErasedTimes] = []
         self._keys_end: dict[str, int] = {}
         self._replaced_segments: set[str] = set()  # segment IDs
@@ -94,10 +94,10 @@ class Redaction:
                 assert partition is not None
                 if len(offsets := self._search(partition, rows)):
                     matches.setdefault(partition, []).append(offsets)
-                match_ranges += _by_slice(plans[partition], offsets)
+                match_ranges += _ranges_by_slice(plans[partition], offsets)
                 searched_rows += len(rows)
                 yield RedactionStep(len(offsets) if only_count else 0, searched_rows, total_rows)
-        if matches and "_key" in self._selection.erased:
+        if matches and "_key" in self._selection.erased_columns:
             yield from self._find_effects(
                 {partition: pa.concat_arrays(arrays) for partition, arrays in matches.items()}
             )
@@ -149,8 +149,10 @@ class Redaction:
         if not selection.has_values(matches).false_count:
             return offsets
         plan = self._reader.plan(partition, offsets[0].as_py(), offsets[-1].as_py() + 1, skip_lost=True)
-        plan = intersect(plan, [(match_range.start, match_range.end) for match_range in _by_slice(plan, offsets)])
-        batches = self._read(plan, *selection.projection(selection.erased))
+        plan = intersect(
+            plan, [(match_range.start, match_range.end) for match_range in _ranges_by_slice(plan, offsets)]
+        )
+        batches = self._read(plan, *selection.projection(selection.erased_columns))
         offsets_with_values = [rows["_offset"].filter(selection.has_values(rows)) for rows in batches]
         return offsets.filter(pc.is_in(offsets, pa.chunked_array(offsets_with_values, pa.int64())))
 
@@ -212,7 +214,7 @@ class Redaction:
                 )
                 erase_mask = pc.and_(matches, selection.has_values(batch))
                 records += erase_mask.true_count
-                if "_headers" in selection.erased and erase_mask.true_count:
+                if "_headers" in selection.erased_columns and erase_mask.true_count:
                     pairs = zip(
                         pc.indices_nonzero(erase_mask), digests_in(batch["_headers"].filter(erase_mask)), strict=True
                     )
@@ -281,7 +283,7 @@ class Redaction:
         self._context.hot.decoded.forget(self._replaced_segments)
 
 
-def _by_slice(plan: Sequence[Slice], offsets: pa.Array) -> Iterator[OffsetRange]:
+def _ranges_by_slice(plan: Sequence[Slice], offsets: pa.Array) -> Iterator[OffsetRange]:
     """For each slice that has any of these ascending offsets, the range from the first to the last of them."""
     slice_of = functools.partial(bisect.bisect, [log_slice.start for log_slice in plan])
     for _, group in itertools.groupby(offsets.to_pylist() if plan else (), slice_of):

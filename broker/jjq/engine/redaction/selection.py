@@ -13,7 +13,7 @@ from jjq.columns.schema import METADATA_TYPES
 from jjq.config import has_bases
 from jjq.decoding.names import SOURCE
 from jjq.engine.redaction.json_escapes import in_any_spelling
-from jjq.engine.redaction.own_headers import only_own
+from jjq.engine.redaction.own_headers import keep_own_headers
 from jjq.errors import InvalidArgument
 from jjq.filters.language import parse_where
 from jjq.filters.predicates import paths
@@ -25,10 +25,10 @@ from jjq.plans.preconditions import check_may_change
 _MAX_CHARACTERS = 1_000_000  # 25,000 UUIDs
 _METADATA = ("_key", "_headers")
 
-Path = tuple[str, ...]  # a column, and the struct fields within it
+FieldPath = tuple[str, ...]  # a column, and the struct fields within it
 
 
-class Selection:
+class RedactionSelection:
     """What a redaction erases. Raises InvalidArgument for a topic, condition or column that cannot be redacted."""
 
     def __init__(self, topic: Topic, where: str, columns: Sequence[str] | None) -> None:
@@ -43,14 +43,14 @@ class Selection:
         self._paths = {
             _path_of(name, self._schema) for name in (set(fields) - protected_names if columns is None else columns)
         }
-        self.erased = {path[0] for path in self._paths}  # the top-level columns that change
+        self.erased_columns = {path[0] for path in self._paths}  # the top-level columns that change
         self.is_everything = all((name,) in self._paths for name in set(fields) - protected_names)
-        if refused_names := sorted(self.erased & protected_names):
+        if refused_names := sorted(self.erased_columns & protected_names):
             raise InvalidArgument(
                 f"a redacted record keeps its position and time; leave out {', '.join(refused_names)}"
             )
-        topic.select(sorted(self.erased.difference(_METADATA)))
-        if topic.schema is None and "value" in self.erased and not self.erased.issuperset(_METADATA):
+        topic.select(sorted(self.erased_columns.difference(_METADATA)))
+        if topic.schema is None and "value" in self.erased_columns and not self.erased_columns.issuperset(_METADATA):
             raise InvalidArgument(
                 "a record with a key or headers but no value is read as a delete; omit the columns to erase all three"
             )
@@ -62,9 +62,9 @@ class Selection:
             {path[0] for path, kind in erased_fields if pa.types.is_temporal(kind) or pa.types.is_struct(kind)}
         )
 
-    def projection(self, also: Collection[str] = ()) -> tuple[pa.Schema, list[str]]:
+    def projection(self, extra_columns: Collection[str] = ()) -> tuple[pa.Schema, list[str]]:
         """The columns and metadata columns to read for `matches`."""
-        names = {*self.filter.stored, *also, "_offset"}
+        names = {*self.filter.stored, *extra_columns, "_offset"}
         user_schema = pa.schema([field for field in self._schema if field.name in names])
         return user_schema, [name for name in METADATA_TYPES if name in names]
 
@@ -76,9 +76,9 @@ class Selection:
         masks = (self._is_set(batch[path[0]], path) for path in self._paths if path[0] in batch.schema.names)
         return functools.reduce(pc.or_, masks, pa.repeat(False, len(batch)))
 
-    def _is_set(self, column: pa.Array, path: Path) -> pa.Array:
+    def _is_set(self, column: pa.Array, path: FieldPath) -> pa.Array:
         if path == ("_headers",) and not self.is_everything:
-            return only_own(column)[1]
+            return keep_own_headers(column)[1]
         for name in path[1:]:
             if not pa.types.is_struct(column.type) or (index := column.type.get_field_index(name)) < 0:
                 return pa.repeat(False, len(column))  # the segment is older than the field
@@ -94,12 +94,12 @@ class Selection:
         columns = [self._erase_in_column(batch[name], (name,), indices) for name in batch.schema.names]
         return pa.RecordBatch.from_arrays(columns, schema=batch.schema)
 
-    def _erase_in_column(self, column: pa.Array, path: Path, indices: pa.Array) -> pa.Array:
+    def _erase_in_column(self, column: pa.Array, path: FieldPath, indices: pa.Array) -> pa.Array:
         """Returns the column with nulls for the erased values. `indices` has each row's index, or null to erase it."""
         if path in self._paths:
             if path != ("_headers",) or self.is_everything or not indices.null_count:
                 return column.take(indices)
-            candidates = pa.concat_arrays([column, only_own(column)[0]])
+            candidates = pa.concat_arrays([column, keep_own_headers(column)[0]])
             return candidates.take(pc.coalesce(indices, pc.arange(len(column), len(candidates))))
         if not (pa.types.is_struct(column.type) and any(other[: len(path)] == path for other in self._paths)):
             return column
@@ -110,14 +110,14 @@ class Selection:
         return pa.StructArray.from_arrays(children, fields=fields, mask=column.is_null())
 
 
-def _all_paths(fields: Iterable[pa.Field], parent: Path = ()) -> Iterator[tuple[Path, pa.DataType]]:
+def _all_paths(fields: Iterable[pa.Field], parent: FieldPath = ()) -> Iterator[tuple[FieldPath, pa.DataType]]:
     for field in fields:
         yield (path := (*parent, field.name)), field.type
         if pa.types.is_struct(field.type):
             yield from _all_paths(field.type, path)
 
 
-def _path_of(name: str, schema: pa.Schema) -> Path:
+def _path_of(name: str, schema: pa.Schema) -> FieldPath:
     """Returns the path of a column or struct field. The caller reports unknown columns.
 
     A column whose name has dots takes precedence over a struct's field.

@@ -25,12 +25,12 @@ class MicroBatch(NamedTuple):
     query_id: str | None
     number: int  # Spark's
     query: QueryRecord
-    previous: BatchRecord | None  # the writer's last batch, or the query's last under another writer
+    previous_commit: BatchRecord | None  # the writer's last batch, or the query's last under another writer
     is_same_target: bool  # as that of `previous_commit`
     is_copy: bool
 
 
-class _Refusal(NamedTuple):
+class _StartRefusal(NamedTuple):
     reason: str
     advice: str
     alternative: str = ""  # what `jjq writer accept` leads to, if it applies
@@ -39,7 +39,7 @@ class _Refusal(NamedTuple):
 
 def check_start(context: Context, batch: MicroBatch) -> None:
     """Raise WriterConflict if the target would miss rows or get them twice, unless an operator has accepted that."""
-    last_commit = batch.previous
+    last_commit = batch.previous_commit
     if batch.query.resumed_at and (last_commit is None or last_commit.query_id != batch.query_id):
         refusal = _judge_resumed_start(context, batch)
     elif last_commit is None and batch.number == 0:
@@ -64,36 +64,36 @@ def check_start(context: Context, batch: MicroBatch) -> None:
     raise WriterConflict(message, hint=Hint(advice), writer=batch.writer, batch=batch.number, **details)
 
 
-def _judge_resumed_start(context: Context, batch: MicroBatch) -> _Refusal | None:
+def _judge_resumed_start(context: Context, batch: MicroBatch) -> _StartRefusal | None:
     """Judge a new checkpoint that has taken its start from the writer."""
-    last_commit = batch.previous
+    last_commit = batch.previous_commit
     if last_commit is None:
-        return _Refusal(
+        return _StartRefusal(
             "has been reset since this query took its start from it",
             "use a new checkpoint, which begins at the reader's starting options",
         )
     start_offsets = batch.query.resumed_at
     end_offsets = last_commit.query.info.source_offsets
     if len(end_offsets) != len(start_offsets):
-        return _Refusal(
+        return _StartRefusal(
             f"has read {len(end_offsets)} sources, and this query reads {len(start_offsets)}",
             "resume with the same sources and a new checkpoint",
         )
     if set(end_offsets) != set(start_offsets):
-        return _Refusal(
+        return _StartRefusal(
             f"has committed batch {last_commit.last_batch} of query {last_commit.query_id}, which does not end where "
             "this query starts",
             "stop that query if it still runs, and start this one again with a new checkpoint",
         )
     if not batch.is_same_target and not _is_target_recreated(batch, last_commit):
-        return _Refusal(
+        return _StartRefusal(
             "has written its earlier rows to another topic, which may have been deleted or renamed",
             "write to that topic, under its current name. To fill this one from the start, use a new checkpoint, and "
             "another name for writerId and resumeWriter",
         )
     for other_commit in all_last_batches(context.catalog.driver):
         if other_commit.query.former_writer == batch.writer and other_commit.updated_at > last_commit.updated_at:
-            return _Refusal(
+            return _StartRefusal(
                 f"is outdated, because its query has continued as {other_commit.writer!r}",
                 _resume_advice(other_commit.writer),
                 "continue from this writer's last commit",
@@ -101,7 +101,7 @@ def _judge_resumed_start(context: Context, batch: MicroBatch) -> _Refusal | None
     return _judge_undone_commits(context, batch, last_commit)
 
 
-def _judge_first_start(context: Context, batch: MicroBatch) -> _Refusal | None:
+def _judge_first_start(context: Context, batch: MicroBatch) -> _StartRefusal | None:
     """Judge a new checkpoint whose writer has no commit, so that it begins at the starting options."""
     if not batch.query.has_resume_writer:
         return None
@@ -113,14 +113,14 @@ def _judge_first_start(context: Context, batch: MicroBatch) -> _Refusal | None:
             continue
         for other_commit in last_commits:
             if _may_be_same_job(batch, target, other_commit):
-                return _Refusal(
+                return _StartRefusal(
                     f"has no commit, but writer {other_commit.writer!r} may be the same job, and has written to topic "
                     f"{target.name!r}",
                     _resume_advice(other_commit.writer),
                     alternative,
                 )
         if history.writers_lost_at():
-            return _Refusal(
+            return _StartRefusal(
                 f"has no commit, but topic {target.name!r} may have its rows, because it was restored from a cold "
                 "store, which keeps no writers",
                 _start_over_advice(batch),
@@ -144,7 +144,7 @@ def _may_be_same_job(batch: MicroBatch, target: WrittenTopic, other_commit: Batc
     return not info.source_offsets or any(source.name in source_names for source in info.sources)
 
 
-def _judge_unknown_checkpoint(context: Context, batch: MicroBatch) -> _Refusal | None:
+def _judge_unknown_checkpoint(context: Context, batch: MicroBatch) -> _StartRefusal | None:
     """Judge a checkpoint of which the store has no commit. That is normal after a reset or a change of the sink."""
     if not _commits_every_batch(batch) or batch.is_copy:
         return None
@@ -153,7 +153,7 @@ def _judge_unknown_checkpoint(context: Context, batch: MicroBatch) -> _Refusal |
         return None
     if _has_preceding_batch(context, batch):
         return None
-    return _Refusal(
+    return _StartRefusal(
         f"has no commit, but its checkpoint is at micro-batch {batch.number} and the store has been restored, so "
         "earlier rows may be missing",
         _start_over_advice(batch),
@@ -161,10 +161,10 @@ def _judge_unknown_checkpoint(context: Context, batch: MicroBatch) -> _Refusal |
     )
 
 
-def _judge_other_query(batch: MicroBatch, last_commit: BatchRecord) -> _Refusal | None:
+def _judge_other_query(batch: MicroBatch, last_commit: BatchRecord) -> _StartRefusal | None:
     """Judge a query that uses another query's writer without resuming it. `known_batch` refuses the used numbers."""
     if last_commit.first_batch and batch.number:
-        return _Refusal(
+        return _StartRefusal(
             f"has been resumed by another query ({last_commit.query_id}), so query {batch.query_id} may no "
             "longer write",
             "leave this query stopped. To run the job here again, stop the other query, and start with resumeWriter "
@@ -174,13 +174,15 @@ def _judge_other_query(batch: MicroBatch, last_commit: BatchRecord) -> _Refusal 
     if batch.number > last_commit.last_batch:
         if not batch.query.has_resume_writer:
             return None
-        return _Refusal(reason, _write_rest_advice(batch, last_commit), "continue from this checkpoint")
+        return _StartRefusal(reason, _write_rest_advice(batch, last_commit), "continue from this checkpoint")
     if batch.query.is_sink and last_commit.query.info.source_offsets and not _can_resume(last_commit.query):
-        return _Refusal(f"{reason}, so batch {batch.number} may be a duplicate", _write_rest_advice(batch, last_commit))
+        return _StartRefusal(
+            f"{reason}, so batch {batch.number} may be a duplicate", _write_rest_advice(batch, last_commit)
+        )
     return None
 
 
-def _judge_skipped_batches(context: Context, batch: MicroBatch, last_commit: BatchRecord) -> _Refusal | None:
+def _judge_skipped_batches(context: Context, batch: MicroBatch, last_commit: BatchRecord) -> _StartRefusal | None:
     """Refuse a checkpoint that is ahead of the store."""
     if batch.number <= last_commit.last_micro_batch + 1 or not _commits_every_batch(batch):
         return None
@@ -200,7 +202,7 @@ def _judge_skipped_batches(context: Context, batch: MicroBatch, last_commit: Bat
             return None
         if any(history.has_pushes_since(last_commit) for history in histories):
             return None
-    return _Refusal(
+    return _StartRefusal(
         f"has committed up to micro-batch {last_commit.last_micro_batch}, but its checkpoint is at {batch.number}, "
         "so the rows in between are missing, as after a restore of the store",
         _write_rest_advice(batch, last_commit),
@@ -219,7 +221,7 @@ def _has_preceding_batch(context: Context, batch: MicroBatch) -> bool:
     return any(not record.query.is_sink and record.last_micro_batch >= batch.number - 1 for record in records)
 
 
-def _judge_undone_commits(context: Context, batch: MicroBatch, last_commit: BatchRecord) -> _Refusal | None:
+def _judge_undone_commits(context: Context, batch: MicroBatch, last_commit: BatchRecord) -> _StartRefusal | None:
     """Refuse a query with resumeWriter whose target has been rolled back, or replaced by an empty table."""
     if not batch.query.has_resume_writer or not _commits_every_batch(batch):
         return None
@@ -227,14 +229,14 @@ def _judge_undone_commits(context: Context, batch: MicroBatch, last_commit: Batc
     if not batch.is_same_target:
         if not _is_target_recreated(batch, last_commit):
             return None
-        return _Refusal(
+        return _StartRefusal(
             "has written its earlier rows to another topic of this name, which has been deleted or renamed",
             f"if it was renamed, use its new name. Otherwise, {_start_over_advice(batch)}",
             alternative,
             max(TargetHistory(context, target).named_at() for target in batch.query.info.targets),
         )
     if last_commit.query.changed_target:
-        return _Refusal(
+        return _StartRefusal(
             f"has committed rows to topic {last_commit.query.changed_target!r}, which has changed since, and the "
             "rebuilt catalog cannot rule out a restore",
             _start_over_advice(batch),
@@ -255,7 +257,7 @@ def _judge_undone_commits(context: Context, batch: MicroBatch, last_commit: Batc
             if undo.may_repeat_rows:
                 effect = "removed or brought back"
                 alternative = "continue although rows may be missing or repeated"
-            return _Refusal(
+            return _StartRefusal(
                 f"has committed rows to topic {target.name!r} that version {undo.state.version} "
                 f"({undo.state.operation}) may have {effect}",
                 _write_again_advice(batch, last_commit, target, undo),
@@ -263,7 +265,7 @@ def _judge_undone_commits(context: Context, batch: MicroBatch, last_commit: Batc
                 undo.state.recorded_at,
             )
         if history.has_unlisted_replacement(last_commit):
-            return _Refusal(
+            return _StartRefusal(
                 f"has committed rows to topic {target.name!r}, which has since been restored, replaced or corrected, "
                 "and its versions no longer show which",
                 _start_over_advice(batch),
@@ -320,10 +322,10 @@ def _write_again_advice(batch: MicroBatch, last_commit: BatchRecord, target: Wri
 def _start_over_advice(batch: MicroBatch) -> str:
     targets = batch.query.info.targets
     steps = "empty the query's targets"
-    if len(targets) == 1 and (batch.previous is None or len(batch.previous.query.info.targets) <= 1):
+    if len(targets) == 1 and (batch.previous_commit is None or len(batch.previous_commit.query.info.targets) <= 1):
         steps = f"run `jjq topic empty {shlex.quote(targets[0].name)}`"
-    if batch.previous is not None:
-        steps += f", run `jjq writer reset {batch.previous.writer}`"
+    if batch.previous_commit is not None:
+        steps += f", run `jjq writer reset {batch.previous_commit.writer}`"
     return (
         f"to write all rows again if the sources still have them, {steps}, and use a new checkpoint that reads them "
         "from the beginning"

@@ -23,7 +23,7 @@ class TargetHistory:
         self._context = context
         self._target = target
 
-    def states(self, last: BatchRecord, count: int | None = None) -> list[TableState]:
+    def states(self, last_commit: BatchRecord, count: int | None = None) -> list[TableState]:
         """Return the last `count` versions, oldest first."""
         rows = versions.find(self._context.catalog.driver, self._target.origin, count)
         return [
@@ -34,32 +34,32 @@ class TargetHistory:
                 topic_id=row.state.topic_id,
                 records=row.state.records,
                 end_sum=sum(row.state.ends),
-                is_by_writer=row.summary.writer == last.writer,
+                is_by_writer=row.summary.writer == last_commit.writer,
             )
             for row in reversed(rows)
         ]
 
-    def undo_since(self, last: BatchRecord, newest_version: int | None = None) -> Undo | None:
+    def undo_since(self, last_commit: BatchRecord, newest_version: int | None = None) -> Undo | None:
         """Return what has undone the writer's commits. With `newest_version`, a table's only writer needs no read."""
-        checked_version = last.target_version
+        checked_version = last_commit.target_version
         if newest_version is not None and checked_version is not None and newest_version >= checked_version:
-            own_versions = 1 if self._target.name in last.topic_ids else 0
+            own_versions = 1 if self._target.name in last_commit.topic_ids else 0
             if newest_version == checked_version + own_versions:
                 return None
-            recent_states = self.states(last, newest_version - checked_version + _SPARE_VERSIONS)
+            recent_states = self.states(last_commit, newest_version - checked_version + _SPARE_VERSIONS)
             has_all_new = bool(recent_states) and recent_states[0].version <= checked_version
             if has_all_new and not any(state.may_undo for state in recent_states):
                 return None
-        states = self.states(last)
-        return find_undo(states, _checked_version(states, last))
+        states = self.states(last_commit)
+        return find_undo(states, _checked_version(states, last_commit))
 
-    def has_unlisted_replacement(self, last: BatchRecord) -> bool:
+    def has_unlisted_replacement(self, last_commit: BatchRecord) -> bool:
         """Return whether the topic of the last commit was replaced, and no version says how, as in a rebuilt catalog."""
-        topic_ids = {target.name: target.id for target in last.query.info.targets}
+        topic_ids = {target.name: target.id for target in last_commit.query.info.targets}
         written_id = topic_ids.get(self._target.name, self._target.id)
         if written_id == self._target.id:
             return False
-        for state, next_state in pairwise(self.states(last)):
+        for state, next_state in pairwise(self.states(last_commit)):
             if state.topic_id == written_id and next_state.topic_id != written_id and next_state.operation != UNKNOWN:
                 return False
         return True
@@ -74,17 +74,17 @@ class TargetHistory:
         rows = versions.find(self._context.catalog.driver, self._target.origin, None)
         return max((row.recorded_at for row in rows if row.summary.writer == writer), default=0)
 
-    def removal_since(self, last: BatchRecord) -> TableState | None:
+    def removal_since(self, last_commit: BatchRecord) -> TableState | None:
         """Return the last truncation, overwrite or delete, unless a rollback or an empty replacement has followed."""
-        for state in reversed(self._states_since(last)):
+        for state in reversed(self._states_since(last_commit)):
             if state.may_undo:
                 return None
             if state.operation in _REMOVALS and not state.is_by_writer:
                 return state
         return None
 
-    def has_pushes_since(self, last: BatchRecord) -> bool:
-        if any(state.operation == "push" for state in self._states_since(last)):
+    def has_pushes_since(self, last_commit: BatchRecord) -> bool:
+        if any(state.operation == "push" for state in self._states_since(last_commit)):
             return True
         newest_version = versions.latest(self._context.catalog.driver, self._target.origin)
         end_sum = sum(offsets.end for offsets in self._offsets())

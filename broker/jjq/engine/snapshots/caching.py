@@ -17,7 +17,7 @@ CHECK_S = 60.0
 IDLE_S = 3600.0
 
 
-class Cached(Protocol):
+class CachedData(Protocol):
     def check(self, context: Context) -> bool:
         """Returns whether the data may stay in the cache."""
 
@@ -40,7 +40,7 @@ class _CachedObject(NamedTuple):
         DISK.drop(self.key)
 
 
-class _Watcher:
+class _CacheWatcher:
     """The cached data of one store. A thread checks it for as long as there is any."""
 
     def __init__(self, context: Context) -> None:
@@ -51,10 +51,10 @@ class _Watcher:
     def _after_fork(self) -> None:
         self._mutex = threading.Lock()
         self._closed = threading.Event()
-        self._entries: dict[str, Cached] = {}
+        self._entries: dict[str, CachedData] = {}
         self._is_watching = False
 
-    def add(self, name: str, entry: Cached) -> None:
+    def add(self, name: str, entry: CachedData) -> None:
         with self._mutex:
             if not self._closed.is_set():
                 self._entries[name] = entry
@@ -76,7 +76,7 @@ class _Watcher:
                     self._is_watching = False
                     return
 
-    def _may_stay(self, entry: Cached) -> bool:
+    def _may_stay(self, entry: CachedData) -> bool:
         context = self._context()
         try:
             return context is not None and entry.check(context)
@@ -90,12 +90,12 @@ class _Watcher:
             entry.drop()
 
 
-_by_store: weakref.WeakKeyDictionary[Context, _Watcher] = weakref.WeakKeyDictionary()
+_by_store: weakref.WeakKeyDictionary[Context, _CacheWatcher] = weakref.WeakKeyDictionary()
 
 
-def watch(context: Context, name: str, entry: Cached) -> None:
+def watch(context: Context, name: str, entry: CachedData) -> None:
     """Checks an entry every `CHECK_S` seconds until it is dropped. It replaces any other of the same name."""
-    watcher = _by_store.get(context) or _by_store.setdefault(context, _Watcher(context))
+    watcher = _by_store.get(context) or _by_store.setdefault(context, _CacheWatcher(context))
     watcher.add(name, entry)
 
 

@@ -26,7 +26,7 @@ from jjq.storage.decoded_cache import CacheUse
 _indexes: weakref.WeakKeyDictionary[SealedReader, SnapshotIndex] = weakref.WeakKeyDictionary()
 
 
-class Unusable(Exception):
+class UnusableSnapshot(Exception):
     """A snapshot's file is missing or damaged."""
 
     def __init__(self, snapshot: TableSnapshot, path: str, problem: str) -> None:
@@ -41,7 +41,7 @@ class SnapshotFile:
     def __init__(self, context: Context, topic: str, snapshot: TableSnapshot, *, cached: bool = True) -> None:
         self.snapshot = snapshot
         self._reader = context.reader(snapshot.topic_id, topic)
-        self._decoded = context.hot.decoded
+        self._decoded_cache = context.hot.decoded
         self._slice = Slice(
             snapshot.topic_id, self._reader.topic, snapshot.partition, snapshot.start, snapshot.end, 0, 0
         )
@@ -61,9 +61,9 @@ class SnapshotFile:
             yield
         except FileNotFoundError as error:
             path = self._reader.source.missing(self.snapshot.partition, self.snapshot.file, 0, 0).path
-            raise Unusable(self.snapshot, path, "is missing") from error
+            raise UnusableSnapshot(self.snapshot, path, "is missing") from error
         except DamagedSegment as error:
-            raise Unusable(self.snapshot, error.path, "is damaged") from error
+            raise UnusableSnapshot(self.snapshot, error.path, "is damaged") from error
 
     def prefetch(
         self, offset_ranges: Sequence[tuple[int, int]], budget: int, user_schema: pa.Schema, metadata: Sequence[str]
@@ -96,7 +96,7 @@ class SnapshotFile:
             for start, end in offset_ranges:
                 if start >= self.snapshot.end or not (batches := self._index.batches_in(start, end)):
                     continue
-                for _, batch in self._decoded.scan(
+                for _, batch in self._decoded_cache.scan(
                     self._file, *self._index.row_range(self._file, batches), columns, cache_use
                 ):
                     offsets = numbers_of(batch.column("_offset"))
@@ -114,7 +114,7 @@ class SnapshotFile:
         output = output_schema(user_schema, metadata)
         with self._translate_errors():
             for number, positions in self._index.candidates(self._file, keys).items():
-                batch = self._decoded.batch(self._file, number, columns)
+                batch = self._decoded_cache.batch(self._file, number, columns)
                 stored_keys = batch.column("_key")
                 if matches := [row for row in positions if stored_keys[row].as_py() in keys]:
                     rows = batch.take(integers(matches, pa.int32()))

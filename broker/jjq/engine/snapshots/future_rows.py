@@ -14,7 +14,7 @@ from jjq.base.checks import counted, short_repr
 from jjq.base.clock import iso
 from jjq.columns import compute as pc
 from jjq.engine.snapshots.files import SnapshotFile
-from jjq.engine.snapshots.locator import Locator
+from jjq.engine.snapshots.locator import SnapshotLocator
 from jjq.errors import DataLoss, Hint
 from jjq.model import Slice, TablePart
 from jjq.scans import latest
@@ -23,7 +23,7 @@ from jjq.scans.merging import merged, working_columns
 
 def without_future_rows(
     rows: Iterator[pa.RecordBatch],
-    locator: Locator,
+    locator: SnapshotLocator,
     part: TablePart,
     file: SnapshotFile | None,
     tail: Sequence[Slice],

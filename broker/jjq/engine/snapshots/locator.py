@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from jjq.api.topic import Topic
 from jjq.config import GRACE_US
-from jjq.engine.snapshots.files import Unusable
+from jjq.engine.snapshots.files import UnusableSnapshot
 from jjq.errors import DamagedSegment, DataLoss, JjqError
 from jjq.model import NOW, Slice, TablePart, TableSnapshot
 from jjq.scans import history
@@ -19,7 +19,7 @@ from jjq.storage.context import Context
 _log = logging.getLogger("jjq.topic")
 
 
-class Plan(NamedTuple):
+class SnapshotPlan(NamedTuple):
     """A part of a table as a snapshot, if there is a useful one, and the log from `tail_start` on."""
 
     part: TablePart
@@ -27,7 +27,7 @@ class Plan(NamedTuple):
     tail_start: int
 
 
-class Locator(LogAccess):
+class SnapshotLocator(LogAccess):
     """Finds the files for one read of a topic, which may differ from those that existed when it was planned.
 
     `with_gaps` passes over only the ranges that a repair has given up, for a snapshot that records them.
@@ -47,7 +47,7 @@ class Locator(LogAccess):
         self._partitions: list[int] = []
         self._unusable_ids: set[str] = set()
 
-    def choose(self, parts: Sequence[TablePart]) -> list[Plan]:
+    def choose(self, parts: Sequence[TablePart]) -> list[SnapshotPlan]:
         """Chooses a snapshot for each part. Raises DataLoss if a part needs records that only its base had."""
         self._partitions = [part.partition for part in parts]
         self._seen_snapshots = self.context.catalog.snapshots.usable(self.topic.id, self._partitions)
@@ -58,10 +58,10 @@ class Locator(LogAccess):
                 candidates.setdefault(snapshot.partition, []).append(snapshot)
         return [self._choose(part, candidates.get(part.partition, ())) for part in parts]
 
-    def _choose(self, part: TablePart, snapshots: Collection[TableSnapshot]) -> Plan:
+    def _choose(self, part: TablePart, snapshots: Collection[TableSnapshot]) -> SnapshotPlan:
         """Plans a part with the last of the snapshots that fits its range, if any, and the log after it."""
         if part.start >= part.end:
-            return Plan(part, None, part.start)
+            return SnapshotPlan(part, None, part.start)
         best_snapshot = None
         for snapshot in snapshots:
             is_too_new = snapshot.end > part.end or (part.before is not None and snapshot.max_ts >= part.before)
@@ -77,7 +77,7 @@ class Locator(LogAccess):
         if is_later and self.topic.reader.check_lineage(part.partition, part.end, part.lineage or 0) is not None:
             best_snapshot = None  # planning the log reports that the offsets were reused
         log_start = part.start if best_snapshot is None else best_snapshot.end
-        return Plan(part, best_snapshot, log_start)
+        return SnapshotPlan(part, best_snapshot, log_start)
 
     def _plan_with_loss(self, partition: int, start: int, end: int) -> list[Slice]:
         if self._with_gaps:
@@ -91,7 +91,7 @@ class Locator(LogAccess):
         snapshots = self.context.catalog.snapshots.current(self.topic.id, self._partitions)
         return any(snapshot not in self._seen_snapshots for snapshot in snapshots if snapshot.is_base)
 
-    def recover(self, error: Unusable | DataLoss, parts: Sequence[TablePart]) -> None:
+    def recover(self, error: UnusableSnapshot | DataLoss, parts: Sequence[TablePart]) -> None:
         """Returns if planning again may avoid an error, and raises one otherwise."""
         catalog = self.context.catalog
         if isinstance(error, DataLoss):

@@ -16,9 +16,9 @@ import pyarrow as pa
 from jjq.base.background import overlapped
 from jjq.base.forks import register_at_fork
 from jjq.engine.snapshots import tail_index
-from jjq.engine.snapshots.files import SnapshotFile, Unusable
-from jjq.engine.snapshots.locator import Locator, Plan, with_end_offsets
-from jjq.engine.snapshots.tail_index import Change, TailIndex, TailIndexes
+from jjq.engine.snapshots.files import SnapshotFile, UnusableSnapshot
+from jjq.engine.snapshots.locator import SnapshotLocator, SnapshotPlan, with_end_offsets
+from jjq.engine.snapshots.tail_index import KeyChange, TailIndex, TailIndexes
 from jjq.errors import DataLoss
 from jjq.format.snapshots import erased
 from jjq.model import Slice, TablePart
@@ -32,14 +32,14 @@ register_at_fork(after_in_child=_tails.clear)
 
 
 def find(
-    locator: Locator, parts: Sequence[TablePart], user_schema: pa.Schema, metadata: Sequence[str]
+    locator: SnapshotLocator, parts: Sequence[TablePart], user_schema: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[tuple[int, pa.RecordBatch]]:
     """The winning records of each part's keys, including deletes, with their partitions."""
     while True:
         try:
             plans = locator.choose(with_end_offsets(locator.context, locator.topic, parts))
             return iter(_find(locator, plans, user_schema, metadata))
-        except (Unusable, DataLoss) as error:
+        except (UnusableSnapshot, DataLoss) as error:
             locator.recover(error, parts)
 
 
@@ -52,9 +52,9 @@ def release(context: Context, topic_id: str, partitions: Sequence[int]) -> None:
 
 
 def _find(
-    locator: Locator, plans: Sequence[Plan], user_schema: pa.Schema, metadata: Sequence[str]
+    locator: SnapshotLocator, plans: Sequence[SnapshotPlan], user_schema: pa.Schema, metadata: Sequence[str]
 ) -> list[tuple[int, pa.RecordBatch]]:
-    def search_snapshot(plan_and_changes: tuple[Plan, dict[bytes, Change]]) -> list[pa.RecordBatch]:
+    def search_snapshot(plan_and_changes: tuple[SnapshotPlan, dict[bytes, KeyChange]]) -> list[pa.RecordBatch]:
         return list(_find_in_snapshot(locator, *plan_and_changes, user_schema, metadata))
 
     tails = list(zip(plans, _tail_changes(locator, plans), strict=True))
@@ -74,11 +74,11 @@ def _find(
     return [(partition, rows) for partition, batches in rows_by_partition.items() for rows in batches]
 
 
-def _tail_changes(locator: Locator, plans: Sequence[Plan]) -> list[dict[bytes, Change]]:
+def _tail_changes(locator: SnapshotLocator, plans: Sequence[SnapshotPlan]) -> list[dict[bytes, KeyChange]]:
     """The winning change of each wanted key in each plan's tail."""
     topic = locator.topic
     indexes = _tails.get(locator.context) or _tails.setdefault(locator.context, TailIndexes())
-    winners: dict[int, dict[bytes, Change]] = {}
+    winners: dict[int, dict[bytes, KeyChange]] = {}
     stale_indexes: dict[int, tuple[TablePart, TailIndex]] = {}
     for part, _, tail_start in plans:
         empty_index = TailIndex((tail_start, part.lineage, topic.schema_version, locator.skip), tail_start)
@@ -112,7 +112,11 @@ def _tail_changes(locator: Locator, plans: Sequence[Plan]) -> list[dict[bytes, C
 
 
 def _find_in_snapshot(
-    locator: Locator, plan: Plan, changes: dict[bytes, Change], user_schema: pa.Schema, metadata: Sequence[str]
+    locator: SnapshotLocator,
+    plan: SnapshotPlan,
+    changes: dict[bytes, KeyChange],
+    user_schema: pa.Schema,
+    metadata: Sequence[str],
 ) -> Iterator[pa.RecordBatch]:
     """The snapshot's rows that win. Removes the changes that lose to them."""
     keys = plan.part.keys or ()
@@ -132,7 +136,7 @@ def _find_in_snapshot(
         wins = []
         for key, order in zip(
             map(key_of.__getitem__, rows["_key"].to_pylist()),
-            tail_index.comparable(rows[sequence_by]),
+            tail_index.comparable_values(rows[sequence_by]),
             strict=True,
         ):
             wins.append(key not in changes or order > changes[key][0])
@@ -142,7 +146,10 @@ def _find_in_snapshot(
 
 
 def _records_at(
-    locator: Locator, reads: Sequence[tuple[TablePart, list[int]]], user_schema: pa.Schema, metadata: Sequence[str]
+    locator: SnapshotLocator,
+    reads: Sequence[tuple[TablePart, list[int]]],
+    user_schema: pa.Schema,
+    metadata: Sequence[str],
 ) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Reads the sorted offsets of all partitions together."""
     plans = locator.slices([(part, offsets[0], offsets[-1] + 1) for part, offsets in reads])

@@ -13,9 +13,9 @@ from jjq.api.topic import Topic
 from jjq.base.background import overlapped
 from jjq.columns import compute as pc
 from jjq.engine.snapshots import lookups
-from jjq.engine.snapshots.files import SnapshotFile, Unusable
+from jjq.engine.snapshots.files import SnapshotFile, UnusableSnapshot
 from jjq.engine.snapshots.future_rows import without_future_rows
-from jjq.engine.snapshots.locator import Locator, Plan, with_end_offsets
+from jjq.engine.snapshots.locator import SnapshotLocator, SnapshotPlan, with_end_offsets
 from jjq.errors import DataLoss
 from jjq.format.projection import output_schema
 from jjq.format.sealed import rebatch
@@ -28,20 +28,20 @@ from jjq.storage.context import Context
 _AHEAD_BYTES = 4 << 20  # of each snapshot in object storage that is opened before its turn
 
 Result = TypeVar("Result")
-Planned = list[tuple[Plan, list[Slice]]]  # with the slices of each tail
+PlannedParts = list[tuple[SnapshotPlan, list[Slice]]]  # with the slices of each tail
 
 
 def read(context: Context, topic: Topic, request: TableRead) -> Iterator[pa.RecordBatch]:
     """See `TopicLog.read_table`."""
     topic = copy.copy(topic)  # another thread may refresh the caller's handle
-    locator = Locator(context, topic, request.skip, with_deletes=request.deletes)
+    locator = SnapshotLocator(context, topic, request.skip, with_deletes=request.deletes)
     user_schema, metadata = working_columns(topic, request.user, request.metadata)
     if request.deletes and topic.key and topic.key[0] not in user_schema.names:
         user_schema = user_schema.append(topic.select(topic.key).field(0))
     if is_lookup(request):
         return _filter_visible_rows(topic, request, lookups.find(locator, request.parts, user_schema, metadata))
     parts = with_end_offsets(context, topic, request.parts)
-    rows = resuming(locator, parts, plan(locator, parts), user_schema, metadata)
+    rows = read_with_recovery(locator, parts, plan(locator, parts), user_schema, metadata)
     return rebatch(_filter_visible_rows(topic, request, rows), request.target_bytes)
 
 
@@ -49,7 +49,7 @@ def is_lookup(request: TableRead) -> bool:
     return all(part.keys is not None and not part.spans and part.before is None for part in request.parts)
 
 
-def plan(locator: Locator, parts: Sequence[TablePart]) -> Planned:
+def plan(locator: SnapshotLocator, parts: Sequence[TablePart]) -> PlannedParts:
     while True:
         try:
             plans = locator.choose(parts)
@@ -60,49 +60,58 @@ def plan(locator: Locator, parts: Sequence[TablePart]) -> Planned:
             locator.recover(error, parts)
 
 
-def resuming(
-    locator: Locator, parts: Sequence[TablePart], planned: Planned, user_schema: pa.Schema, metadata: Sequence[str]
+def read_with_recovery(
+    locator: SnapshotLocator,
+    parts: Sequence[TablePart],
+    planned_parts: PlannedParts,
+    user_schema: pa.Schema,
+    metadata: Sequence[str],
 ) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Yields the winning records of the parts with their partitions, and plans again if a file disappears."""
     while parts:
         try:
-            for part, batches in winning_records(locator, planned, user_schema, metadata):
+            for part, batches in winning_records(locator, planned_parts, user_schema, metadata):
                 keys = None if part.keys is None else pa.array(part.keys, pa.binary())
                 for batch in filter(len, batches):
                     yield part.partition, batch if keys is None else batch.filter(pc.is_in(batch["_key"], keys))
                     parts = [part.after(batch["_offset"][-1].as_py()), *parts[1:]]
                 parts = parts[1:]
-        except (Unusable, DataLoss) as error:
+        except (UnusableSnapshot, DataLoss) as error:
             locator.recover(error, parts)
-            planned = plan(locator, parts)
+            planned_parts = plan(locator, parts)
 
 
 def winning_records(
-    locator: Locator, planned: Planned, user_schema: pa.Schema, metadata: Sequence[str], *, for_snapshot: bool = False
+    locator: SnapshotLocator,
+    planned_parts: PlannedParts,
+    user_schema: pa.Schema,
+    metadata: Sequence[str],
+    *,
+    for_snapshot: bool = False,
 ) -> Iterator[tuple[TablePart, Iterator[pa.RecordBatch]]]:
     """Yields each part with its `merged` records. The requests of several partitions overlap."""
     context = locator.context
     topic = locator.topic
-    times = latest.times_of(plan.part for plan, _ in planned)
-    slices = [log_slice for _, tail in planned for log_slice in tail]
+    times = latest.times_of(plan.part for plan, _ in planned_parts)
+    slices = [log_slice for _, tail in planned_parts for log_slice in tail]
     tails = latest.by_partition(slices, latest.read_before(times, locator.read), user_schema, metadata)
 
-    parts = {plan.part.partition: plan.part for plan, _ in planned}
+    parts = {plan.part.partition: plan.part for plan, _ in planned_parts}
 
     def open_snapshot(snapshot: TableSnapshot) -> SnapshotFile:
         file = SnapshotFile(context, topic.name, snapshot)
         file.prefetch(parts[snapshot.partition].spans, _AHEAD_BYTES, user_schema, metadata)
         return file
 
-    files = for_each(context, open_snapshot, [plan.snapshot for plan, _ in planned if plan.snapshot])
-    for (part, snapshot, _), tail in planned:
+    files = map_snapshots(context, open_snapshot, [plan.snapshot for plan, _ in planned_parts if plan.snapshot])
+    for (part, snapshot, _), tail in planned_parts:
         file = None if snapshot is None else next(files)
         read_tail = next(tails)[1] if tail else locator.read
         rows = merged(topic, file, tail, read_tail, part.spans, user_schema, metadata, for_snapshot=for_snapshot)
         yield part, without_future_rows(rows, locator, part, file, tail, read_tail)
 
 
-def for_each(
+def map_snapshots(
     context: Context, call: Callable[[TableSnapshot], Result], snapshots: Sequence[TableSnapshot]
 ) -> Iterator[Result]:
     """Like `map`, with overlapping calls if the snapshots are in object storage."""
@@ -131,9 +140,9 @@ def outlines(context: Context, topic: Topic, uuids: Sequence[str], columns: Sequ
     """See `TopicLog.outlines`."""
 
     def outline(snapshot: TableSnapshot) -> tuple[str, Outline]:
-        with contextlib.suppress(Unusable):
+        with contextlib.suppress(UnusableSnapshot):
             return snapshot.uuid, SnapshotFile(context, topic.name, snapshot).outline(columns)
         return snapshot.uuid, []
 
     snapshots = [snapshot for snapshot in context.catalog.snapshots.current(topic.id) if snapshot.uuid in uuids]
-    return dict(for_each(context, outline, snapshots))
+    return dict(map_snapshots(context, outline, snapshots))

@@ -20,7 +20,7 @@ MAX_BYTES = 128 << 20  # of all tail indexes of a store
 _RUN_RATIO = 8  # each run is more than this many times as long as the next
 _SEARCH_ROWS = 500  # a binary search in Python takes about as long as Arrow needs to scan this many keys
 
-Change = tuple[Any, int]  # `sequence_by` (or 0) and offset, so that the greater change wins
+KeyChange = tuple[Any, int]  # `sequence_by` (or 0) and offset, so that the greater change wins
 
 
 class TailIndex(NamedTuple):
@@ -31,7 +31,7 @@ class TailIndex(NamedTuple):
     runs: tuple[latest.Changes, ...] = ()  # oldest first
     size: int = 0  # in bytes
 
-    def extended(self, changes: latest.Changes, end: int, ratio: int = _RUN_RATIO) -> TailIndex:
+    def with_changes(self, changes: latest.Changes, end: int, ratio: int = _RUN_RATIO) -> TailIndex:
         """Adds the winners among the records from this index's end to a later one."""
         if not len(changes[0]):
             return self._replace(end=end)
@@ -42,10 +42,10 @@ class TailIndex(NamedTuple):
         runs.append(_merge_runs(runs_to_merge))
         return TailIndex(self.basis, end, tuple(runs), sum(map(_bytes_of, runs)))
 
-    def find(self, keys: Sequence[bytes], later: latest.Changes | None = None) -> dict[bytes, Change]:
+    def find(self, keys: Sequence[bytes], later_changes: latest.Changes | None = None) -> dict[bytes, KeyChange]:
         """The winning change of each key that has one, in the index or among `later_changes` in any order."""
         matches = [match for run in self.runs for match in _search(run, keys)]
-        return dict(sorted([*matches, *(_scan(later, keys) if later else ())]))
+        return dict(sorted([*matches, *(_scan(later_changes, keys) if later_changes else ())]))
 
 
 def _merge_runs(runs: Sequence[latest.Changes]) -> latest.Changes:
@@ -61,13 +61,13 @@ def _bytes_of(changes: latest.Changes) -> int:
     return sum(column.get_total_buffer_size() for column in changes)
 
 
-def comparable(sequence: pa.Array) -> list[Any]:
+def comparable_values(sequence: pa.Array) -> list[Any]:
     if pa.types.is_temporal(sequence.type):  # Python cannot represent all times
         sequence = sequence.view(pa.int32() if sequence.type.bit_width == 32 else pa.int64())
     return list(sequence.to_pylist())
 
 
-def _search(run: latest.Changes, keys: Sequence[bytes]) -> Iterator[tuple[bytes, Change]]:
+def _search(run: latest.Changes, keys: Sequence[bytes]) -> Iterator[tuple[bytes, KeyChange]]:
     if (len(keys) - 1) * _SEARCH_ROWS > len(run[0]):
         yield from _scan(run, keys)
         return
@@ -83,12 +83,12 @@ def scan(changes: latest.Changes, keys: pa.Array) -> latest.Changes:
     return tuple(column.filter(is_match) for column in changes)
 
 
-def _scan(changes: latest.Changes, keys: Sequence[bytes]) -> Iterator[tuple[bytes, Change]]:
+def _scan(changes: latest.Changes, keys: Sequence[bytes]) -> Iterator[tuple[bytes, KeyChange]]:
     return _entries(*scan(changes, pa.array(keys, changes[0].type)))
 
 
-def _entries(keys: pa.Array, offsets: pa.Array, sequence: pa.Array | None = None) -> Iterator[tuple[bytes, Change]]:
-    order = [0] * len(keys) if sequence is None else comparable(sequence)
+def _entries(keys: pa.Array, offsets: pa.Array, sequence: pa.Array | None = None) -> Iterator[tuple[bytes, KeyChange]]:
+    order = [0] * len(keys) if sequence is None else comparable_values(sequence)
     return zip(keys.to_pylist(), zip(order, offsets.to_pylist(), strict=True), strict=True)
 
 
@@ -128,7 +128,7 @@ class TailIndexes:
             )
             if used_bytes + index.size + _bytes_of(changes) > MAX_BYTES or self._reaches_locked(name, index.basis, end):
                 return
-        index = index.extended(changes, end)
+        index = index.with_changes(changes, end)
         with self._mutex:
             if not self._reaches_locked(name, index.basis, end):
                 self._indexes[name] = index

@@ -37,18 +37,18 @@ def record_ranges(context: Context, draft_id: str, offset_ranges: Sequence[Backd
 
 def after_swap(
     draft: TopicRow,
-    new: TopicRow,
+    new_topic: TopicRow,
     offsets: Sequence[PartitionOffsets],
-    corrected: TopicRow | None = None,
+    corrected_topic: TopicRow | None = None,
     corrected_offsets: Sequence[PartitionOffsets] = (),
 ) -> TopicRow:
     """Returns `new_topic`, the former draft, with its writer's backdated ranges and those of `corrected_topic`."""
     offset_ranges = []
     draft_ranges = [Backdated(*entry) for entry in draft.swap.backdated_from_end]
-    if corrected is not None:
-        for partition, start, end in corrected.swap.backdated:
-            new_start = translate(new, corrected, partition, start).offset
-            new_end = translate(new, corrected, partition, end).end
+    if corrected_topic is not None:
+        for partition, start, end in corrected_topic.swap.backdated:
+            new_start = translate(new_topic, corrected_topic, partition, start).offset
+            new_end = translate(new_topic, corrected_topic, partition, end).end
             offset_ranges.append(Backdated(partition, new_start, new_end))
         if draft.swap.backdated_if_carried:
             read_end_offsets = [Copied(*entry).end for entry in draft.swap.copied]
@@ -60,9 +60,9 @@ def after_swap(
         end = offsets[draft_range.partition].end
         offset_ranges.append(Backdated(draft_range.partition, end + draft_range.start, end + draft_range.end))
     if not offset_ranges:
-        return new
-    state = new.swap._replace(backdated=[list(bounds) for bounds in _normalise_ranges(offset_ranges, offsets)])
-    return replace(new, config=new.config | {SWAP: state.stored()})
+        return new_topic
+    state = new_topic.swap._replace(backdated=[list(bounds) for bounds in _normalise_ranges(offset_ranges, offsets)])
+    return replace(new_topic, config=new_topic.config | {SWAP: state.stored()})
 
 
 def _normalise_ranges(offset_ranges: Iterable[Backdated], offsets: Sequence[PartitionOffsets]) -> list[Backdated]:

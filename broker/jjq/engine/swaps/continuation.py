@@ -57,7 +57,7 @@ class Handover:
         context: Context,
         open_topic: OpenTopic,
         draft: TopicRow,
-        expected: TopicOffsets | None,
+        expected_offsets: TopicOffsets | None,
         new_rows: Sequence[StagedFile],
     ) -> None:
         self._context = context
@@ -67,9 +67,9 @@ class Handover:
         self._name = visible_name(draft.name)
         self._keeps_offsets = draft.swap.keeps_offsets
         self._copies = [Copied(*entry) for entry in draft.swap.copied]
-        if expected is None or len(expected.partitions) != len(self._copies):
+        if expected_offsets is None or len(expected_offsets.partitions) != len(self._copies):
             raise InvalidArgument(f"the correction of topic {self._name!r} needs the offsets at which it was read")
-        self._expected = expected
+        self._expected_offsets = expected_offsets
         self._users_past_changes = list[str]()
         self._old_start_offsets = list[int]()
         self._is_piped = False
@@ -83,7 +83,7 @@ class Handover:
             if time.monotonic() >= deadline or not self._keeps_offsets:
                 raise error
             time.sleep(_POLL_S)
-        objects.share(self._context, [self._expected.id], self.draft.id)
+        objects.share(self._context, [self._expected_offsets.id], self.draft.id)
         self._context.sink.check(self._new_rows)
         for pass_number in range(_MAX_PASSES):
             tail = self._plan_tail()
@@ -96,7 +96,7 @@ class Handover:
         """Refuses consumers of an older release, which would move the channel back to the end of the old topic."""
         context = self._context
         for channel in context.catalog.channels() if self._keeps_offsets else ():
-            if channel.topic_id == self._expected.id:
+            if channel.topic_id == self._expected_offsets.id:
                 consumers = context.catalog.channel_state(channel).consumers(context.now_us())
                 older_consumers = {consumer for consumer, *_ in consumers if not continuations.can_switch(consumer)}
                 if older_consumers.difference(context.coordinator.dead_consumers(channel.id, older_consumers)):
@@ -127,16 +127,16 @@ class Handover:
     ) -> None:
         state = self.draft.swap
         current_state = SwapState.of(old_topic, offsets)
-        may_have_expired = current_state.removed != state.removed and may_expire(old_topic) and not state.is_strict
+        may_have_expired = current_state.start_sum != state.removed and may_expire(old_topic) and not state.is_strict
         if may_have_expired and not overwrites.was_trimmed(reads, old_topic.id, state.removed or 0):
-            current_state = current_state._replace(removed=state.removed)
+            current_state = current_state._replace(start_sum=state.removed)
         check_state(self._name, SwapState.seen_by(state), current_state)
-        read_state = SwapState.of(old_topic, self._expected.partitions)._replace(
-            topic_id=self._expected.id, removed=None
+        read_state = SwapState.of(old_topic, self._expected_offsets.partitions)._replace(
+            topic_id=self._expected_offsets.id, start_sum=None
         )
-        check_state(self._name, read_state if state.is_strict else read_state._replace(records=None), current_state)
-        if current_state.records != read_state.records:  # an overwrite that only appended is a correction too
-            positions = tuple((bounds.end, bounds.lineage) for bounds in self._expected.partitions)
+        check_state(self._name, read_state if state.is_strict else read_state._replace(end_sum=None), current_state)
+        if current_state.end_sum != read_state.end_sum:  # an overwrite that only appended is a correction too
+            positions = tuple((bounds.end, bounds.lineage) for bounds in self._expected_offsets.partitions)
             try:
                 overwrites.check_compared(
                     reads,
@@ -188,7 +188,7 @@ class Handover:
 
     def _append_to_draft(self, tail: Sequence[Slice], files: Sequence[StagedFile] = (), inline_bytes: int = 0) -> None:
         context = self._context
-        old_id = self._expected.id
+        old_id = self._expected_offsets.id
         start_offsets = (
             [bounds.end for bounds in self._read_offsets(self.draft)] if context.catalog.objects.has_any(old_id) else []
         )
@@ -242,15 +242,17 @@ class Handover:
             **details,
         )
 
-    def check(self, tx: Statements, old: TopicRow) -> None:
+    def check(self, tx: Statements, old_topic: TopicRow) -> None:
         """The last check, in the swap's transaction, since consumers and trims do not wait for the topic's lock."""
-        offsets = versions.closed_offsets(tx, old.id)
+        offsets = versions.closed_offsets(tx, old_topic.id)
         added_rows = Counter[int]()
-        self._check_unchanged(tx, old, offsets)
+        self._check_unchanged(tx, old_topic, offsets)
         self._old_start_offsets = [bounds.start for bounds in offsets]
-        if (error := self._blocking_error(tx, old, offsets)) is not None:
+        if (error := self._blocking_error(tx, old_topic, offsets)) is not None:
             raise error
-        self._is_piped = self._is_piped or tx.row("has_route_from", topic_id=old.id) is not None  # of a deleted pipe
+        self._is_piped = (
+            self._is_piped or tx.row("has_route_from", topic_id=old_topic.id) is not None
+        )  # of a deleted pipe
         for file in self._new_rows:
             added_rows[file.partition] += file.rows
         for old_bounds, draft_bounds, shift in zip(
@@ -260,23 +262,25 @@ class Handover:
                 raise Precondition.NO_NEW_RECORDS.conflict(self._name)
 
     @property
-    def added(self) -> tuple[int, int]:
+    def added_totals(self) -> tuple[int, int]:
         """The number and size of the correction's new rows."""
         return sum(file.rows for file in self._new_rows), sum(file.length for file in self._new_rows)
 
-    def commit(self, tx: Statements, old: TopicRow, new: TopicRow) -> tuple[TopicRow, list[PartitionOffsets]]:
+    def commit(
+        self, tx: Statements, old_topic: TopicRow, new_topic: TopicRow
+    ) -> tuple[TopicRow, list[PartitionOffsets]]:
         """Moves the users of `old_topic` to the renamed draft. Returns the topic to save, and its offsets."""
         if self._keeps_offsets:  # Kafka's topic ID and epochs derive from the creation time and the lineages
-            new = replace(new, created_at=old.created_at)
-            tx.run("rename_topic", id=new.id, name=new.name, created_at=new.created_at)
-            tx.run_both("copy_lineages", "copy_current_lineages", [{"old": old.id, "new": new.id}])
-            record_removal(tx, new.id, 0)  # no earlier state of this topic had lower offsets
-            continuations.move_consumers(tx, old, new, self._copies)
-        offsets = versions.closed_offsets(tx, new.id)
-        state = new.swap._replace(continues=self._build_continuation(old, offsets)._asdict())
-        new = replace(new, config=new.config | {SWAP: state.stored()})
-        continuations.move_writers(tx, old, new, offsets)
-        return new, offsets
+            new_topic = replace(new_topic, created_at=old_topic.created_at)
+            tx.run("rename_topic", id=new_topic.id, name=new_topic.name, created_at=new_topic.created_at)
+            tx.run_both("copy_lineages", "copy_current_lineages", [{"old": old_topic.id, "new": new_topic.id}])
+            record_removal(tx, new_topic.id, 0)  # no earlier state of this topic had lower offsets
+            continuations.move_consumers(tx, old_topic, new_topic, self._copies)
+        offsets = versions.closed_offsets(tx, new_topic.id)
+        state = new_topic.swap._replace(continues=self._build_continuation(old_topic, offsets)._asdict())
+        new_topic = replace(new_topic, config=new_topic.config | {SWAP: state.stored()})
+        continuations.move_writers(tx, old_topic, new_topic, offsets)
+        return new_topic, offsets
 
     def _build_continuation(self, old_topic: TopicRow, offsets: Sequence[PartitionOffsets]) -> Continuation:
         """Describes how the positions of `old_topic`, and of the topics before it, map to those of the draft."""

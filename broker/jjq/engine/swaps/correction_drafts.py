@@ -69,7 +69,7 @@ def has_consumers(context: Context, topic: TopicRow) -> bool:
     )
 
 
-def begin_copy(context: Context, draft_id: str, copied: Sequence[Copied], removed: int | None, is_strict: bool) -> None:
+def begin_copy(context: Context, draft_id: str, copies: Sequence[Copied], removed: int | None, is_strict: bool) -> None:
     """See `TopicLog.begin_copy`. Manifests and sidecars have offsets, so the start offsets cannot be set later."""
     context.check_open(write=True)
 
@@ -77,16 +77,16 @@ def begin_copy(context: Context, draft_id: str, copied: Sequence[Copied], remove
         with context.storage.topics.lock(draft_id) as lock:
             draft = context.topic_row(draft_id)
             state = draft.swap
-            if state.mode != CORRECT or not state.replaces or state.copied not in ((), list(map(list, copied))):
+            if state.mode != CORRECT or not state.replaces or state.copied not in ((), list(map(list, copies))):
                 raise InvalidArgument(f"topic {draft.name!r} is not the new draft of a correction")
-            if len(copied) != draft.partitions:
+            if len(copies) != draft.partitions:
                 raise Precondition.SAME_DEFINITION.conflict(visible_name(draft.name))
             if state.keeps_offsets:
-                if any(copy.rows > copy.end for copy in copied):
+                if any(copy.rows > copy.end for copy in copies):
                     raise InvalidArgument("a corrected copy that keeps the offsets cannot have additional rows")
-                _set_start_offsets(context, draft_id, [copy.end - copy.rows for copy in copied])
+                _set_start_offsets(context, draft_id, [copy.end - copy.rows for copy in copies])
             state = state._replace(
-                copied=copied, is_strict=is_strict, removed=state.removed if removed is None else removed
+                copied=copies, is_strict=is_strict, removed=state.removed if removed is None else removed
             )
             lock.save(replace(draft, config=draft.config | {SWAP: state.stored()}))
 
@@ -108,13 +108,13 @@ def start_at(context: Context, draft: TopicRow, end_offsets: Sequence[int]) -> T
     return row
 
 
-def used_end_offsets(reads: Statements | Driver, old: TopicRow, offsets: Sequence[PartitionOffsets]) -> list[int]:
+def used_end_offsets(reads: Statements | Driver, old_topic: TopicRow, offsets: Sequence[PartitionOffsets]) -> list[int]:
     """Returns the offsets up to which readers may have positions, including those of removed partitions.
 
     The list is empty unless the topic has stable offsets.
     """
-    end_offsets = [*(bounds.end for bounds in offsets), *old.swap.former_ends[len(offsets) :]]
-    return end_offsets if any(end_offsets) and has_stable_offsets(reads, old) else []
+    end_offsets = [*(bounds.end for bounds in offsets), *old_topic.swap.former_ends[len(offsets) :]]
+    return end_offsets if any(end_offsets) and has_stable_offsets(reads, old_topic) else []
 
 
 def reuses_offsets(draft: TopicRow, end_offsets: Sequence[int]) -> bool:
@@ -122,12 +122,12 @@ def reuses_offsets(draft: TopicRow, end_offsets: Sequence[int]) -> bool:
     return any(start < end for start, end in zip(start_offsets, end_offsets, strict=False))
 
 
-def with_former_end_offsets(tx: Statements, old: TopicRow, new: TopicRow) -> TopicRow:
+def with_former_end_offsets(tx: Statements, old_topic: TopicRow, new_topic: TopicRow) -> TopicRow:
     """Remembers the end offsets of the partitions that a replacement lacks, for a later one that has them again."""
-    if max(old.partitions, len(old.swap.former_ends)) <= new.partitions:
-        return new
-    state = new.swap._replace(former_ends=used_end_offsets(tx, old, closed_offsets(tx, old.id)))
-    return replace(new, config=new.config | {SWAP: state.stored()})
+    if max(old_topic.partitions, len(old_topic.swap.former_ends)) <= new_topic.partitions:
+        return new_topic
+    state = new_topic.swap._replace(former_ends=used_end_offsets(tx, old_topic, closed_offsets(tx, old_topic.id)))
+    return replace(new_topic, config=new_topic.config | {SWAP: state.stored()})
 
 
 def _set_start_offsets(context: Context, draft_id: str, start_offsets: Sequence[int]) -> None:
@@ -136,7 +136,7 @@ def _set_start_offsets(context: Context, draft_id: str, start_offsets: Sequence[
         tx.run_many("start_draft_at", values)
 
 
-def being_corrected(topics: Iterable[TopicRow], now: int) -> set[str]:
+def topics_being_corrected(topics: Iterable[TopicRow], now: int) -> set[str]:
     """The names of the topics whose retention waits, so that it removes no segment that a correction is reading."""
     drafts = (row for row in topics if row.name.startswith(DRAFT) and row.swap.mode == CORRECT)
     return {visible_name(row.name) for row in drafts if now - row.created_at < RETENTION_WAITS_US}

@@ -30,7 +30,7 @@ _SMALL_BYTES = 256 << 10
 _LAYOUT_SETTINGS = ("key", "sequence_by", "cleanup_policy")
 
 
-def staged_for(context: Context, draft: TopicRow, files: Sequence[StagedFile]) -> list[StagedFile]:
+def stage_for_draft(context: Context, draft: TopicRow, files: Sequence[StagedFile]) -> list[StagedFile]:
     """Returns the files as files of the draft, without discarding the given ones.
 
     It copies those that were staged for the topic that it replaces. A correction also takes those of an earlier attempt.

@@ -54,7 +54,7 @@ def _find_hidden(context: Context, name: str | None, *, retired: bool = False) -
 def statistics(context: Context, name: str | None) -> dict[str, list[dict[str, Any]]]:
     """The entries `hidden` and `retired` of `Store.stats`. Shared bytes are also counted for a newer topic."""
     hidden_topics = _find_hidden(context, name, retired=True)
-    retired_ids = retired(context)
+    retired_ids = retirement_times(context)
     names = {visible_name(row.name) for row, _, _ in hidden_topics}
     current_ids = [row.id for row in context.catalog.topics(names)] if names else []
     newest_first = sorted(
@@ -114,11 +114,11 @@ def describe(context: Context, name: str) -> dict[str, Any]:
     return entries
 
 
-def replaced(context: Context, name: str | None) -> list[TopicRow]:
+def find_replaced(context: Context, name: str | None) -> list[TopicRow]:
     return [row for row, _, _ in _find_hidden(context, name) if is_replaced(row.name)]
 
 
-def retired(context: Context, count: int = MAX_OFFSET) -> dict[str, int]:
+def retirement_times(context: Context, count: int = MAX_OFFSET) -> dict[str, int]:
     """When the first `count` retired topics were retired, by ID."""
     return {
         topic_id: int(retired_at) for topic_id, retired_at in context.catalog.driver.rows("retired_topics", count=count)
@@ -140,7 +140,7 @@ def after_swap(context: Context, name: str) -> None:
             _retire(context, row)
         due_ids = (
             topic_id
-            for topic_id, retired_at in retired(context, _MAX_CHECKED).items()
+            for topic_id, retired_at in retirement_times(context, _MAX_CHECKED).items()
             if context.now_us() - retired_at >= GRACE_US
         )
         deleted_ids = (topic_id for topic_id in due_ids if delete_retired(context, topic_id))
@@ -176,7 +176,7 @@ def _find_surplus_topics(context: Context, name: str, now: int) -> list[TopicRow
     Those that were current for longest are kept, because a faulty job replaces a topic many times in a row. One that a
     revert has copied comes last, since its copy has the same past.
     """
-    rows = replaced(context, name)
+    rows = find_replaced(context, name)
     table_id = next((row.table_id for row in rows if row.name == replaced_name(name)), None)
     earlier_topics = [row for row in rows if row.name == earlier_name(row)]
     usable_topics = [
@@ -200,9 +200,9 @@ def _hidden_at(row: TopicRow) -> int:
     return row.swap.swapped_at or row.named_at
 
 
-def erase(context: Context, name: str, only: Callable[[TopicRow], object] = bool) -> bool:
+def erase(context: Context, name: str, should_erase: Callable[[TopicRow], object] = bool) -> bool:
     """Deletes the drafts and replaced topics of a name, and returns whether there were any."""
-    rows = [row for row, _, _ in _find_hidden(context, name, retired=True) if only(row)]
+    rows = [row for row, _, _ in _find_hidden(context, name, retired=True) if should_erase(row)]
     if draft_ids := [row.name.split(":")[1] for row in rows if row.name.startswith(DRAFT)]:
         earlier_ids = (context.catalog.meta(_DISCARDED_KEY) or "").split()
         context.catalog.set_meta(_DISCARDED_KEY, " ".join([*earlier_ids, *draft_ids][-_MAX_DISCARDED:]))
@@ -244,13 +244,13 @@ def delete_with_topic(context: Context, name: str) -> None:
             context.catalog.driver.run("drop_meta", durable=False, **entry)
 
 
-def erase_after_rename(context: Context, old_name: str, renamed: TopicRow) -> None:
+def erase_after_rename(context: Context, old_name: str, renamed_topic: TopicRow) -> None:
     """Deletes the drafts and retired topics that a topic has left under its old name, where an erasure would miss them."""
 
     def is_left_behind(row: TopicRow) -> bool:
         if is_replaced(row.name):
-            return row.table_id == renamed.table_id and row.named_at < renamed.named_at
-        return bool(row.swap.replaces) and row.created_at <= renamed.named_at
+            return row.table_id == renamed_topic.table_id and row.named_at < renamed_topic.named_at
+        return bool(row.swap.replaces) and row.created_at <= renamed_topic.named_at
 
     erase(context, old_name, is_left_behind)
 

@@ -6,23 +6,25 @@ from dataclasses import replace
 
 from jjq.catalog.rows import Statements
 from jjq.config import TopicConfig
-from jjq.engine.early_closes import CLOSED_EARLY, WEIGHTS, weighting
+from jjq.engine.early_closes import CLOSED_EARLY, WEIGHTS, weighting_of
 from jjq.history.versions import Change
 from jjq.model import DRAFT, Segment, TopicRow, is_hidden, is_replaced
 from jjq.plans.restoring import raised_limits
 from jjq.storage.retention import inherit
 
 
-def after_swap(tx: Statements, old: TopicRow, new: TopicRow, change: Change | None, was_draft: bool) -> TopicRow:
+def after_swap(
+    tx: Statements, old_topic: TopicRow, new_topic: TopicRow, change: Change | None, was_draft: bool
+) -> TopicRow:
     """Returns the row to save for `new_topic`, which replaces or copies `old_topic`. Both are locked and closed."""
     if not was_draft:
-        return replace(new, config=new.config | raised_limits(old, new))
-    config = TopicConfig.from_dict(new.config)
+        return replace(new_topic, config=new_topic.config | raised_limits(old_topic, new_topic))
+    config = TopicConfig.from_dict(new_topic.config)
     is_copy = change is not None and (change.removed is not None or change.operation in ("restore", "revert"))
     if not is_copy or not (config.retention_segments or config.retention_bytes):
-        return new
-    old_segments = _read_closed_segments(tx, old)
-    new_segments = _read_closed_segments(tx, new)
+        return new_topic
+    old_segments = _read_closed_segments(tx, old_topic)
+    new_segments = _read_closed_segments(tx, new_topic)
     old_rows, new_rows = (
         sum(segment.rows for segments in side.values() for segment in segments) for side in (old_segments, new_segments)
     )
@@ -30,11 +32,11 @@ def after_swap(tx: Statements, old: TopicRow, new: TopicRow, change: Change | No
     weights = list[list[int | None]]()
     for partition, segments in new_segments.items():
         new_weighting = inherit(
-            old_segments.get(partition, []), weighting(old, partition), segments, config, new_rows - old_rows
+            old_segments.get(partition, []), weighting_of(old_topic, partition), segments, config, new_rows - old_rows
         )
         early_end_offsets += [[partition, end] for end in sorted(new_weighting.closed_early)]
         weights += [[partition, *weight] for weight in new_weighting.weights]
-    return replace(new, config=new.config | {CLOSED_EARLY: early_end_offsets, WEIGHTS: weights})
+    return replace(new_topic, config=new_topic.config | {CLOSED_EARLY: early_end_offsets, WEIGHTS: weights})
 
 
 def _read_closed_segments(tx: Statements, topic: TopicRow) -> dict[int, list[Segment]]:
@@ -44,7 +46,7 @@ def _read_closed_segments(tx: Statements, topic: TopicRow) -> dict[int, list[Seg
     return segments_by_partition
 
 
-def may_expire(topics: list[TopicRow]) -> list[TopicRow]:
+def select_expiring_topics(topics: list[TopicRow]) -> list[TopicRow]:
     """Leaves out the hidden topics whose limits would remove records that their table is meant to keep.
 
     A draft lacks the consumers that retention waits for, and a replaced topic lacks later changes of the limits.

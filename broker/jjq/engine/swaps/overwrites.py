@@ -26,10 +26,10 @@ def key_of(point: OverwritePoint) -> str:
     return Meta.OVERWRITES.key(point.topic_id)
 
 
-def was_trimmed(reads: Statements | Driver, topic_id: str, removed: int) -> bool:
+def was_trimmed(reads: Statements | Driver, topic_id: str, start_sum: int) -> bool:
     """Whether a trim, as opposed to retention, has raised the sum of the start offsets above `start_sum`."""
     (trimmed_to,) = reads.row("meta", key=Meta.TRIMMED.key(topic_id)) or (0,)
-    return int(trimmed_to) > removed
+    return int(trimmed_to) > start_sum
 
 
 def check_compared(reads: Statements | Driver, point: OverwritePoint) -> list[OverwriteRanges]:
@@ -53,11 +53,11 @@ def check_compared(reads: Statements | Driver, point: OverwritePoint) -> list[Ov
     return overwrites
 
 
-def record(tx: Statements, point: OverwritePoint, written: Mapping[int, tuple[int, int]]) -> None:
+def record(tx: Statements, point: OverwritePoint, written_ranges: Mapping[int, tuple[int, int]]) -> None:
     """Checks again and adds an overwrite, in the transaction that commits it."""
     overwrites = [
         *check_compared(tx, point),
-        {str(p): [*offset_range, point._end_position(p).lineage] for p, offset_range in written.items()},
+        {str(p): [*offset_range, point._end_position(p).lineage] for p, offset_range in written_ranges.items()},
     ]
     if len(overwrites) > _MAX_OVERWRITES:
         overwrites[:2] = [{p: [0, *offset_range[1:]] for p, offset_range in (overwrites[0] | overwrites[1]).items()}]
@@ -67,7 +67,7 @@ def record(tx: Statements, point: OverwritePoint, written: Mapping[int, tuple[in
 class LastLoad(NamedTuple):
     """An overwrite of a topic without a key that only appended."""
 
-    before: ReadPoint
+    point_before: ReadPoint
     rows: int
 
 

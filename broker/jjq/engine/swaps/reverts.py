@@ -48,8 +48,8 @@ def revert(
     if row and (load := last_load(context, row, context.now_us() - RETAINED_US)):
         correction = _begin_correction(context, open_topic, store, row)
         check_may_change(correction.topic)
-        end_sum = sum(load.before.ends.values()) + load.rows
-        return _RevertByCopy(context, correction, load.before, end_sum, force).run()
+        end_sum = sum(load.point_before.ends.values()) + load.rows
+        return _RevertByCopy(context, correction, load.point_before, end_sum, force).run()
     if row and continuations.has_stable_offsets(context.catalog.driver, row):
         earlier_topic = context.catalog.topic(replaced_name(name))
         if earlier_topic is not None:
@@ -146,7 +146,7 @@ class _RevertByCopy:
                 [draft],
                 check_unchanged=False,
                 also=lambda tx: self._check_unchanged(tx, draft),
-                label=swap.Label(change),
+                label=swap.VersionLabel(change),
             )
 
     def _check_unchanged(self, tx: Statements, draft: TopicRow) -> None:
@@ -160,7 +160,7 @@ class _RevertByCopy:
         expected_state = SwapState.seen_by(draft.swap)
         assert expected_state is not None
         expected_state = expected_state._replace(
-            records=None, removed=expected_state.removed if self._undoes_load else None
+            end_sum=None, start_sum=expected_state.start_sum if self._undoes_load else None
         )
         check_state(self._name, expected_state, SwapState.of(current_topic, offsets))
 

@@ -10,17 +10,19 @@ from jjq.model import SWAP, PartitionOffsets, TopicRow
 
 
 def begin(
-    tx: Statements, new: TopicRow, offsets: list[PartitionOffsets], *, was_draft: bool, issued_s: int
+    tx: Statements, new_topic: TopicRow, offsets: list[PartitionOffsets], *, was_draft: bool, issued_s: int
 ) -> tuple[TopicRow, list[PartitionOffsets]]:
     """Returns the topic to save, and its offsets. `issued_s` is the `last_epoch_s` of the topic that had the name."""
     if not was_draft:  # its producers have gone on counting elsewhere
-        tx.run("drop_topic_producers", topic_id=new.id)
-    now_s = epoch_s(new.created_at, 0)
+        tx.run("drop_topic_producers", topic_id=new_topic.id)
+    now_s = epoch_s(new_topic.created_at, 0)
     lineage = max(bounds.lineage for bounds in offsets)
     if not lineage and issued_s < now_s:
-        return new, offsets
+        return new_topic, offsets
     new_lineage = max(lineage + 1, issued_s, now_s - 1)
-    tx.run("add_topic_lineage", topic_id=new.id, number=new_lineage)
-    tx.run("set_topic_lineage", topic_id=new.id, number=new_lineage)
-    config = new.config | {SWAP: new.swap._replace(first_epoch_s=epoch_s(new.created_at, new_lineage)).stored()}
-    return replace(new, config=config), [replace(bounds, lineage=new_lineage) for bounds in offsets]
+    tx.run("add_topic_lineage", topic_id=new_topic.id, number=new_lineage)
+    tx.run("set_topic_lineage", topic_id=new_topic.id, number=new_lineage)
+    config = new_topic.config | {
+        SWAP: new_topic.swap._replace(first_epoch_s=epoch_s(new_topic.created_at, new_lineage)).stored()
+    }
+    return replace(new_topic, config=config), [replace(bounds, lineage=new_lineage) for bounds in offsets]

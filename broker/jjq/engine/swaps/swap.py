@@ -44,7 +44,7 @@ from jjq.engine.swaps.correction_drafts import (
     used_end_offsets,
     with_former_end_offsets,
 )
-from jjq.engine.swaps.drafts import OpenTopic, staged_for
+from jjq.engine.swaps.drafts import OpenTopic, stage_for_draft
 from jjq.engine.swaps.hidden_topics import draft_to_swap, earlier_name, erase_after_rename
 from jjq.engine.swaps.swap_state import SwapState, check_state
 from jjq.engine.swaps.topic_users import check_unused, check_users
@@ -85,10 +85,10 @@ _UNDO_OPERATIONS = "restore", "revert"
 _log = logging.getLogger("jjq.topic")
 
 _OffsetsOf = Callable[[str], list[PartitionOffsets]]  # of a locked topic, by its ID
-Plan = Callable[[Statements, Mapping[str, TopicRow], _OffsetsOf], Mapping[str, str]]
+RenamePlan = Callable[[Statements, Mapping[str, TopicRow], _OffsetsOf], Mapping[str, str]]
 
 
-class Label(NamedTuple):
+class VersionLabel(NamedTuple):
     """What the version of a replacement says. Without a change, it names the draft's mode."""
 
     change: Change | None = None
@@ -147,7 +147,7 @@ def draft(
         False,
         settings,
         defaults=defaults,
-        stored=stored_state,
+        stored_state=stored_state,
         schema_version=version,
         topic_id=successor_id(old_topic.swap.continuation) if old_topic and mode == CORRECT else None,
     )
@@ -168,7 +168,7 @@ def swap(
     check_unchanged: bool = True,
     expected: TopicOffsets | None = None,
     also: Callable[[Statements], None] | None = None,
-    label: Label | None = None,
+    label: VersionLabel | None = None,
     handover: Handover | None = None,
 ) -> None:
     """Gives the drafts their names in one transaction. `also` runs at its start, and rolls it back by raising."""
@@ -197,14 +197,17 @@ def swap(
 
     names = [visible_name(draft_row.name) for draft_row in drafts]
     for draft_row, name in zip(drafts, names, strict=True) if handover is None else ():
-        sources = context.catalog.topic(name), *hidden_topics.replaced(context, name)  # a restore copies any of them
+        sources = (
+            context.catalog.topic(name),
+            *hidden_topics.find_replaced(context, name),
+        )  # a restore copies any of them
         objects.share(context, [source.id for source in sources if source], draft_row.id)
     _move(
         context,
         [*(draft_row.name for draft_row in drafts), *names, *map(replaced_name, names)],
         plan,
         pipes,
-        label or Label(),
+        label or VersionLabel(),
         handover,
     )
 
@@ -221,7 +224,9 @@ def _check_unchanged(
     if expected is not None:
         read_state = SwapState.of(old_topic or draft_row, expected.partitions)
         # A writer that knows only the end offsets gives 0 for the start offsets.
-        check_state(name, read_state._replace(topic_id=expected.id, removed=read_state.removed or None), current_state)
+        check_state(
+            name, read_state._replace(topic_id=expected.id, start_sum=read_state.start_sum or None), current_state
+        )
 
 
 def _sum_end_offsets(offsets: Sequence[PartitionOffsets]) -> int:
@@ -242,7 +247,7 @@ def swap_once(
     with _discarding_on_error(context, draft_row):  # or a retry would add the rows again
         staged_files = batch.staged
         batch = batch._replace(staged=())
-        files = staged_for(context, draft_row, staged_files)
+        files = stage_for_draft(context, draft_row, staged_files)
         if not draft_row.swap.copied:
             context.sink.discard([file for file in staged_files if file not in files])
             staging.commit(context, CommitRequest(files))
@@ -292,7 +297,7 @@ def _swap_once(
             if writer is not None and known_batch(context.catalog.driver, *writer) is not None:
                 raise _RepeatedBatch
             handover.prepare()
-        label = Label(batch.change, writer[0] if writer else None)
+        label = VersionLabel(batch.change, writer[0] if writer else None)
         swap(context, [draft_row], expected=expected, also=record_batch, label=label, handover=handover)
     except _RepeatedBatch:
         if (earlier_commit := find_repeat(context, batch)) is None:  # the writer has just been reset
@@ -330,7 +335,7 @@ def swap_back(context: Context, name: str, check: Callable[[Statements, TopicRow
         check(tx, topics_by_name[hidden_name], topics_by_name.get(name))
         return {hidden_name: name, name: hidden_name}
 
-    return _move(context, [name, hidden_name], plan, label=Label(Change("revert")))[name]
+    return _move(context, [name, hidden_name], plan, label=VersionLabel(Change("revert")))[name]
 
 
 def rename(context: Context, name: str, new_name: str) -> TopicRow:
@@ -339,7 +344,9 @@ def rename(context: Context, name: str, new_name: str) -> TopicRow:
     _check_not_ephemeral(name, row.config)
     _check_not_ephemeral(new_name)
     moves = {name: new_name, replaced_name(name): replaced_name(new_name)}
-    moves |= {earlier_name(topic): replaced_name(new_name, topic.id) for topic in hidden_topics.replaced(context, name)}
+    moves |= {
+        earlier_name(topic): replaced_name(new_name, topic.id) for topic in hidden_topics.find_replaced(context, name)
+    }
 
     def plan(_: Statements, topics_by_name: Mapping[str, TopicRow], _offsets: _OffsetsOf) -> dict[str, str]:
         if name not in topics_by_name:
@@ -363,9 +370,9 @@ class _StaleNames(Exception):
 def _move(
     context: Context,
     names: Sequence[str],
-    plan: Plan,
+    plan: RenamePlan,
     pipes: Collection[str] = (),
-    label: Label | None = None,
+    label: VersionLabel | None = None,
     handover: Handover | None = None,
 ) -> dict[str, TopicRow]:
     """Locks the named topics, and gives them the new names that `plan` returns. Returns them by those names.
@@ -498,7 +505,7 @@ def _take_name(
     new_topic: TopicRow,
     topics_by_name: Mapping[str, TopicRow],
     offsets_of: _OffsetsOf,
-    label: Label | None,
+    label: VersionLabel | None,
     handover: Handover | None,
 ) -> tuple[TopicRow, list[PartitionOffsets]]:
     """Finishes renaming `source` to `new_topic`. Returns the topic to save, and its offsets.
@@ -523,7 +530,7 @@ def _take_name(
         new_topic = renames.inherit_names(old_topic, new_topic)
         is_undo = not was_draft or bool(labelled_change and labelled_change.operation in _UNDO_OPERATIONS)
         if handover:
-            new_topic = _continue_push_counts(tx, old_topic, new_topic, added=handover.added)
+            new_topic = _continue_push_counts(tx, old_topic, new_topic, added=handover.added_totals)
         elif is_undo:
             new_topic = _continue_push_counts(tx, old_topic, new_topic, added=(0, 0))
         else:

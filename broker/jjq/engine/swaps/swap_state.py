@@ -20,9 +20,9 @@ class SwapState(NamedTuple):
 
     topic_id: str
     definition: int  # a checksum
-    records: int | None  # None if appends are no conflict
-    lineages: int
-    removed: int | None  # older versions leave it out
+    end_sum: int | None  # None if appends are no conflict
+    lineage_sum: int
+    start_sum: int | None  # older versions leave it out
 
     @classmethod
     def of(cls, row: TopicRow, offsets: Sequence[PartitionOffsets]) -> SwapState:
@@ -34,8 +34,8 @@ class SwapState(NamedTuple):
         return cls(row.id, definition, end_sum, lineage_sum, sum(bounds.start for bounds in offsets))
 
     def added_to(self, draft: SwapRecord) -> SwapRecord:
-        replaces = [self.definition, [self.topic_id, self.records, self.lineages]]
-        return draft._replace(replaces=replaces, removed=self.removed)
+        replaces = [self.definition, [self.topic_id, self.end_sum, self.lineage_sum]]
+        return draft._replace(replaces=replaces, removed=self.start_sum)
 
     @classmethod
     def seen_by(cls, draft: SwapRecord) -> SwapState | None:
@@ -53,12 +53,12 @@ def check_state(name: str, expected_state: SwapState | None, current_state: Swap
         outcomes = {
             Precondition.SAME_TOPIC: expected_state.topic_id == current_state.topic_id,
             Precondition.SAME_DEFINITION: expected_state.definition == current_state.definition,
-            Precondition.SAME_LINEAGE: expected_state.lineages == current_state.lineages,
-            Precondition.NO_NEW_RECORDS: expected_state.records in (None, current_state.records),
-            Precondition.NOT_TRIMMED: expected_state.removed in (None, current_state.removed),
+            Precondition.SAME_LINEAGE: expected_state.lineage_sum == current_state.lineage_sum,
+            Precondition.NO_NEW_RECORDS: expected_state.end_sum in (None, current_state.end_sum),
+            Precondition.NOT_TRIMMED: expected_state.start_sum in (None, current_state.start_sum),
         }
     for precondition, is_met in outcomes.items():
         if not is_met:
-            if expected_state is not None and expected_state.records is None:
+            if expected_state is not None and expected_state.end_sum is None:
                 raise precondition.conflict(name)
             raise precondition.conflict(name, Hint("stop its writers, and write the replacement again"))

@@ -27,20 +27,20 @@ from jjq.storage.context import Context
 INLINE_BYTES = 1 << 20
 
 
-class Frame(NamedTuple):
+class ChunkFrame(NamedTuple):
     topic: TopicRow
     records: int
     data: bytes
 
 
-class Spill(NamedTuple):
+class SpilledChunk(NamedTuple):
     """An object with the inline chunks that have these numbers, followed by new frames."""
 
     digest: str
     numbers: list[int]
 
 
-def encode(context: Context, topic: TopicRow, partition: int, request: Append, now: int) -> Frame:
+def encode(context: Context, topic: TopicRow, partition: int, request: Append, now: int) -> ChunkFrame:
     schema = context.metadata(topic.id).physical(request.version)
     sink = pa.BufferOutputStream()
     timestamps = stamp_array(request.stamps or [now] * request.rows, request.rows, False)
@@ -48,11 +48,11 @@ def encode(context: Context, topic: TopicRow, partition: int, request: Append, n
         stream.write_batch(batch_for(request, schema, request.version).add_column(0, schema.field(0), timestamps))
     body = sink.getvalue().to_pybytes()
     header = json.dumps([topic.name, partition, len(body), crc32c(body)])
-    return Frame(topic, request.rows, b"%b\n%b" % (header.encode(), body))
+    return ChunkFrame(topic, request.rows, b"%b\n%b" % (header.encode(), body))
 
 
 @contextlib.contextmanager
-def spilled(context: Context, name: str, frames: Sequence[Frame]) -> Iterator[Spill]:
+def spill_frames(context: Context, name: str, frames: Sequence[ChunkFrame]) -> Iterator[SpilledChunk]:
     """Stores an object. Maintenance removes it unless the block adds it to the transaction."""
     inline_chunks = {number: data for number, _, data in context.catalog.driver.rows("held_chunks", id=name) if data}
     with objects.upload(context) as upload:
@@ -61,7 +61,7 @@ def spilled(context: Context, name: str, frames: Sequence[Frame]) -> Iterator[Sp
             upload.add(data)
         context.catalog.objects.reserve(upload.digest, upload.digest, upload.size, "", context.now_us())
         upload.keep()
-        yield Spill(upload.digest, list(inline_chunks))
+        yield SpilledChunk(upload.digest, list(inline_chunks))
 
 
 def read(context: Context, name: str) -> Iterator[tuple[str, int, pa.RecordBatch]]:
@@ -81,7 +81,7 @@ def read(context: Context, name: str) -> Iterator[tuple[str, int, pa.RecordBatch
                 yield topic, partition, pa.ipc.open_stream(body).read_next_batch()
 
 
-def adapted(batch: pa.RecordBatch, topic: TopicRow, partition: int) -> pa.RecordBatch:
+def with_current_columns(batch: pa.RecordBatch, topic: TopicRow, partition: int) -> pa.RecordBatch:
     """Gives pending records the columns that their topic has now."""
     schema = physical(topic.schema)
     if partition < topic.partitions and batch.schema.equals(schema):

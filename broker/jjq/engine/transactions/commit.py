@@ -61,5 +61,7 @@ def _stage(context: Context, name: str) -> list[StagedFile]:
     stage = EngineStage(context, inline_bytes=INLINE_BYTES)
     with stage:
         for topic, partition, batch in chunks.read(context, name):
-            stage.add_prepared(find_topic(topic), partition, chunks.adapted(batch, find_topic(topic), partition))
+            stage.add_prepared(
+                find_topic(topic), partition, chunks.with_current_columns(batch, find_topic(topic), partition)
+            )
         return stage.finish()

@@ -16,7 +16,7 @@ from jjq.catalog.groups import begin_commit
 from jjq.catalog.rows import Statements
 from jjq.catalog.transactions import Phase, TransactionConflict, TransactionRow, in_use, save
 from jjq.engine.transactions import chunks
-from jjq.engine.transactions.chunks import Frame, Spill
+from jjq.engine.transactions.chunks import ChunkFrame, SpilledChunk
 from jjq.engine.transactions.commit import append_pending_records
 from jjq.errors import DamagedSegment, InvalidArgument, JjqError, SchemaMismatch, TopicDeleted, TopicNotFound
 from jjq.model import GroupOffset, TopicRow
@@ -24,7 +24,7 @@ from jjq.storage.context import Context
 
 REDACTION_WAIT_S = 30.0
 _log = logging.getLogger("jjq.transactions")
-_committing: dict[str, object] = {}  # the revisions that threads of this process are committing
+_committing_revisions: dict[str, object] = {}  # the revisions that threads of this process are committing
 
 
 class StaleGeneration(Exception):
@@ -45,7 +45,7 @@ class PendingTransactions:
         self._context = context
         self._driver = context.catalog.driver
         self.encode = functools.partial(chunks.encode, context)
-        self.spilled = functools.partial(chunks.spilled, context)
+        self.spill_frames = functools.partial(chunks.spill_frames, context)
 
     def find(self, name: str) -> TransactionRow:
         return next(iter(self._query_rows("transactional_id", id=name)), TransactionRow(name))
@@ -75,10 +75,10 @@ class PendingTransactions:
         return self._driver.retry(attempt)
 
     @staticmethod
-    def must_spill(row: TransactionRow, frames: Sequence[Frame]) -> bool:
+    def must_spill(row: TransactionRow, frames: Sequence[ChunkFrame]) -> bool:
         return row.inline_bytes + sum(len(frame.data) for frame in frames) > chunks.INLINE_BYTES
 
-    def add_records(self, row: TransactionRow, frames: Sequence[Frame], spill: Spill | None) -> None:
+    def add_records(self, row: TransactionRow, frames: Sequence[ChunkFrame], spill: SpilledChunk | None) -> None:
         """Saves frames as a transaction's pending records.
 
         Raises TopicDeleted if a topic has lost its name, because its successor was not checked against the frames.
@@ -131,7 +131,7 @@ class PendingTransactions:
 
     def commit(self, row: TransactionRow) -> bool:
         """Completes a decided commit. Returns False if another thread is doing that."""
-        if _committing.setdefault(row.revision, claim := object()) is not claim:
+        if _committing_revisions.setdefault(row.revision, claim := object()) is not claim:
             return False
         try:
             while True:
@@ -144,7 +144,7 @@ class PendingTransactions:
                 raise TransactionConflict from None
             raise
         finally:
-            del _committing[row.revision]
+            del _committing_revisions[row.revision]
 
     def end_if_due(self, row: TransactionRow) -> None:
         """Aborts a transaction that has timed out, or completes the commit of a broker that has failed."""
@@ -189,7 +189,10 @@ class PendingTransactions:
         def has_match(row: TransactionRow) -> bool:
             try:
                 batches = (frame[1:] for frame in chunks.read(self._context, row.id) if frame[0] == topic.name)
-                return any(matches(partition, chunks.adapted(batch, topic, partition)) for partition, batch in batches)
+                return any(
+                    matches(partition, chunks.with_current_columns(batch, topic, partition))
+                    for partition, batch in batches
+                )
             except (InvalidArgument, DamagedSegment):  # it has just ended, or cannot be searched
                 return True
 

@@ -20,7 +20,7 @@ from jjq.model import TopicRow
 from jjq.storage.context import Context
 
 
-class Holder:
+class TopicHolder:
     """One reader's hold on an ephemeral topic, for one thread at a time."""
 
     def __init__(self, context: Context, topic: Topic) -> None:
@@ -28,23 +28,23 @@ class Holder:
         self.topic = topic
         end_offsets = {bounds.partition: bounds.end for bounds in topic.offsets()}
         self._hold = context.coordinator.hold_topic(topic.id, publish=topic.config.when_full != "drop_oldest")
-        self._released = False
-        self.at(end_offsets)
+        self._is_released = False
+        self.advance_to(end_offsets)
 
-    def at(self, positions: dict[int, int]) -> None:
+    def advance_to(self, positions: dict[int, int]) -> None:
         """Records the next offset that this holder will read in these partitions."""
         self._hold.advance(positions, publish=self.topic.config.when_full != "drop_oldest")
 
     def release(self) -> None:
         """Ends the hold. The last holder deletes the topic."""
-        if not self._released:
-            self._released = True
+        if not self._is_released:
+            self._is_released = True
             self._hold.close(remove=True)
             reap(self._context, self.topic.row)
 
     def forget(self) -> None:
         """In a forked child, leaves the hold with the parent."""
-        self._released = True
+        self._is_released = True
         self._hold.close(remove=False)
 
 
@@ -94,7 +94,7 @@ def reap_all(context: Context, idle_us: int, names: Sequence[str] | None = None)
     return reaped_names
 
 
-class Bound:
+class RecordLimit:
     """Enforces `max_records` before and after each append. Thread-safe."""
 
     def __init__(self, context: Context, topic: TopicState) -> None:
@@ -144,7 +144,7 @@ class Bound:
             return min(offsets)
         return self._context.reader(self._topic.id, self._topic.name).offsets(partition).start
 
-    def appended(self, partition: int, end: int) -> None:
+    def trim_after_append(self, partition: int, end: int) -> None:
         """Drops the oldest segments that exceed the bound."""
         start = self._start_offsets.get(partition, 0)
         if end - start <= self._max_records:

@@ -212,7 +212,7 @@ def _find_records(
                         yield {"hash": digest, "partition": partition, "record_offset": offset}
 
 
-def problems(context: Context) -> list[tuple[str, str]]:
+def find_problems(context: Context) -> list[tuple[str, str]]:
     """`(path, problem)` for each referenced object that is missing or damaged."""
     findings = []
     for digest, _, _, references in context.catalog.objects.all():

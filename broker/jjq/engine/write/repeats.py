@@ -100,11 +100,11 @@ def skip_repeat(context: Context, request: CommitRequest, positions: Positions) 
     return Commit(positions, duplicate=True)
 
 
-def check_swap_in_effect(context: Context, request: CommitRequest, repeated: Commit, name: str) -> None:
+def check_swap_in_effect(context: Context, request: CommitRequest, earlier_commit: Commit, name: str) -> None:
     """Raises WriterConflict unless the topic `name` is the result of a repeated batch, or of a later one of its writer."""
-    if request.is_per_table and not repeated.positions:  # as a DELETE that matched nothing
+    if request.is_per_table and not earlier_commit.positions:  # as a DELETE that matched nothing
         return
-    if name not in repeated.positions or not _has_written_current(context, request, name):
+    if name not in earlier_commit.positions or not _has_written_current(context, request, name):
         raise _other_topic_error(request, name)
 
 

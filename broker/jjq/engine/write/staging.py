@@ -253,15 +253,15 @@ def find_successors(context: Context, request: CommitRequest) -> dict[str, Topic
 
 
 def restage(
-    context: Context, target: TopicRow, files: Sequence[StagedFile], current: TopicRow | None = None
+    context: Context, target: TopicRow, files: Sequence[StagedFile], current_topic: TopicRow | None = None
 ) -> list[StagedFile]:
     """Stages the rows of uncommitted files again, for a draft or successor of their topic.
 
     `current_topic` continues theirs. It has the same schemas, even if theirs has been erased.
     """
-    if current is target and all(isinstance(file, StagedRows) for file in files):
+    if current_topic is target and all(isinstance(file, StagedRows) for file in files):
         return [replace(file, topic_id=target.id, topic=target.name) for file in files]
-    topic_id = current.id if current else files[0].topic_id
+    topic_id = current_topic.id if current_topic else files[0].topic_id
     metadata = context.metadata(topic_id)
 
     def batches() -> Iterator[pa.RecordBatch]:

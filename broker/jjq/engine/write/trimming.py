@@ -153,7 +153,7 @@ def _try_move_start_offsets(context: Context, topic: TopicRow, offsets: Mapping[
                     continue
                 if segment.base < start_offsets[partition]:
                     cut_segments.append(segment)
-                    _copy(context, topic, partition, segment, start_offsets[partition], copies)
+                    _copy_segment_suffix(context, topic, partition, segment, start_offsets[partition], copies)
                 break
         if copies:
             SegmentWriter.persist(copies)
@@ -170,7 +170,7 @@ def _try_move_start_offsets(context: Context, topic: TopicRow, offsets: Mapping[
     return False
 
 
-def _copy(
+def _copy_segment_suffix(
     context: Context, topic: TopicRow, partition: int, segment: Segment, start: int, copies: list[SegmentWriter]
 ) -> None:
     """Copies a segment's records from `start` on. The writer joins `copies` first, so that a failure can discard it."""

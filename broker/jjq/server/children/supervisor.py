@@ -116,7 +116,7 @@ class _Supervisor:
 
     def _tick(self) -> None:
         placement = self._placement.by_child()
-        share = self._work.share()
+        share = self._work.pipe_share()
         seconds = defaultdict(float, self._work.take_seconds())
         self._work.set_cache_share(1 - _CHILDREN_CACHE_SHARE if placement else 1.0)
         for number, duties in placement.items():

@@ -169,7 +169,7 @@ def poll(
         records = consumer.poll(limit, seconds, max_bytes=response_bytes(max_bytes))
     skipped = consumer.skipped
     positions = tuple((partition, *position) for partition, position in consumer.polled().items())
-    replies = records.encoded if isinstance(records, LiveRecords) else {}
+    replies = records.encoded_replies if isinstance(records, LiveRecords) else {}
     may_be_live = seconds and "is_ahead" in envelope.get({}) and (len(records) < limit or limit == 1)
     epoch = consumer.begin_live() if may_be_live else None
     if (encoded := replies.get(key := (skipped, positions, consumer.seeks, epoch))) is None:
@@ -198,7 +198,8 @@ def deliver_live(call: Call, request: bytes) -> bytes:
     except JjqError:
         return wire.NOT_LIVE
     encoded = (
-        batch.encoded.get("live") or batch.encoded.setdefault("live", wire.pack_live(batch)) for batch in batches
+        batch.encoded_replies.get("live") or batch.encoded_replies.setdefault("live", wire.pack_live(batch))
+        for batch in batches
     )
     return b"".join([wire.RESULT, *encoded])
 

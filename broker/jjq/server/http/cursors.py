@@ -21,7 +21,7 @@ from jjq.errors import DataLoss, TopicDeleted
 from jjq.model import LogPosition, PartitionOffsets, TopicRow
 from jjq.server.http.errors import RequestError
 from jjq.server.http.records import start_in, start_of
-from jjq.server.operations.internals import PartitionRequest, read, rewound
+from jjq.server.operations.internals import PartitionRequest, read, rewind_loss
 
 LogPositions = dict[int, LogPosition]  # the next offset and its lineage by partition
 
@@ -134,12 +134,12 @@ class Resumption:
 
 def check_position(topic: Topic, partition: int, position: LogPosition) -> tuple[PartitionOffsets, DataLoss | None]:
     """Return a partition's current offsets, and a DataLoss error if the log was rewound to before the position."""
-    (partition_read,) = read([PartitionRequest(topic, partition, *position, rows=0)])
-    loss = partition_read.check()
+    (partition_read,) = read([PartitionRequest(topic, partition, *position, max_rows=0)])
+    loss = partition_read.find_loss()
     bounds = partition_read.offsets
     if position.lineage > bounds.lineage and position.offset > bounds.start:
         # An older copy was restored, and the point where the histories diverge is unknown.
-        loss = rewound(topic, partition, position.offset, bounds.start)
+        loss = rewind_loss(topic, partition, position.offset, bounds.start)
     return bounds, loss.error if loss is not None and loss.kind == "rewound" else None
 
 

@@ -22,9 +22,9 @@ from jjq.server.http.errors import body_of
 from jjq.server.http.outbox import Outbox
 from jjq.server.operations.internals import (
     Fetcher,
-    Loss,
     PartitionRead,
     PartitionRequest,
+    ReadLoss,
     RedactionWatch,
     Wait,
     Waiting,
@@ -193,7 +193,7 @@ class TopicBroadcaster:
         self._chunks: OrderedDict[tuple[int, int, int, str], asyncio.Future[Chunk]] = OrderedDict()
         self._redactions = RedactionWatch(topic)
         self.positions: dict[int, int] = {}
-        self.ended = False
+        self.has_ended = False
 
     async def start(self, recipient: Recipient) -> None:
         """Keep the broadcaster running until this recipient leaves."""
@@ -228,7 +228,7 @@ class TopicBroadcaster:
             self._end()
 
     def _end(self) -> None:
-        self.ended = True
+        self.has_ended = True
         self._forget()
         if self._task is not None:
             self._task.cancel()
@@ -244,7 +244,7 @@ class TopicBroadcaster:
                     self._publish(chunk)
                 await asyncio.sleep(min(_LONGEST_PAUSE_S, _PAUSE_PER_CLIENT_S * len(self._live_recipients)))
         except Exception as error:  # noqa: BLE001 - reported to every client
-            self.ended = True
+            self.has_ended = True
             self._forget()
             reason = body_of(error, self._store, streaming=True)
             for recipient in self._recipients:
@@ -323,9 +323,9 @@ class TopicBroadcaster:
                 self._read_chunk, partition, start, min(end, start + _SCAN_ROWS), record_filter
             )
         if self._redactions.is_due():
-            await asyncio.to_thread(self._redactions.check, bool(self._chunks))
+            await asyncio.to_thread(self._redactions.must_drop_buffers, bool(self._chunks))
         # A later lineage may have other records there.
-        key = partition, start, recipient.lineages.get(partition, 0), self._redactions.seen
+        key = partition, start, recipient.lineages.get(partition, 0), self._redactions.last_state
         chunk_future = self._chunks.get(key)
         if chunk_future is None or (chunk_future.done() and not _covers_offset(chunk_future, start)):
             # Chunks end on multiples of _ROWS, so streams with different starts soon share them.
@@ -342,15 +342,15 @@ class TopicBroadcaster:
         """Read one chunk from `start`. Where records are lost, it is empty and ends after them."""
         topic = self.topic
         max_bytes = _BYTES if record_filter is None else MAX_INT
-        (partition_read,) = read([PartitionRequest(topic, partition, start, rows=end - start, max_bytes=max_bytes)])
+        (partition_read,) = read([PartitionRequest(topic, partition, start, max_rows=end - start, max_bytes=max_bytes)])
         outcome = (
             _next_batch(partition_read)
             if record_filter is None
             else read_matching(partition_read, record_filter.column, record_filter.mask, _BYTES)
         )
-        if isinstance(outcome, Loss) and outcome.kind == "rewound":
+        if isinstance(outcome, ReadLoss) and outcome.kind == "rewound":
             raise outcome.error
-        batches, stop = ([], outcome.error.earliest) if isinstance(outcome, Loss) else outcome
+        batches, stop = ([], outcome.error.earliest) if isinstance(outcome, ReadLoss) else outcome
         records = [record for batch in batches for record in to_records(topic.name, batch, topic.schema is None)]
         return self._encode_chunk(
             partition, start, stop, records, partition_read.offsets.start, partition_read.offsets.lineage
@@ -434,7 +434,7 @@ class Hub:
     def broadcaster_for(self, topic: Topic, encoding: Encoding) -> TopicBroadcaster:
         key = topic.id, topic.name, encoding.name
         broadcaster = self._broadcasters.get(key)
-        if broadcaster is None or broadcaster.ended:
+        if broadcaster is None or broadcaster.has_ended:
             broadcaster = self._broadcasters[key] = TopicBroadcaster(
                 self._store, topic, encoding, functools.partial(self._forget, key)
             )
@@ -442,7 +442,7 @@ class Hub:
 
     def _forget(self, key: tuple[str, ...]) -> None:
         broadcaster = self._broadcasters.get(key)
-        if broadcaster is not None and broadcaster.ended:
+        if broadcaster is not None and broadcaster.has_ended:
             del self._broadcasters[key]
 
 
@@ -453,9 +453,9 @@ def _covers_offset(chunk_future: asyncio.Future[Chunk], offset: int) -> bool:
     return chunk.start <= offset < chunk.end
 
 
-def _next_batch(partition_read: PartitionRead) -> tuple[list[pa.RecordBatch], int] | Loss:
+def _next_batch(partition_read: PartitionRead) -> tuple[list[pa.RecordBatch], int] | ReadLoss:
     outcome = partition_read.read()
-    start = partition_read.wanted.offset
+    start = partition_read.request.offset
     if outcome is None:
         return [], start
-    return outcome if isinstance(outcome, Loss) else ([outcome], start + outcome.num_rows)
+    return outcome if isinstance(outcome, ReadLoss) else ([outcome], start + outcome.num_rows)

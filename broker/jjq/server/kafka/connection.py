@@ -139,7 +139,7 @@ class Connection(asyncio.Protocol):
 
     async def _serve_requests(self, session: Session) -> None:
         frames: deque[bytes] = deque()
-        while not session.failed:
+        while not session.has_failed:
             self._state_changed.clear()
             if session.responses.size and not self._unsent_bytes():
                 session.responses.settle()

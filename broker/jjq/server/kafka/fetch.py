@@ -25,9 +25,9 @@ from jjq.server.kafka.records import Buffer, encode_gap
 from jjq.server.kafka.state import Client, Served, check_partition
 from jjq.server.memory import SMALL_BYTES
 from jjq.server.operations.internals import (
-    Loss,
     PartitionRead,
     PartitionRequest,
+    ReadLoss,
     Wait,
     WaitingRead,
     batches_of,
@@ -60,7 +60,7 @@ class _Cursor:
     room: int
     reply: Reply
     chunks: list[Buffer] = field(default_factory=list)
-    failed: bool = False
+    has_failed: bool = False
     is_moved: bool = False  # a correction has moved `offset`, and no chunk tells the client so
     current_epoch: int = -1
 
@@ -113,7 +113,7 @@ class _Fetch:
         for cursor, read in self._poll_partitions(wait):
             with self._reporting_errors(cursor):
                 self._check_cursor(cursor, read)
-                topic = read.wanted.topic
+                topic = read.request.topic
                 if not (delay_s := new_topic_delay_s(topic.created_at, now)):
                     self._client.settled.add((topic.id, topic.created_at))
                 if read.offsets.end and delay_s:
@@ -127,7 +127,7 @@ class _Fetch:
             is_local = all(_is_local(read) for _, read in due_reads)
             with slot if is_local else no_slot:
                 self._fill_response(due_reads, no_slot if is_local else slot)
-        if any(cursor.failed for cursor in self._cursors):
+        if any(cursor.has_failed for cursor in self._cursors):
             self._waiting_read.stop()  # one more poll, in case the other partitions' offsets came from an earlier check
         return self._has_more or self._response_bytes >= self._min_bytes
 
@@ -154,7 +154,7 @@ class _Fetch:
                 self._encode_records(cursor, read, next(batch_streams), encoding_slot)
         self._client.responses.grow(self._response_bytes - initial_bytes - reserved_bytes)
         self._has_more = self._response_bytes > 0 and any(
-            cursor.offset < read.offsets.end and not cursor.failed for cursor, read in due_reads
+            cursor.offset < read.offsets.end and not cursor.has_failed for cursor, read in due_reads
         )
 
     def _poll_partitions(self, wait: Wait, *, retry: bool = True) -> list[tuple[_Cursor, PartitionRead]]:
@@ -173,7 +173,7 @@ class _Fetch:
                 with self._reporting_errors(cursor):
                     read_requests.append(self._plan_read(cursor, topics))
             reads = self._waiting_read.poll(read_requests, self._free_bytes, wait)
-        deleted_names = [read.wanted.topic.name for read in reads if _is_deleted(read)]
+        deleted_names = [read.request.topic.name for read in reads if _is_deleted(read)]
         for name in deleted_names:  # its name may belong to a new topic
             state.forget_topic(name)
         return (
@@ -183,7 +183,7 @@ class _Fetch:
         )
 
     def _open_cursors(self) -> list[_Cursor]:
-        return [cursor for cursor in self._cursors if not cursor.failed]
+        return [cursor for cursor in self._cursors if not cursor.has_failed]
 
     def _plan_read(self, cursor: _Cursor, topics: Mapping[str, Topic]) -> PartitionRequest:
         if (topic := topics.get(cursor.name)) is None:
@@ -233,12 +233,12 @@ class _Fetch:
                 yield
         except KafkaError as error:
             for cursor in cursors:
-                if not cursor.failed and not cursor.chunks:  # otherwise the next fetch gets the error
+                if not cursor.has_failed and not cursor.chunks:  # otherwise the next fetch gets the error
                     cursor.reply["error_code"] = error.code
-                cursor.failed = True
+                cursor.has_failed = True
 
     def _check_cursor(self, cursor: _Cursor, read: PartitionRead) -> None:
-        topic = read.wanted.topic
+        topic = read.request.topic
         offsets = read.offsets
         last_fetch = self._served_position(cursor)
         check_epoch(cursor.epoch, epoch := epoch_of(topic.created_at, offsets.lineage))
@@ -250,7 +250,7 @@ class _Fetch:
             "last_stable_offset": offsets.end,
             "log_start_offset": offsets.start,
         }
-        loss = read.check()
+        loss = read.find_loss()
         if read.base_snapshot is not None or topic.config.history_us:
             cursor.reply["log_start_offset"] = emptied_at(topic.row, cursor.partition)
         if loss is not None or (last_fetch is not None and last_fetch.topic_id != topic.id):
@@ -270,14 +270,14 @@ class _Fetch:
         self,
         cursor: _Cursor,
         read: PartitionRead,
-        batches: Iterator[pa.RecordBatch] | Loss | JjqError,
+        batches: Iterator[pa.RecordBatch] | ReadLoss | JjqError,
         encoding_slot: _Slot,
     ) -> None:
-        if isinstance(batches, Loss):
+        if isinstance(batches, ReadLoss):
             raise batches.error if batches.kind == "missing" else KafkaError(Code.OFFSET_OUT_OF_RANGE)
         if isinstance(batches, JjqError):
             raise batches
-        topic = read.wanted.topic
+        topic = read.request.topic
         epoch = epoch_of(topic.created_at, read.offsets.lineage)
         for batch in batches:
             room = min(cursor.room, self._free_bytes)
@@ -292,10 +292,10 @@ class _Fetch:
             self._add_chunks(cursor, read, chunks, count, end)
             if count < batch.num_rows or size >= room - room // 8:
                 return
-        if cursor.offset < read.position:  # the last records before the log are not in the base snapshot
-            needs_marker = read.position >= read.offsets.end and self._version >= _MARKERS_FROM
+        if cursor.offset < read.next_offset:  # the last records before the log are not in the base snapshot
+            needs_marker = read.next_offset >= read.offsets.end and self._version >= _MARKERS_FROM
             self._add_chunks(
-                cursor, read, [encode_gap(read.position, epoch, with_marker=needs_marker)], 1, read.position
+                cursor, read, [encode_gap(read.next_offset, epoch, with_marker=needs_marker)], 1, read.next_offset
             )
 
     def _withhold_large_record(self, cursor: _Cursor) -> bool:
@@ -318,7 +318,7 @@ class _Fetch:
         cursor.is_moved = False
         self._response_bytes = self._response_bytes + size
         self._free_bytes = self._free_bytes - size
-        topic = read.wanted.topic
+        topic = read.request.topic
         position = Served(
             topic.id, read.offsets.lineage, end_offset, size // record_count, self._client.fetches, topic.row
         )
@@ -327,7 +327,7 @@ class _Fetch:
     def reply(self) -> Reply:
         self._client.is_live = not self._has_more and self._response_bytes <= _LIVE_BYTES
         for cursor in self._cursors:
-            if cursor.is_moved and not cursor.failed:
+            if cursor.is_moved and not cursor.has_failed:
                 cursor.chunks.append(
                     encode_gap(cursor.offset, cursor.current_epoch, with_marker=self._version >= _MARKERS_FROM)
                 )

@@ -104,7 +104,7 @@ class Session:
         self.responses = client.responses
         self.is_throttled = False  # it has written nothing of the running request, which can be abandoned
         self.established = False  # the client has authenticated, or need not
-        self.failed = False  # close after sending the output
+        self.has_failed = False  # close after sending the output
 
     async def start(self) -> None:
         self._allows_anonymous = not await asyncio.to_thread(lambda: self._client.state.guard.needs_tokens)
@@ -128,8 +128,8 @@ class Session:
     async def step(self, frames: deque[bytes], source: PendingInput) -> list[bytearray]:
         """Take at least one frame and return the responses. Raises ProtocolError, or JjqError if the store fails."""
         if self._sasl_version == 0:  # the token follows without a header, and success is an empty frame
-            self.failed = (await asyncio.to_thread(self._authenticate, frames.popleft())).get("error_code", 0) != 0
-            return [] if self.failed else [bytearray(4)]
+            self.has_failed = (await asyncio.to_thread(self._authenticate, frames.popleft())).get("error_code", 0) != 0
+            return [] if self.has_failed else [bytearray(4)]
         api = api_of(frames[0])
         name = "unknown" if api is None else api.name
         start_time = time.monotonic()
@@ -266,7 +266,7 @@ class Session:
         With acks=0, a failure closes the connection, because there is no other way to report it.
         """
         if request.body == 0 and any(_find_failures(reply)):
-            self.failed = True
+            self.has_failed = True
         return bool(request.body)
 
     def _answer_sasl_handshake(self, request: Request) -> Reply:
@@ -275,7 +275,7 @@ class Session:
             code = Code.ILLEGAL_SASL_STATE
         elif request.body.mechanism != _MECHANISM:
             code = Code.UNSUPPORTED_SASL_MECHANISM
-        self.failed = code != Code.NONE
+        self.has_failed = code != Code.NONE
         self._sasl_version = request.version
         return {"error_code": code, "mechanisms": [_MECHANISM]}
 
@@ -286,7 +286,7 @@ class Session:
         """
         had_handshake = self._sasl_version is not None
         self._sasl_version = None
-        self.failed = True
+        self.has_failed = True
         if not had_handshake:
             return {"error_code": Code.ILLEGAL_SASL_STATE, "error_message": "send SaslHandshake first"}
         sasl_fields = message.decode(errors="replace").split("\0")
@@ -298,7 +298,7 @@ class Session:
             reason = f"{error.message}; the SASL password must be a jjq token"
             return {"error_code": Code.SASL_AUTHENTICATION_FAILED, "error_message": reason}
         self.established = True
-        self.failed = False
+        self.has_failed = False
         return {"error_message": None}
 
 

@@ -114,7 +114,7 @@ class Connection(asyncio.Protocol):
             data = self._take_input()
             if data or session.consumer is not None:
                 await self._step(session, data, self._is_writable and not is_last_step)
-            if is_last_step or session.failed:
+            if is_last_step or session.has_failed:
                 return
             if session.tls and self._pending_tls is not None:
                 await self._start_tls(self._pending_tls)

@@ -60,9 +60,9 @@ class Consumer:
         frames = self._report_fins(wait=False)
         receive = self._receive
         room = max(0, self.ready - self._tracker.prune()) if max_bytes else 0
-        if receive is not None and (room < receive.most or receive.is_done):
+        if receive is not None and (room < receive.max_records or receive.is_done):
             self._receive = None
-            if room < receive.most:  # the client has lowered RDY or stopped reading
+            if room < receive.max_records:  # the client has lowered RDY or stopped reading
                 self.channel.cancel_receive(receive)
             else:
                 deliveries = self._track_deliveries(self.channel.end_receive(receive))
@@ -72,7 +72,7 @@ class Consumer:
                     for message_id, delivery in deliveries.items()
                 )
         if self._receive is not None:
-            self._receive.most = room
+            self._receive.max_records = room
         elif room:
             self._receive = self.channel.begin_receive(room, max_bytes, self.wake)
         return frames

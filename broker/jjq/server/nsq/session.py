@@ -79,7 +79,7 @@ class Session:
         self.wake: Callable[[], object] = lambda: None  # called in any thread when the consumer needs a step
         self.tls = False  # once set, the connection must upgrade before it passes more input
         self.established = False  # the client has completed every required handshake
-        self.failed = False  # the output ended with a fatal error
+        self.has_failed = False  # the output ended with a fatal error
 
     def step(self, data: bytes, deliver: bool) -> bytes:
         """Execute the commands that `data` completes. Return the replies and, with `deliver`, any messages."""
@@ -137,7 +137,7 @@ class Session:
                 break
         except ProtocolError as error:
             self._fail(error)
-        return self._take_output(), None if self.failed else data or None
+        return self._take_output(), None if self.has_failed else data or None
 
     def _push_now(self, name: str, body: bytes) -> None:
         topic = self._topics.get(name)
@@ -157,7 +157,7 @@ class Session:
     def _fail(self, error: ProtocolError) -> None:
         log.debug("closing the connection of %s: %s", self._peer[0], error.code)
         self._output.append(error_frame(error.code, error.reason))
-        self.failed = True
+        self.has_failed = True
 
     def _take_output(self) -> bytes:
         output = self._output

@@ -27,7 +27,7 @@ from jjq.engine.bases import base_snapshots_of, first_records, highest_times, ma
 from jjq.engine.channels import dead_letter_topics
 from jjq.engine.channels.admin import ACK_TIMEOUT_US
 from jjq.engine.channels.channel import EngineChannel
-from jjq.engine.channels.dead_letter_topics import AppendOnly
+from jjq.engine.channels.dead_letter_topics import AppendOnlyName
 from jjq.engine.channels.leaser import Receive
 from jjq.engine.consume.fetcher import Fetcher
 from jjq.engine.consume.live import LiveRecords
@@ -36,14 +36,14 @@ from jjq.engine.event_search import read_matching
 from jjq.engine.jobs.queries import record_progress
 from jjq.engine.maintenance.scheduler import MaintenanceScheduler
 from jjq.engine.pipes.admin import EnginePipes
-from jjq.engine.read import Loss, PartitionRead, PartitionRequest, WaitingRead, batches_of, read, rewound
+from jjq.engine.read import PartitionRead, PartitionRequest, ReadLoss, WaitingRead, batches_of, read, rewind_loss
 from jjq.engine.redaction_state import RedactionWatch
 from jjq.engine.stats import save_small_batches
 from jjq.engine.swaps.correction_drafts import require_stable_offsets
 from jjq.engine.topic_log import context_of, log_reader
-from jjq.engine.transactions.chunks import Spill
+from jjq.engine.transactions.chunks import SpilledChunk
 from jjq.engine.transactions.held import PendingTransactions, StaleGeneration, StaleSpill
-from jjq.engine.write.ephemeral import Holder
+from jjq.engine.write.ephemeral import TopicHolder
 from jjq.format.requests import Append
 from jjq.format.statistics import Bounds
 from jjq.history.epochs import TopicLineages
@@ -65,33 +65,33 @@ from jjq.system.notification import Listener
 __all__ = [
     "ACK_TIMEOUT_US",
     "CACHE",
-    "AppendOnly",
+    "AppendOnlyName",
     "BackgroundWork",
     "Damaged",
     "EngineChannel",
     "EngineSubscriber",
     "Fetcher",
     "GroupState",
-    "Holder",
     "InconclusiveSearch",
     "Internals",
     "LiveRecords",
     "Lock",
-    "Loss",
     "Membership",
     "PartitionRead",
     "PartitionRequest",
     "Phase",
     "PipeShare",
+    "ReadLoss",
     "ReaderPosition",
     "Receive",
     "RecentBatch",
     "RedactionWatch",
     "SavedMember",
-    "Spill",
+    "SpilledChunk",
     "StaleGeneration",
     "StaleSpill",
     "StoredTokens",
+    "TopicHolder",
     "TransactionConflict",
     "TransactionRow",
     "Unread",
@@ -116,7 +116,7 @@ __all__ = [
     "read",
     "read_matching",
     "report_small_batches",
-    "rewound",
+    "rewind_loss",
     "store_failovers",
     "store_time_us",
     "tail_caches_of",
@@ -166,7 +166,7 @@ class Internals(Protocol):
     def pipes(self) -> EnginePipes:
         """The pipes, which a broker runs."""
 
-    def hold_topic(self, topic: Topic) -> Holder:
+    def hold_topic(self, topic: Topic) -> TopicHolder:
         """Keep an ephemeral topic alive until the holder is released."""
 
     def subscription(self) -> Registration:
@@ -331,22 +331,24 @@ def dead_letter_use(
     channel_row = None if source is None else context.catalog.channel(source.id, channel)
     if channel_row is None and not create:
         return None
-    dead_name = dead_letter_topics.newly_used(context, topic, channel, channel_row, settings)
+    dead_name = dead_letter_topics.newly_used_topic(context, topic, channel, channel_row, settings)
     if dead_name is None:
         return None
 
     def is_own() -> bool:
         if any(row.dead_letter == dead_name and row != channel_row for row in context.catalog.channels()):
             return False
-        if dead_name in dead_letter_topics.named_by_pipes(context):
+        if dead_name in dead_letter_topics.topics_named_by_pipes(context):
             return False
         dead_topic = context.catalog.topic(dead_name)
         is_used = settings.get("max_attempts", 1 if channel_row is None else channel_row.max_attempts) is not None
         return (
-            dead_topic is None or not is_used or dead_letter_topics.created_for(context, dead_topic) == (topic, channel)
+            dead_topic is None
+            or not is_used
+            or dead_letter_topics.find_owning_channel(context, dead_topic) == (topic, channel)
         )
 
-    return DeadLetterUse(dead_name, dead_letter_topics.is_default(dead_name, topic, channel), is_own)
+    return DeadLetterUse(dead_name, dead_letter_topics.is_default_name(dead_name, topic, channel), is_own)
 
 
 class StoredTokens:

@@ -15,7 +15,7 @@ from jjq.history.run_ids import RunId
 from jjq.history.versions import ANY_VERSION, Version
 from jjq.model import TopicRow, check_name, is_replaced
 from jjq.server.auth.guard import NEEDS, Caller
-from jjq.server.operations.internals import AppendOnly, dead_letter_use, internals
+from jjq.server.operations.internals import AppendOnlyName, dead_letter_use, internals
 from jjq.server.operations.pipes import forget_dead_letter_routes
 from jjq.store import Store
 
@@ -50,7 +50,7 @@ def _with_dead_letter(
         return settings
     if not caller.can(NEEDS["push"], use.topic) and not (use.is_default and use.is_own()):
         caller.may(NEEDS["push"], use.topic, named=use.is_default or settings.get("dead_letter") == use.topic)
-    return {**settings, "dead_letter": AppendOnly(use.topic)}
+    return {**settings, "dead_letter": AppendOnlyName(use.topic)}
 
 
 def check_may_write_as(store: Store, caller: Caller, writer_id: Any) -> None:

@@ -141,7 +141,7 @@ class LogWatch(Protocol):
     def check(self, caches: Sequence[TailCache], *, with_starts: bool) -> list[Tail | None]:
         """Return the current tails with one statement. Without `with_starts`, start offsets may be a second old."""
 
-    def load(self, wanted: Sequence[tuple[TailCache, Segment, int]]) -> list[RecentBatch | None]:
+    def load(self, requests: Sequence[tuple[TailCache, Segment, int]]) -> list[RecentBatch | None]:
         """Read each active segment from the given offset.
 
         Returns None for a segment that it cannot load. The reader then plans an ordinary read, which reports any error.

@@ -48,13 +48,13 @@ class CopySet:
             with self._mutex:
                 current_copy = self._current_version(copy)
                 if current_copy is not None:
-                    extended_copy = self.spilled(current_copy.extended(changes))
+                    extended_copy = self.spill_if_large(current_copy.with_changes(changes))
                     self._copies[copy.first_partition] = extended_copy
                     if current_copy is copy:
                         return extended_copy
-        return copy.extended(changes)
+        return copy.with_changes(changes)
 
-    def spilled(self, copy: TableCopy) -> TableCopy:
+    def spill_if_large(self, copy: TableCopy) -> TableCopy:
         """Moves a copy's runs from memory to disk if they are large. Raises NoRoom."""
         if copy.memory_bytes <= MEMORY_BYTES:
             return copy

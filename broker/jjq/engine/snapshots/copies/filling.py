@@ -14,7 +14,7 @@ from jjq.columns.schema import METADATA_TYPES
 from jjq.engine.snapshots import reading
 from jjq.engine.snapshots.copies.runs import HashedKeys, run_on_disk
 from jjq.engine.snapshots.copies.table_copy import PartitionChanges, TableCopy
-from jjq.engine.snapshots.locator import Locator
+from jjq.engine.snapshots.locator import SnapshotLocator
 from jjq.model import PartitionOffsets, Slice, TablePart
 from jjq.scans import history, latest, merging
 from jjq.scans.source import LogAccess
@@ -23,11 +23,11 @@ from jjq.storage.context import Context
 STEP_BYTES = 16 << 20  # of the new records that are read at once
 
 
-class Outdated(Exception):
+class OutdatedCopy(Exception):
     """The log no longer continues a copy."""
 
 
-class _InterruptibleLocator(Locator):
+class _InterruptibleLocator(SnapshotLocator):
     def __init__(self, context: Context, topic: Topic, check_running: Callable[[], None]) -> None:
         super().__init__(context, topic, False)
         self._check_running = check_running
@@ -60,7 +60,7 @@ def build_copy(
     columns = merging.working_columns(topic, user_schema, metadata)
 
     def winning_records() -> Iterator[pa.RecordBatch]:
-        for _, batch in reading.resuming(locator, parts, reading.plan(locator, parts), *columns):
+        for _, batch in reading.read_with_recovery(locator, parts, reading.plan(locator, parts), *columns):
             check_running()
             records = batch.select([*user_schema.names, *metadata])
             yield records if sequence_by else latest.without_deletes(topic, records)
@@ -118,7 +118,7 @@ def _check_continuity(context: Context, topic: Topic, copy: TableCopy, targets: 
     for bounds in targets:
         copied_bounds = copy.offsets[bounds.partition]
         if copied_bounds.lineage != bounds.lineage or not bounds.start <= copied_bounds.end <= bounds.end:
-            raise Outdated
+            raise OutdatedCopy
         if copied_bounds.start != bounds.start:
             moved_start_offsets[bounds.partition] = bounds.start
     if moved_start_offsets:
@@ -128,7 +128,7 @@ def _check_continuity(context: Context, topic: Topic, copy: TableCopy, targets: 
             if max(snapshot.start, snapshot.intact_from) <= history.emptied_at(topic.row, snapshot.partition)
         }
         if not moved_start_offsets.items() <= intact_bases.items():
-            raise Outdated
+            raise OutdatedCopy
 
 
 def _without_late_records(copy: TableCopy, records: pa.RecordBatch, sequence_by: str) -> pa.RecordBatch:

@@ -53,7 +53,7 @@ class _Stopped(Exception):
     """The store is closing, or the process is exiting."""
 
 
-class Keeper:
+class CopyKeeper:
     """Keeps the copies of one table. Thread-safe. Only its thread holds a reference to the store."""
 
     def __init__(self, topic_id: str) -> None:
@@ -74,8 +74,8 @@ class Keeper:
         self._mutex = threading.Lock()
         self._thread: threading.Thread | None = None
         self._has_request = False
-        self._settled = threading.Event()  # clear while the thread has requested work to do
-        self._settled.set()
+        self._work_done = threading.Event()  # clear while the thread has requested work to do
+        self._work_done.set()
 
     # For lookups
 
@@ -132,7 +132,7 @@ class Keeper:
     def wait_if_cheaper(self, key_count: int) -> bool:
         """Waits for the thread's work if a lookup would otherwise decode much of the table. Returns whether it is done."""
         is_large = key_count >= MIN_KEYS and 4 * key_count * BATCH_ROWS >= self._table_rows
-        return is_large and self._thread is not None and self._settled.wait(_WAIT_S)
+        return is_large and self._thread is not None and self._work_done.wait(_WAIT_S)
 
     def catch_up(
         self, context: Context, topic: Topic, copy: TableCopy, targets: Sequence[PartitionOffsets], *, may_tail: bool
@@ -141,7 +141,7 @@ class Keeper:
         new_records = sum(bounds.end - copy.offsets[bounds.partition].end for bounds in targets)
         try:
             extended_copy = self._extend(context, topic, copy, targets)
-        except (filling.Outdated, NoRoom, JjqError):  # the lookup reports any error when it reads the store
+        except (filling.OutdatedCopy, NoRoom, JjqError):  # the lookup reports any error when it reads the store
             self.copies.drop(copy)
             return None
         is_complete = all(extended_copy.offsets[bounds.partition] == bounds for bounds in targets)
@@ -177,7 +177,7 @@ class Keeper:
                 self._thread = thread
                 atexit.register(self.drop)  # Arrow aborts the process if a thread still uses it during the exit
             self._has_request = True
-            self._settled.clear()
+            self._work_done.clear()
 
     # For the cache's watcher
 
@@ -212,7 +212,7 @@ class Keeper:
                 has_built = self._run_pass(context, topic)
                 with self._mutex:
                     if not self._has_request:
-                        self._settled.set()
+                        self._work_done.set()
                 cpu_s = 0 if has_built else time.thread_time() - began_s
                 self._pause(max(_POLL_S, cpu_s / _TAILING_SHARE))
         finally:
@@ -230,7 +230,7 @@ class Keeper:
     def _end_thread_locked(self) -> None:
         if self._thread is threading.current_thread():
             self._thread = None
-            self._settled.set()
+            self._work_done.set()
             atexit.unregister(self.drop)
 
     def _is_tailing(self) -> bool:
@@ -265,7 +265,7 @@ class Keeper:
                     self._rebuild(context, topic, copy)
                 elif copy is not None and self._is_tailing():
                     self._tail_log(context, topic, copy)
-            except (filling.Outdated, NoRoom, JjqError, MemoryError, _Stopped) as error:
+            except (filling.OutdatedCopy, NoRoom, JjqError, MemoryError, _Stopped) as error:
                 _log.debug("lookups in topic %r continue without a copy: %r", topic.name, error)
                 has_failed = True
                 if copy is not None and not is_earned:
@@ -291,12 +291,12 @@ class Keeper:
         self._build(context, topic, list(copy.offsets), copy.names)
 
     def _build(self, context: Context, topic: Topic, partitions: Sequence[int], names: Collection[str]) -> None:
-        while not _building.acquire(timeout=_POLL_S):
+        while not _build_lock.acquire(timeout=_POLL_S):
             self._check_running()
         try:
             self._build_locked(context, topic, partitions, names)
         finally:
-            _building.release()
+            _build_lock.release()
             pa.default_memory_pool().release_unused()
 
     def _build_locked(self, context: Context, topic: Topic, partitions: Sequence[int], names: Collection[str]) -> None:
@@ -312,7 +312,7 @@ class Keeper:
             while copy.offsets != targets:
                 self._check_running()
                 changes = filling.read_changes(context, topic, copy, list(targets.values()))
-                copy = self.copies.spilled(copy.extended(changes))
+                copy = self.copies.spill_if_large(copy.with_changes(changes))
         except BaseException:
             drop_files(copy.files)
             raise
@@ -341,7 +341,7 @@ def _charge_memory(context: Context, copy: TableCopy) -> None:
 def _current_offsets(context: Context, copy: TableCopy) -> Mapping[int, PartitionOffsets]:
     state = context.reader(copy.definition.id, copy.definition.name).source.state(list(copy.offsets))
     if not copy.matches(state.definition):
-        raise filling.Outdated
+        raise filling.OutdatedCopy
     return state.offsets
 
 
@@ -349,11 +349,11 @@ def _needs_rebuild(copy: TableCopy) -> bool:
     return len(copy.disk_runs) > _MAX_DISK_RUNS or copy.may_have_erased_rows(copy.offsets)
 
 
-_keepers: weakref.WeakKeyDictionary[Context, dict[str, Keeper]] = weakref.WeakKeyDictionary()  # then by topic ID
-_building = threading.Lock()  # a process builds one copy at a time, which bounds its memory
+_keepers: weakref.WeakKeyDictionary[Context, dict[str, CopyKeeper]] = weakref.WeakKeyDictionary()  # then by topic ID
+_build_lock = threading.Lock()  # a process builds one copy at a time, which bounds its memory
 
 
-def keeper_of(context: Context, topic_id: str) -> Keeper:
+def keeper_of(context: Context, topic_id: str) -> CopyKeeper:
     """Returns a table's keeper, and records its use."""
     keepers = _keepers.setdefault(context, {})
     keeper = keepers.get(topic_id)
@@ -362,15 +362,15 @@ def keeper_of(context: Context, topic_id: str) -> Keeper:
             for other_id, other_keeper in keepers.copy().items():
                 if not other_keeper.copies.all():
                     keepers.pop(other_id, None)
-        keeper = Keeper(topic_id)
+        keeper = CopyKeeper(topic_id)
         keepers[topic_id] = keeper
     keeper.used_at = time.monotonic()
     return keeper
 
 
 def _after_fork_in_child() -> None:
-    global _building
-    _building = threading.Lock()
+    global _build_lock
+    _build_lock = threading.Lock()
     for keepers in _keepers.values():
         for keeper in keepers.values():
             atexit.unregister(keeper.drop)

@@ -18,7 +18,7 @@ from jjq.columns import compute as pc
 from jjq.columns.buffers import binaries
 from jjq.columns.declared_key import DELETED
 from jjq.engine.snapshots import reading
-from jjq.engine.snapshots.copies.keeper import Keeper, keeper_of
+from jjq.engine.snapshots.copies.keeper import CopyKeeper, keeper_of
 from jjq.engine.snapshots.copies.runs import HashedKeys
 from jjq.engine.snapshots.copies.table_copy import TableCopy, is_same_table
 from jjq.format.projection import output_schema
@@ -45,39 +45,41 @@ def read_keys(
     names = list(dict.fromkeys((*output_names, "_key", DELETED)))
     unanswered_partitions = set(partitions)
     batches = []
-    for copy in _usable(keeper, copies, state.definition, partitions, names):
+    for copy in _usable_copies(keeper, copies, state.definition, partitions, names):
         own_partitions = partitions & copy.offsets.keys()
         due_targets = [
             state.offsets[number] for number in own_partitions if state.offsets[number] != copy.offsets[number]
         ]
         current_copy = keeper.catch_up(context, topic, copy, due_targets, may_tail=True) if due_targets else copy
         if current_copy is not None:
-            own_keys = keys if own_partitions == partitions else keys.within(own_partitions, definition.partitions)
+            own_keys = (
+                keys if own_partitions == partitions else keys.in_partitions(own_partitions, definition.partitions)
+            )
             winners = current_copy.find(own_keys, names)
             batches += [latest.without_deletes(topic, records).select(output_names) for records in winners]
             unanswered_partitions -= own_partitions
     if not unanswered_partitions:
         return batches
     if unanswered_partitions != partitions:
-        keys = keys.within(unanswered_partitions, definition.partitions)
+        keys = keys.in_partitions(unanswered_partitions, definition.partitions)
     if may_wait:
         keeper.count_miss(
             context, topic, len(keys), names, {number: state.offsets[number].end for number in unanswered_partitions}
         )
         if keeper.wait_if_cheaper(len(keys)):
             return read_keys(context, topic, request, may_wait=False)
-    parts = [_ending_at(part, state.offsets) for part in planning.lookup_parts(topic, keys.keys.to_pylist())]
+    parts = [_with_end_offset(part, state.offsets) for part in planning.lookup_parts(topic, keys.keys.to_pylist())]
     batches += reading.read(context, topic, TableRead(parts, request.user_schema, request.metadata, request.skip))
     return batches
 
 
-def _ending_at(part: TablePart, offsets: Mapping[int, PartitionOffsets]) -> TablePart:
+def _with_end_offset(part: TablePart, offsets: Mapping[int, PartitionOffsets]) -> TablePart:
     bounds = offsets[part.partition]
     return part._replace(end=bounds.end, lineage=bounds.lineage) if part.end == NOW else part
 
 
-def _usable(
-    keeper: Keeper, copies: Sequence[TableCopy], definition: TopicRow, partitions: set[int], names: Collection[str]
+def _usable_copies(
+    keeper: CopyKeeper, copies: Sequence[TableCopy], definition: TopicRow, partitions: set[int], names: Collection[str]
 ) -> Iterator[TableCopy]:
     """Yields the copies that have the columns and some of the partitions. Drops outdated and evicted ones."""
     for copy in copies:
@@ -142,9 +144,11 @@ def find_in_copies(
         return None
     partitions = {part.partition for part in parts}
     state = context.reader(topic.id, topic.name).source.state(sorted(partitions))
-    targets = {part.partition: _target_of(topic, _ending_at(part, state.offsets), state.offsets) for part in parts}
+    targets = {
+        part.partition: _target_of(topic, _with_end_offset(part, state.offsets), state.offsets) for part in parts
+    }
     names = [*user_schema.names, *metadata]
-    copies = list(_usable(keeper, copies, state.definition, partitions, names))
+    copies = list(_usable_copies(keeper, copies, state.definition, partitions, names))
     is_covered = partitions <= {partition for copy in copies for partition in copy.offsets}
     if not is_covered or not all(targets.values()) or not is_same_table(topic.row, state.definition):
         return None
@@ -155,7 +159,7 @@ def find_in_copies(
         due_targets = []
         for partition, bounds in own_targets.items():
             copied_bounds = copy.offsets[partition]
-            if bounds.end < copy.built_at[partition].end or state.offsets[partition].end < copied_bounds.end:
+            if bounds.end < copy.initial_offsets[partition].end or state.offsets[partition].end < copied_bounds.end:
                 return None
             needed_bounds = replace(bounds, end=max(bounds.end, copied_bounds.end))
             if needed_bounds != copied_bounds:
@@ -163,7 +167,7 @@ def find_in_copies(
         current_copy = keeper.catch_up(context, topic, copy, due_targets, may_tail=False) if due_targets else copy
         if current_copy is None or len(keys) * current_copy.row_bytes > max_bytes:
             return None
-        for records in current_copy.find_with_erased(hashed_keys.within(own_targets, topic.partitions), names):
+        for records in current_copy.find_with_erased(hashed_keys.in_partitions(own_targets, topic.partitions), names):
             if _has_later_record(records, own_targets):
                 return None
             batches.append(pa.RecordBatch.from_arrays(records.columns, schema=output_schema(user_schema, metadata)))

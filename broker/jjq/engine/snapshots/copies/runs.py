@@ -33,13 +33,13 @@ class NoRoom(Exception):
     """The disk cache is full or off."""
 
 
-def _unsigned(numbers: Iterable[int]) -> pa.Array:
+def _uint64_array(numbers: Iterable[int]) -> pa.Array:
     packed_numbers = array("Q", numbers)
     return pa.Array.from_buffers(pa.uint64(), len(packed_numbers), [None, pa.py_buffer(packed_numbers)])
 
 
-def _scalar(number: int) -> pa.Scalar:
-    return _unsigned([number])[0]
+def _uint64_scalar(number: int) -> pa.Scalar:
+    return _uint64_array([number])[0]
 
 
 class HashedKeys:
@@ -55,15 +55,15 @@ class HashedKeys:
     def partitions(self, partition_count: int) -> Iterator[int]:
         return map(operator.mod, self.hashes, itertools.repeat(partition_count))
 
-    def within(self, partitions: Collection[int], partition_count: int) -> HashedKeys:
+    def in_partitions(self, partitions: Collection[int], partition_count: int) -> HashedKeys:
         is_chosen = list(map(partitions.__contains__, self.partitions(partition_count)))
-        positions = _unsigned(itertools.compress(itertools.count(), is_chosen))
+        positions = _uint64_array(itertools.compress(itertools.count(), is_chosen))
         return HashedKeys(self.keys.take(positions), list(itertools.compress(self.hashes, is_chosen)))
 
     @functools.cached_property
     def lowest_entries(self) -> pa.Array:
         """The lowest index entry that each key can have. They are sorted, so that a search reads memory in order."""
-        return pc.shift_left(_unsigned(self.hashes), _scalar(_ROW_BITS)).sort()
+        return pc.shift_left(_uint64_array(self.hashes), _uint64_scalar(_ROW_BITS)).sort()
 
 
 class KeyRun:
@@ -90,7 +90,7 @@ class KeyRun:
     def candidates(self, keys: HashedKeys, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
         """Yields the named columns of the records that have the hash of one of the keys."""
         if len(keys) < _BULK_KEYS:
-            row_numbers = _unsigned(sorted(itertools.chain(*map(self._rows_with_hash, set(keys.hashes)))))
+            row_numbers = _uint64_array(sorted(itertools.chain(*map(self._rows_with_hash, set(keys.hashes)))))
         else:
             row_numbers = self._search(keys.lowest_entries.unique()).sort()
         if not len(row_numbers):
@@ -100,7 +100,7 @@ class KeyRun:
             start = bisect.bisect_left(searchable_numbers, first_row)
             end = bisect.bisect_left(searchable_numbers, first_row + len(chunk))
             if start < end:
-                yield chunk.select(names).take(pc.subtract(row_numbers[start:end], _scalar(first_row)))
+                yield chunk.select(names).take(pc.subtract(row_numbers[start:end], _uint64_scalar(first_row)))
 
     def _rows_with_hash(self, key_hash: int) -> Iterator[int]:
         lowest_entry = key_hash << _ROW_BITS
@@ -115,17 +115,17 @@ class KeyRun:
         matches = []
         while len(positions):
             row_numbers = pc.subtract(self._index.take(positions), lowest_entries)
-            is_match = pc.less(row_numbers, _scalar(self.row_count))
+            is_match = pc.less(row_numbers, _uint64_scalar(self.row_count))
             matches.append(row_numbers.filter(is_match))
             lowest_entries = lowest_entries.filter(is_match)
-            positions = pc.add(positions.filter(is_match), _scalar(1))
+            positions = pc.add(positions.filter(is_match), _uint64_scalar(1))
         return pa.concat_arrays(matches)
 
 
 def _index_entries(records: pa.RecordBatch, first_row: int) -> pa.Array:
-    hashes = _unsigned(map(crc32c, records["_key"].to_pylist()))
+    hashes = _uint64_array(map(crc32c, records["_key"].to_pylist()))
     row_numbers = pc.arange(first_row, first_row + len(records)).view(pa.uint64())
-    return pc.bit_wise_or(pc.shift_left(hashes, _scalar(_ROW_BITS)), row_numbers)
+    return pc.bit_wise_or(pc.shift_left(hashes, _uint64_scalar(_ROW_BITS)), row_numbers)
 
 
 def _bytes_of(entries: pa.Array) -> pa.Buffer:

@@ -44,7 +44,7 @@ class TableCopy:
     definition: TopicRow
     user_schema: pa.Schema
     metadata: tuple[str, ...]
-    built_at: Mapping[int, PartitionOffsets]  # by partition
+    initial_offsets: Mapping[int, PartitionOffsets]  # by partition
     offsets: Mapping[int, PartitionOffsets]
     disk_runs: tuple[KeyRun, ...]  # oldest first
     memory_runs: tuple[KeyRun, ...] = ()
@@ -79,7 +79,7 @@ class TableCopy:
         """Whether a log has lost records since the copy was built."""
         return any(
             offsets[partition].start != bounds.start or offsets[partition].lineage != bounds.lineage
-            for partition, bounds in self.built_at.items()
+            for partition, bounds in self.initial_offsets.items()
         )
 
     def find(self, keys: HashedKeys, names: Sequence[str]) -> list[pa.RecordBatch]:
@@ -113,7 +113,7 @@ class TableCopy:
             batches.append(deletes.set_column(names.index("_key"), "_key", restored_keys))
         return batches
 
-    def extended(self, changes: Sequence[PartitionChanges]) -> TableCopy:
+    def with_changes(self, changes: Sequence[PartitionChanges]) -> TableCopy:
         """Adds changes. They may overlap those that another thread has added, and are ignored if that got further."""
         offsets = dict(self.offsets)
         batches: list[pa.RecordBatch] = []

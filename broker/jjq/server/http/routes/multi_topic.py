@@ -30,7 +30,7 @@ from jjq.server.http.requests import Request
 from jjq.server.http.responses import MULTI_PAGE
 from jjq.server.http.routing import EVENTS, RouteTable, query
 from jjq.server.http.sse import Stream, TopicSource
-from jjq.server.operations.internals import Fetcher, Holder, internals
+from jjq.server.operations.internals import Fetcher, TopicHolder, internals
 from jjq.server.operations.limits import RESPONSE_BYTES, bytes_of
 from jjq.store import Store
 
@@ -177,7 +177,7 @@ class _Member(TopicSource):
         super().__init__(topic, RecordEncoding(), positions)
         self.topic = topic
         self._parent = parent
-        self.holder: Holder | None = None
+        self.holder: TopicHolder | None = None
 
     def cursor(self) -> str:
         return cursors.offsets_text(self.positions).join(self._frame)
@@ -203,7 +203,7 @@ class _Member(TopicSource):
         data = super().taken(chunk)
         self._parent.moved(self)
         if self.holder is not None:
-            self.holder.at(self.positions)
+            self.holder.advance_to(self.positions)
         return data
 
     def _around(self) -> tuple[str, str]:
@@ -334,7 +334,7 @@ class _MultiTopicSource:
         holders = [self._forget(topic_id) for topic_id in list(self._members)]
         self._request.state.calls.submit(_release, holders, self._subscription.withdraw)
 
-    def _forget(self, topic_id: str) -> Holder | None:
+    def _forget(self, topic_id: str) -> TopicHolder | None:
         assert self._stream is not None
         member = self._members.pop(topic_id)
         self._cursors.pop(topic_id, None)
@@ -363,7 +363,7 @@ def _begin(
     return _first_positions(topic)
 
 
-def _release(holders: Iterable[Holder | None], withdraw: Callable[[], None] | None = None) -> None:
+def _release(holders: Iterable[TopicHolder | None], withdraw: Callable[[], None] | None = None) -> None:
     with contextlib.ExitStack() as cleanup:  # releases all of them even if one fails
         for holder in holders:
             if holder is not None:

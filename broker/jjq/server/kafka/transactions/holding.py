@@ -14,7 +14,7 @@ from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.state import Client
 from jjq.server.kafka.transactions.coordinator import change, fence_after_failover
 from jjq.server.kafka.transactions.transaction import BufferedBatch, Transaction, TransactionBatch
-from jjq.server.operations.internals import Spill, StaleSpill, TransactionRow, store_time_us
+from jjq.server.operations.internals import SpilledChunk, StaleSpill, TransactionRow, store_time_us
 
 Write = tuple[Topic, int, Append]
 
@@ -58,7 +58,7 @@ def _buffer_writes(client: Client, name: str, writes: Sequence[Write]) -> list[K
         )
         for (topic, partition, request), frame in zip(writes, frames, strict=True)
     ]
-    spills: dict[object, Spill] = {}  # kept across attempts, so that small requests cannot starve an upload
+    spills: dict[object, SpilledChunk] = {}  # kept across attempts, so that small requests cannot starve an upload
 
     def buffer_batches(row: TransactionRow, old_state: Transaction) -> list[BufferedBatch | KafkaError]:
         new_state, outcomes = old_state.with_batches(batches, client.state.settings.max_transaction_bytes)
@@ -66,7 +66,7 @@ def _buffer_writes(client: Client, name: str, writes: Sequence[Write]) -> list[K
         if new_frames := [frames[i] for i in indexes]:
             fence_after_failover(client, row, old_state)
             if (key := (new_state.serial, *indexes)) not in spills and transactions.must_spill(row, new_frames):
-                spills[key] = uploads.enter_context(transactions.spilled(name, new_frames))
+                spills[key] = uploads.enter_context(transactions.spill_frames(name, new_frames))
             try:
                 transactions.add_records(new_state.to_row(row), new_frames, spills.get(key))
             except StaleSpill:

@@ -93,8 +93,8 @@ if _typing.TYPE_CHECKING:
     def __getattr__(name: str) -> ModuleType: ...  # the module paths of release 0.1.0
 
 else:
-    from jjq._exports import find as __getattr__  # noqa: F401
-    from jjq._exports import names as __dir__  # noqa: F401
+    from jjq._exports import list_names as __dir__  # noqa: F401
+    from jjq._exports import load_export as __getattr__  # noqa: F401
 
 __version__ = "0.14.0.dev0"
 

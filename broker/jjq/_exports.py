@@ -38,7 +38,7 @@ EXPORTS["open"] = ("store", "open_store")
 _MODULES = ("config", "model", "pipe_settings", "reports", "start", "store")
 
 
-def find(name: str) -> Any:
+def load_export(name: str) -> Any:
     """Import an attribute of `jjq`. Later lookups find it in the package and do not come here."""
     if name not in EXPORTS and name not in _MODULES and f"jjq.{name}" not in ALIASES:
         raise AttributeError(f"module 'jjq' has no attribute {name!r}")
@@ -50,5 +50,5 @@ def find(name: str) -> Any:
     return vars(sys.modules["jjq"]).setdefault(name, export)
 
 
-def names() -> list[str]:
+def list_names() -> list[str]:
     return sorted({*vars(sys.modules["jjq"]), *EXPORTS, *_MODULES})

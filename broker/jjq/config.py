@@ -189,7 +189,7 @@ class TopicConfig:
 
         `beside` lists the caller's other argument names, as further suggestions for an unknown setting.
         """
-        values = normalise(settings, beside)
+        values = normalise_settings(settings, beside)
         for name in _MAPPINGS:
             if isinstance(changes := values.get(name), Mapping):  # merged, so that concurrent changes are all kept
                 values[name] = dict(getattr(self, name)) | dict(changes)
@@ -204,7 +204,7 @@ _DURATIONS = {
 }
 
 
-def normalise(settings: Mapping[str, Any], beside: Sequence[str] = ()) -> dict[str, Any]:
+def normalise_settings(settings: Mapping[str, Any], beside: Sequence[str] = ()) -> dict[str, Any]:
     """Convert durations to microseconds and sizes to bytes. Raises InvalidArgument for unknown settings."""
     known_names = {field.name for field in fields(TopicConfig)} - set(_DURATIONS.values())
     field_values: dict[str, Any] = {}
@@ -224,7 +224,7 @@ def normalise(settings: Mapping[str, Any], beside: Sequence[str] = ()) -> dict[s
     return field_values
 
 
-def stored_settings(settings: Mapping[str, Any], *, types_changed: bool = False) -> dict[str, Any]:
+def to_stored_settings(settings: Mapping[str, Any], *, types_changed: bool = False) -> dict[str, Any]:
     """The settings as they are stored, in a form that stops the releases that would corrupt the topic.
 
     Those ignore unknown settings, but reject and quote an invalid `sync`. That also stops processes that are running.
@@ -261,7 +261,7 @@ def has_snapshots(settings: Mapping[str, Any]) -> bool:
     return bool(settings.get("key")) or has_bases(settings)
 
 
-def loaded_settings(stored: Any) -> Any:
+def from_stored_settings(stored: Any) -> Any:
     """The inverse of `to_stored_settings`."""
     if isinstance(stored, dict) and isinstance(stored.get("sync"), str):
         stored = stored | {"key": None} if stored.get("key") == _TABLE else stored
@@ -269,7 +269,7 @@ def loaded_settings(stored: Any) -> Any:
     return stored
 
 
-def written(name: str, value: Any) -> str:
+def format_setting(name: str, value: Any) -> str:
     """Format a setting's value for display."""
     if value is None:
         return "none"

@@ -97,14 +97,14 @@ class PipeSettings(Decoding):
         if (
             self.allow_new_columns is not None
             and flag(self.allow_new_columns, "allow_new_columns")
-            and not self.mirrors
+            and not self.is_mirror
         ):
             raise InvalidArgument("allow_new_columns needs the format debezium; other pipes always add columns")
         if self.decimals is not None:
             _check_choice("decimals", self.decimals, DECIMALS)
-            if self.decimals == "base64" and not self.mirrors:
+            if self.decimals == "base64" and not self.is_mirror:
                 raise InvalidArgument("decimals in base64 need the format debezium")
-        if self.mirrors and self.sequence_by:
+        if self.is_mirror and self.sequence_by:
             raise InvalidArgument("Debezium's events are in order, and its deletes have no sequence; omit sequence_by")
         names = [self.source, self.target, *([] if self.dead_letter is None else [self.dead_letter])]
         if any(check_name(name, "topic").endswith(EPHEMERAL) for name in names):
@@ -130,17 +130,17 @@ class PipeSettings(Decoding):
             # Older versions cannot read this `schema`, which keeps them from altering the pipe or running it as JSON.
             protobuf_settings = {name: stored.pop(name) for name in ("format", "schema", "proto", "message")}
             return stored | {"format": "json", "schema": PROTOBUF, PROTOBUF: protobuf_settings}
-        return stored | ({"format": "json", DEBEZIUM: True} if self.mirrors else {})
+        return stored | ({"format": "json", DEBEZIUM: True} if self.is_mirror else {})
 
     @property
-    def mirrors(self) -> bool:
+    def is_mirror(self) -> bool:
         return self.format == DEBEZIUM
 
     @property
     def on_rejection(self) -> str:
         """The policy for a record that cannot become a row: "stop" or "dead_letter"."""
         if self.on_error is None or self.on_error == "rescue":
-            return "stop" if self.key or self.mirrors else "dead_letter"
+            return "stop" if self.key or self.is_mirror else "dead_letter"
         return self.on_error
 
 

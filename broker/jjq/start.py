@@ -32,7 +32,7 @@ class At:
     us: int
 
 
-Parsed = Edge | Last | At | int
+ParsedPosition = Edge | Last | At | int
 _WORDS = {"earliest": Edge.EARLIEST, "beginning": Edge.EARLIEST, "latest": Edge.LATEST, "end": Edge.LATEST}
 _HELP = (
     "use an offset (0, 1, ...), a negative number for the last records, 'earliest', 'latest', "
@@ -40,7 +40,7 @@ _HELP = (
 )
 
 
-def parse(value: object, what: str = "start", now: int | None = None) -> Parsed:
+def parse(value: object, what: str = "start", now: int | None = None) -> ParsedPosition:
     """Parse the position for one partition. A relative time counts from `now`. Raises InvalidArgument."""
     if isinstance(value, bool) or value is None:
         raise InvalidArgument(f"{what} cannot be {short_repr(value)}; {_HELP}")
@@ -59,11 +59,11 @@ def parse(value: object, what: str = "start", now: int | None = None) -> Parsed:
     raise InvalidArgument(f"{what} cannot be {type(value).__name__}; {_HELP}, or a datetime with a zone")
 
 
-def parse_for(value: object, partitions: int, what: str = "start", now: int | None = None) -> dict[int, Parsed]:
+def parse_for(value: object, partitions: int, what: str = "start", now: int | None = None) -> dict[int, ParsedPosition]:
     """Parse one position for all partitions, or a mapping by partition. Unnamed partitions are left out."""
     if not isinstance(value, Mapping):
         return dict.fromkeys(range(partitions), parse(value, what, now))
-    positions: dict[int, Parsed] = {}
+    positions: dict[int, ParsedPosition] = {}
     for partition, position in value.items():
         if isinstance(partition, bool) or not isinstance(partition, int) or not 0 <= partition < partitions:
             raise InvalidArgument(
@@ -86,18 +86,18 @@ def check_order(start: object, end: object, partitions: int, chosen: Iterable[in
         raise InvalidArgument(f"the end, {_format_position(last)}, is before the start, {_format_position(first)}")
 
 
-def _is_reversed(start: Parsed | None, end: Parsed | None) -> bool:
+def _is_reversed(start: ParsedPosition | None, end: ParsedPosition | None) -> bool:
     if isinstance(start, int) and isinstance(end, int):
         return end < start
     return start is Edge.LATEST and end is Edge.EARLIEST
 
 
-def _format_position(position: Parsed | None) -> str:
+def _format_position(position: ParsedPosition | None) -> str:
     return repr(position.value) if isinstance(position, Edge) else str(position)
 
 
 def offset_of(
-    start: Parsed, bounds: PartitionOffsets, topic: str, seek: Callable[[int], int | None], closed: bool
+    start: ParsedPosition, bounds: PartitionOffsets, topic: str, seek: Callable[[int], int | None], closed: bool
 ) -> int:
     """Resolve a position to an offset within `bounds`, using `seek` for times.
 

@@ -35,7 +35,7 @@ MAX_ROWS_BYTES = 4 << 20  # of a message that appends rows, which take far more 
 MORE_PARTITIONS = "more_partitions"  # not a JjqError: the client must choose the partition again
 
 STREAM_HEADER = "jjq-stream"  # marks a DoExchange as a consumer's stream
-STREAMED = frozenset({"poll", "commit_polled", "pop", "peek", "follow", "receive", "settle", "get_message"})
+STREAMED_ACTIONS = frozenset({"poll", "commit_polled", "pop", "peek", "follow", "receive", "settle", "get_message"})
 CREDIT = "credit"  # the request for live delivery, which exists only on such a stream
 # The first byte of a reply on it.
 RESULT = b"="
@@ -57,17 +57,17 @@ _US = timedelta(microseconds=1)
 # An error travels in a call's trailers, which gRPC limits to 8 KiB. They hold the message up to three times:
 # percent-encoded, as binary, and in our JSON. The budgets are bytes of ASCII JSON, and leave room for base64.
 _MESSAGE_BYTES = 1000
-_MOST_DETAILS = 2000
-_MOST_MESSAGE = 2000  # characters, over HTTP
+_MAX_DETAILS_BYTES = 2000
+_MAX_MESSAGE_CHARS = 2000  # characters, over HTTP
 
 
-class Encoded(bytes):
+class EncodedMessage(bytes):
     """A result of `encode`, which passes through it unchanged when it is an entire message."""
 
 
 def encode(message: Any) -> bytes:
     """Encodes a message. Raises InvalidArgument for unsupported values."""
-    if isinstance(message, Encoded):
+    if isinstance(message, EncodedMessage):
         return message
     tail: list[bytes] = []
     tail_length = 0
@@ -154,7 +154,7 @@ class OneValue(NamedTuple):
     """
 
     partition: int
-    among: int
+    partition_count: int
     number: int
     done: int
     value: bytes
@@ -209,16 +209,16 @@ def unpack_answer(data: bytes) -> dict[str, Any]:
     return reply
 
 
-def outgoing(value: Any) -> Any:
+def wrap_value(value: Any) -> Any:
     """Wraps a user's value so that tuples and arbitrary mapping keys survive JSON."""
     if type(value) in _SCALARS:
         return value
     if isinstance(value, (dict, Mapping)):
-        return {"$m": [[key, outgoing(member)] for key, member in value.items()]}
+        return {"$m": [[key, wrap_value(member)] for key, member in value.items()]}
     if isinstance(value, tuple):
-        return {"$u": [outgoing(element) for element in value]}
+        return {"$u": [wrap_value(element) for element in value]}
     if isinstance(value, list):
-        return [outgoing(element) for element in value]
+        return [wrap_value(element) for element in value]
     return value
 
 
@@ -231,7 +231,7 @@ def pack_records(records: Sequence[Record]) -> list[Any]:
             record.timestamp,
             record.key,
             record.headers,
-            outgoing(record.value) if type(record.value) is dict else record.value,
+            wrap_value(record.value) if type(record.value) is dict else record.value,
         ]
         for record in records
     ]
@@ -301,10 +301,10 @@ def _error_classes(kind: type[JjqError] = JjqError) -> Iterator[type[JjqError]]:
             yield from _error_classes(subclass)
 
 
-KINDS = {error_class.code: error_class for error_class in _error_classes()}
+ERROR_CLASSES = {error_class.code: error_class for error_class in _error_classes()}
 
 
-def settle(error: JjqError) -> None:
+def flag_as_settled(error: JjqError) -> None:
     """Mark an error as the recorded result of a request, as opposed to a refusal to run it."""
     error._settled = True
 
@@ -314,16 +314,20 @@ def pack_error(error: JjqError, store: str) -> dict[str, Any]:
     details: dict[str, Any] = {}
     # The outcome goes first, so that it is never the part that does not fit.
     for name, value in sorted(error.details.items(), key=lambda item: item[0] not in ("outcome", "written_count")):
-        text = hidden(str(value), store) if isinstance(value, (str, bytes)) or hasattr(value, "__fspath__") else value
+        text = (
+            hide_store_path(str(value), store)
+            if isinstance(value, (str, bytes)) or hasattr(value, "__fspath__")
+            else value
+        )
         extended_details = {**details, name: text}
         try:
-            if len(json.dumps(extended_details, default=str)) <= _MOST_DETAILS:
+            if len(json.dumps(extended_details, default=str)) <= _MAX_DETAILS_BYTES:
                 details = extended_details
         except (TypeError, ValueError, RecursionError):
             continue
     return {
         "code": error.code,
-        "message": _fit_trailers(hidden(error.message, store)),
+        "message": _fit_trailers(hide_store_path(error.message, store)),
         "details": json.loads(json.dumps(details, default=str)),
         "retryable": error.retryable,
         "settled": error._settled,
@@ -342,25 +346,25 @@ def _fit_trailers(message: str) -> str:
     return text
 
 
-def shortened(message: str) -> str:
+def shorten_message(message: str) -> str:
     """Truncates a message, which may quote a value of any length."""
-    if len(message) <= _MOST_MESSAGE:
+    if len(message) <= _MAX_MESSAGE_CHARS:
         return message
-    return f"{message[:_MOST_MESSAGE]}... ({len(message):,} characters)"
+    return f"{message[:_MAX_MESSAGE_CHARS]}... ({len(message):,} characters)"
 
 
-def hidden(value: Any, store: str) -> Any:
+def hide_store_path(value: Any, store: str) -> Any:
     """Removes the store's path from every string in a value."""
     if isinstance(value, str):
         return value.replace(f"{store}/", "").replace(store, "the store")
     if isinstance(value, dict):
-        return {key: hidden(member, store) for key, member in value.items()}
-    return [hidden(element, store) for element in value] if isinstance(value, (list, tuple)) else value
+        return {key: hide_store_path(member, store) for key, member in value.items()}
+    return [hide_store_path(element, store) for element in value] if isinstance(value, (list, tuple)) else value
 
 
 def unpack_error(packed: Mapping[str, Any]) -> JjqError:
     """Rebuilds a packed error with its original class."""
-    kind = KINDS.get(str(packed.get("code")), JjqError)
+    kind = ERROR_CLASSES.get(str(packed.get("code")), JjqError)
     details = packed.get("details")
     error = kind(str(packed.get("message")), **(details if isinstance(details, dict) else {}))
     if packed.get("retryable") is False:
@@ -370,7 +374,7 @@ def unpack_error(packed: Mapping[str, Any]) -> JjqError:
 
 
 @dataclass(frozen=True, slots=True)
-class Range:
+class TicketRange:
     """The offsets `[start, end)` of a partition in one lineage. It names no file, so the reader replans."""
 
     partition: int
@@ -378,8 +382,8 @@ class Range:
     end: int
     lineage: int
 
-    def part(self, start: int, end: int) -> Range:
-        return Range(self.partition, start, end, self.lineage)
+    def part(self, start: int, end: int) -> TicketRange:
+        return TicketRange(self.partition, start, end, self.lineage)
 
 
 @dataclass(frozen=True, slots=True)
@@ -387,7 +391,7 @@ class Ticket:
     """A DoGet request: ordered ranges of one topic, with the columns of `schema` followed by `metadata`."""
 
     topic_id: str
-    ranges: tuple[Range, ...]
+    ranges: tuple[TicketRange, ...]
     schema: pa.Schema
     metadata: tuple[str, ...]
     target_bytes: int
@@ -408,7 +412,7 @@ class Ticket:
         """Decodes a ticket. Raises InvalidArgument if it is malformed."""
         fields = decode(data)
         try:
-            ranges = tuple(Range(*(_check_number(n) for n in numbers)) for numbers in fields["ranges"])
+            ranges = tuple(TicketRange(*(_check_number(n) for n in numbers)) for numbers in fields["ranges"])
             schema = unpack_schema(fields["schema"])
             target = _check_number(fields["target_bytes"])
             topic_id = fields["topic_id"]
@@ -430,9 +434,9 @@ def _check_number(value: object) -> int:
     return value
 
 
-def ranges_of(slices: Sequence[Slice]) -> tuple[Range, ...]:
+def ranges_of(slices: Sequence[Slice]) -> tuple[TicketRange, ...]:
     """Converts slices to ranges, merging adjacent ones."""
-    ranges: list[Range] = []
+    ranges: list[TicketRange] = []
     for log_slice in slices:
         last_range = ranges[-1] if ranges else None
         if last_range and (last_range.partition, last_range.end, last_range.lineage) == (
@@ -440,7 +444,7 @@ def ranges_of(slices: Sequence[Slice]) -> tuple[Range, ...]:
             log_slice.start,
             log_slice.lineage,
         ):
-            ranges[-1] = Range(last_range.partition, last_range.start, log_slice.end, last_range.lineage)
+            ranges[-1] = TicketRange(last_range.partition, last_range.start, log_slice.end, last_range.lineage)
         else:
-            ranges.append(Range(log_slice.partition, log_slice.start, log_slice.end, log_slice.lineage))
+            ranges.append(TicketRange(log_slice.partition, log_slice.start, log_slice.end, log_slice.lineage))
     return tuple(ranges)

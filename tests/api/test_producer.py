@@ -229,7 +229,7 @@ def test_interrupt_in_a_full_window_leaves_other_records_lingering(
         real(fd)
 
     def interrupt() -> None:
-        while not producer._full:
+        while not producer._window_waiters:
             gate.wait(0.001)
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
 
@@ -244,7 +244,7 @@ def test_interrupt_in_a_full_window_leaves_other_records_lingering(
         interrupting.join()
         gate.set()
         producer.flush(30)
-        assert not producer._full
+        assert not producer._window_waiters
     signal.signal(signal.SIGINT, before)
 
 

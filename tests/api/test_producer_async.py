@@ -20,7 +20,7 @@ def store(tmp_path):
 @pytest.fixture
 def disk(store, monkeypatch):
     """An event that every write waits for. The timeout ends a test whose event loop is blocked."""
-    ready, write = threading.Event(), accumulator.Batch.write
+    ready, write = threading.Event(), accumulator.PendingBatch.write
 
     def stalled(batch):
         if not ready.wait(20):
@@ -28,7 +28,7 @@ def disk(store, monkeypatch):
             raise AssertionError("the event loop was blocked")
         write(batch)
 
-    monkeypatch.setattr(accumulator.Batch, "write", stalled)
+    monkeypatch.setattr(accumulator.PendingBatch, "write", stalled)
     yield ready
     ready.set()
 
@@ -102,7 +102,7 @@ def test_pushes_that_are_never_awaited_stay_bounded(store, disk, monkeypatch):
 
     thread = threading.Thread(target=asyncio.run, args=(main(),))
     thread.start()
-    while not producer._full and thread.is_alive():
+    while not producer._window_waiters and thread.is_alive():
         thread.join(0.01)
     assert len(futures) == 4
     disk.set()
@@ -139,7 +139,7 @@ def test_a_pubsub_handler_that_returns_a_future_does_not_wait_for_it(store, disk
             store.publish("first", b"a")
             messages = aiter(subscription)
             waiting = asyncio.ensure_future(anext(messages))
-            while not producer._pending:
+            while not producer._pending_count:
                 await asyncio.sleep(0.001)
             store.publish("last", b"b")
             assert (await waiting)["data"] == b"b"

@@ -6,13 +6,13 @@ from types import SimpleNamespace
 import pyarrow as pa
 import pytest
 
-from jjq.access.partitioning import split
+from jjq.access.partitioning import route_rows
 from jjq.access.topic_state import partition_of
 
 
 def routed(keys, partitions, default=0):
     table = pa.table({"_timestamp": pa.nulls(len(keys)), "_key": pa.array(keys, pa.binary()), "n": range(len(keys))})
-    return split(SimpleNamespace(partitions=partitions), table.slice(1), None, default)
+    return route_rows(SimpleNamespace(partitions=partitions), table.slice(1), None, default)
 
 
 @pytest.mark.parametrize("partitions", [2, 24, 1000, 10_000])

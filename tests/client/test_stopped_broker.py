@@ -111,7 +111,7 @@ def test_producer_close_gives_up_on_a_frozen_broker(tmp_path):
         try:
             os.waitpid(broker.process.pid, os.WUNTRACED)
             sent = producer.push("a", b"sent")
-            until(lambda: sent._batch in producer._writing)  # otherwise both records share a message
+            until(lambda: sent._batch in producer._writing_batches)  # otherwise both records share a message
             queued = producer.push("b", b"queued")
             producer.close()
             assert producer._thread.is_alive()  # its request is still unanswered

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 import jjq
 from jjq import wire
-from jjq.wire import Range, Ticket
+from jjq.wire import Ticket, TicketRange
 from tests.support.messages import mentions
 
 ZONE = dt.timezone(dt.timedelta(hours=2))
@@ -44,7 +44,7 @@ def test_message_round_trips(message: object) -> None:
 
 @given(VALUES)
 def test_user_data_round_trips_with_any_key_names(value: object) -> None:
-    found = wire.decode(wire.encode([wire.outgoing(value)]))
+    found = wire.decode(wire.encode([wire.wrap_value(value)]))
     assert found == [value]
     assert type(found[0]) is type(value)
 
@@ -113,7 +113,9 @@ def test_error_round_trips_with_its_class_and_details() -> None:
     assert (type(lasting), lasting.retryable) == (jjq.StoreError, False)
 
 
-@pytest.mark.parametrize("kind", sorted(wire.KINDS.values(), key=lambda each: each.code), ids=lambda each: each.code)
+@pytest.mark.parametrize(
+    "kind", sorted(wire.ERROR_CLASSES.values(), key=lambda each: each.code), ids=lambda each: each.code
+)
 def test_every_error_class_can_be_decoded(kind: type[jjq.JjqError]) -> None:
     found = wire.unpack_error(wire.pack_error(kind("why"), "/srv/jjq"))
     assert (type(found), found.message, found.retryable) == (kind, "why", kind("why").retryable)
@@ -142,7 +144,9 @@ SCHEMA = pa.schema([("a", pa.int64())])
 
 
 def ticket(*ranges: tuple[int, int, int]) -> Ticket:
-    return Ticket("0" * 32, tuple(Range(p, start, end, 0) for p, start, end in ranges), SCHEMA, ("_offset",), 1000)
+    return Ticket(
+        "0" * 32, tuple(TicketRange(p, start, end, 0) for p, start, end in ranges), SCHEMA, ("_offset",), 1000
+    )
 
 
 def test_ticket_round_trips() -> None:

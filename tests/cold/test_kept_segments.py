@@ -9,7 +9,7 @@ from jjq import recovery
 from jjq.base.clock import MINUTE_US, now_us
 from jjq.directory import copier, layout
 from jjq.directory.archive import archiver
-from jjq.storage.bucket.object_client import Client
+from jjq.storage.bucket.object_client import ObjectClient
 from jjq.storage.bucket.object_store import ObjectStore
 from jjq.system import files
 from tests.support.cold import data_keys, maintain
@@ -71,13 +71,13 @@ def test_maintenance_during_the_copy_does_not_abort_it(store, evicted, monkeypat
 
 
 def test_segments_are_rewritten_if_the_bucket_refuses_to_copy(store, evicted, bucket, monkeypatch):
-    copy = Client.copy
+    copy = ObjectClient.copy
 
     def copy_and_fail(*arguments):
         copy(*arguments)
         raise OSError("not implemented")
 
-    monkeypatch.setattr(Client, "copy", copy_and_fail)
+    monkeypatch.setattr(ObjectClient, "copy", copy_and_fail)
     store.delete_rows("t", "day = 0")
     store.erase_replaced("t")
     maintain(store)

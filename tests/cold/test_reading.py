@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 def cached(store):
     """The first offsets of the cold segments in the hot store, after prefetching has finished."""
-    assert store.context.hot.settle(60)
+    assert store.context.hot.await_prefetches(60)
     return [each["start"] for each in store.stats()["hot"]["segments"] if each["cold"]]
 
 

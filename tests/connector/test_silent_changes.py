@@ -18,13 +18,13 @@ from tests.support.writers import save, sink
 
 @pytest.mark.slow
 def test_an_older_broker_gets_the_plain_name_of_an_application(tmp_path, monkeypatch):
-    announced, act, names = Features.announced, Connection.act, set()
+    announced, act, names = Features.from_hello, Connection.act, set()
 
     def record(self, action, **args):
         names.add(args.get("writer_id"))
         return act(self, action, **args)
 
-    monkeypatch.setattr(Features, "announced", lambda hello: announced(hello | {"table_writers": None}))
+    monkeypatch.setattr(Features, "from_hello", lambda hello: announced(hello | {"table_writers": None}))
     monkeypatch.setattr(Connection, "act", record)
     with serving(tmp_path / "served") as broker:
         for version in (1, 2):

@@ -63,7 +63,7 @@ def test_through_a_broker_and_one_that_is_too_old(store, topic, monkeypatch):
     try:
         assert ids(store, between, location) == [0]
         close_stores()
-        monkeypatch.setattr(Features, "announced", lambda _: Features(swaps=False, versions=False))
+        monkeypatch.setattr(Features, "from_hello", lambda _: Features(swaps=False, versions=False))
         with pytest.raises(jjq.InvalidArgument, match="upgrade"):
             ids(store, between, location)
     finally:

@@ -117,7 +117,7 @@ def test_replacement_threads_are_limited_and_concurrency_returns(store, monkeypa
     channel, unblock, capacities = jobs(store, 5), threading.Event(), []
 
     def is_done():
-        if len(worker._overdue) == 3 and not unblock.is_set():
+        if len(worker._overdue_jobs) == 3 and not unblock.is_set():
             capacities.append(worker.capacity)
             unblock.set()
         return channel.counts().acked == 5

@@ -8,7 +8,7 @@ import pytest
 import jjq
 from jjq import recovery
 from jjq.config import DAY_US
-from jjq.storage.bucket.object_client import Client
+from jjq.storage.bucket.object_client import ObjectClient
 from jjq.storage.bucket.object_store import ObjectStore
 from jjq.system import files
 from tests.support.cold import maintain_at
@@ -56,7 +56,7 @@ def test_repair_uses_the_object_from_before_a_correction(store, tmp_path, monkey
     if is_erased:
         store.erase_replaced("t")
     if maintenance == "cannot copy":
-        monkeypatch.setattr(Client, "copy", refuse)
+        monkeypatch.setattr(ObjectClient, "copy", refuse)
     if maintenance:
         assert bool(store.maintain(grace_us=0).errors) == (maintenance == "cannot copy")
     store.close()

@@ -10,7 +10,7 @@ import pytest
 
 import jjq
 from jjq.recovery import repair
-from jjq.storage.objects import Upload
+from jjq.storage.objects import ObjectUpload
 from tests.crash.losing import damage_catalog, empty_catalog, link, lose_catalog
 from tests.support.messages import mentions
 from tests.support.stores import assert_intact, flip, paths, roll, tables
@@ -54,14 +54,14 @@ def test_objects_referenced_since_the_backup_are_kept(place: Path, monkeypatch: 
     with jjq.open(path) as store:
         topic = store.create_topic("t", segment_rows=1)
         topic.push_file(b"again", "before")
-        keep = Upload.keep
+        keep = ObjectUpload.keep
 
-        def backed_up_amid(incoming: Upload) -> None:
+        def backed_up_amid(incoming: ObjectUpload) -> None:
             store.maintain()
             keep(incoming)
 
         with monkeypatch.context() as patched:
-            patched.setattr(Upload, "keep", backed_up_amid)
+            patched.setattr(ObjectUpload, "keep", backed_up_amid)
             topic.push_file(b"on its way", "since")
         topic.push_file(b"again", "since")
     lose_catalog(path)

@@ -66,7 +66,7 @@ def test_memory_of_builds_and_reads_does_not_grow_with_the_keys(store, monkeypat
     for module, names in limits.items():
         for name in names:
             monkeypatch.setattr(module, name, 512 << 10)
-    keys, used, deduplicated = 300_000, [], latest.deduplicated
+    keys, used, deduplicated = 300_000, [], latest.deduplicate_changes
     rows = pa.table({"id": [f"{n:036}" for n in range(keys)]})
     topic = store.create_topic("t", schema=rows.schema, key="id", sync="none")
 
@@ -74,7 +74,7 @@ def test_memory_of_builds_and_reads_does_not_grow_with_the_keys(store, monkeypat
         used.append(pa.total_allocated_bytes() - before)
         return deduplicated(held)
 
-    monkeypatch.setattr(latest, "deduplicated", sampled)
+    monkeypatch.setattr(latest, "deduplicate_changes", sampled)
     for changed in (rows, rows[: keys // 2]):
         topic.push_table(changed)
         before = pa.total_allocated_bytes()

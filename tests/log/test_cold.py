@@ -54,7 +54,7 @@ def test_scan_merges_requests_and_frees_what_it_has_passed(objects, tmp_path, bu
     assert values(reader) == VALUES
     assert bucket_proxy.requests == BATCHES // 4
     assert reader.schema == SCHEMA
-    assert reader.mapped < segment.length / 5
+    assert reader.mapped_bytes < segment.length / 5
 
 
 def test_pruning_needs_only_the_footer_and_reads_stay_in_range(objects, tmp_path, bucket_proxy):

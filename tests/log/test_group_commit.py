@@ -63,7 +63,7 @@ class Pushes:
         return results
 
     def _is_queued(self, value: bytes) -> bool:
-        group = self.log._groups._open
+        group = self.log._groups._open_group
         return group is not None and any(request.value == value for request in group.requests)
 
     def stored(self) -> list[bytes]:

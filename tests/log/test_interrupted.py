@@ -19,7 +19,7 @@ import pytest
 
 import jjq
 from jjq import Stage
-from jjq.api.produce.accumulator import Batch
+from jjq.api.produce.accumulator import PendingBatch
 from jjq.api.produce.producer import Producer
 from jjq.directory import sqlite
 from jjq.directory.log.active import ActiveFile
@@ -112,7 +112,7 @@ def test_interrupt_while_closing_a_staged_file_leaves_no_file_and_no_double_clos
     assert not again
 
 
-@pytest.mark.parametrize(("code", "line"), places(PartitionWriter._end), ids=named)
+@pytest.mark.parametrize(("code", "line"), places(PartitionWriter._finish_file), ids=named)
 @pytest.mark.slow
 def test_interrupt_while_listing_a_full_file_removes_it_once(
     code: CodeType, line: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -150,7 +150,7 @@ def test_pushes_continue_after_an_interrupted_commit(code: CodeType, line: int, 
 @pytest.mark.sampled(fast=30)
 @pytest.mark.parametrize("begun", [False, True], ids=["first", "next"])
 @pytest.mark.parametrize(
-    ("code", "line"), places(Producer.push, Producer._add_locked, Batch.add, threading.Thread.start), ids=named
+    ("code", "line"), places(Producer.push, Producer._add_locked, PendingBatch.add, threading.Thread.start), ids=named
 )
 @pytest.mark.slow
 def test_producer_writes_accepted_records_after_an_interrupt(

@@ -18,7 +18,7 @@ from jjq.format.sequences import REMEMBERED, OutOfSequence, ProducerBatch, Seque
 from jjq.model import Segment
 from jjq.server.operations.internals import internals
 from jjq.storage import retention
-from jjq.storage.upkeep import Expired
+from jjq.storage.upkeep import ExpiredSegments
 from tests.support.shared import LARGE, local_shared
 from tests.support.stores import assert_intact, roll
 
@@ -87,10 +87,10 @@ def test_retention(shared, seed):
             retention_bytes=chance.choice([None, 1, 100, 2048, 3100, 10_000]),
             retention_segments=chance.choice([None, chance.randint(1, 20)]),
         )
-        assert list(housekeeping(store).expired([(topic, config)])) == [
-            Expired(topic.id, number, len(due), due[0].end, due[-1].end)
+        assert list(housekeeping(store).find_expired([(topic, config)])) == [
+            ExpiredSegments(topic.id, number, len(due), due[0].end, due[-1].end)
             for number, (segments, active_bytes) in enumerate(histories)
-            if (due := retention.expired(segments, active_bytes, config, NOW))
+            if (due := retention.find_expired(segments, active_bytes, config, NOW))
         ], config
 
 
@@ -105,7 +105,7 @@ def test_choice_of_segments_to_compact(shared, seed):
         plan = partial(compaction.plan_partition, config=config, skipped_ids=frozenset(), fewest_files=True)
         wanted = [(row, config) for row in rows]
         selected = {
-            each[0].partition: each[1] for each in housekeeping(store).compactable(wanted, bucket_is_down=False)
+            each[0].partition: each[1] for each in housekeeping(store).find_compactable(wanted, bucket_is_down=False)
         }
         for number, (segments, _) in enumerate(histories):
             expected = plan(segments)

@@ -108,13 +108,13 @@ def test_a_filter_gives_the_matching_rows_of_a_plain_read(topic):
 
 
 def test_probing_keeps_only_the_batch_with_a_rare_match(topic, monkeypatch):
-    kept, spans = [], probing._Search.find_ranges
+    kept, spans = [], probing._MatchSearch.find_ranges
 
     def recorded(*arguments):
         kept.extend(found := spans(*arguments))
         return found
 
-    monkeypatch.setattr(probing._Search, "find_ranges", recorded)
+    monkeypatch.setattr(probing._MatchSearch, "find_ranges", recorded)
     assert topic.read(where="contains(tag, '101')", end=SEALED // 2).read_all()["id"].to_pylist() == [101]
     assert kept == [(52, 56)]
 

@@ -9,7 +9,7 @@ import jjq
 from jjq.engine.swaps import drafts
 from jjq.engine.swaps.continuation import Handover
 from jjq.plans import keeping
-from jjq.storage.bucket.object_client import Client
+from jjq.storage.bucket.object_client import ObjectClient
 from jjq.storage.bucket.object_store import ObjectStore
 from tests.support.cold import maintain
 from tests.support.kept_segments import add_segment, checksums, contents, day, load
@@ -64,7 +64,7 @@ def test_only_the_segment_whose_copy_is_refused_is_rewritten(request, tmp_path, 
         if kind == "evicted":
             store.set_cold_store(tmp_path / "bucket")
         refused = load(store, 4, local_retention_bytes=0).segments()[2].path.rpartition("/")[2]
-        copy, stage_records, rewritten = Client.copy, drafts.stage_records, []
+        copy, stage_records, rewritten = ObjectClient.copy, drafts.stage_records, []
 
         def copy_others(client, source, path):
             if source.endswith(refused):
@@ -75,7 +75,7 @@ def test_only_the_segment_whose_copy_is_refused_is_rewritten(request, tmp_path, 
             stage_records(new_stage, topic, batches, files)
             rewritten[:] = [file.rows for file in files]
 
-        monkeypatch.setattr(Client, "copy", copy_others)
+        monkeypatch.setattr(ObjectClient, "copy", copy_others)
         monkeypatch.setattr(drafts, "stage_records", stage_and_count)
         store.delete_rows("t", "day = 0")
         assert (rewritten, contents(store)["day"].to_pylist()) == ([300], sorted([1, 2, 3] * 300))
@@ -100,5 +100,5 @@ def test_a_file_that_is_committed_just_before_the_swap_is_carried_and_leaves_no_
     with pytest.raises(jjq.TopicInUse) if is_rolled_back else contextlib.nullcontext():
         store.delete_rows("t", "day = 0")
     assert contents(store)["day"].to_pylist() == sorted(([0] * is_rolled_back + [1, 2]) * 300)
-    assert store.context.cold.unknown() == []
+    assert store.context.cold.list_unknown_objects() == []
     assert_intact(store)

@@ -161,7 +161,7 @@ def test_pubsub(store, topic):
     store.create_topic("idle")
     with store.pubsub(ignore_subscribe_messages=True) as subscription:
         subscription.subscribe("t", "idle")
-        while subscription._waiting:
+        while subscription._pending_messages:
             subscription.get_message()
         values = fill(topic)
         with at_most(8):

@@ -41,7 +41,7 @@ def push_together(store, pool, topics):
             patch.setattr(shared_appends, "_WAIT_S", 600)
             in_flight.enter_context(groups._mutex)
         pushes = [pool.submit(topic.push, topic.name) for topic in topics]
-        wait_until(lambda: groups._open is not None and len(groups._open.requests) == len(topics))
+        wait_until(lambda: groups._open_group is not None and len(groups._open_group.requests) == len(topics))
     return pushes
 
 

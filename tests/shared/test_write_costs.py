@@ -84,7 +84,7 @@ def test_pushes_that_wait_together_share_a_statement_across_partitions(shared, p
     with counting() as costs, ThreadPoolExecutor(40) as pool:
         with mutex:  # stands for a statement in flight
             pushes = [pool.submit(topic.push, b"%d" % n, partition=n % partitions) for n in range(40)]
-            wait_until(lambda: groups._open is not None and len(groups._open.requests) == 40)
+            wait_until(lambda: groups._open_group is not None and len(groups._open_group.requests) == 40)
         positions = [each.result() for each in pushes]
     assert costs.round_trips == 1
     assert records_at(topic, positions) == [b"%d" % n for n in range(40)]

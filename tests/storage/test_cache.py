@@ -52,7 +52,7 @@ def pop_to(subscriber: jjq.Subscriber, offset: int, *, settled: jjq.Store | None
     while (record := subscriber.pop()).offset < offset - 1:
         assert record.value == value(record.offset)
         if settled is not None:
-            assert settled.hot.settle(60)
+            assert settled.hot.await_prefetches(60)
 
 
 # --- near a subscriber -----------------------------------------------------------------------------------------------
@@ -95,7 +95,7 @@ def test_polls_find_prefetched_records_across_segment_boundaries(store: jjq.Stor
     offsets = []
     while records := subscriber.poll(250):
         offsets += [record.offset for record in records]
-        assert store.hot.settle(60)
+        assert store.hot.await_prefetches(60)
     assert offsets == list(range(SEGMENTS * ROWS))
     assert store.hot.stats()["misses"] == 1
 
@@ -105,12 +105,12 @@ def test_peek_does_not_prefetch_but_the_next_pop_does(store: jjq.Store) -> None:
     subscriber = store.create_subscriber("t", start=ROWS - 10)
     for _ in range(3):
         assert subscriber.peek().value == value(ROWS - 10)
-    assert store.hot.settle(60)
+    assert store.hot.await_prefetches(60)
     assert store.hot.stats()["prefetches"] == 0
     assert max(held(store)) <= ROWS  # only the segment that it had to read
     before = held(store)
     subscriber.pop()
-    assert store.hot.settle(60)
+    assert store.hot.await_prefetches(60)
     assert store.hot.stats()["prefetches"] == 1
     assert held(store).keys() >= before.keys()
 
@@ -119,7 +119,7 @@ def test_prefetched_segment_counts_as_near(store: jjq.Store) -> None:
     fill(store, rows=1024)  # the size of the first read
     subscriber = store.create_subscriber("t", "s")
     assert subscriber.pop().offset == 0
-    assert store.hot.settle(60)
+    assert store.hot.await_prefetches(60)
     assert held(store).items() >= {0: ["s"], 1024: ["s"]}.items()
 
 
@@ -176,7 +176,7 @@ def test_segment_stays_cached_until_its_last_subscriber_leaves(store: jjq.Store)
     fill(store)
     first, second = store.create_subscriber("t", "a"), store.create_subscriber("t", "b")
     assert first.pop().offset == second.pop().offset == 0
-    assert store.hot.settle(60)  # a pending load would reopen the segment after the last subscriber left
+    assert store.hot.await_prefetches(60)  # a pending load would reopen the segment after the last subscriber left
     assert held(store)[0] == ["a", "b"]
     first.sleep()
     assert held(store)[0] == ["b"]
@@ -199,10 +199,10 @@ def test_subscriber_may_enter_a_segment_while_the_last_one_leaves(store: jjq.Sto
         near = store.hot.pins(f"h{number}")
         for _ in range(200):
             (batch,) = topic.reader.read([place], topic.select(None), (), 1 << 20, cache=near)
-            near.enter(topic.reader, 0, [place.segment])
+            near.pin(topic.reader, 0, [place.segment])
             if batch.column(0)[0].as_py() != value(0) or near.label not in held(store).get(0, []):
                 failures.append(near.label)
-            near.leave()
+            near.unpin_all()
 
     threads = [threading.Thread(target=come_and_go, args=(number,)) for number in range(4)]
     for thread in threads:
@@ -217,12 +217,12 @@ def test_sleep_releases_segments_and_wakeup_prefetches(store: jjq.Store) -> None
     fill(store, rows=1024)
     subscriber = store.create_subscriber("t", "s")
     subscriber.pop()
-    assert store.hot.settle(60)
+    assert store.hot.await_prefetches(60)
     subscriber.sleep()
     assert store.hot.stats()["segments"] == []
     assert store.hot.stats()["bytes"] == 0
     subscriber.wakeup()
-    assert store.hot.settle(60)
+    assert store.hot.await_prefetches(60)
     assert held(store).items() >= {0: ["s"], 1024: ["s"]}.items()
     assert subscriber.pop().offset == 1
 
@@ -232,7 +232,7 @@ def test_closed_or_collected_handle_holds_no_segment(store: jjq.Store) -> None:
     fill(store)
     one, two = store.create_subscriber("t", "one"), store.create_subscriber("t", "two")
     one.pop(), two.pop()
-    assert store.hot.settle(60)  # a pending load looks up its subscriber when it completes
+    assert store.hot.await_prefetches(60)  # a pending load looks up its subscriber when it completes
     one.close()
     del two
     gc.collect()
@@ -264,7 +264,7 @@ def test_many_subscribers_far_apart_stay_within_the_budget(tmp_path: Path, compr
                 records = subscriber.poll(500)
                 assert [r.value for r in records] == [value(r.offset) for r in records]
                 assert records[0].offset == number * ROWS + step * 500
-                assert store.hot.settle(60)  # one load may be pending
+                assert store.hot.await_prefetches(60)  # one load may be pending
                 assert store.hot.stats()["bytes"] <= budget
 
 
@@ -274,7 +274,7 @@ def test_open_files_are_limited_regardless_of_bytes(store: jjq.Store, monkeypatc
     subscribers = [store.create_subscriber("t", start=number * ROWS) for number in range(6)]
     for subscriber in subscribers:
         subscriber.pop()
-    assert store.hot.settle(60)
+    assert store.hot.await_prefetches(60)
     assert sum(held.file is not None for held in store.hot._entries.values()) <= 3
     assert len(held(store)) == 6  # their positions are still tracked
 
@@ -352,7 +352,7 @@ def test_damaged_prefetched_segment_is_reported_when_it_is_read(store: jjq.Store
     for position in range(700, path.stat().st_size - 1000, 97):
         flip(path, position)
     assert subscriber.pop().offset == 0
-    assert store.hot.settle(60)
+    assert store.hot.await_prefetches(60)
     pop_to(subscriber, 1024)
     with pytest.raises(jjq.DamagedSegment, match=path.name):
         subscriber.pop()
@@ -377,7 +377,7 @@ def test_reading_continues_after_a_segment_is_compacted_and_its_memory_is_freed(
         roll(store, "t")
     subscriber = store.create_subscriber("t", "s")
     assert subscriber.pop().offset == 0
-    assert store.hot.settle(60)
+    assert store.hot.await_prefetches(60)
     old = {each["id"] for each in store.hot.stats()["segments"]}
     store.maintain(grace_us=0)
     pop_to(subscriber, 3000, settled=store)
@@ -481,7 +481,7 @@ def test_unreferenced_store_can_be_garbage_collected(tmp_path: Path) -> None:
     store = jjq.open(tmp_path / "store", maintenance=False)
     fill(store)
     store.create_subscriber("t").pop()
-    assert store.hot.settle(60)
+    assert store.hot.await_prefetches(60)
     reader = store.topic("t").reader
     store.close()
     assert all(held.reader is not reader for held in store.hot._entries.values())

@@ -70,7 +70,7 @@ def read_within_budget(path, reader, hot_bytes=HOT_BYTES, steps=10_000):
         for step, records in zip(range(steps), reader(store, store.topic("wide")), strict=False):
             count += records
             if step % 5 == 0:
-                assert store.hot.settle(60)
+                assert store.hot.await_prefetches(60)
                 assert pa.total_allocated_bytes() - heap_before <= store.hot.decoded.bytes + UNCOUNTED_BYTES
                 assert store.hot.decoded.bytes <= store.hot.stats()["bytes"] <= hot_bytes + MB
     assert DISK.bytes == 0

@@ -24,7 +24,7 @@ def test_replay_from_disk_equals_a_plain_read_and_keeps_no_redacted_value(tmp_pa
         values = []
         while records := subscriber.poll(333):
             values += [record.value for record in records]
-        assert store.context.hot.settle()
+        assert store.context.hot.await_prefetches()
         return values
 
     (bucket := tmp_path / "bucket").mkdir()

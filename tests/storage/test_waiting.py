@@ -10,11 +10,11 @@ import jjq
 from jjq.base.blocking import WouldBlock
 from jjq.engine.read import PartitionRequest, WaitingRead
 from jjq.storage.following.follower import Wait
-from jjq.storage.following.waiting import Waiting
+from jjq.storage.following.waiting import WaitLoop
 from jjq.system import notification
 
 FORMS = {
-    "blocking": Waiting.until,
+    "blocking": WaitLoop.until,
     "armed": lambda waiting, attempt: waiting.until(attempt, is_armed=True),
     "awaitable": lambda waiting, attempt: asyncio.run(waiting.until_in_thread(attempt)),
 }
@@ -40,22 +40,22 @@ def listener(store):
 @every_form
 def test_a_wake_up_during_an_attempt_is_not_lost(listener, until):
     results = iter([None] * 5 + ["found"])
-    assert until(Waiting(listener), lambda _: listener.wake() or next(results)) == "found"
+    assert until(WaitLoop(listener), lambda _: listener.wake() or next(results)) == "found"
 
 
 @every_form
 def test_exactly_one_last_attempt_follows_the_deadline(listener, until):
     attempts = []
-    assert until(Waiting(listener, 0.01), lambda wait: attempts.append((wait, time.monotonic()))) is None
+    assert until(WaitLoop(listener, 0.01), lambda wait: attempts.append((wait, time.monotonic()))) is None
     *earlier, (last, at) = attempts
     assert last.is_last
-    assert at >= last.began + 0.01
-    assert {wait for wait, _ in earlier} <= {Wait(last.began)}
+    assert at >= last.started_at + 0.01
+    assert {wait for wait, _ in earlier} <= {Wait(last.started_at)}
 
 
 @every_form
 def test_a_stopped_wait_returns_the_result_of_a_last_attempt(listener, until):
-    waiting = Waiting(listener)
+    waiting = WaitLoop(listener)
     assert until(waiting, lambda wait: [] if wait.is_last else waiting.stop()) == []
 
 
@@ -79,7 +79,7 @@ def test_without_notifications_a_wait_keeps_its_interval():
         pauses.append(seconds)
 
     listener.sleep_async = sleep
-    asyncio.run(Waiting(listener, poll_s=0.05).until_in_thread(lambda _: len(pauses) == 3))
+    asyncio.run(WaitLoop(listener, poll_s=0.05).until_in_thread(lambda _: len(pauses) == 3))
     assert pauses == [0.05] * 3
 
 
@@ -89,7 +89,7 @@ def test_followers_give_batches_only_to_a_reader_that_knows_the_topic(store, lis
     row, lineage = topic.row, topic.offsets()[0].lineage
 
     def ranges(row=row, offset=1, lineage=lineage, **options):
-        (unread,) = followers.unread([(row, 0, offset, lineage)], Wait(time.monotonic(), True), **options)
+        (unread,) = followers.find_unread([(row, 0, offset, lineage)], Wait(time.monotonic(), True), **options)
         return unread and [(batch.base_offset, batch.end) for batch in unread.batches]
 
     assert ranges() == ranges(lineage=None) == ranges(replace(row, partitions=2)) == [(1, 2)]

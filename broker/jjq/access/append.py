@@ -11,8 +11,8 @@ from typing import Any, cast
 import pyarrow as pa
 
 from jjq.access import outcomes, successors
-from jjq.access.append_requests import array_request, checked_request, key_in, request, single_request
-from jjq.access.partitioning import column_name, partition_of_each, prepare, split
+from jjq.access.append_requests import array_request, build_request, checked_request, first_key_of, single_request
+from jjq.access.partitioning import column_name, partition_of_each, route_rows, to_physical_table
 from jjq.access.stage import CommitRequest, Stage, check_commit
 from jjq.access.topic_log import TopicLog
 from jjq.access.topic_state import Headers, Timestamp, TopicState, partition_of
@@ -32,13 +32,13 @@ __all__ = [
     "append_all",
     "append_one",
     "array_request",
+    "build_request",
     "checked_request",
-    "key_in",
-    "prepared",
+    "first_key_of",
+    "prepare_table",
     "push_many",
     "push_prepared",
     "push_table",
-    "request",
     "single_request",
     "try_append",
 ]
@@ -61,7 +61,7 @@ def append_all(
             unknown_partitions = [partition for partition, append in sorted_requests if append.error]
             if unknown_partitions:
                 error.details |= {"unknown_partition": unknown_partitions[0], "unknown_partitions": unknown_partitions}
-        raise outcomes.partial(error, _position_ranges(sorted_requests))  # noqa: B904 - it sets the cause
+        raise outcomes.as_partial_error(error, _position_ranges(sorted_requests))  # noqa: B904 - it sets the cause
     return _position_ranges(sorted_requests)
 
 
@@ -135,15 +135,15 @@ def push_many(
         default_partition, partition_count = topic.choose(partition, None)
         routing = None
         if topic.key:
-            unsplit_request = request(topic, values, key_list, header_lists, stamps)
+            unsplit_request = build_request(topic, values, key_list, header_lists, stamps)
             requests, routing = _split_by_declared_key(topic, unsplit_request, partition)
         elif partition is not None or key_list is None or partition_count == 1:
-            requests = {default_partition: request(topic, values, key_list, header_lists, stamps)}
+            requests = {default_partition: build_request(topic, values, key_list, header_lists, stamps)}
         else:
             routing = [default_partition if key is None else partition_of(key, partition_count) for key in key_list]
             requests = {}
             for target_partition, rows in _rows_by_partition(routing).items():
-                requests[target_partition] = request(
+                requests[target_partition] = build_request(
                     topic,
                     values=[values[i] for i in rows],
                     keys=[key_list[i] for i in rows],
@@ -219,7 +219,7 @@ def push_table(
     merge_schema: bool,
 ) -> Positions:
     """See `Topic.push_table`."""
-    table = prepared(topic, data, key, timestamp, merge_schema)
+    table = prepare_table(topic, data, key, timestamp, merge_schema)
     return push_prepared(topic, log, table, partition, writer_id, batch_id, merge_schema=merge_schema)
 
 
@@ -232,7 +232,7 @@ def push_prepared(
     batch_id: int | None = None,
     *,
     merge_schema: bool,
-    keyless: int | None = None,
+    keyless_partition: int | None = None,
 ) -> Positions:
     """Pushes the result of `to_physical_table`.
 
@@ -242,8 +242,8 @@ def push_prepared(
     def route() -> tuple[int, int]:
         """Returns the partition for rows without a key, and the partition count as in `TopicState.choose`."""
         target_partition, partition_count = topic.choose(partition, None)
-        if partition_count and keyless is not None:
-            target_partition = keyless % partition_count
+        if partition_count and keyless_partition is not None:
+            target_partition = keyless_partition % partition_count
         return target_partition, partition_count
 
     is_large = table.nbytes > min(log.append_bytes, topic.config.max_batch_bytes)
@@ -302,7 +302,7 @@ def _table_requests(
 ) -> dict[int, Append]:
     """Builds a request for each partition from the result of `to_physical_table`."""
     batches_by_partition: dict[int, list[pa.RecordBatch]] = {}
-    for target_partition, batch in split(topic, table, partition, default_partition):
+    for target_partition, batch in route_rows(topic, table, partition, default_partition):
         batches_by_partition.setdefault(target_partition, []).append(batch)
     requests: dict[int, Append] = {}
     for target_partition, batches in batches_by_partition.items():
@@ -342,7 +342,7 @@ class _Routing:
         return iter(routing)
 
 
-def prepared(
+def prepare_table(
     topic: TopicState, data: Any, key: str | None, timestamp: str | None, merge_schema: bool = False
 ) -> pa.Table:
     """Checks the data and converts it to the topic's physical columns."""
@@ -360,7 +360,9 @@ def prepared(
             raise InvalidArgument(f"timestamp {short_repr(timestamp)} is not a column of the data")
         stamps = data.column(timestamp)
     merged_schema = merge_schemas(topic.schema, data.schema) if merge_schema else None
-    table: pa.Table = topic.retry_schema(lambda: prepare(topic, data, schema=merged_schema, key=key, timestamps=stamps))
+    table: pa.Table = topic.retry_schema(
+        lambda: to_physical_table(topic, data, schema=merged_schema, key=key, timestamps=stamps)
+    )
     topic.check_size(table.nbytes, topic.config.max_batch_bytes, "the batch")
     return table
 

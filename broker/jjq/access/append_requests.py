@@ -96,18 +96,18 @@ def single_request(
     timestamps = None if timestamp is None else [timestamp]
     if size is None or size > topic._record_bytes:  # a row's size is only an upper bound
         topic.refresh_before_rounding()
-        return request(topic, [value], [key], headers, timestamps)
+        return build_request(topic, [value], [key], headers, timestamps)
     version = topic.schema_version if row_format is None else row_format.version
     stamps = topic.stamps(timestamps, 1)
     return Append(version, [key], [checked_value], headers, None, stamps, size + OVERHEAD_BYTES, row_format=row_format)
 
 
-def key_in(request: Append) -> bytes | None:
+def first_key_of(request: Append) -> bytes | None:
     """The key of a request's first record."""
     return keys_of(request)[0]
 
 
-def request(
+def build_request(
     topic: TopicState,
     values: Sequence[Any],
     keys: Sequence[bytes | None] | None,
@@ -200,13 +200,13 @@ def _as_rows(values: Sequence[Any], row_format: RowFormat) -> Sequence[Any] | No
 
 def checked_request(
     row_format: RowFormat,
-    checked: Sequence[tuple[Row, int]],
+    checked_rows: Sequence[tuple[Row, int]],
     keys: Sequence[bytes | None] | None,
     headers: list[Any] | None,
     stamps: list[int] | None,
 ) -> Append:
     """The request for results of `RowFormat.check`. The caller compares its size, an upper bound, with the limits."""
-    rows, sizes = zip(*checked, strict=True)
+    rows, sizes = zip(*checked_rows, strict=True)
     if row_format.key is not None:
         given_keys = keys or [None] * len(rows)
         keys = list(map(row_format.key.of_row, rows, given_keys))

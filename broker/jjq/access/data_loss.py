@@ -17,7 +17,7 @@ ON_DATA_LOSS = ("error", "skip")
 _log = logging.getLogger("jjq.topic")
 
 
-class Plannable(Protocol):
+class PlannableTopic(Protocol):
     """The members of `Topic` that this module uses."""
 
     @property
@@ -39,7 +39,7 @@ def skips_loss(value: object) -> bool:
 
 
 def resolve_skipping_loss(
-    topic: Plannable, position: Any, *, end: bool = False, partitions: Sequence[int]
+    topic: PlannableTopic, position: Any, *, end: bool = False, partitions: Sequence[int]
 ) -> dict[int, int]:
     """Like `Topic.resolve`, but ignores unreadable active files. Resolving an `end` logs them."""
     try:
@@ -53,7 +53,7 @@ def resolve_skipping_loss(
         return offsets
 
 
-def _resolve_separately(topic: Plannable, position: Any, end: bool, partitions: Sequence[int]) -> dict[int, int]:
+def _resolve_separately(topic: PlannableTopic, position: Any, end: bool, partitions: Sequence[int]) -> dict[int, int]:
     """Resolves a position in one partition at a time, so that a damaged one does not affect the others."""
     offsets: dict[int, int] = {}
     for partition in partitions:
@@ -65,7 +65,7 @@ def _resolve_separately(topic: Plannable, position: Any, end: bool, partitions: 
     return offsets
 
 
-def _is_intact(topic: Plannable, end: Any, partition: int) -> bool:
+def _is_intact(topic: PlannableTopic, end: Any, partition: int) -> bool:
     try:
         topic.resolve(end, end=True, partitions=[partition])
     except DamagedSegment:
@@ -73,7 +73,7 @@ def _is_intact(topic: Plannable, end: Any, partition: int) -> bool:
     return True
 
 
-def plan_or_raise(topic: Plannable, partition: int, start: int, end: int) -> list[Slice]:
+def plan_or_raise(topic: PlannableTopic, partition: int, start: int, end: int) -> list[Slice]:
     """Like `Topic.plan`, but DataLoss explains how to read the remaining records."""
     slices, loss = plan_before_loss(topic, partition, start, end)
     if loss is not None:
@@ -81,7 +81,9 @@ def plan_or_raise(topic: Plannable, partition: int, start: int, end: int) -> lis
     return slices
 
 
-def plan_before_loss(topic: Plannable, partition: int, start: int, end: int) -> tuple[list[Slice], DataLoss | None]:
+def plan_before_loss(
+    topic: PlannableTopic, partition: int, start: int, end: int
+) -> tuple[list[Slice], DataLoss | None]:
     """Plans up to the first gap. Also returns the error for that gap, if there is one."""
     try:
         return topic._plan(partition, start, end), None
@@ -105,7 +107,7 @@ def plan_before_loss(topic: Plannable, partition: int, start: int, end: int) -> 
         return slices, loss
 
 
-def plan_skipping_loss(topic: Plannable, partition: int, start: int, end: int) -> list[Slice]:
+def plan_skipping_loss(topic: PlannableTopic, partition: int, start: int, end: int) -> list[Slice]:
     """Plans the remaining records and logs each gap."""
     try:
         slices = topic._plan(partition, start, end, skip_lost=True)
@@ -126,7 +128,7 @@ def plan_skipping_loss(topic: Plannable, partition: int, start: int, end: int) -
 
 
 def read_skipping_loss(
-    topic: Plannable,
+    topic: PlannableTopic,
     slices: Sequence[Slice],
     read: Callable[[Sequence[Slice]], Iterator[pa.RecordBatch]],
     can_recover: Callable[[], bool] = lambda: False,
@@ -176,11 +178,11 @@ def _skip_to(slices: Sequence[Slice], partition: int, offset: int) -> list[Slice
     return remaining_slices
 
 
-def _log_skipped_tail(topic: Plannable, partition: int, start: int, error: DamagedSegment) -> None:
+def _log_skipped_tail(topic: PlannableTopic, partition: int, start: int, error: DamagedSegment) -> None:
     _log.warning("skipped offsets %d and up of partition %d of topic %r: %s", start, partition, topic.name, error)
 
 
-def _log_skipped(topic: Plannable, partition: int, start: int, end: int, reason: str) -> None:
+def _log_skipped(topic: PlannableTopic, partition: int, start: int, end: int, reason: str) -> None:
     _log.warning(
         "skipped offsets %d to %d of partition %d of topic %r: %s", start, end - 1, partition, topic.name, reason
     )

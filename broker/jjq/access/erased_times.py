@@ -37,10 +37,10 @@ def _merge_entries(entries: Sequence[ErasedTimes], finished_at: int | None) -> E
     return ErasedTimes(finished_at, sorted(columns), list(offset_ranges.values()))
 
 
-def with_erased_times(row: TopicRow, added: Iterable[ErasedTimes], finished_at: int | None) -> list[list[object]]:
+def with_erased_times(row: TopicRow, new_entries: Iterable[ErasedTimes], finished_at: int | None) -> list[list[object]]:
     """The entries to store. A redaction that finishes also finishes the entries of interrupted ones."""
     entries = [entry for entry in _load_entries(row) if entry.finished_at is not None]
-    unfinished_entries = [entry for entry in (*_load_entries(row), *added) if entry.finished_at is None]
+    unfinished_entries = [entry for entry in (*_load_entries(row), *new_entries) if entry.finished_at is None]
     if unfinished_entries:
         entries.append(_merge_entries(unfinished_entries, finished_at))
     if len(entries) > _MAX_ENTRIES:

@@ -23,8 +23,8 @@ from jjq.model import Record
 HEADER = "jjq-object"
 CHUNK_BYTES = 1 << 20
 _REFERENCE = re.compile(r"sha256:([0-9a-f]{64})")
-Pairs = list[tuple[str, bytes | None]]
-Source = str | os.PathLike[str] | bytes | IO[bytes]
+HeaderPairs = list[tuple[str, bytes | None]]
+ObjectSource = str | os.PathLike[str] | bytes | IO[bytes]
 
 
 class ObjectRecord(NamedTuple):
@@ -32,12 +32,12 @@ class ObjectRecord(NamedTuple):
 
     value: Any
     key: bytes | str | None
-    headers: Pairs
+    headers: HeaderPairs
     timestamp: Timestamp
     partition: int | None
 
 
-def record_of(topic: TopicState, source: Source, value: Any, headers: Headers) -> tuple[Any, Pairs]:
+def record_of(topic: TopicState, source: ObjectSource, value: Any, headers: Headers) -> tuple[Any, HeaderPairs]:
     """Checks the value and headers of a record that will refer to an object."""
     if topic.schema is not None and as_mapping(value) is None:
         raise SchemaMismatch(
@@ -60,7 +60,7 @@ def record_of(topic: TopicState, source: Source, value: Any, headers: Headers) -
 
 
 @contextlib.contextmanager
-def opened(source: Source) -> Iterator[IO[bytes]]:
+def open_source(source: ObjectSource) -> Iterator[IO[bytes]]:
     """Yields the source as a binary stream. It closes a file that it has opened, but never the caller's."""
     if isinstance(source, bytes):
         yield io.BytesIO(source)
@@ -77,10 +77,10 @@ def opened(source: Source) -> Iterator[IO[bytes]]:
         raise InvalidArgument(f"push_file takes a path, bytes or a binary file, not {type(source).__name__}")
 
 
-def read_source(stream: IO[bytes], most: int = CHUNK_BYTES) -> bytes:
+def read_source(stream: IO[bytes], max_bytes: int = CHUNK_BYTES) -> bytes:
     """The next chunk of the source, or empty bytes at its end."""
     try:
-        chunk = stream.read(most)
+        chunk = stream.read(max_bytes)
     except OSError as error:  # must not be mistaken for a store or connection error
         raise InvalidArgument(f"the source cannot be read: {error.strerror or error}") from error
     if not isinstance(chunk, bytes):

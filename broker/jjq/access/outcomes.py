@@ -11,23 +11,23 @@ from jjq.errors import JjqError
 from jjq.model import PositionRange
 
 # The details that HTTP and the command line show.
-REPORTED = ("outcome", "written_count", "written", "unwritten")
+REPORTED_DETAILS = ("outcome", "written_count", "written", "unwritten")
 
 
-def unknown(error: JjqError) -> JjqError:
+def as_unknown_error(error: JjqError) -> JjqError:
     """A copy of the error for a request that may have been executed."""
     if error.outcome == "unknown":
         return error
     return _amend_error(error, "; the request may have been executed, so check before repeating it", outcome="unknown")
 
 
-def partial(error: JjqError, ranges: Sequence[PositionRange]) -> JjqError:
+def as_partial_error(error: JjqError, ranges: Sequence[PositionRange]) -> JjqError:
     """A copy of the error that also reports `ranges` as written. Returns the error itself if they hold no records."""
     written_ranges: list[PositionRange] = []
-    extend(written_ranges, ranges)
+    extend_ranges(written_ranges, ranges)
     if not written_ranges:
         return error
-    extend(written_ranges, error.written)
+    extend_ranges(written_ranges, error.written)
     count = sum(offset_range.end - offset_range.start for offset_range in written_ranges)
     amended_error = _amend_error(
         error,
@@ -44,7 +44,7 @@ def partial(error: JjqError, ranges: Sequence[PositionRange]) -> JjqError:
     return amended_error
 
 
-def extend(written_ranges: list[PositionRange], ranges: Sequence[PositionRange]) -> None:
+def extend_ranges(written_ranges: list[PositionRange], ranges: Sequence[PositionRange]) -> None:
     """Adds ranges to `written_ranges`. Adjacent ranges are merged, and those of dropped records are left out."""
     for offsets in ranges:
         if offsets.start < 0:

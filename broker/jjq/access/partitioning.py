@@ -20,7 +20,7 @@ from jjq.errors import InvalidArgument, SchemaMismatch
 from jjq.format.codec import crc32c
 
 
-def prepare(
+def to_physical_table(
     topic: TopicState,
     data: Any,
     *,
@@ -101,15 +101,17 @@ def _timestamp_column(timestamps: Any) -> Any:
     return stamps
 
 
-def with_declared_keys(topic: TopicState, user: pa.Table, given: Any) -> tuple[Any, pa.Table]:
+def with_declared_keys(topic: TopicState, user_rows: pa.Table, given_keys: Any) -> tuple[Any, pa.Table]:
     """`KeyFormat.apply` for rows in any version of a keyed topic's schema, including a proposed one."""
     assert topic.key
-    if given is not None and len(given) != len(user):
-        raise InvalidArgument(f"{len(user)} rows and {len(given)} keys: give one for each, or none")
-    if user.schema != topic.schema:
-        check_keeps_keys(topic.schema, user.schema, topic.key)
-    keys, columns = KeyFormat(user.schema, topic.key, topic.config.sequence_by).apply(user.columns, given)
-    return keys, pa.Table.from_arrays(columns, schema=user.schema)
+    if given_keys is not None and len(given_keys) != len(user_rows):
+        raise InvalidArgument(f"{len(user_rows)} rows and {len(given_keys)} keys: give one for each, or none")
+    if user_rows.schema != topic.schema:
+        check_keeps_keys(topic.schema, user_rows.schema, topic.key)
+    keys, columns = KeyFormat(user_rows.schema, topic.key, topic.config.sequence_by).apply(
+        user_rows.columns, given_keys
+    )
+    return keys, pa.Table.from_arrays(columns, schema=user_rows.schema)
 
 
 def check_route(topic: TopicState, keys: Any, partition: int) -> None:
@@ -124,7 +126,9 @@ def column_name(table: pa.Table, name: Any) -> Any:
     return match_names([name], table.schema.names)[0] if isinstance(name, str) else name
 
 
-def split(topic: TopicState, table: pa.Table, partition: int | None, default: int) -> list[tuple[int, pa.RecordBatch]]:
+def route_rows(
+    topic: TopicState, table: pa.Table, partition: int | None, default_partition: int
+) -> list[tuple[int, pa.RecordBatch]]:
     """Splits a table into `(partition, batch)` pairs, preserving row order within each partition."""
     if not len(table):
         return []
@@ -134,10 +138,10 @@ def split(topic: TopicState, table: pa.Table, partition: int | None, default: in
         return [(partition, batch) for batch in table.to_batches()]
     keys = table.column("_key")
     if topic.partitions == 1 or keys.null_count == len(keys):
-        return [(default, batch) for batch in table.to_batches()]
+        return [(default_partition, batch) for batch in table.to_batches()]
     routed_batches: list[tuple[int, pa.RecordBatch]] = []
     for batch in table.to_batches():
-        routing = partition_of_each(batch.column(1), topic.partitions, default)
+        routing = partition_of_each(batch.column(1), topic.partitions, default_partition)
         order = pc.sort_indices(routing)  # a stable counting sort
         partitions, counts = routing.value_counts().flatten()
         start = 0
@@ -149,7 +153,7 @@ def split(topic: TopicState, table: pa.Table, partition: int | None, default: in
     return routed_batches
 
 
-def partition_of_each(keys: pa.Array, partitions: int, default: int) -> pa.Array:
+def partition_of_each(keys: pa.Array, partitions: int, default_partition: int) -> pa.Array:
     """Returns `partition_of` for each key, hashing each distinct key once. A null key goes to `default_partition`."""
     encoded_keys = keys.dictionary_encode()
     checksums = array("I", map(crc32c, encoded_keys.dictionary.to_pylist()))
@@ -159,4 +163,4 @@ def partition_of_each(keys: pa.Array, partitions: int, default: int) -> pa.Array
     quotients = pc.divide(hashes, count)
     remainders = pc.subtract(hashes, pc.multiply(quotients, count))
     routing = remainders.cast(pa.int32())
-    return routing.take(encoded_keys.indices).fill_null(default)
+    return routing.take(encoded_keys.indices).fill_null(default_partition)

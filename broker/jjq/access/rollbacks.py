@@ -23,13 +23,13 @@ def rollbacks_of(topic: TopicRow) -> list[Rollback]:
     return [Rollback(*times) for times in topic.config.get(ROLLBACKS, ())]
 
 
-def with_rollback(topic: TopicRow, added: Rollback) -> TopicRow:
+def with_rollback(topic: TopicRow, new_period: Rollback) -> TopicRow:
     """Adds a period to a topic, and joins it with those that it touches."""
     periods = rollbacks_of(topic)
-    while periods and periods[-1].restored_at >= added.backed_up_at:
+    while periods and periods[-1].restored_at >= new_period.backed_up_at:
         earlier_period = periods.pop()
-        added = added._replace(backed_up_at=min(earlier_period.backed_up_at, added.backed_up_at))
-    stored_periods = [list(period) for period in (*periods, added)]
+        new_period = new_period._replace(backed_up_at=min(earlier_period.backed_up_at, new_period.backed_up_at))
+    stored_periods = [list(period) for period in (*periods, new_period)]
     return replace(topic, config=topic.config | {ROLLBACKS: stored_periods})
 
 

@@ -24,14 +24,16 @@ from jjq.errors import InvalidArgument
 _BULK_KEYS = 16  # fewer keys are encoded faster one by one
 
 
-def listed(topic: TopicState, keys: Any, single: str) -> Iterable[Any]:
+def list_keys(topic: TopicState, keys: Any, method_name: str) -> Iterable[Any]:
     """Returns the keys given to a method such as `get_many`. `method_name` is its form for one key, for errors."""
     if isinstance(keys, (pa.Array, pa.ChunkedArray)):
         return list(keys.to_pylist())
     if topic.key and (is_frame(keys) or isinstance(keys, pa.RecordBatchReader)):
         return list(to_table(keys, topic.schema).to_pylist())
     if isinstance(keys, (str, bytes, Mapping, tuple)) or is_frame(keys) or not isinstance(keys, Iterable):
-        raise InvalidArgument(f"{single}_many takes a list of keys, not {type(keys).__name__}; use {single} for one")
+        raise InvalidArgument(
+            f"{method_name}_many takes a list of keys, not {type(keys).__name__}; use {method_name} for one"
+        )
     return keys
 
 
@@ -118,7 +120,7 @@ def distinct_keys(topic: TopicState, keys: Any) -> pa.Array:
         encoded_keys = encode_columns(topic, columns)
         if not encoded_keys.null_count:
             return encoded_keys.unique()
-    return binaries(record_keys(topic, listed(topic, keys, "get")))
+    return binaries(record_keys(topic, list_keys(topic, keys, "get")))
 
 
 def encode_columns(topic: TopicState, keys: pa.Table) -> pa.Array:

@@ -40,16 +40,16 @@ class Stage(metaclass=_BackendDispatch):
 
     def __init__(self, store: StoreState, default_partition: int = 0, owner: tuple[str, int] | None = None) -> None:
         store.check_open(write=True)
-        self._default = check_int(default_partition, "default_partition")
+        self._default_partition = check_int(default_partition, "default_partition")
         self._owner = None if owner is None else _check_owner(owner)
-        self._finished = False
-        self._broken = False
+        self._is_finished = False
+        self._is_broken = False
 
     def __enter__(self) -> Stage:
         return self
 
     def __exit__(self, kind: object, *_: object) -> None:
-        if kind is not None or not self._finished:
+        if kind is not None or not self._is_finished:
             self.abandon()
 
     def write(
@@ -74,7 +74,7 @@ class Stage(metaclass=_BackendDispatch):
         With `merge_schema`, the commit also adds the columns and nested fields of these rows, and widens types.
         """
         self._check_intact()
-        if self._finished:
+        if self._is_finished:
             raise InvalidArgument("the stage is finished; create a new stage")
         optional_columns = {"keys": keys, "headers": headers, "timestamps": timestamps}
         system_columns = {name: column for name, column in optional_columns.items() if column is not None}
@@ -90,7 +90,9 @@ class Stage(metaclass=_BackendDispatch):
             schema = topic.schema
         else:
             topic_id, schema = self._find_topic(check_topic(topic))
-        default = self._default if default_partition is None else check_int(default_partition, "default_partition")
+        default = (
+            self._default_partition if default_partition is None else check_int(default_partition, "default_partition")
+        )
         merge = flag(merge_schema, "merge_schema")
         table = to_table(data, schema)
         while True:
@@ -98,7 +100,7 @@ class Stage(metaclass=_BackendDispatch):
                 self._write(topic_id, table, partition, default, key, system_columns, merge)
                 return
             except TopicDeleted as error:
-                if self._broken or error.outcome is not None:
+                if self._is_broken or error.outcome is not None:
                     raise
                 next_id = self._next_topic_id(topic, topic_id, schema)
                 if next_id == topic_id:
@@ -119,16 +121,16 @@ class Stage(metaclass=_BackendDispatch):
         """Makes the files durable and returns them, in write order within each partition."""
         self._check_intact()
         staged_files = self._finish()
-        self._finished = True
+        self._is_finished = True
         return staged_files
 
     def abandon(self) -> None:
         """Removes the files that no commit has taken."""
-        self._finished = True
+        self._is_finished = True
         self._abandon()
 
     def _check_intact(self) -> None:
-        if self._broken:
+        if self._is_broken:
             raise InvalidArgument("this stage failed during a write or finish; create a new stage")
 
     @abstractmethod
@@ -141,9 +143,9 @@ class Stage(metaclass=_BackendDispatch):
         topic_id: str,
         table: pa.Table,
         partition: int | None,
-        default: int,
+        default_partition: int,
         key: str | None,
-        extra: dict[str, Any],
+        system_columns: dict[str, Any],
         merge_schema: bool,
     ) -> None:
         """Adds rows. A failure that may have added some of them must set `_is_broken` and abandon the stage."""

@@ -8,9 +8,9 @@ from typing import Any, NamedTuple, Protocol
 
 import pyarrow as pa
 
-from jjq.access.objects import ObjectRecord, Source
+from jjq.access.objects import ObjectRecord, ObjectSource
 from jjq.access.stage import CommitRequest, Stage
-from jjq.access.topic_state import TopicSource, TopicState
+from jjq.access.topic_state import DefinitionSource, TopicState
 from jjq.errors import JjqError
 from jjq.filters.probe import Probe
 from jjq.format.requests import Append, TopicAppend
@@ -42,7 +42,7 @@ class KeyRead(NamedTuple):
     skip: bool
 
 
-class Appender(Protocol):
+class ValueAppender(Protocol):
     def append_value(
         self, version: int, value: bytes, partition_count: int, key: bytes | None, push_id: tuple[bytes, int] = ..., /
     ) -> tuple[int, int]:
@@ -95,7 +95,7 @@ class TopicReader(Protocol):
         """Closes open files. The next read reopens them."""
 
 
-class TopicLog(TopicSource, Protocol):
+class TopicLog(DefinitionSource, Protocol):
     """The operations behind one `Topic` handle."""
 
     append_bytes: int = 32 << 20  # a larger table is staged, which holds no lock while it is written
@@ -105,7 +105,7 @@ class TopicLog(TopicSource, Protocol):
     def reader(self) -> TopicReader:
         """The topic's reader. Raises StoreClosed."""
 
-    def appender(self, partition: int) -> Appender:
+    def appender(self, partition: int) -> ValueAppender:
         """The partition's writer. It bypasses the bound of an ephemeral topic."""
 
     def append(self, partition: int, request: Append) -> None:
@@ -137,7 +137,7 @@ class TopicLog(TopicSource, Protocol):
     def commit(self, request: CommitRequest) -> Commit:
         """See `Store.commit`."""
 
-    def push_file(self, source: Source, record: ObjectRecord, push: Callable[..., Position]) -> Position:
+    def push_file(self, source: ObjectSource, record: ObjectRecord, push: Callable[..., Position]) -> Position:
         """Stores an object and then its record, for which the backend may use `push`, the handle's `Topic.push`."""
 
     def offsets(self, topic: TopicState) -> list[PartitionOffsets]:
@@ -192,7 +192,7 @@ class TopicLog(TopicSource, Protocol):
         """Wakes this process's waiting consumers of the topic, so that they listen to its successor."""
         return
 
-    def begin_copy(self, copied: Sequence[Copied], removed: int | None, is_strict: bool) -> None:
+    def begin_copy(self, copied_partitions: Sequence[Copied], removed: int | None, is_strict: bool) -> None:
         """Tells the empty draft of a correction what it will hold. `removed` is that of the read point."""
 
     def note_backdated(self, offset_ranges: Sequence[Backdated], if_carried: bool) -> None:

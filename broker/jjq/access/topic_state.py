@@ -31,7 +31,7 @@ def partition_of(key: bytes, partitions: int) -> int:
     return int(crc32c(key)) % partitions
 
 
-class TopicSource(Protocol):
+class DefinitionSource(Protocol):
     def row(self) -> TopicRow:
         """The topic's current definition. Raises TopicDeleted."""
 
@@ -48,7 +48,7 @@ class TopicState:
     _is_pinned = False  # see `TableSource.pinned`
     _switches: Literal["never", "to write", "to consume"] = "to write"  # see `_switch`
 
-    def __init__(self, source: TopicSource, row: TopicRow) -> None:
+    def __init__(self, source: DefinitionSource, row: TopicRow) -> None:
         self._source = source
         self._row = row
         self._next_partition = itertools.count()
@@ -101,7 +101,7 @@ class TopicState:
         if is_stale:
             self.refresh()
 
-    def _switch(self, source: TopicSource) -> bool:
+    def _switch(self, source: DefinitionSource) -> bool:
         """Moves the handle from `source` to the topic that continues it after corrections. Returns False if none does.
 
         Writes do this. A reader's offsets may mean other records there, so it happens for all operations only in the

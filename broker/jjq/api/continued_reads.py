@@ -12,8 +12,11 @@ from jjq.errors import TopicDeleted
 from jjq.model import LogPosition, PartitionOffsets, Record, TopicRow
 
 
-def resumed(
-    row: TopicRow, offsets: Sequence[PartitionOffsets], old_topic: TopicRow | str, reached: Mapping[int, LogPosition]
+def resume_positions(
+    row: TopicRow,
+    offsets: Sequence[PartitionOffsets],
+    old_topic: TopicRow | str,
+    old_positions: Mapping[int, LogPosition],
 ) -> dict[int, LogPosition]:
     """Returns where a subscription continues after a correction, which can change the offsets of records.
 
@@ -21,15 +24,15 @@ def resumed(
     subscription's positions in `old_topic`.
     """
     positions = {bounds.partition: LogPosition(bounds.start, bounds.lineage) for bounds in offsets}
-    for partition in reached.keys() & positions.keys():
+    for partition in old_positions.keys() & positions.keys():
         start, lineage = positions[partition]
-        old_offset, _ = reached[partition]
+        old_offset, _ = old_positions[partition]
         offset = resume_at(row, old_topic, partition, old_offset)
         positions[partition] = LogPosition(max(start, offset), lineage)
     return positions
 
 
-def in_successor(
+def locate_in_successor(
     topic: Topic, offsets: Mapping[int, int], *, new_partitions: bool = True
 ) -> tuple[Topic, dict[int, LogPosition]] | None:
     """Returns the topic that a correction has put in place of `topic`, and the matching positions in it.
@@ -58,7 +61,7 @@ def in_successor(
             }
 
 
-def across_corrections(
+def tail_across_corrections(
     backend: Backend,
     topic: Topic,
     positions: Mapping[int, LogPosition],
@@ -78,7 +81,7 @@ def across_corrections(
                 yield records
             return
         except TopicDeleted:
-            successor = in_successor(topic, offsets, new_partitions=new_partitions)
+            successor = locate_in_successor(topic, offsets, new_partitions=new_partitions)
             if successor is None:
                 raise
             topic, positions = successor

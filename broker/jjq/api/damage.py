@@ -23,11 +23,13 @@ from jjq.errors import (
 # These mean that the process lacks resources, not that a file is damaged.
 _RESOURCE_ERRORS = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOMEM))
 Item = TypeVar("Item", bound=Topic | Subscriber | Channel)
-Found = TypeVar("Found")
-Damaged = list[dict[str, Any]]
+Description = TypeVar("Description")
+DamageReports = list[dict[str, Any]]
 
 
-def describe_existing(items: Iterable[Item], describe: Callable[[Item], Found], damaged: Damaged) -> list[Found]:
+def describe_existing(
+    items: Iterable[Item], describe: Callable[[Item], Description], damaged: DamageReports
+) -> list[Description]:
     """Describes each item. Skips deleted ones, and lists damaged ones in `damaged` so that they hide no others."""
     descriptions = []
     for item in items:
@@ -49,7 +51,7 @@ def describe_existing(items: Iterable[Item], describe: Callable[[Item], Found], 
     return descriptions
 
 
-def _describe_current(item: Item, describe: Callable[[Item], Found]) -> Found:
+def _describe_current(item: Item, describe: Callable[[Item], Description]) -> Description:
     """Describes an item. If it is a topic that has been replaced since the listing, describes the replacement."""
     if not isinstance(item, Topic):  # the handle of a consumer switches to a successor by itself
         return describe(item)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 
-from jjq.access.append import prepared
-from jjq.access.objects import ObjectRecord, Source
+from jjq.access.append import prepare_table
+from jjq.access.objects import ObjectRecord, ObjectSource
 from jjq.access.topic_log import TopicLog
 from jjq.access.topic_state import TopicState
 from jjq.api.topic import Topic
@@ -50,7 +50,7 @@ class DryRunTopic(Topic):
         merge_schema: bool = False,
     ) -> Positions:
         self.choose(partition, None)
-        prepared(self, data, key, timestamp, merge_schema)
+        prepare_table(self, data, key, timestamp, merge_schema)
         return Positions([])
 
 
@@ -68,7 +68,7 @@ class _EmptyLog:
     def now_us(self) -> int:
         return now_us()
 
-    def push_file(self, source: Source, record: ObjectRecord, push: Callable[..., Position]) -> Position:
+    def push_file(self, source: ObjectSource, record: ObjectRecord, push: Callable[..., Position]) -> Position:
         return push(**record._asdict())
 
     def offsets(self, topic: TopicState) -> list[PartitionOffsets]:

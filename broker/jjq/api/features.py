@@ -38,7 +38,7 @@ class Features(NamedTuple):
     writer_positions: bool = True  # the store checks where a query starts, and gives each subscriber to one writer
 
     @classmethod
-    def announced(cls, hello: Mapping[str, Any]) -> Features:
+    def from_hello(cls, hello: Mapping[str, Any]) -> Features:
         return cls(*(bool(hello.get(name)) for name in cls._fields))
 
     # Brokers do not announce the following, but each was released together with a feature that they do.

@@ -69,5 +69,5 @@ class Handle(AsyncClosing):
             )
 
 
-def embedded_only(what: str) -> InvalidArgument:
-    return InvalidArgument(f"{what} is not available through a broker; open the store with jjq.open")
+def embedded_only(operation: str) -> InvalidArgument:
+    return InvalidArgument(f"{operation} is not available through a broker; open the store with jjq.open")

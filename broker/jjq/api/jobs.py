@@ -11,8 +11,8 @@ from jjq.errors import Forbidden, JjqError, StoreReadOnly, TopicDeleted
 
 _log = logging.getLogger("jjq.topic")
 
-Job = dict[str, Any]  # an entry of `stats()["jobs"]`; docs/reference/job-status.md lists its keys
-Reader = dict[str, Any]  # an entry of `stats()["readers"]`, which the same page describes
+JobStats = dict[str, Any]  # an entry of `stats()["jobs"]`; docs/reference/job-status.md lists its keys
+ReaderStats = dict[str, Any]  # an entry of `stats()["readers"]`, which the same page describes
 
 
 class ExportRun(NamedTuple):
@@ -28,7 +28,7 @@ class ExportRun(NamedTuple):
 class Jobs(Protocol):
     """The store's list of jobs. It only describes them, and never delays retention or a correction."""
 
-    def all(self, topic: str | None) -> list[Job]:
+    def all(self, topic: str | None) -> list[JobStats]:
         """Lists the jobs that are not retired, or only those that read or write a topic."""
 
     def retire(self, job_id: str) -> bool:
@@ -50,7 +50,7 @@ def report_export(jobs: Jobs, run: ExportRun) -> None:
         _log.warning("the export to %s is complete, but `jjq stats` lacks this run: %s", run.location, error.message)
 
 
-def topics_of(job: Job | Reader) -> set[str]:
+def topics_of(job: JobStats | ReaderStats) -> set[str]:
     """Returns the names of this store's topics that a job reads or writes."""
     names = {source["topic"] for source in job["sources"] if source["kind"] == "topic"}
     names.update(job["targets"])

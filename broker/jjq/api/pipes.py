@@ -28,8 +28,8 @@ class Pipes(Protocol):
     def run(self, names: list[str] | None, follow: bool) -> None: ...
 
 
-def not_found(name: str, known: Sequence[str]) -> PipeNotFound:
-    hint = which(name, known)
+def pipe_not_found_error(name: str, known_names: Sequence[str]) -> PipeNotFound:
+    hint = which(name, known_names)
     message = f"there is no pipe {name!r}"
     if hint:
         message += f"; {hint}"

@@ -21,7 +21,7 @@ from jjq.access.data_loss import (
     resolve_skipping_loss,
     skips_loss,
 )
-from jjq.access.objects import ObjectRecord, Source, record_of
+from jjq.access.objects import ObjectRecord, ObjectSource, record_of
 from jjq.access.topic_log import TopicLog, TopicReader
 from jjq.access.topic_state import Headers, Timestamp
 from jjq.api import notebook, polars_scan
@@ -59,7 +59,7 @@ from jjq.model import (
 )
 from jjq.scans.backdated import OffsetInterval, offset_ranges_by_time, plan_offset_ranges, warn_of_untrimmed
 from jjq.scans.change_feed import open_feed
-from jjq.scans.listing import list_versions, warn_of_newer
+from jjq.scans.listing import list_versions, warn_of_newer_records
 from jjq.scans.lookups import current_rows
 from jjq.scans.planning import plan, warn_of_omitted_base
 from jjq.scans.reading import open_scan
@@ -184,7 +184,7 @@ class Topic(HidesInternals, TableSource):
             pairs = defer_all(pairs, 1, self._log.now_us() + delay_us(delay))
         while True:
             request = append.single_request(self, value, key_bytes, pairs, timestamp)
-            routing_key = append.key_in(request) if self.config.key else key_bytes
+            routing_key = append.first_key_of(request) if self.config.key else key_bytes
             destination, partition_count = self.choose(partition, routing_key)
             if append.try_append(self, self._log, destination, partition_count, request):
                 return make_position((destination, request.offset, request.timestamp))
@@ -201,7 +201,7 @@ class Topic(HidesInternals, TableSource):
 
     def delete_many(self, keys: Iterable[Any], *, atomic: bool = False) -> Positions:
         """`delete` for several keys, or for the rows of a table or frame, with the guarantees of `push_many`."""
-        pairs = [self.deletion(key) for key in row_keys.listed(self, keys, "delete")]
+        pairs = [self.deletion(key) for key in row_keys.list_keys(self, keys, "delete")]
         values = [value for value, _ in pairs]
         record_keys = [key for _, key in pairs]
         return self.push_many(values, keys=record_keys, atomic=atomic)
@@ -228,11 +228,13 @@ class Topic(HidesInternals, TableSource):
         timestamps: Sequence[Timestamp] | None,
     ) -> PositionRange:
         """Appends records routed by `choose`. Raises MorePartitions, without appending, if that routing is stale."""
-        return append.append_one(self, self._log, place, among, append.request(self, values, keys, headers, timestamps))
+        return append.append_one(
+            self, self._log, place, among, append.build_request(self, values, keys, headers, timestamps)
+        )
 
     def push_file(
         self,
-        source: Source,
+        source: ObjectSource,
         value: Any = None,
         *,
         key: Key = None,
@@ -397,7 +399,7 @@ class Topic(HidesInternals, TableSource):
         skip = skips_loss(on_data_loss)
         scan = Scan(self, start, end, columns, metadata, partitions, where, current=current, skip=skip, version=version)
         is_whole = isinstance(start, str) and isinstance(end, str) and (start, end) == ("earliest", "latest")
-        return self._on_one_topic(lambda: self._read(scan, on_data_loss), may_switch=is_whole, or_with_offsets=True)
+        return self._on_one_topic(lambda: self._read(scan, on_data_loss), may_switch=is_whole, switch_if_stable=True)
 
     def _read(self, scan: Scan, on_data_loss: str) -> pa.RecordBatchReader:
         """Checks a scan's range and opens its rows. Warns if they leave out the rows of a base."""
@@ -432,7 +434,7 @@ class Topic(HidesInternals, TableSource):
             self.reader.read, user=read_plan.columns, metadata=read_plan.metadata, target_bytes=BATCH_BYTES
         )
         if scan.skip:
-            batches = read_skipping_loss(self._fixed(), read_plan.slices, read)
+            batches = read_skipping_loss(self._fixed_handle(), read_plan.slices, read)
         else:
             batches = read(read_plan.slices)
         schema = output_schema(read_plan.columns, read_plan.metadata)
@@ -448,7 +450,7 @@ class Topic(HidesInternals, TableSource):
             count = None if limit is None else check_int(limit, "limit", 1)
             return self._log.versions(count, check_version(up_to, "up_to"))
         versions, newer_count = list_versions(self, limit, record=True)
-        warn_of_newer(self.name, newer_count)
+        warn_of_newer_records(self.name, newer_count)
         return versions
 
     def begin_copy(self, copied: Sequence[Copied], removed: int | None, is_strict: bool) -> None:

@@ -190,7 +190,7 @@ class Leasing:
         self._ordered = grant.state.ordered
         self._grant = grant
         self._budget = budget
-        self._suspect_beside = suspect_beside
+        self._max_beside_suspect = suspect_beside
         self._leased_keys: set[int] = set()  # keys leased by this request
         self._is_key_busy: dict[int, bool] = {}  # by key: whether an earlier record has it, as far as looked up
         self._first_of_key: dict[int, Lease | None] = {}  # by key: the next waiting record, or None if it is held
@@ -230,7 +230,7 @@ class Leasing:
                 self._grant.dead.append(lease)
             elif self._is_full():
                 break
-            elif self._is_suspect(lease) and self._grant.state.in_flight > (self._suspect_beside or 0):
+            elif self._is_suspect(lease) and self._grant.state.in_flight > (self._max_beside_suspect or 0):
                 self._grant.must_drain = True
                 self.room = 0
                 break
@@ -256,7 +256,7 @@ class Leasing:
 
     def _is_suspect(self, lease: Lease) -> bool:
         is_last = lease.attempts > 0 and lease.attempts + 1 == self._max_attempts
-        return self._suspect_beside is not None and is_last and lease.reason in _CRASH_REASONS
+        return self._max_beside_suspect is not None and is_last and lease.reason in _CRASH_REASONS
 
     def _admit_records(self, lease: Lease) -> int:
         """Returns how many leading records of a due lease fit, and charges them to the budget."""

@@ -228,7 +228,7 @@ class PipeCatalog:
 def _running_state(settings: PipeSettings, rebuild: Rebuild | None) -> str:
     if settings.format == PROTOBUF:
         return _PROTOBUF
-    return _MIRRORING if settings.mirrors else _REBUILDING if rebuild else "running"
+    return _MIRRORING if settings.is_mirror else _REBUILDING if rebuild else "running"
 
 
 def _encode_settings(settings: PipeSettings, notes: Mapping[str, Any], rebuild: Rebuild | None) -> str:

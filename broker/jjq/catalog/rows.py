@@ -14,7 +14,7 @@ from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 import pyarrow as pa
 
 from jjq.base.names import DRAFT, check_named
-from jjq.config import MAX_PARTITIONS, loaded_settings, stored_settings
+from jjq.config import MAX_PARTITIONS, from_stored_settings, to_stored_settings
 from jjq.errors import Hint, InvalidArgument, StagedFileMissing, StoreFormat, TopicDeleted
 from jjq.model import Segment, StagedFile, TopicRow, segment_to_json, visible_name
 
@@ -114,7 +114,7 @@ Positions = dict[str, dict[int, tuple[int, int]]]
 
 def topic_row(row: tuple[Any, ...]) -> TopicRow:
     try:
-        config = loaded_settings(json.loads(row[3]))
+        config = from_stored_settings(json.loads(row[3]))
         if not (isinstance(row[2], int) and 1 <= row[2] <= MAX_PARTITIONS):
             raise ValueError(f"invalid partition count {row[2]}")
     except (TypeError, ValueError, RecursionError) as error:
@@ -170,7 +170,7 @@ def _stored_config(topic: TopicRow, schemas: Iterable[pa.Schema | None]) -> str:
     has_same_types = all(
         types.setdefault(field.name, field.type) == field.type for schema in schemas for field in schema or ()
     )
-    return json.dumps(stored_settings(topic.config, types_changed=not has_same_types))
+    return json.dumps(to_stored_settings(topic.config, types_changed=not has_same_types))
 
 
 def insert_schema(tx: Statements, topic_id: str, version: int, schema: pa.Schema | None) -> None:

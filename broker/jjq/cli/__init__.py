@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import click
 
 from jjq import errors
-from jjq.access.outcomes import REPORTED
+from jjq.access.outcomes import REPORTED_DETAILS
 from jjq.base.urls import hide_passwords
 from jjq.cli.commands import COMPLETE_VARIABLE, root
 from jjq.cli.exits import ERROR, INTERRUPTED, OK, PIPE_CLOSED, TERMINATED, USAGE, Terminated
@@ -60,7 +60,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         if isinstance(error, _NOT_FOUND) and (hint := location_hint(*cli.positionals)):
             message += hint.removeprefix(";") if message.endswith("?") else hint
         if error.outcome:
-            details = {name: error.details[name] for name in (*REPORTED, "files") if name in error.details}
+            details = {name: error.details[name] for name in (*REPORTED_DETAILS, "files") if name in error.details}
             report(error.code, message, retryable=False, details=details)
         else:
             report(error.code, message)

@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 import jjq
-from jjq.api.damage import Damaged, describe_existing
+from jjq.api.damage import DamageReports, describe_existing
 from jjq.base.checks import byte_limit
 from jjq.base.clock import format_duration, parse_duration
 from jjq.base.suggestions import command_line
@@ -110,7 +110,7 @@ def alter(cli: Invocation, topic: str, name: str, **options: Any) -> None:
 @arguments.topic_filter
 def list_channels(cli: Invocation, topic: str | None) -> int:
     """List channels and their delivery counts."""
-    damaged: Damaged = []
+    damaged: DamageReports = []
     with cli.open() as store:
         channels = describe_existing(store.channels(topic), _to_document, damaged)
     rows = [

@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from jjq.api.jobs import Job, Reader
+from jjq.api.jobs import JobStats, ReaderStats
 from jjq.cli import output
 
 _MAX_NAMES = 3  # in one cell
 
 
-def job_document(job: Job) -> Job:
+def job_document(job: JobStats) -> JobStats:
     return output.with_instants(job, "committed_at")
 
 
-def job_blocks(jobs: Sequence[Job]) -> list[output.Block]:
+def job_blocks(jobs: Sequence[JobStats]) -> list[output.Block]:
     """Lay out a table of queries, a table of exports, and their warnings."""
     sorted_jobs = sorted(jobs, key=lambda job: (job["name"], job["id"]))
     return [
@@ -25,7 +25,7 @@ def job_blocks(jobs: Sequence[Job]) -> list[output.Block]:
     ]
 
 
-def reader_blocks(readers: Sequence[Reader], empty: str) -> list[output.Block]:
+def reader_blocks(readers: Sequence[ReaderStats], empty: str) -> list[output.Block]:
     """Lay out a table of readers of any kind, and a line for each problem."""
     rows = [
         {
@@ -47,7 +47,7 @@ def reader_blocks(readers: Sequence[Reader], empty: str) -> list[output.Block]:
     return [output.Table(rows, empty), "\n".join(map(output.plain, problems))]
 
 
-def job_warnings(jobs: Sequence[Job]) -> str:
+def job_warnings(jobs: Sequence[JobStats]) -> str:
     lines = []
     for job in jobs:
         if job["lost"]:
@@ -66,7 +66,7 @@ def source_name(source: Mapping[str, Any]) -> str:
     return f"{source['topic']} ({source['kind']})"
 
 
-def _query_row(job: Job) -> dict[str, object]:
+def _query_row(job: JobStats) -> dict[str, object]:
     return {
         "SPARK QUERY": job["name"],
         "SOURCES": _join_names([source_name(source) for source in job["sources"]]),
@@ -79,7 +79,7 @@ def _query_row(job: Job) -> dict[str, object]:
     }
 
 
-def _export_row(job: Job) -> dict[str, object]:
+def _export_row(job: JobStats) -> dict[str, object]:
     (source,) = job["sources"]
     return {
         "DELTA EXPORT": job["location"],

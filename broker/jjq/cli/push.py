@@ -332,7 +332,7 @@ class Load:
                 receipt = self.topic.push_table(
                     table, key=key, partition=self._next_partition(key), timestamp=self.timestamp
                 )
-                outcomes.extend(written_ranges, receipt.ranges)
+                outcomes.extend_ranges(written_ranges, receipt.ranges)
                 for offsets in receipt.ranges:
                     self._add_range(offsets.partition, offsets.start, offsets.end)
                 self.advance(len(table))
@@ -348,7 +348,7 @@ class Load:
             error.details["files"] = self.files
             if not error.outcome:
                 error.message += self._progress_by_file() if self.records else "; nothing was written"
-            raise outcomes.partial(error, written_ranges)  # noqa: B904 - it sets the cause
+            raise outcomes.as_partial_error(error, written_ranges)  # noqa: B904 - it sets the cause
         return self._build_totals()
 
     def commit(self, store: jjq.Store, writer: str | None, batch: int | None) -> dict[str, Any]:

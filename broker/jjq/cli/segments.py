@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from jjq.api.damage import Damaged, describe_existing
+from jjq.api.damage import DamageReports, describe_existing
 from jjq.base.suggestions import command_line
 from jjq.cli import arguments, output
 from jjq.cli.invocation import Invocation
@@ -57,7 +57,7 @@ def list_segments(cli: Invocation, topic: str, partition: int | None) -> None:
 @arguments.topic_filter
 def show(cli: Invocation, segment: str, topic: str | None) -> int:
     """Describe a segment, given its ID or a prefix of it."""
-    damaged: Damaged = []
+    damaged: DamageReports = []
     with cli.open() as store:
         segment_lists = describe_existing(
             [store.topic(topic)] if topic else store.topics(), lambda handle: handle.segments(), damaged

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 import jjq
-from jjq.api.damage import Damaged, describe_existing
+from jjq.api.damage import DamageReports, describe_existing
 from jjq.base.clock import is_unit
 from jjq.base.suggestions import command_line
 from jjq.cli import arguments, output
@@ -90,7 +90,7 @@ def create(cli: Invocation, topic: str, name: str | None, start: Any, **options:
 @arguments.topic_filter
 def list_subscribers(cli: Invocation, topic: str | None) -> int:
     """List subscribers and their lag."""
-    damaged: Damaged = []
+    damaged: DamageReports = []
     with cli.open() as store:
         subscribers = describe_existing(store.subscribers(topic), _to_document, damaged)
     rows = [

@@ -10,7 +10,7 @@ import click
 import pyarrow as pa
 
 import jjq
-from jjq.api.damage import Damaged, describe_existing
+from jjq.api.damage import DamageReports, describe_existing
 from jjq.base.checks import size
 from jjq.cli import arguments, corrections, output
 from jjq.cli.arguments import integer, or_none, positive
@@ -161,7 +161,7 @@ def _build_schema(
 @group.command("list", examples=["jjq topic list --json"])
 def list_topics(cli: Invocation) -> int:
     """List topics with their sizes and retention."""
-    damaged: Damaged = []
+    damaged: DamageReports = []
     with cli.open() as store:
         topics = describe_existing(store.topics(), _to_document, damaged)
     rows = [

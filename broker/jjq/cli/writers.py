@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from jjq.api.jobs import Job, kafka_topics_in
+from jjq.api.jobs import JobStats, kafka_topics_in
 from jjq.base.suggestions import which
 from jjq.cli import arguments, output
 from jjq.cli.invocation import Invocation, confirm
@@ -137,7 +137,7 @@ def reset(cli: Invocation, writer: str, yes: bool) -> None:
     )
 
 
-def _find_id(name: str, writers: Sequence[WriterInfo], jobs: Sequence[Job]) -> str:
+def _find_id(name: str, writers: Sequence[WriterInfo], jobs: Sequence[JobStats]) -> str:
     """Return the ID of the only writer or job with this ID or name. A listed job goes before a retired one."""
     ids = {writer.id for writer in writers} | {job["id"] for job in jobs}
     if name in ids:
@@ -153,13 +153,13 @@ def _find_id(name: str, writers: Sequence[WriterInfo], jobs: Sequence[Job]) -> s
     return matches[0]
 
 
-def _to_document(writer: WriterInfo, job: Job | None) -> dict[str, Any]:
+def _to_document(writer: WriterInfo, job: JobStats | None) -> dict[str, Any]:
     document = output.with_instants(asdict(writer), "updated_at")
     document["job"] = None if job is None else job_document(job)
     return document
 
 
-def _detail_blocks(writer: WriterInfo, job: Job | None) -> list[output.Block]:
+def _detail_blocks(writer: WriterInfo, job: JobStats | None) -> list[output.Block]:
     summary: dict[str, object] = {
         "writer": writer.id,
         "query ID": writer.query_id,

@@ -49,7 +49,7 @@ class RemoteChannel(RemoteHandle, Channel):
         self._requests: set[threading.Event] = set()  # an event for each running request, set if it was cancelled
 
     @property
-    def _releases(self) -> bool:
+    def _can_release(self) -> bool:
         return self._session.features.releases
 
     def _about(self) -> dict[str, Any]:
@@ -98,14 +98,14 @@ class RemoteChannel(RemoteHandle, Channel):
                 fetch(wait)
             finally:
                 self._requests.discard(collected)
-            if self._ahead and not keeps:
+            if self._prefetched_deliveries and not keeps:
                 with contextlib.suppress(RuntimeError):  # the interpreter is exiting
                     executor().submit(self._reclaim_unless, collected)
 
         try:
-            if self._releases:
+            if self._can_release:
                 await in_thread(request, undo=lambda _: self._return_ahead(), interrupt=self._interrupt)
-            elif not self._ahead:  # an older broker cannot end a cancelled request, so it is reused
+            elif not self._prefetched_deliveries:  # an older broker cannot end a cancelled request, so it is reused
                 await self._wait_once(fetch, wait)
             return await with_lock(self._mutex, lambda: self._take_ahead(max_records, max_bytes))
         finally:
@@ -120,7 +120,11 @@ class RemoteChannel(RemoteHandle, Channel):
     def _take_ahead(self, max_records: int, max_bytes: int) -> list[Delivery]:
         with self._mutex:
             self._check_open()
-            return self._take_many_ahead(max_records, max_bytes) if self._ahead and not self._closing else []
+            return (
+                self._take_prefetched(max_records, max_bytes)
+                if self._prefetched_deliveries and not self._closing
+                else []
+            )
 
     @contextlib.contextmanager
     def _marking_thread_busy(self) -> Iterator[None]:
@@ -136,12 +140,12 @@ class RemoteChannel(RemoteHandle, Channel):
         with self._marking_thread_busy():
             if self._closing:
                 raise self._closed_error()
-            while self._lost and not self._ahead:
+            while self._lost and not self._prefetched_deliveries:
                 self._take("receive", 0.0, self._buffer_reply, max_records=max_records, **limit)
-            if self._ahead:
+            if self._prefetched_deliveries:
                 return
-            suspect_beside = self._suspect_beside
-            isolation = {"suspect_beside": suspect_beside} if suspect_beside is not None and self._releases else {}
+            suspect_beside = self._max_beside_suspect
+            isolation = {"suspect_beside": suspect_beside} if suspect_beside is not None and self._can_release else {}
             try:
                 self._take("receive", wait, self._buffer_reply, max_records=max_records, **limit, **isolation)
             except InvalidArgument:
@@ -149,21 +153,21 @@ class RemoteChannel(RemoteHandle, Channel):
                     raise
 
     def _interrupt(self) -> None:
-        if self._releases and not self._closed:
+        if self._can_release and not self._closed:
             self._session.connection.tell("interrupt_receive", handle=self._handle, **self._about())
 
     def _return_ahead(self) -> None:
         """Releases the buffered deliveries. An older broker cannot do that, so they then stay for the next caller."""
-        if self._releases:
+        if self._can_release:
             with self._marking_thread_busy():
                 with self._mutex:
-                    unseen_deliveries = list(self._ahead)
-                    self._ahead.clear()
+                    unseen_deliveries = list(self._prefetched_deliveries)
+                    self._prefetched_deliveries.clear()
                 self._give_back(unseen_deliveries)
 
     def close(self) -> None:
         try:
-            if not self._closed and not self._closing and self._releases:
+            if not self._closed and not self._closing and self._can_release:
                 self._closing = True
                 with contextlib.suppress(JjqError), retrying_until(time.monotonic):
                     self._end_receives()
@@ -193,12 +197,12 @@ class RemoteChannel(RemoteHandle, Channel):
             for record, (key, attempts) in zip(records, reply["deliveries"], strict=True)
         ]
         with self._mutex:
-            self._ahead.extend(deliveries)
+            self._prefetched_deliveries.extend(deliveries)
 
-    def _settle(self, deliveries: list[Delivery], how: str, **options: Any) -> None:
-        if how in ("released", "rejected"):
+    def _settle(self, deliveries: list[Delivery], outcome: str, **options: Any) -> None:
+        if outcome in ("released", "rejected"):
             require(self._session.current_features().releases, "release or reject a delivery")
-        if how == "released" and all(delivery._is_started for delivery in deliveries):
+        if outcome == "released" and all(delivery._is_started for delivery in deliveries):
             options["is_started"] = True
         owners: dict[Any, list[Delivery]] = {}  # the broker knows a delivery only under the handle that received it
         for delivery in deliveries:
@@ -206,12 +210,12 @@ class RemoteChannel(RemoteHandle, Channel):
         for owner, received_deliveries in owners.items():
             expired_leases = set(
                 owner._act(
-                    "settle", deliveries=[delivery._lease for delivery in received_deliveries], how=how, **options
+                    "settle", deliveries=[delivery._lease for delivery in received_deliveries], how=outcome, **options
                 )
             )
             for delivery in received_deliveries:
                 delivery._settled = (
-                    "expired" if delivery._lease in expired_leases else None if how == "touched" else how
+                    "expired" if delivery._lease in expired_leases else None if outcome == "touched" else outcome
                 )
 
     @property

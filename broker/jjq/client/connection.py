@@ -229,7 +229,7 @@ class Connection:
 
         def send(client: Link, repeated: bool) -> Any:
             message = body | number.fields(client, repeated) | {"id": request}
-            if name not in wire.STREAMED:
+            if name not in wire.STREAMED_ACTIONS:
                 return client.action(name, message, self.options(answer_s))
             if (reply := self._streams.send(client, name, message, answer_s)) is not None:
                 return wire.decode(reply)
@@ -319,7 +319,7 @@ class Connection:
                     ):
                         self._closed.wait(broker_error.retry_after)
                         continue
-                    raise outcomes.unknown(broker_error) from None
+                    raise outcomes.as_unknown_error(broker_error) from None
                 failure = error
             self.lose(client)
             repeated = repeated or not (client is None or is_unsent(failure))
@@ -356,7 +356,7 @@ class Connection:
             self.check_open()
         except StoreClosed as error:
             if sent:
-                raise outcomes.unknown(error) from None
+                raise outcomes.as_unknown_error(error) from None
             raise
 
     def is_outage(self, error: JjqError) -> bool:

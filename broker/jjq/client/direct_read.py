@@ -27,7 +27,7 @@ from jjq.storage.bucket.object_store import ObjectStore
 from jjq.storage.bucket.object_url import check_url
 from jjq.storage.bucket.reader import ColdReader, read_ahead
 from jjq.storage.decoded_cache import CacheUse, DecodedCache
-from jjq.storage.probing import matching
+from jjq.storage.probing import probe_slices
 from jjq.system import files
 
 # The file is missing, unreadable or not the planned one.
@@ -107,7 +107,7 @@ class DirectReader:
         open_files = dict[Segment, SealedReader]()
         if self.applies_to(slices):
             with self._falling_back():
-                matches = matching(
+                matches = probe_slices(
                     slices, probe, lambda log_slice, file: open_files.setdefault(file, self._open(log_slice, file))
                 )
             self._probed_files = {

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from jjq.api.features import require
-from jjq.api.jobs import ExportRun, Job
+from jjq.api.jobs import ExportRun, JobStats
 from jjq.client.session import Session
 
 
@@ -19,7 +19,7 @@ class RemoteJobs:
     def _is_supported(self) -> bool:
         return self._session.current_features().queries
 
-    def all(self, topic: str | None) -> list[Job]:
+    def all(self, topic: str | None) -> list[JobStats]:
         if not self._is_supported:
             return []
         return list(self._session.connection.ask("jobs", topic=topic))

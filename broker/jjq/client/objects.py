@@ -23,16 +23,16 @@ from jjq.model import Position
 _IN_MEMORY_BYTES = 8 << 20  # larger downloads go to a temporary file
 
 
-def push(session: Session, source: objects.Source, metadata: dict[str, Any]) -> Position:
+def push(session: Session, source: objects.ObjectSource, metadata: dict[str, Any]) -> Position:
     """Uploads an object. The broker then pushes its record."""
     return Position(*upload(session, source, metadata))
 
 
-def upload(session: Session, source: objects.Source, metadata: dict[str, Any]) -> Any:
+def upload(session: Session, source: objects.ObjectSource, metadata: dict[str, Any]) -> Any:
     """Sends an object, and returns the broker's reply."""
     connection = session.connection
     chunk_bytes = max(1, min(objects.CHUNK_BYTES, session.append_bytes - 1))
-    with objects.opened(source) as stream, connection.numbered() as number:
+    with objects.open_source(source) as stream, connection.numbered() as number:
         seekable = stream.seekable()
         start_position = stream.tell() if seekable else 0
 

@@ -35,11 +35,11 @@ class RemotePubSub(RemoteHandle, PubSub):
         for wait in self._session.connection.waits(seconds):
             self._fetch(wait)
             with contextlib.suppress(IndexError):
-                return self._waiting.popleft()
+                return self._pending_messages.popleft()
         return None
 
     async def _prefetch(self) -> None:
-        if not self._waiting:
+        if not self._pending_messages:
             await self._wait_once(self._fetch, self._session.connection.wait_s(None))
 
     def _fetch(self, wait: float) -> None:
@@ -47,7 +47,7 @@ class RemotePubSub(RemoteHandle, PubSub):
         try:
             with self._mutex:
                 self._fetching_threads.add(threading.get_ident())
-            if not self._waiting:
+            if not self._pending_messages:
                 self._request(wait)
         finally:
             self._fetching_threads.discard(threading.get_ident())
@@ -63,7 +63,7 @@ class RemotePubSub(RemoteHandle, PubSub):
             nonlocal message
             self.dropped = max(self.dropped, reply["dropped"])
             if message := reply["message"]:
-                self._waiting.append(message)
+                self._pending_messages.append(message)
 
         while self._lost and not message:
             self._take("get_message", 0.0, buffer_reply)

@@ -16,7 +16,7 @@ from jjq.client.brokers import Link
 from jjq.client.connection import Connection
 from jjq.client.greenlets import blocking
 from jjq.errors import StoreError
-from jjq.wire import Range, Ticket
+from jjq.wire import Ticket, TicketRange
 
 
 def read_ticket(connection: Connection, ticket: Ticket, schema: pa.Schema) -> Iterator[pa.RecordBatch]:
@@ -25,7 +25,7 @@ def read_ticket(connection: Connection, ticket: Ticket, schema: pa.Schema) -> It
         yield from _read_resuming(connection, ticket, schema)
         return
     for owner, ranges in connection.ask("locate", ticket=ticket.pack()):
-        owner_ticket = replace(ticket, ranges=tuple(Range(*fields) for fields in ranges))
+        owner_ticket = replace(ticket, ranges=tuple(TicketRange(*fields) for fields in ranges))
         rows = 0
         connection.check_open()
         if (peer := connection.brokers.peer(owner)) is not None:

@@ -70,7 +70,7 @@ def _exchange(session: Session, entries: dict[TopicAppend, dict[str, Any]], rese
                 try:
                     resend(write, {"id": entry["id"], "since": entry["since"], "broker": "", "again": True})
                 except JjqError as refusal:
-                    raise (refusal if refusal._settled else outcomes.unknown(refusal)) from None
+                    raise (refusal if refusal._settled else outcomes.as_unknown_error(refusal)) from None
         return True
     for write, reply in zip(entries, replies, strict=True):
         write.error = session.streams.settle(write.topic_id, write.requests, reply)
@@ -123,7 +123,7 @@ def _convert_value(convert: Convert | None, value: Any) -> Any:
 
 
 def _converter(kind: pa.DataType) -> Convert | None:
-    """The function that turns a checked value back into one that a push takes, wrapped as by `wire.outgoing`."""
+    """The function that turns a checked value back into one that a push takes, wrapped as by `wire.wrap_value`."""
     if pa.types.is_struct(kind):
         names = kind.names
         field_converters = [_converter(field.type) for field in kind]

@@ -41,7 +41,7 @@ class Session:
         self.append_bytes: int = min(TopicLog.append_bytes, hello["max_request_bytes"])
         self.max_value_bytes: int = hello.get("max_record_bytes", MAX_RECORD_BYTES)  # older brokers do not say
         self.appends_multi_partition = bool(hello.get("parts"))  # whether one append can go to several partitions
-        self.features = Features.announced(hello)
+        self.features = Features.from_hello(hello)
         self._announced_by = connection.broker
         self.direct = DirectReader()
         self.cold_fields = {"cold": True} if self.features.cold else {}  # an argument that older brokers reject
@@ -63,7 +63,7 @@ class Session:
 
     def _ask_features(self) -> None:
         hello = self.connection.ask("hello")
-        self.features, self._announced_by = Features.announced(hello), hello["broker"]
+        self.features, self._announced_by = Features.from_hello(hello), hello["broker"]
 
     def has_lost_multi_partition(self) -> bool:
         """Asks whether the broker has been replaced by an older one, which takes one partition in each append."""

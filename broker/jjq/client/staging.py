@@ -56,12 +56,12 @@ class RemoteStage(Stage):
         topic_id: str,
         table: pa.Table,
         partition: int | None,
-        default: int,
+        default_partition: int,
         key: str | None,
-        extra: dict[str, Any],
+        system_columns: dict[str, Any],
         merge_schema: bool,
     ) -> None:
-        for name, column in extra.items():
+        for name, column in system_columns.items():
             table = table.append_column(_COLUMNS[name], column)
         table = _sendable(table)
         metadata = {
@@ -69,7 +69,7 @@ class RemoteStage(Stage):
             "topic_id": topic_id,
             "partition": partition,
             "key": key,
-            "default_partition": default,
+            "default_partition": default_partition,
             "inline_bytes": self._inline_bytes,  # brokers of 0.2 and earlier ignore it and return files
             "owner": self._owner and (self._session.writer_name(self._owner[0]), self._owner[1]),
             "merge_schema": merge_schema,
@@ -85,7 +85,7 @@ class RemoteStage(Stage):
             # single message on the first attempt.
             is_refused = isinstance(error, JjqError) and not isinstance(error, BrokerUnavailable)
             if self._may_be_partial or not is_refused:
-                self._broken = True
+                self._is_broken = True
                 self.abandon()
             raise
 
@@ -124,13 +124,13 @@ class RemoteStage(Stage):
             connection.ping()
 
     def _replay(self) -> None:
-        self._broken = self._may_be_partial = True  # an incomplete copy must never be finished
+        self._is_broken = self._may_be_partial = True  # an incomplete copy must never be finished
         self._session.connection.tell("close_handle", handle=self._handle)
         self._handle = next(self._session.handle_numbers)
         self._writes = 0
         for metadata, table in self._journal or ():
             self._send(metadata, table)
-        self._broken = False
+        self._is_broken = False
 
     def _finish(self) -> list[StagedFile]:
         if not self._writes:

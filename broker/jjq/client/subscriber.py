@@ -64,7 +64,7 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
                 if error.details.get("fenced"):
                     self._fenced = True
                     raise
-                was_ours = self._polls or connection.failed_over_at >= started_at
+                was_ours = self._is_polling or connection.failed_over_at >= started_at
                 if not was_ours or time.monotonic() - connection.failed_over_at > _TAKEOVER_S:
                     raise
             time.sleep(0.25)
@@ -194,7 +194,7 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
                     if reply is None or handle != self._handle:
                         self._in_doubt = False
                         return False  # the records may predate a seek, so fetch again
-                    self._polls = True
+                    self._is_polling = True
                     self._learn_skipped(reply["skipped"])
                     positions = {partition: (offset, lineage) for partition, offset, lineage in reply["places"]}
                     records = deque(filter(self._is_unpopped_locked, wire.unpack_records(reply["records"])))
@@ -271,7 +271,7 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
                 "commit_polled",
                 taken=[[partition, *position] for partition, position in self._returned_positions.items()],
             )
-        return self._polls or bool(self._popped_end_offsets)
+        return self._is_polling or bool(self._popped_end_offsets)
 
     def seek(self, start: Any) -> None:
         with self._seeking:

@@ -13,7 +13,7 @@ import pyarrow as pa
 from pyarrow import flight
 
 from jjq import wire
-from jjq.access.objects import ObjectRecord, Source
+from jjq.access.objects import ObjectRecord, ObjectSource
 from jjq.access.stage import CommitRequest, Stage
 from jjq.access.topic_log import KeyRead, TopicLog
 from jjq.access.topic_state import TopicState
@@ -27,7 +27,7 @@ from jjq.client.reading import read_ticket
 from jjq.client.row_appends import send_rows
 from jjq.client.session import Session
 from jjq.columns.schema import physical
-from jjq.config import loaded_settings
+from jjq.config import from_stored_settings
 from jjq.errors import BrokerUnavailable, Forbidden, InvalidArgument, JjqError, TopicNotFound
 from jjq.filters.probe import Probe
 from jjq.filters.pruning import decide, intersect, offset_ranges_of
@@ -65,7 +65,7 @@ _TRIM_S = 600.0  # the broker may copy a segment of every partition
 
 def unpack_topic(packed: dict[str, Any]) -> TopicRow:
     return TopicRow(
-        **{**packed, "config": loaded_settings(packed["config"]), "schema": wire.unpack_schema(packed["schema"])}
+        **{**packed, "config": from_stored_settings(packed["config"]), "schema": wire.unpack_schema(packed["schema"])}
     )
 
 
@@ -202,9 +202,14 @@ class RemoteTopicLog(TopicLog):
     def commit(self, request: CommitRequest) -> Commit:
         return staging.commit(self._session, request)
 
-    def push_file(self, source: Source, record: ObjectRecord, push: Callable[..., Position]) -> Position:
+    def push_file(self, source: ObjectSource, record: ObjectRecord, push: Callable[..., Position]) -> Position:
         self._session.check_open(write=True)
-        metadata = {"topic_id": self._id, "name": self._name, **record._asdict(), "value": wire.outgoing(record.value)}
+        metadata = {
+            "topic_id": self._id,
+            "name": self._name,
+            **record._asdict(),
+            "value": wire.wrap_value(record.value),
+        }
         return objects.push(self._session, source, metadata)
 
     def offsets(self, topic: TopicState) -> list[PartitionOffsets]:
@@ -272,8 +277,8 @@ class RemoteTopicLog(TopicLog):
                 return unpack_topic(self._session.connection.ask("topic", name=visible_name(self._name)))
         return None
 
-    def begin_copy(self, copied: Sequence[Copied], removed: int | None, is_strict: bool) -> None:
-        self._ask("begin_copy", copied=list(map(list, copied)), removed=removed, is_strict=is_strict)
+    def begin_copy(self, copied_partitions: Sequence[Copied], removed: int | None, is_strict: bool) -> None:
+        self._ask("begin_copy", copied=list(map(list, copied_partitions)), removed=removed, is_strict=is_strict)
 
     def note_backdated(self, offset_ranges: Sequence[Backdated], if_carried: bool) -> None:
         if self._session.current_features().backdated:

@@ -22,7 +22,7 @@ _MAX_TIME_US = 1 << 61  # caps header values so that they fit the catalog's 64-b
 
 _NOT_BEFORE = binaries([NOT_BEFORE.encode()], pa.string())
 
-Pairs = list[tuple[str, bytes | None]]
+HeaderPairs = list[tuple[str, bytes | None]]
 Delay = float | timedelta | None
 
 
@@ -36,12 +36,12 @@ def delay_us(delay: object, name: str = "delay") -> int:
     return math.ceil(seconds * 1_000_000)
 
 
-def defer(headers: Pairs | None, not_before: int) -> Pairs:
+def defer(headers: HeaderPairs | None, not_before: int) -> HeaderPairs:
     """Return the headers with `jjq-not-before` added or replaced."""
     return [*(pair for pair in headers or () if pair[0] != NOT_BEFORE), (NOT_BEFORE, b"%d" % not_before)]
 
 
-def defer_all(headers: Sequence[Pairs | None] | None, rows: int, not_before: int) -> list[Pairs | None]:
+def defer_all(headers: Sequence[HeaderPairs | None] | None, rows: int, not_before: int) -> list[HeaderPairs | None]:
     return [defer(None if headers is None else headers[row], not_before) for row in range(rows)]
 
 

@@ -59,7 +59,7 @@ class CommitVersions:
             if (row := tx.row("topic_by_id", id=topic_id)) is None or is_hidden(row[1]):
                 continue
             topic = topic_row((*row[:6], None))
-            written_rows = batch.written(topic_id)
+            written_rows = batch.rows_by_partition(topic_id)
             old_state = self._read_state(tx, topic, base_offsets)
             end_offsets = [end + written_rows.get(partition, 0) for partition, end in enumerate(old_state.ends)]
             new_state = old_state._replace(ends=end_offsets, schema_version=schemas.get(topic_id, topic.schema_version))

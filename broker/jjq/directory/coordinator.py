@@ -294,10 +294,10 @@ class LocalCoordinator:
         directory = self._channel_dir(channel_id)
         return [consumer for consumer in consumers if not is_locked(directory / f"{consumer}.lock")]
 
-    def watch_lock(self, channel_id: int, acquired: Callable[[], None]) -> FileWatchLock | None:
+    def watch_lock(self, channel_id: int, on_acquired: Callable[[], None]) -> FileWatchLock | None:
         if len(_watch_locks) >= descriptors.share(32):  # each needs a descriptor
             return None
-        return FileWatchLock(self._channel_dir(channel_id) / "ring", acquired)
+        return FileWatchLock(self._channel_dir(channel_id) / "ring", on_acquired)
 
     def forget_consumer(self, channel_id: int, consumer: str) -> None:
         _remove(self._channel_dir(channel_id) / f"{consumer}.lock")
@@ -348,7 +348,7 @@ class LocalCoordinator:
             finally:
                 files.close(fd)
 
-    def dropped(self, topic_id: str) -> int:
+    def count_dropped(self, topic_id: str) -> int:
         with contextlib.suppress(OSError):
             return sum(_read_integers(self._root / f"topics/{topic_id}/dropped")[:1])
         return 0

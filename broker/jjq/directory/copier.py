@@ -32,11 +32,11 @@ class DirectoryCopier:
         self._sink = sink
         self._cold = cold_store
 
-    def copy(self, source_id: str, wanted: Sequence[ReusedFile]) -> list[ReusedFile]:
+    def copy(self, source_id: str, reused_files: Sequence[ReusedFile]) -> list[ReusedFile]:
         linked_files = list[ReusedFile]()
         evicted_files = list[ReusedFile]()
         try:
-            for file in wanted:
+            for file in reused_files:
                 source = sealed_path(self._sink.location(source_id, file.partition), file.source.uuid)
                 if self._link(source, file):
                     linked_files.append(file)
@@ -46,7 +46,7 @@ class DirectoryCopier:
                 sync_all([Directory(self._path(file).parent) for file in linked_files])
             return [*linked_files, *self._copy_evicted(evicted_files)]
         except BaseException:
-            self.discard([*wanted, *evicted_files])
+            self.discard([*reused_files, *evicted_files])
             raise
 
     def _path(self, file: ReusedFile) -> Path:
@@ -85,7 +85,7 @@ class DirectoryCopier:
         self.discard([file for file in evicted_files if sizes.get(str(file.key)) != file.length])
         return [file for file in evicted_files if sizes.get(str(file.key)) == file.length]
 
-    def committed(self, copies: Sequence[ReusedFile]) -> None:
+    def record_committed(self, copies: Sequence[ReusedFile]) -> None:
         """Gives each evicted copy the two sidecars of an archived segment."""
         from jjq.directory.archive.archiver import bucket_sidecar, stamped  # slow to import
 

@@ -28,8 +28,8 @@ from jjq.directory.partitions import Logs
 from jjq.directory.plain_lengths import PlainLengths
 from jjq.errors import StoreError, TopicDeleted
 from jjq.model import DRAFT, EPHEMERAL, ChannelRow, TopicRow
-from jjq.storage.retention import expired
-from jjq.storage.upkeep import STAGED_US, Compactable, Expired, MaintenanceRun
+from jjq.storage.retention import find_expired
+from jjq.storage.upkeep import STAGED_US, CompactableSegments, ExpiredSegments, MaintenanceRun
 from jjq.system import files
 
 
@@ -52,25 +52,27 @@ class DirectoryHousekeeping:
     def backlog(self) -> float:
         return 0
 
-    def to_roll(self, topics: Sequence[TopicRow]) -> Sequence[TopicRow]:
+    def topics_to_roll(self, topics: Sequence[TopicRow]) -> Sequence[TopicRow]:
         """Returns all topics, because only an active file knows its age."""
         return topics
 
-    def expired(self, topics: Sequence[tuple[TopicRow, TopicConfig]]) -> Iterator[Expired]:
+    def find_expired(self, topics: Sequence[tuple[TopicRow, TopicConfig]]) -> Iterator[ExpiredSegments]:
         for topic, config in topics:
             with contextlib.suppress(TopicDeleted):
                 for partition in range(topic.partitions):
                     row, segments = self._catalog.segments(topic.id, partition)
-                    if due_segments := expired(segments, self._run.active_bytes(topic, row), config, self._now()):
-                        yield Expired(topic.id, partition, len(due_segments), due_segments[0].end, due_segments[-1].end)
+                    if due_segments := find_expired(segments, self._run.active_bytes(topic, row), config, self._now()):
+                        yield ExpiredSegments(
+                            topic.id, partition, len(due_segments), due_segments[0].end, due_segments[-1].end
+                        )
 
-    def compactable(
+    def find_compactable(
         self, partitions: Sequence[tuple[PartitionRow, TopicConfig]], *, bucket_is_down: bool
-    ) -> Iterator[Compactable]:
+    ) -> Iterator[CompactableSegments]:
         for row, _ in partitions:
             with contextlib.suppress(TopicDeleted):
                 _, segments = self._catalog.segments(row.topic_id, row.partition, 0, row.end_offset)
-                yield Compactable(
+                yield CompactableSegments(
                     row, segments, {segment.uuid for segment in segments if segment.key and bucket_is_down}
                 )
 

@@ -12,7 +12,7 @@ from jjq.catalog.base import Catalog
 from jjq.directory import layout
 from jjq.directory.space import DiskSpace
 from jjq.errors import JjqError
-from jjq.storage.objects import Upload, open_verified
+from jjq.storage.objects import ObjectUpload, open_verified
 from jjq.system import files
 
 
@@ -42,14 +42,14 @@ class ObjectFiles:
         return [path for path in paths if not catalog.objects.has(path.name) and path.is_file()]
 
     @contextlib.contextmanager
-    def upload(self) -> Iterator[Upload]:
+    def upload(self) -> Iterator[ObjectUpload]:
         """A new object, which is discarded at the end of the block unless it was stored."""
         path = self._directory / f"{uuid.uuid4().hex}.new"
         with files.translated("create", path):
             files.make_dirs(self._directory, within=self._directory.parent)
             fd = files.create(path)
         try:
-            yield Upload(path, fd, self._store_object, self._admit)
+            yield ObjectUpload(path, fd, self._store_object, self._admit)
         finally:
             files.close(fd)
             with contextlib.suppress(OSError):
@@ -59,7 +59,7 @@ class ObjectFiles:
         if self._space is not None:
             self._space.disk_of(self._directory).admit(self._directory, size)
 
-    def _store_object(self, upload: Upload) -> None:
+    def _store_object(self, upload: ObjectUpload) -> None:
         path = self.location(upload.digest)
         with files.translated("write", path):
             try:

@@ -29,7 +29,7 @@ from jjq.format.local_files import LocalWriter
 from jjq.format.sealed import SealedWriter, file_crc, sealed_path
 from jjq.format.stream import missing_directory
 from jjq.model import Segment, StagedFile, TableSnapshot, TopicRow, segment_to_json
-from jjq.storage.contracts import CommitBatch, Committed
+from jjq.storage.contracts import CommitBatch, CommitResult
 from jjq.storage.reused_files import ReusedFile, append_times
 from jjq.storage.schema_changes import SchemaChanges
 from jjq.storage.topic_cache import TopicCache
@@ -143,7 +143,7 @@ class DirectorySink:
         for file in staged:
             self._check_file(file, checksum=True)
 
-    def commit(self, batch: CommitBatch) -> Committed:
+    def commit(self, batch: CommitBatch) -> CommitResult:
         if not batch.is_checked:
             self.check(batch.staged)
         files_by_partition: dict[tuple[str, int], list[StagedFile]] = {}
@@ -177,7 +177,7 @@ class DirectorySink:
                 segments[key] = [closed_segment] if closed_segment else []
                 for file in files_by_partition.get(key, ()):  # none if it is closed only because the schema changes
                     segment = staged_segment(
-                        changes.versioned(file), offset, prefix_max_ts, times.get(file.uuid, appended_at)
+                        changes.with_final_version(file), offset, prefix_max_ts, times.get(file.uuid, appended_at)
                     )
                     segments[key].append(replace(segment, key=file.key) if isinstance(file, ReusedFile) else segment)
                     offset = segment.end
@@ -205,12 +205,12 @@ class DirectorySink:
                 raise
             locks.changed()
             if committed_positions is not None:
-                return Committed(committed_positions, None)
+                return CommitResult(committed_positions, None)
             self._save_topics(changes.topics)
         for file in batch.staged:  # after a crash, maintenance removes the markers
             with contextlib.suppress(OSError):
                 files.unlink(self._path(file).with_suffix(layout.JSON))
-        return Committed(positions, transaction)
+        return CommitResult(positions, transaction)
 
     def _lock(self, locks: LockedPartitions, partitions: Iterable[tuple[str, int]], changes: SchemaChanges) -> None:
         """Locks the written partitions and all partitions of changing topics. Raises SchemaMismatch."""

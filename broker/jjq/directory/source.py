@@ -181,7 +181,7 @@ class DirectorySource:
             self._check_moved_on(row)
             return None
 
-    def first_with(self, partitions: Sequence[int], ts: int, *, closed: bool) -> list[Segment | None]:
+    def first_segments_since(self, partitions: Sequence[int], ts: int, *, closed: bool) -> list[Segment | None]:
         return [self._first_with(partition, ts, closed) for partition in partitions]
 
     def _first_with(self, partition: int, ts: int, closed: bool) -> Segment | None:
@@ -226,7 +226,7 @@ class DirectorySource:
                 entry = reader.last()
         return size if entry is None else min(size, entry.end_position)
 
-    def listing(self, partitions: Sequence[int]) -> list[tuple[list[Segment], str | None]]:
+    def list_segments(self, partitions: Sequence[int]) -> list[tuple[list[Segment], str | None]]:
         return [self._list_segments(partition) for partition in partitions]
 
     def _list_segments(self, partition: int) -> tuple[list[Segment], str | None]:
@@ -254,7 +254,7 @@ class DirectorySource:
         is_local = segment.kind != LOST and (cold_path is None or path.exists())
         return SegmentLocation(str(path) if is_local else cold_path, is_local, cold_path)
 
-    def missing(self, partition: int, segment: Segment, start: int, end: int) -> DamagedSegment:
+    def missing_error(self, partition: int, segment: Segment, start: int, end: int) -> DamagedSegment:
         path = self._partition_dir(partition) / f"{segment.uuid}.{segment.kind}"
         paths = [path, path.with_suffix(".index")] if segment.kind == "arrows" else [path]
         missing_path = next((file for file in paths if not file.exists()), None)
@@ -294,7 +294,7 @@ class DirectorySource:
         if self._recover is None:  # a read-only store: is this the active file of another boot?
             current_row = self._catalog.partition(self.topic_id, log_slice.partition)
             row = current_row if current_row.active == segment.uuid else None
-        if row is None and self.live.mapped(log_slice.partition, segment.uuid) is None:
+        if row is None and self.live.mapped_bytes(log_slice.partition, segment.uuid) is None:
             yield from cache(open_stream).scan(start, end)
             return
         with open_stream(row) as stream:
@@ -313,7 +313,7 @@ class DirectorySource:
             )
 
     def preload_stream(self, partition: int, segment: Segment, cache: StreamCache) -> None:
-        if self.live.mapped(partition, segment.uuid) is None:
+        if self.live.mapped_bytes(partition, segment.uuid) is None:
             cache(partial(self._open_stream, partition, segment.uuid, segment.schema_version))
 
     def seek_stream(self, partition: int, segment: Segment, ts: int) -> int | None:

@@ -16,7 +16,7 @@ from pathlib import Path
 from jjq.base.blocking import before_blocking
 from jjq.directory import layout, reserve
 from jjq.errors import StoreError
-from jjq.storage.space import PURPOSE, Purpose, Reclaim
+from jjq.storage.space import PURPOSE, Reclaim, WritePurpose
 from jjq.system import files
 
 _UNCHECKED_BYTES = 16 << 20  # that a process writes to a disk with ample space before it measures again
@@ -138,7 +138,7 @@ class Disk:
             self._unchecked_to = self._written_bytes + _UNCHECKED_BYTES
             self._unchecked_until = time.monotonic() + reserve.RECHECK_S
             return
-        reserved_bytes = int(room.margin * PURPOSE.get(Purpose.GROWTH).value)
+        reserved_bytes = int(room.margin * PURPOSE.get(WritePurpose.GROWTH).value)
 
         def has_room() -> bool:
             return size <= reserve.measure(directory).free - reserved_bytes
@@ -150,7 +150,7 @@ class Disk:
 def admit_rewrite(directory: Path, size: int) -> None:
     """Like `Disk.admit` for a file that replaces others, which may use most of the margin."""
     room = reserve.measure(directory)
-    reserved_bytes = int(room.margin * PURPOSE.get(Purpose.REWRITE).value)
+    reserved_bytes = int(room.margin * PURPOSE.get(WritePurpose.REWRITE).value)
     if size > room.free - reserved_bytes:
         raise _disk_full_error(directory, reserved_bytes)
 

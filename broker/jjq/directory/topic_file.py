@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from jjq.catalog.base import Catalog
 from jjq.catalog.continuations import has_stable_offsets
-from jjq.config import MAX_PARTITIONS, loaded_settings, stored_settings
+from jjq.config import MAX_PARTITIONS, from_stored_settings, to_stored_settings
 from jjq.directory import layout
 from jjq.errors import TopicDeleted
 from jjq.model import TopicRow, check_name, visible_name
@@ -76,7 +76,7 @@ def _build_body(catalog: Catalog, row: TopicRow, deleted: bool) -> dict[str, Any
         "id": row.id,
         "name": row.name,
         "partitions": row.partitions,
-        "config": json.loads(json.dumps(stored_settings(row.config))),  # as it reads back, with lists for tuples
+        "config": json.loads(json.dumps(to_stored_settings(row.config))),  # as it reads back, with lists for tuples
         "schema_version": row.schema_version,
         "created_at": row.created_at,
         "deleted": deleted,
@@ -107,7 +107,7 @@ def read(store: Path, topic_id: str) -> TopicFile | None:
             topic_id,
             str(body["name"]),
             int(body["partitions"]),
-            loaded_settings(dict(body["config"])),
+            from_stored_settings(dict(body["config"])),
             version,
             int(body["created_at"]),
             schemas[version],

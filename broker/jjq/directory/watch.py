@@ -131,7 +131,7 @@ class DirectoryWatch:
     def receive(self) -> None:
         notification.dispatch_all()
 
-    def unwatched(self) -> list[TailCache]:
+    def list_unwatched(self) -> list[TailCache]:
         return list(self._unwatched)
 
     def notifies(self, caches: set[TailCache]) -> bool:
@@ -156,7 +156,12 @@ class DirectoryWatch:
     def _has_fresh_row(self, partition: _WatchedPartition, now: float) -> bool:
         tail = partition.cache.tail
         is_recent = now < partition.listed_at + _CATALOG_S
-        return is_recent and tail is not None and tail.active is not None and partition.cache not in self._unwatched
+        return (
+            is_recent
+            and tail is not None
+            and tail.active_segment is not None
+            and partition.cache not in self._unwatched
+        )
 
     def _watch_partition(self, cache: TailCache) -> _WatchedPartition:
         if (partition := self._partitions.get(cache)) is None:
@@ -202,7 +207,7 @@ class DirectoryWatch:
         row = partition.row
         if row is None or cache in self._polled or (row.active is not None and row.boot_id != self._boot_id):
             return None
-        if cache.tail is not None and cache.notice == cache.seen and now < partition.read_at + self.poll_s:
+        if cache.tail is not None and cache.notice == cache.checked_notice and now < partition.read_at + self.poll_s:
             return cache.tail
         active = None
         partition.read_at = now
@@ -239,7 +244,7 @@ class DirectoryWatch:
         if row is None or row.active != active.uuid:
             return None
         with contextlib.suppress(FileNotFoundError, JjqError), partition.files.reader(row) as reader:
-            rows = reader.singles(start)[0][:count]
+            rows = reader.read_single_rows(start)[0][:count]
             if len(rows) < count:
                 return from_scan(reader.scan(start, active.end), start, active.end, partition.metadata, version)
             size = sum(len(key or b"") + len(value or b"") for _, key, value in rows)

@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from jjq.access import successors
 from jjq.access.by_name import by_name
-from jjq.access.objects import ObjectRecord, Pairs
+from jjq.access.objects import HeaderPairs, ObjectRecord
 from jjq.access.stage import CommitRequest, Stage
 from jjq.access.topic_log import TopicReader
 from jjq.access.topic_state import Timestamp
@@ -62,7 +62,7 @@ from jjq.model import (
 from jjq.reports import BrokerInfo, MaintenanceReport, Progress, VerifyReport
 from jjq.storage.context import Context
 from jjq.storage.coordinator import Registration
-from jjq.storage.objects import Upload
+from jjq.storage.objects import ObjectUpload
 from jjq.storage.stage_writer import check_description
 
 
@@ -351,7 +351,7 @@ class Engine(Backend):
         self.context.storage.set_cold_store(url, adopt=adopt)
 
     def check_cold_store(self) -> str | None:
-        return self.context.cold.problem()
+        return self.context.cold.find_problem()
 
     def see_cold_store(self) -> None:
         """The engine always reads objects directly."""
@@ -432,19 +432,19 @@ class Engine(Backend):
         """Lets a caller that reads topics by itself count as a subscription."""
         return self.context.coordinator.registration()
 
-    def upload(self) -> contextlib.AbstractContextManager[Upload]:
+    def upload(self) -> contextlib.AbstractContextManager[ObjectUpload]:
         """Receives an object in pieces. Call `push_upload` inside the block to keep it."""
         return objects.upload(self.context)
 
-    def stage_upload(self, topic_id: str, upload: Upload) -> None:
+    def stage_upload(self, topic_id: str, upload: ObjectUpload) -> None:
         objects.stage_upload(self.context, topic_id, upload)
 
     def push_upload(
         self,
         topic: Topic,
-        upload: Upload,
+        upload: ObjectUpload,
         value: Any,
-        pairs: Pairs,
+        pairs: HeaderPairs,
         key: bytes | str | None,
         timestamp: Timestamp,
         partition: int | None,

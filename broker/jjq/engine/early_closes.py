@@ -9,8 +9,8 @@ from jjq.config import TopicConfig
 from jjq.model import TopicRow
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange, TopicLock
-from jjq.storage.retention import Weight, Weighting, expired
-from jjq.storage.upkeep import Expired
+from jjq.storage.retention import Weight, Weighting, find_expired
+from jjq.storage.upkeep import ExpiredSegments
 
 CLOSED_EARLY = "closed_early"  # beside a topic's stored settings: the partition and end offset of each such segment
 WEIGHTS = "retention_weights"  # likewise, the partition and `Weight` of segments that a correction has changed
@@ -47,24 +47,24 @@ def weighting_of(topic: TopicRow, partition: int) -> Weighting:
 
 
 def shorten_expired_prefixes(
-    context: Context, topic: TopicRow, expired_prefixes: Sequence[Expired], now: int
-) -> Sequence[Expired]:
+    context: Context, topic: TopicRow, expired_prefixes: Sequence[ExpiredSegments], now: int
+) -> Sequence[ExpiredSegments]:
     """Shortens the expired prefixes that a backend has found by counting every segment."""
     config = TopicConfig.from_dict(topic.config)
     if not (config.retention_segments or config.retention_bytes) or CLOSED_EARLY not in topic.config:
         return expired_prefixes
     prefixes = []
     source = context.reader(topic.id, topic.name).source
-    listings = source.listing([prefix.partition for prefix in expired_prefixes])
+    listings = source.list_segments([prefix.partition for prefix in expired_prefixes])
     topic = context.topic_row(topic.id)  # read last, so that it covers the listed segments
     for prefix, (segments, active_id) in zip(expired_prefixes, listings, strict=True):
         closed_segments = [segment for segment in segments if segment.uuid != active_id]
         active_bytes = next((segment.length for segment in segments[len(closed_segments) :] if segment.rows), None)
-        if expired_segments := expired(
+        if expired_segments := find_expired(
             closed_segments, active_bytes, config, now, weighting_of(topic, prefix.partition)
         ):
             prefixes.append(
-                Expired(
+                ExpiredSegments(
                     topic.id,
                     prefix.partition,
                     len(expired_segments),

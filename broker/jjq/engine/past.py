@@ -20,7 +20,7 @@ from jjq.errors import DamagedSegment, DataLoss, StoreError, StoreReadOnly, Topi
 from jjq.history.versions import Version
 from jjq.model import PastState, TopicRow, visible_name
 from jjq.scans.backdated import count_older_rows
-from jjq.scans.history import check_replaced, initial_start_offsets, was_away
+from jjq.scans.history import check_replaced, initial_start_offsets, name_was_taken
 from jjq.scans.past import find_gap
 from jjq.scans.source import TableSource
 from jjq.start import At
@@ -52,7 +52,7 @@ def check_end(context: Context, topic: TopicState, ts_us: int) -> None:
 
     Records that a correction copied have their original timestamps, and can still be selected by them.
     """
-    if not was_away(topic, ts_us):
+    if not name_was_taken(topic, ts_us):
         return
     reader = context.reader(topic.id, topic.name)
     partitions = range(topic.partitions)

@@ -33,8 +33,8 @@ from jjq.model import PartitionOffsets, Slice, TableSnapshot, is_replaced
 from jjq.storage.cache import SegmentPins
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
-from jjq.storage.following.follower import Unread, Wait
-from jjq.storage.following.waiting import Waiting
+from jjq.storage.following.follower import UnreadTail, Wait
+from jjq.storage.following.waiting import WaitLoop
 from jjq.storage.many_topics import fetch_streams, pin_readers
 from jjq.storage.reader import LogReader
 
@@ -175,7 +175,7 @@ class PartitionRead:
         if resume_offset is not None or offset > bounds.end:
             return rewind_loss(topic, partition, offset, bounds.end if resume_offset is None else resume_offset)
         if offset < bounds.start and self.base_snapshot is None:
-            return ReadLoss("expired", self.reader.lost(partition, offset, bounds.start, bounds.end))
+            return ReadLoss("expired", self.reader.loss_error(partition, offset, bounds.start, bounds.end))
         return None
 
     def _drop_cached_state(self) -> None:
@@ -198,7 +198,7 @@ class PartitionRead:
                 if loss.asked <= offset:
                     raise
                 plan = self.reader.plan(partition, offset, loss.asked, lineage=lineage)
-            self._slices = self.reader.leading(plan, self.max_bytes)
+            self._slices = self.reader.leading_slices(plan, self.max_bytes)
         return self._slices
 
     def read(
@@ -232,7 +232,7 @@ class PartitionRead:
             else:
                 if any(log_slice.cold_url for log_slice in slices):
                     slices = self._slices = slices[:max_objects]
-                cache = pins or context_of(self.request.topic).hot.consumer
+                cache = pins or context_of(self.request.topic).hot.consumer_access
                 batches = self.reader.read(slices, self.schema(slices, columns), metadata, self.max_bytes, cache=cache)
             return self._advance_through(next(batches, None), batches, base_snapshot)
 
@@ -277,7 +277,7 @@ class PartitionRead:
             except DataLoss as error:  # a gap, unless the log has changed since the check
                 self._drop_cached_state()
                 if self.offsets.lineage == lineage and self.find_loss() is None and self.base_snapshot is None:
-                    gap = self.reader.lost(error.partition, error.asked, error.earliest, error.earliest)
+                    gap = self.reader.loss_error(error.partition, error.asked, error.earliest, error.earliest)
                     return ReadLoss("missing", gap)
         return loss
 
@@ -285,7 +285,7 @@ class PartitionRead:
         """Returns all the requested records that still exist, with METADATA."""
         _, partition, offset, _, rows, max_bytes, _ = self.request
         slices = self.reader.plan(partition, offset, min(self.offsets.end, offset + rows), skip_lost=True)
-        cache = context_of(self.request.topic).hot.consumer
+        cache = context_of(self.request.topic).hot.consumer_access
         return self.reader.read(slices, self.schema(slices), METADATA, max_bytes, cache=cache)
 
 
@@ -295,7 +295,7 @@ class LivePartitionRead(PartitionRead):
     __slots__ = ("recent_batches",)
     is_live = True
 
-    def __init__(self, request: PartitionRequest, unread: Unread) -> None:
+    def __init__(self, request: PartitionRequest, unread: UnreadTail) -> None:
         super().__init__(request)
         self._offsets = unread.offsets
         self._checked_name = request.topic.name
@@ -380,7 +380,7 @@ def read(
 
 def _live_reads(requests: Sequence[PartitionRequest], wait: Wait) -> dict[int, PartitionRead]:
     positions = [(request.topic.row, request.partition, request.offset, request.lineage) for request in requests]
-    unread_tails = context_of(requests[0].topic).tail_caches.unread(positions, wait) if requests else ()
+    unread_tails = context_of(requests[0].topic).tail_caches.find_unread(positions, wait) if requests else ()
     return {
         number: LivePartitionRead(requests[number], unread)
         for number, unread in enumerate(unread_tails)
@@ -419,7 +419,7 @@ def _have_news(reads: Sequence[PartitionRead]) -> bool:
     return any(partition_read.has_news() for partition_read in reads)
 
 
-class WaitingRead(Waiting):
+class WaitingRead(WaitLoop):
     """A wait whose attempts call `poll`. It listens to the partitions of the latest poll. Close it afterwards.
 
     They enter the tail cache once a poll has found nothing. To keep them there between reads, hold an armed
@@ -451,7 +451,7 @@ class WaitingRead(Waiting):
             reads = self.poll(requests, max_bytes, wait)
             return reads if are_enough(reads) or wait.is_last else []
 
-        return self.until(attempt) if self.left_s else attempt(self.next_attempt())
+        return self.until(attempt) if self.remaining_s else attempt(self.next_attempt())
 
     def poll(self, requests: Sequence[PartitionRequest], max_bytes: int, wait: Wait) -> list[PartitionRead]:
         self._requests[:] = requests

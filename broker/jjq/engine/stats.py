@@ -10,7 +10,7 @@ from typing import Any
 
 from jjq.api.consume.channel import Channel
 from jjq.api.consume.subscriber import Subscriber
-from jjq.api.damage import Damaged, describe_existing
+from jjq.api.damage import DamageReports, describe_existing
 from jjq.api.topic import Topic
 from jjq.catalog.meta_keys import Meta
 from jjq.catalog.uploads import Tiers
@@ -25,11 +25,11 @@ from jjq.engine.topic_log import all_topics, log_reader
 from jjq.engine.transactions.held import PendingTransactions
 from jjq.errors import DamagedSegment, JjqError
 from jjq.model import PartitionLag, PartitionOffsets
-from jjq.storage.bucket.cold import Settings
+from jjq.storage.bucket.cold import ColdSettings
 from jjq.storage.bucket.reader import estimate_offset
 from jjq.storage.context import Context
 from jjq.storage.space import StoreUsage, Usage
-from jjq.storage.statistics import RATE_S, ChannelFigures, Figures, TopicFigures
+from jjq.storage.statistics import RATE_S, ChannelFigures, StoreFigures, TopicFigures
 
 _NOTICE_US = 30_000_000  # a broker renews its notice every ten seconds
 
@@ -42,10 +42,10 @@ def stats(context: Context, topic: str | None = None) -> dict[str, Any]:
         for subscription in context.coordinator.subscriptions()
         if topic is None or subscription.matches(topic)
     ]
-    damaged: Damaged = []
+    damaged: DamageReports = []
     handles = all_topics(context, topic)
     figures = context.storage.figures(None if topic is None else next(iter(handles)))
-    bulk_figures = figures or Figures({}, {}, {})
+    bulk_figures = figures or StoreFigures({}, {}, {})
 
     # Some stores report no figures in bulk, and the others omit what a concurrent correction has just moved.
     def measure_topic(handle: Topic) -> tuple[Topic, TopicFigures]:
@@ -114,7 +114,7 @@ def _store_stats(context: Context, usage: StoreUsage) -> dict[str, Any]:
 
 def _cold_stats(
     context: Context,
-    settings: Settings | None,
+    settings: ColdSettings | None,
     bucket: Usage | None,
     topics: list[dict[str, Any]],
     *,
@@ -151,11 +151,13 @@ def _topic_stats(topic: Topic, figures: TopicFigures, *, archives: bool) -> dict
         "pushed_records": records_before + figures.end_offset_sum,  # offsets are consecutive
         "pushed_bytes": bytes_before + figures.pushed_bytes,
         # Producers' timestamps are not push times.
-        "records_per_s": None if figures.recent is None or config.timestamps != "broker" else figures.recent / RATE_S,
+        "records_per_s": None
+        if figures.recent_records is None or config.timestamps != "broker"
+        else figures.recent_records / RATE_S,
         "segments": figures.segments,
         "key": list(config.key) if config.key else None,
         "ephemeral": config.ephemeral,
-        "dropped": figures.dropped + figures.start_offset_sum if config.ephemeral else None,
+        "dropped": figures.dropped_records + figures.start_offset_sum if config.ephemeral else None,
     }
 
 
@@ -186,8 +188,8 @@ def _topic_figures(context: Context, topic: Topic) -> TopicFigures:
         lost_records=sum(lost_rows for *_, lost_rows in context.catalog.segment_counts(topic.id).values()),
         pushed_bytes=max(context.catalog.pushed_bytes(topic.id), closed_bytes) + unclosed_bytes,
         tiers=context.catalog.uploads.tiers(topic.id),
-        dropped=context.coordinator.dropped(topic.id) if topic.config.ephemeral else 0,
-        recent=_count_recent_records(context, topic, bounds) if topic.config.timestamps == "broker" else None,
+        dropped_records=context.coordinator.count_dropped(topic.id) if topic.config.ephemeral else 0,
+        recent_records=_count_recent_records(context, topic, bounds) if topic.config.timestamps == "broker" else None,
     )
 
 
@@ -249,6 +251,6 @@ def _channel_stats(channel: Channel, figures: ChannelFigures) -> dict[str, Any]:
         "topic": channel.topic.name,
         "paused": figures.paused,
         **asdict(figures.counts),
-        "seconds": figures.seconds,
+        "seconds": figures.oldest_seconds,
         "consumers": [asdict(consumer) for consumer in figures.consumers],
     }

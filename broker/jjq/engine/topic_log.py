@@ -10,7 +10,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.access.kept_offsets import translate
-from jjq.access.objects import ObjectRecord, Source, opened, read_source
+from jjq.access.objects import ObjectRecord, ObjectSource, open_source, read_source
 from jjq.access.read_point import table_redacted_at
 from jjq.access.stage import CommitRequest, Stage
 from jjq.access.topic_log import KeyRead, TopicLog
@@ -150,8 +150,8 @@ class EngineTopicLog(TopicLog):
     def commit(self, request: CommitRequest) -> Commit:
         return staging.commit(self._context, request)
 
-    def push_file(self, source: Source, record: ObjectRecord, push: Callable[..., Position]) -> Position:
-        with opened(source) as stream, objects.upload(self._context) as upload:
+    def push_file(self, source: ObjectSource, record: ObjectRecord, push: Callable[..., Position]) -> Position:
+        with open_source(source) as stream, objects.upload(self._context) as upload:
             while chunk := read_source(stream):
                 upload.add(chunk)
             return objects.push_upload(self._context, self._id, upload, record, push)
@@ -229,8 +229,8 @@ class EngineTopicLog(TopicLog):
     def wake_readers(self) -> None:
         self._context.wake_listeners()
 
-    def begin_copy(self, copied: Sequence[Copied], removed: int | None, is_strict: bool) -> None:
-        correction_drafts.begin_copy(self._context, self._id, copied, removed, is_strict)
+    def begin_copy(self, copied_partitions: Sequence[Copied], removed: int | None, is_strict: bool) -> None:
+        correction_drafts.begin_copy(self._context, self._id, copied_partitions, removed, is_strict)
 
     def note_backdated(self, offset_ranges: Sequence[Backdated], if_carried: bool) -> None:
         backdated.record_ranges(self._context, self._id, offset_ranges, if_carried)

@@ -20,7 +20,7 @@ from jjq.catalog.garbage import segment_keys
 from jjq.catalog.views import check_no_view
 from jjq.columns.declared_key import declare, declare_sequence, without_deleted
 from jjq.columns.evolution import add_columns, change_columns, has_fields
-from jjq.config import DEFAULT_COMPRESSION, EMPTIED, GRACE_US, TopicConfig, normalise, written
+from jjq.config import DEFAULT_COMPRESSION, EMPTIED, GRACE_US, TopicConfig, format_setting, normalise_settings
 from jjq.decoding.names import with_declarations
 from jjq.engine.early_closes import close_early
 from jjq.errors import (
@@ -121,7 +121,7 @@ def create(
         versions = context.catalog.schemas(existing_row.id).values()
         if any(version is not None and has_fields(version, requested_fields) for version in versions):
             requested_schema = None  # the program that created the topic keeps working after schema changes
-    requested_settings = {setting: getattr(config, setting) for setting in normalise(settings)}
+    requested_settings = {setting: getattr(config, setting) for setting in normalise_settings(settings)}
     asks_for_plain_files = "compression" in requested_settings and config.compression is None
     if asks_for_plain_files and existing_row.config.get("compression") == DEFAULT_COMPRESSION:
         # None used to be the default, so a program may name it for a topic that was created without the setting.
@@ -160,7 +160,11 @@ def _check_same_definition(
         if value != requested_value:
             flags = None if name in ("key", "sequence_by") else ""
             raise mismatch(
-                InvalidArgument, name.removesuffix("_us"), written(name, requested_value), written(name, value), flags
+                InvalidArgument,
+                name.removesuffix("_us"),
+                format_setting(name, requested_value),
+                format_setting(name, value),
+                flags,
             )
 
 

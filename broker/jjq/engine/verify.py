@@ -121,7 +121,7 @@ class Verifier:
             return
         try:
             self._report.notes += filter(None, [cold.ownership_problem()])
-            self._report.unknown += cold.unknown()
+            self._report.unknown += cold.list_unknown_objects()
             requests = (
                 (digest, key, size)
                 for digest, size, *_ in self._catalog.objects.all()

@@ -45,7 +45,7 @@ def sealed_path(directory: Path, uuid: str) -> Path:
 
 
 def rebatch(
-    batches: Iterable[pa.RecordBatch], target_bytes: int = BATCH_BYTES, most_rows: int = 1 << 20
+    batches: Iterable[pa.RecordBatch], target_bytes: int = BATCH_BYTES, max_rows: int = 1 << 20
 ) -> Iterator[pa.RecordBatch]:
     """Slice and join batches to about `target_bytes`. Rows that precede an error are yielded before it is raised."""
     pending_batches: list[pa.RecordBatch] = []
@@ -58,13 +58,13 @@ def rebatch(
             size = batch.get_total_buffer_size()
             if pending_bytes + size > target_bytes:  # the exact size of a slice is slower to compute
                 size = batch.nbytes
-            if pending_batches and (pending_bytes + size > target_bytes or pending_rows + rows > most_rows):
+            if pending_batches and (pending_bytes + size > target_bytes or pending_rows + rows > max_rows):
                 yield _join_batches(pending_batches)
                 pending_batches = []
                 pending_bytes = 0
                 pending_rows = 0
-            if size >= target_bytes or rows >= most_rows:
-                slice_count = max(1, round(size / target_bytes), -(-rows // most_rows))
+            if size >= target_bytes or rows >= max_rows:
+                slice_count = max(1, round(size / target_bytes), -(-rows // max_rows))
                 step = -(-rows // slice_count)
                 for start in range(0, rows, step):
                     yield batch.slice(start, step)
@@ -253,7 +253,7 @@ class SealedReader:
         self._check_size(len(self._data))
         self._load_footer(schema)
         self._touched_batches: set[int] = set()
-        self.mapped = 0  # bytes read so far, an upper bound on resident memory
+        self.mapped_bytes = 0  # bytes read so far, an upper bound on resident memory
 
     def _range(self, position: int, length: int) -> pa.Buffer:
         return self._data.slice(position, length)
@@ -262,7 +262,7 @@ class SealedReader:
         """Return a function that reads a position and a length within the `byte_ranges` of some columns of a batch."""
         if number not in self._touched_batches:
             self._touched_batches.add(number)
-            self.mapped += sum(self._blocks[number][1:])
+            self.mapped_bytes += sum(self._blocks[number][1:])
         return self._range
 
     def _check_size(self, size: int) -> None:

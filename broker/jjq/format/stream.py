@@ -158,7 +158,7 @@ class StreamReader:
             self.close()
 
     @property
-    def mapped(self) -> int:
+    def mapped_bytes(self) -> int:
         """Bytes that are mapped."""
         return 0 if self._map is None else int(self._map.size)
 
@@ -306,7 +306,7 @@ class StreamReader:
                 raise damage
             entry_number += len(new_entries)
 
-    def singles(self, start: int) -> tuple[list[tuple[int, bytes | None, bytes | None]], bool]:
+    def read_single_rows(self, start: int) -> tuple[list[tuple[int, bytes | None, bytes | None]], bool]:
         """Continue the previous read at `start` without Arrow, which is ten times slower for single records.
 
         Returns (timestamp, key, value) for one-row messages without headers, and whether the end was reached. If there

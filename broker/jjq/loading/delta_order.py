@@ -24,13 +24,13 @@ _MAX_COMPARED_ROWS = 5_000_000
 class Written(NamedTuple):
     """The versions in which a file's rows were written. `log_index` orders the files as the log added them."""
 
-    first: int
-    last: int
+    first_version: int
+    last_version: int
     number: int
     is_mixed: bool
 
 
-_BEFORE_THE_LOG = Written(first=-1, last=-1, number=0, is_mixed=True)
+_BEFORE_THE_LOG = Written(first_version=-1, last_version=-1, number=0, is_mixed=True)
 
 
 class WriteOrder:
@@ -48,7 +48,7 @@ class WriteOrder:
         """Return whether two rows of these files, which may be the same file, are loaded as they were written."""
         earlier_write = self._write_of(earlier_file.path)
         later_write = self._write_of(later_file.path)
-        if earlier_write.last < later_write.first:
+        if earlier_write.last_version < later_write.first_version:
             return True
         return (
             not earlier_write.is_mixed and not later_write.is_mixed and earlier_file.partition == later_file.partition
@@ -65,7 +65,7 @@ class WriteOrder:
 
     def _sort_key(self, file: DataFile) -> tuple[int, int, int, str]:
         write = self._write_of(file.path)
-        return write.last, write.number, file.modified_ms, file.path
+        return write.last_version, write.number, file.modified_ms, file.path
 
     def _apply_commit(self, version: int, actions: dict[str, list[Any]]) -> None:
         commit_info = actions.get("commitInfo", [{}])[0]
@@ -74,8 +74,8 @@ class WriteOrder:
             return
         removed_paths = {unquote(action["path"]) for action in actions.get("remove", ())}
         input_writes = [] if _replaces_all_rows(commit_info) else [self._write_of(path) for path in removed_paths]
-        first_version = min((write.first for write in input_writes), default=version)
-        last_input_version = max((write.last for write in input_writes), default=version)
+        first_version = min((write.first_version for write in input_writes), default=version)
+        last_input_version = max((write.last_version for write in input_writes), default=version)
         for action in actions.get("add", ()):
             path = unquote(action["path"])
             if path in removed_paths or path in self._writes_by_path:  # it has a new deletion vector or new statistics

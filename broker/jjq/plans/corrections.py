@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import pyarrow as pa
 
-from jjq.access.partitioning import prepare
+from jjq.access.partitioning import to_physical_table
 from jjq.access.read_point import ReadPoint
 from jjq.api.topic import Topic
 from jjq.columns.frames import check_arrays
@@ -52,7 +52,7 @@ class Correction:
         self, store: WriteStore, topic: Topic, read_at: ReadPoint | None = None, *, is_strict: bool = False
     ) -> None:
         self.store = store
-        self.topic, self.point = current_topic_and_point(topic) if read_at is None else (topic._fixed(), read_at)
+        self.topic, self.point = current_topic_and_point(topic) if read_at is None else (topic._fixed_handle(), read_at)
         check_same_table(self.topic, self.point)
         self._provenance = Provenance("elsewhere" if read_at is None else "itself", self.point, is_strict=is_strict)
 
@@ -188,5 +188,7 @@ class Correction:
         metadata = {name: table[name] for name in names if name in METADATA_TYPES}
         options = {"keys": None if topic.key else metadata.get("_key"), "headers": metadata.get("_headers")}
         user_table = table.drop_columns(list(metadata))
-        records = prepare(topic, user_table, key=key, timestamps=metadata.get("_timestamp"), is_copy=True, **options)
+        records = to_physical_table(
+            topic, user_table, key=key, timestamps=metadata.get("_timestamp"), is_copy=True, **options
+        )
         return records.append_column("_partition", metadata["_partition"]) if "_partition" in metadata else records

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import pyarrow as pa
 
-from jjq.access.partitioning import split
+from jjq.access.partitioning import route_rows
 from jjq.api.topic import Topic
 from jjq.base.checks import short_repr
 from jjq.columns import compute as pc
@@ -235,7 +235,7 @@ def _partition_and_sort(topic: Topic, batches: Sequence[pa.RecordBatch]) -> dict
     for given_partition, rows in (run for batch in batches for run in split_by_partition(batch)):
         table = pa.Table.from_batches([rows if given_partition is None else rows.drop_columns("_partition")])
         fixed_partition = None if given_partition is None else topic.check_partition(given_partition)
-        for partition, batch in split(topic, table, fixed_partition, 0):
+        for partition, batch in route_rows(topic, table, fixed_partition, 0):
             column = pa.repeat(pa.scalar(partition, pa.int32()), len(batch))
             routed_batches.setdefault(partition, []).append(batch.append_column("_partition", column))
     return {

@@ -60,7 +60,7 @@ def current_topic_and_point(topic: Topic) -> tuple[Topic, ReadPoint]:
     """Returns a topic or its successor, with its current point. This suits a write that has read nothing yet."""
     while True:
         try:
-            topic = topic._fixed()
+            topic = topic._fixed_handle()
             if topic.name == visible_name(topic.name):
                 return topic, ReadPoint.of(topic)
         except TopicDeleted:

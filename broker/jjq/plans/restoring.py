@@ -17,7 +17,7 @@ from jjq.base.checks import check_version, counted, short_repr
 from jjq.base.clock import format_duration, iso
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, without_deleted
-from jjq.config import TopicConfig, written
+from jjq.config import TopicConfig, format_setting
 from jjq.errors import DataLoss, Hint, InvalidArgument
 from jjq.format.sealed import rebatch
 from jjq.history.swap_record import Backdated
@@ -32,7 +32,7 @@ from jjq.plans.preconditions import check_may_change, warn_of_unknown_trim
 from jjq.reports import Progress, no_progress
 from jjq.scans.feed_commits import versions_after
 from jjq.scans.history import emptied_at, table_start_offsets
-from jjq.scans.past import Past, locate
+from jjq.scans.past import PastTable, locate
 from jjq.scans.planning import lookup_parts
 from jjq.start import At, parse
 
@@ -64,7 +64,7 @@ class Restore:
         elif isinstance(self._target, ReadPoint) and not is_revert:
             warn_of_unknown_trim(self.source, self._target)
 
-    def _locate_target(self) -> Past[Topic]:
+    def _locate_target(self) -> PastTable[Topic]:
         state = f"version {self._target}" if isinstance(self._target, int) else "that state"
         return locate(self._topic, self._target).require(f"restored to {state}")
 
@@ -264,7 +264,7 @@ def _replaced_at(topic: TopicRow) -> int:
 def describe_lowered_limits(old_config: TopicConfig, new_config: TopicConfig) -> str:
     limits = ((name, getattr(old_config, name), getattr(new_config, name)) for name in RETENTION_LIMITS)
     return ", ".join(
-        f"{name.removesuffix('_us')} from {written(name, old_limit)} to {written(name, new_limit)}"
+        f"{name.removesuffix('_us')} from {format_setting(name, old_limit)} to {format_setting(name, new_limit)}"
         for name, old_limit, new_limit in limits
         if (new_limit or math.inf) < (old_limit or math.inf)
     )
@@ -294,7 +294,7 @@ def _has_later_records(topic: Topic, time_us: int) -> bool:
     )
 
 
-def _check_time(current_topic: Topic, past_state: Past[Topic], time_us: int) -> None:
+def _check_time(current_topic: Topic, past_state: PastTable[Topic], time_us: int) -> None:
     """Refuses a time at which a read of the table would show other rows than the restore gives. Both are inclusive."""
     topic = past_state.topic
     reads_other_topic = current_topic.config.timestamps == "producer" and topic is not current_topic
@@ -314,7 +314,7 @@ def _check_time(current_topic: Topic, past_state: Past[Topic], time_us: int) -> 
         raise DataLoss(message, topic=topic.name, partition=0, asked=0, earliest=0, lost=0)
 
 
-def _check_write_at(past_state: Past[Topic], time_us: int) -> None:
+def _check_write_at(past_state: PastTable[Topic], time_us: int) -> None:
     """Refuses a time at which a push was written, and warns of another write to a table at exactly that time.
 
     A version's or commit's time names the state after it. A push's may mean the last good or the first bad record.

@@ -20,7 +20,7 @@ from jjq.model import StagedFile, StagedRows, TopicRow
 from jjq.postgres.definitions import Backlog, Definition, Definitions
 from jjq.postgres.driver import PostgresDriver
 from jjq.storage.bucket.cold import staged_key
-from jjq.storage.contracts import CommitBatch, Committed
+from jjq.storage.contracts import CommitBatch, CommitResult
 from jjq.storage.reused_files import append_times
 from jjq.storage.schema_changes import SchemaChanges
 from jjq.storage.stage_writer import decode_rows
@@ -46,7 +46,7 @@ class Commits:
         self._backlog = backlog
         self._notify = notify
 
-    def commit(self, batch: CommitBatch) -> Committed:
+    def commit(self, batch: CommitBatch) -> CommitResult:
         """See `SegmentSink.commit`. The caller has checked that the uploaded files exist."""
         seen_ids: set[str] = set()
         for file in batch.staged:
@@ -65,7 +65,7 @@ class Commits:
             self._notify(topic_id)
         return commit
 
-    def _commit_with_changes(self, batch: CommitBatch) -> Committed:
+    def _commit_with_changes(self, batch: CommitBatch) -> CommitResult:
         changes = SchemaChanges(self._catalog, batch.staged)
         scope = batch.scope if batch.also is not None else batch.staged[0].uuid
         if changes.topic_ids:  # like any change to a topic, a new schema is unscoped
@@ -80,7 +80,7 @@ class Commits:
                 batch.check()
             for topic_id in changes.topic_ids:
                 changes.plan(self._metadata.of(topic_id).row())
-            commit = self._send(batch, [changes.versioned(file) for file in batch.staged], changes.topics)
+            commit = self._send(batch, [changes.with_final_version(file) for file in batch.staged], changes.topics)
             if commit.transaction is not None:
                 for topic in changes.topics:
                     self._driver.call("close_tails", topic_id=topic.id, due=None)
@@ -93,7 +93,7 @@ class Commits:
 
     def _send(
         self, batch: CommitBatch, staged: Sequence[StagedFile], altered_topics: Sequence[TopicRow] = ()
-    ) -> Committed:
+    ) -> CommitResult:
         staged = sorted(staged, key=lambda file: (file.topic_id, file.partition))  # stable, so files keep their order
         inline_topics = {file.topic_id for file in staged if isinstance(file, StagedRows)}
         transaction = uuid.uuid4().hex
@@ -116,14 +116,14 @@ class Commits:
             )
             if (refusal := reply.get("refused")) is None:
                 self._backlog.may_have_grown |= reply["rolled"]
-                return Committed(unpack_positions(json.dumps(reply["positions"])), transaction)
+                return CommitResult(unpack_positions(json.dumps(reply["positions"])), transaction)
             if refusal == "stale":
                 for topic_id in inline_topics:
                     self._definitions.forget(topic_id)
             elif refusal != "known":
                 raise self._refusal_error(refusal, next(file for file in staged if file.uuid == reply["uuid"]))
             elif batch.writer is not None and (positions := self._catalog.find_batch(*batch.writer)) is not None:
-                return Committed(positions, None)  # otherwise the writer has just been reset
+                return CommitResult(positions, None)  # otherwise the writer has just been reset
 
     def _describe_file(
         self, file: StagedFile, definitions: dict[str, Definition], bodies: bytearray
@@ -176,7 +176,8 @@ def _encode_changes(batch: CommitBatch, altered_topics: Sequence[TopicRow]) -> s
     schemas = {topic.id: topic.schema_version for topic in altered_topics}
     return json.dumps(
         {
-            topic_id: change._asdict() | {"schema_version": schemas.get(topic_id), "written": batch.written(topic_id)}
+            topic_id: change._asdict()
+            | {"schema_version": schemas.get(topic_id), "written": batch.rows_by_partition(topic_id)}
             for topic_id, change in sorted(batch.changes.items())
         }
     )

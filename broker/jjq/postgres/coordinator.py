@@ -125,8 +125,8 @@ class PostgresCoordinator:
         live_scopes = {scope for (scope,) in self._driver.rows("live_scopes", scopes=list(scopes))} if scopes else set()
         return [consumer for scope, consumer in scopes.items() if scope not in live_scopes]
 
-    def watch_lock(self, channel_id: int, acquired: Callable[[], None]) -> WatchLock | None:
-        return self.notifications.watch_lock(f"channel {channel_id}", acquired)
+    def watch_lock(self, channel_id: int, on_acquired: Callable[[], None]) -> WatchLock | None:
+        return self.notifications.watch_lock(f"channel {channel_id}", on_acquired)
 
     def forget_consumer(self, channel_id: int, consumer: str) -> None:
         """Maintenance removes expired heartbeats."""
@@ -152,5 +152,5 @@ class PostgresCoordinator:
     def add_dropped(self, topic_id: str, rows: int) -> None:
         self._driver.scoped(topic_id).run("add_dropped", durable=False, topic_id=topic_id, records=rows)
 
-    def dropped(self, topic_id: str) -> int:
+    def count_dropped(self, topic_id: str) -> int:
         return int(self._driver.rows("dropped", topic_id=topic_id)[0][0])

@@ -20,9 +20,9 @@ class PostgresCopier:
         self._driver = driver
         self._bucket = bucket
 
-    def copy(self, source_id: str, wanted: Sequence[ReusedFile]) -> list[ReusedFile]:
-        unpacked_files = [file for file in wanted if packs.locate_member(file.source.key) is None]
-        copies = unpacked_files + self._members_of_complete_packs(wanted)
+    def copy(self, source_id: str, reused_files: Sequence[ReusedFile]) -> list[ReusedFile]:
+        unpacked_files = [file for file in reused_files if packs.locate_member(file.source.key) is None]
+        copies = unpacked_files + self._members_of_complete_packs(reused_files)
         if not copies:
             return []
         keys = [staged_key(file) for file in copies]
@@ -55,7 +55,7 @@ class PostgresCopier:
             for file in packs.as_members([members[start] for start in sorted(members)])
         ]
 
-    def committed(self, copies: Sequence[ReusedFile]) -> None:
+    def record_committed(self, copies: Sequence[ReusedFile]) -> None:
         """Only the database knows the offsets."""
 
     def discard(self, copies: Sequence[ReusedFile]) -> None:

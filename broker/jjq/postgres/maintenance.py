@@ -18,7 +18,7 @@ from jjq.postgres.statistics import survey
 from jjq.postgres.unpacking import Unpacker
 from jjq.reports import VerifyReport
 from jjq.storage.bucket.cold import ColdStore
-from jjq.storage.upkeep import FAN_IN, STAGED_US, Compactable, Expired, MaintenanceRun, merge_period_us
+from jjq.storage.upkeep import FAN_IN, STAGED_US, CompactableSegments, ExpiredSegments, MaintenanceRun, merge_period_us
 from jjq.system import scratch
 
 RECEIPT_US = 3_600_000_000  # how long a resent append is recognised
@@ -49,11 +49,11 @@ class PostgresHousekeeping:
         backlog = Backlog(self._driver)
         return backlog.size() / max(backlog.limit, 1)
 
-    def to_roll(self, topics: Sequence[TopicRow]) -> Sequence[TopicRow]:
+    def topics_to_roll(self, topics: Sequence[TopicRow]) -> Sequence[TopicRow]:
         due_ids = {topic_id for (topic_id,) in self._driver.rows("topics_with_old_tails", now=self._now())}
         return [topic for topic in topics if topic.id in due_ids]
 
-    def expired(self, topics: Sequence[tuple[TopicRow, TopicConfig]]) -> Iterable[Expired]:
+    def find_expired(self, topics: Sequence[tuple[TopicRow, TopicConfig]]) -> Iterable[ExpiredSegments]:
         now = self._now()
         limits = [
             {
@@ -65,12 +65,12 @@ class PostgresHousekeeping:
             for topic, config in topics
         ]
         return itertools.starmap(
-            Expired, self._run_survey("expired_prefixes", limits=json.dumps(limits)) if limits else []
+            ExpiredSegments, self._run_survey("expired_prefixes", limits=json.dumps(limits)) if limits else []
         )
 
-    def compactable(
+    def find_compactable(
         self, partitions: Sequence[tuple[PartitionRow, TopicConfig]], *, bucket_is_down: bool
-    ) -> Iterable[Compactable]:
+    ) -> Iterable[CompactableSegments]:
         rows = {}
         requests = []
         for row, config in partitions:
@@ -85,7 +85,7 @@ class PostgresHousekeeping:
             "segments_to_compact", wanted=json.dumps(requests), recent=_RECENT_SEGMENTS, fan_in=FAN_IN
         )
         return [
-            Compactable(rows[key], [Segment(*columns[2:]) for columns in group], set())
+            CompactableSegments(rows[key], [Segment(*columns[2:]) for columns in group], set())
             for key, group in itertools.groupby(segment_rows, key=lambda columns: columns[:2])
         ]
 
@@ -131,7 +131,7 @@ class PostgresHousekeeping:
         self._report.staged_reaped += self._catalog.uploads.expire(self._now() - STAGED_US)
 
     def _save_warning(self) -> None:
-        self._cold.set_warning(self._cold.problem(renew=True) or failover_warning(self._driver))
+        self._cold.set_warning(self._cold.find_problem(renew=True) or failover_warning(self._driver))
 
     def _collect(self) -> None:
         """Deletes the objects whose grace period is over. With an explicit period, it goes on until none is left."""

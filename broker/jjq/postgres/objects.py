@@ -15,7 +15,7 @@ from jjq.errors import JjqError, StoreError
 from jjq.postgres.driver import PostgresDriver
 from jjq.postgres.sink import Bucket
 from jjq.storage.bucket.cold import object_key
-from jjq.storage.objects import Upload, open_verified
+from jjq.storage.objects import ObjectUpload, open_verified
 from jjq.system.scratch import Scratch
 
 
@@ -36,9 +36,9 @@ class PostgresObjects:
         return self._bucket.objects().location(self._uploads.live(digest) or object_key(digest, ""))
 
     @contextlib.contextmanager
-    def upload(self) -> Iterator[Upload]:
+    def upload(self) -> Iterator[ObjectUpload]:
         with Scratch() as directory, (directory / "object").open("x+b") as file:
-            yield Upload(Path(file.name), file.fileno(), self._store_object)
+            yield ObjectUpload(Path(file.name), file.fileno(), self._store_object)
 
     def open(self, digest: str) -> IO[bytes]:
         return open_verified(digest, self.location(digest), lambda: self._open_unverified(digest))
@@ -49,7 +49,7 @@ class PostgresObjects:
         with self._bucket.downloaded(key, digest) as path:
             return path.open("rb")
 
-    def _store_object(self, upload: Upload) -> None:
+    def _store_object(self, upload: ObjectUpload) -> None:
         """Uploads an object, unless an intact copy exists."""
         digest = upload.digest
         objects = self._bucket.objects()

@@ -83,7 +83,7 @@ class CloneDetector:
         self._driver = driver
         self._has_renewed = False  # a process that runs maintenance only once must also leave a nonce
 
-    def doubt(self, objects: ObjectStore, token: str, *, renew: bool) -> str | None:
+    def detect_copy(self, objects: ObjectStore, token: str, *, renew: bool) -> str | None:
         bucket_nonce = _read_nonce(objects, token)  # first, because the catalog is never behind the bucket
         text, server = self._driver.database.call(self._read_state)
         record = _parse_record(text, token, server)

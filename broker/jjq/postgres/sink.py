@@ -19,7 +19,7 @@ from jjq.postgres.driver import PostgresDriver
 from jjq.storage.bucket import packs
 from jjq.storage.bucket.cold import ColdStore, segment_key, staged_key
 from jjq.storage.bucket.object_store import OWNER, ObjectStore
-from jjq.storage.contracts import CommitBatch, Committed
+from jjq.storage.contracts import CommitBatch, CommitResult
 from jjq.storage.upkeep import Rewrite
 from jjq.system import files, scratch
 
@@ -68,7 +68,7 @@ class Bucket:
 
         Returns the pack members by their former IDs.
         """
-        groups = packs.groups(staged)
+        groups = packs.group_into_packs(staged)
         members = {
             file.uuid: member for group in groups for file, member in zip(group, packs.as_members(group), strict=True)
         }
@@ -164,7 +164,7 @@ class PostgresSink:
     def local_copy(self, file: StagedFile) -> contextlib.AbstractContextManager[Path]:
         return self._bucket.downloaded(_keys_by_id([file])[file.uuid], self._bucket.scratch(file.uuid).name)
 
-    def commit(self, batch: CommitBatch) -> Committed:
+    def commit(self, batch: CommitBatch) -> CommitResult:
         if not batch.is_checked:
             self.check(batch.staged)
         return self._commits.commit(batch)

@@ -32,7 +32,7 @@ _WRITES_S = 30.0  # how long to wait for running writes; the server ends stalled
 class _NoLiveSegments:
     """Implements `LiveSegments`. Only the database knows where an active segment ends."""
 
-    def mapped(self, partition: int, uuid: str) -> int | None:
+    def mapped_bytes(self, partition: int, uuid: str) -> int | None:
         return None
 
     def segments(self, partition: int) -> list[Segment]:
@@ -43,7 +43,9 @@ class _NoLiveSegments:
     ) -> pa.RecordBatch | None:
         return None
 
-    def singles(self, partition: int, offset: int) -> tuple[list[tuple[int, bytes | None, bytes | None]], bool]:
+    def read_single_rows(
+        self, partition: int, offset: int
+    ) -> tuple[list[tuple[int, bytes | None, bytes | None]], bool]:
         return [], False
 
 
@@ -91,7 +93,7 @@ class PostgresSource:
             (offsets,) = self.offsets((partition,))
         return offsets.lineage
 
-    def first_with(self, partitions: Sequence[int], ts: int, *, closed: bool) -> list[Segment | None]:
+    def first_segments_since(self, partitions: Sequence[int], ts: int, *, closed: bool) -> list[Segment | None]:
         return [
             segment
             or (end.active if not closed and end.active and end.active.rows and end.active.max_ts >= ts else None)
@@ -121,7 +123,7 @@ class PostgresSource:
             for end in self._tails.partition_ends(self._topic_id, partitions)
         ]
 
-    def listing(self, partitions: Sequence[int]) -> list[tuple[list[Segment], str | None]]:
+    def list_segments(self, partitions: Sequence[int]) -> list[tuple[list[Segment], str | None]]:
         self._cold.objects()  # so that `locate` uses the current address
         coverages = self._tails.cover(
             self._topic_id, [OffsetRange(partition, 0, MAX_OFFSET) for partition in partitions]
@@ -175,7 +177,7 @@ class PostgresSource:
         path = None if segment.kind == LOST else self.location(segment)
         return SegmentLocation(path, segment.kind == "arrows", path if segment.key else None)
 
-    def missing(self, partition: int, segment: Segment, start: int, end: int) -> DamagedSegment:
+    def missing_error(self, partition: int, segment: Segment, start: int, end: int) -> DamagedSegment:
         return inline.damaged(self.location(segment), start, end)
 
     def close(self) -> None:

@@ -9,7 +9,7 @@ from jjq.catalog.leases import NEVER
 from jjq.catalog.uploads import Tiers
 from jjq.model import ChannelCounts, ConsumerInfo, PartitionLag
 from jjq.postgres.driver import PostgresDriver, Row
-from jjq.storage.statistics import RATE_S, ChannelFigures, Figures, TopicFigures
+from jjq.storage.statistics import RATE_S, ChannelFigures, StoreFigures, TopicFigures
 
 
 def survey(driver: PostgresDriver, queries: Mapping[str, Mapping[str, object]]) -> dict[str, list[Row]]:
@@ -22,7 +22,7 @@ def survey(driver: PostgresDriver, queries: Mapping[str, Mapping[str, object]]) 
         return {name: tx.rows(name, **values) for name, values in queries.items()}
 
 
-def figures(driver: PostgresDriver, topic_id: str | None) -> Figures | None:
+def figures(driver: PostgresDriver, topic_id: str | None) -> StoreFigures | None:
     """Implements `Storage.figures`. Returns None if the segment totals cannot be read.
 
     A reader may have opened a store of version 0.2.0, or lack the right to its totals.
@@ -39,7 +39,7 @@ def figures(driver: PostgresDriver, topic_id: str | None) -> Figures | None:
     consumers = defaultdict(list)
     for channel_id, *fields in members:
         consumers[channel_id].append(ConsumerInfo(*fields))
-    return Figures(
+    return StoreFigures(
         {row[0]: _parse_topic_figures(row[1:]) for row in topics},
         dict(lags["subscriber"]),
         {
@@ -65,8 +65,8 @@ def _parse_topic_figures(row: Row) -> TopicFigures:
         lost_records=lost_records,
         pushed_bytes=max(pushed_bytes, closed_bytes) + active_bytes,
         tiers=Tiers(rolled_bytes, sealed_bytes, rolled_bytes, rolled),
-        dropped=dropped,
-        recent=recent,
+        dropped_records=dropped,
+        recent_records=recent,
     )
 
 

@@ -41,7 +41,7 @@ from jjq.storage.cluster import Cluster
 from jjq.storage.following.followers import TailCaches
 from jjq.storage.lifecycle import Lifecycle
 from jjq.storage.space import StoreUsage, bucket_usage
-from jjq.storage.statistics import Figures
+from jjq.storage.statistics import StoreFigures
 from jjq.storage.topic_cache import TopicCache
 from jjq.storage.upkeep import MaintenanceRun
 
@@ -157,7 +157,7 @@ class PostgresStorage:
     def inspection(self, report: VerifyReport) -> PostgresInspection:
         return PostgresInspection(self.driver, report)
 
-    def figures(self, topic_id: str | None) -> Figures | None:
+    def figures(self, topic_id: str | None) -> StoreFigures | None:
         return figures(self.driver, topic_id)
 
     def failovers(self) -> list[Failover]:

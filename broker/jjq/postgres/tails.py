@@ -10,7 +10,7 @@ from jjq.format.codec import NO_TS
 from jjq.model import PartitionOffsets, Segment
 from jjq.postgres.driver import PostgresDriver, Row
 from jjq.storage.contracts import OffsetRange, TopicEndOffsets
-from jjq.storage.following.follower import Key, Tail
+from jjq.storage.following.follower import PartitionKey, Tail
 from jjq.storage.topic_cache import DefinitionParser, TopicCache
 
 _END_COLUMNS = 13
@@ -79,7 +79,7 @@ class Tails:
                 coverages[number][1].append(Segment(*segment))
         return [coverages.get(number) for number in range(1, len(ranges) + 1)]
 
-    def read_tails(self, keys: Sequence[Key]) -> list[Tail | None]:
+    def read_tails(self, keys: Sequence[PartitionKey]) -> list[Tail | None]:
         """See `LogWatch.check`. The tag is the topic's name with the tag of its `TopicDefinition`."""
         (topic_ids, partitions) = map(array, zip(*keys, strict=True))
         tails = {}

@@ -14,7 +14,7 @@ def upgrade(url: str) -> tuple[int, int]:
     with contextlib.closing(PostgresStorage(url, None, create=False, read_only=False)) as storage:
         ((old_format,),) = storage.driver.rows("store_format")
         if old_format < sql.FORMAT:
-            if old_brokers := storage.cluster.lacking("packs"):
+            if old_brokers := storage.cluster.brokers_lacking("packs"):
                 names = ", ".join(
                     f"{next(iter(broker.urls.values()), broker.id)} ({broker.version})" for broker in old_brokers
                 )

@@ -58,7 +58,7 @@ class PostgresWatch:
     def receive(self) -> None:
         """Does nothing, because a thread receives the notifications."""
 
-    def unwatched(self) -> Sequence[TailCache]:
+    def list_unwatched(self) -> Sequence[TailCache]:
         return ()
 
     def notifies(self, caches: set[TailCache]) -> bool:

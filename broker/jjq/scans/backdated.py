@@ -90,15 +90,20 @@ def end_of(offset_ranges: Sequence[OffsetInterval]) -> int:
     return max((end for _, end in offset_ranges), default=0)
 
 
-def plan_offset_ranges(log: LogAccess, wanted: Mapping[int, Sequence[OffsetInterval]]) -> dict[int, list[Slice]]:
+def plan_offset_ranges(
+    log: LogAccess, ranges_by_partition: Mapping[int, Sequence[OffsetInterval]]
+) -> dict[int, list[Slice]]:
     """Plans the ordered offset ranges of all partitions together."""
     ranges = []
-    for partition, offset_ranges in wanted.items():
+    for partition, offset_ranges in ranges_by_partition.items():
         start_offset = min((start for start, _ in offset_ranges), default=0)
         end_offset = end_of(offset_ranges)
         ranges.append((TablePart(partition, start_offset, end_offset, None, ()), start_offset, end_offset))
     logs = log.slices(ranges) if ranges else []
-    return {partition: intersect(slices, wanted[partition]) for partition, slices in zip(wanted, logs, strict=True)}
+    return {
+        partition: intersect(slices, ranges_by_partition[partition])
+        for partition, slices in zip(ranges_by_partition, logs, strict=True)
+    }
 
 
 def times_of(topic: TableSource, position: Any) -> dict[int, int]:

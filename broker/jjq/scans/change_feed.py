@@ -31,7 +31,7 @@ from jjq.scans.feed_commits import (
     starting_offsets,
     with_closed_end,
 )
-from jjq.scans.feed_removals import Seen, warn_of_removals
+from jjq.scans.feed_removals import PreviousRead, warn_of_removals
 from jjq.scans.originals import point_in_copy
 from jjq.scans.past import Gap, locate
 from jjq.scans.reading import base_snapshot_end_offsets, check_base_stays, in_order_of, read_parts
@@ -85,14 +85,14 @@ def _resolve_positions(scan: Scan, log: LogAccess, first_version: int | None, la
     elif isinstance(scan.start, ReadPoint):
         start = _offsets_at(topic, scan.start, log)
         if isinstance(start, dict) and not topic.key:
-            warn_of_removals(topic, topic.offsets(), start, Seen.at(scan.start))
+            warn_of_removals(topic, topic.offsets(), start, PreviousRead.from_point(scan.start))
         scan = replace(scan, start=start, from_point=True)
     if last_version is not None:
         return replace(scan, end=ending_offsets(log, last_version))
     return replace(scan, end=_offsets_at(topic, scan.end, log.strict())) if isinstance(scan.end, ReadPoint) else scan
 
 
-def open_feed(scan: Scan, first: int | None = None, last: int | None = None) -> pa.RecordBatchReader:
+def open_feed(scan: Scan, first_version: int | None = None, last_version: int | None = None) -> pa.RecordBatchReader:
     """Plans a scan that has `changes`, optionally limited to a range of versions, and returns its rows."""
     topic = scan.topic
     log = LogAccess(scan.topic, scan.skip)
@@ -102,7 +102,7 @@ def open_feed(scan: Scan, first: int | None = None, last: int | None = None) -> 
     check_commit_columns(topic, requested_metadata)
     topic._check_ranges(scan.start, scan.end, scan.partitions)
     is_point = isinstance(scan.end, ReadPoint)
-    scan = _resolve_positions(scan, log, first, last)
+    scan = _resolve_positions(scan, log, first_version, last_version)
     if scan.columns is not None:
         scan = replace(scan, columns=[name for name in scan.columns if name != CHANGE_TYPE])
     if scan.metadata is not None:
@@ -114,12 +114,17 @@ def open_feed(scan: Scan, first: int | None = None, last: int | None = None) -> 
     predicate = None if scan.where is None else parse_where(scan.where, fields)
     filter_names = [] if predicate is None else [path[0] for path in paths(predicate)]
     has_commits = not commit_fields.keys().isdisjoint([*requested_metadata, *filter_names])
-    if scan.end == "latest" and (has_commits or first is not None):  # the next read may start at the next version
+    if scan.end == "latest" and (
+        has_commits or first_version is not None
+    ):  # the next read may start at the next version
         end_offsets = {bounds.partition: bounds.end for bounds in topic.offsets()}
         scan = replace(scan, end=round_up_to_version(topic, end_offsets))
-    elif has_commits and last is None:
+    elif has_commits and last_version is None:
         scan = with_closed_end(
-            scan, is_point=is_point, shows_versions=COMMIT_VERSION in requested_metadata, by_version=first is not None
+            scan,
+            is_point=is_point,
+            shows_versions=COMMIT_VERSION in requested_metadata,
+            by_version=first_version is not None,
         )
     parts = planning.retry_for_new_bases(topic, lambda: planning.plan(replace(scan, where=None), log))
     schema = feed_schema(*scan.selection())

@@ -15,7 +15,7 @@ from jjq.scans import latest
 
 
 def report_keyless(
-    topic: TopicState, slices: Sequence[Slice], read: latest.Read, offsets: pa.Array, *, skip: bool
+    topic: TopicState, slices: Sequence[Slice], read: latest.ReadSlices, offsets: pa.Array, *, skip: bool
 ) -> None:
     """Like `latest.report_keyless`, for records in one partition's slices.
 

@@ -25,7 +25,7 @@ from jjq.errors import DamagedSegment, DataLoss, Hint, InvalidArgument
 from jjq.history.versions import ANY_VERSION, TOOK_NAME_AT, FeedPage, FeedVersion
 from jjq.model import LogPosition
 from jjq.scans import history, latest
-from jjq.scans.feed_removals import Seen, warn_of_removals
+from jjq.scans.feed_removals import PreviousRead, warn_of_removals
 from jjq.scans.scan import Scan
 from jjq.scans.source import LogAccess, TableSource
 from jjq.start import At, parse_for
@@ -176,13 +176,13 @@ def resolve_times(topic: TableSource, position: Any, *, end: bool) -> Any:
     return {**position, **offsets} if isinstance(position, Mapping) else offsets
 
 
-def check_version_order(first: int | None, last: int | None) -> None:
+def check_version_order(first_version: int | None, last_version: int | None) -> None:
     if (
-        first is not None
-        and last is not None
-        and check_version(last, "the ending version") < check_version(first, "the starting version")
+        first_version is not None
+        and last_version is not None
+        and check_version(last_version, "the ending version") < check_version(first_version, "the starting version")
     ):
-        raise InvalidArgument(f"the ending version, {last}, is before the starting version, {first}")
+        raise InvalidArgument(f"the ending version, {last_version}, is before the starting version, {first_version}")
 
 
 def starting_offsets(log: LogAccess, number: int) -> dict[int, int] | str:
@@ -220,7 +220,7 @@ def starting_offsets(log: LogAccess, number: int) -> dict[int, int] | str:
     if not is_known or any(offsets[p] < start for p, start in start_offsets.items()):
         log.report_loss(_changes_gone_error(topic, f"version {number}", "no longer has the changes of that version"))
     elif previous_version is not None:
-        warn_of_removals(topic, current_offsets, offsets, Seen(time=previous_version.time))
+        warn_of_removals(topic, current_offsets, offsets, PreviousRead(time=previous_version.time))
         if previous_version.time < topic.row.swap.at:
             history.warn_of_later_name(topic)
         else:
@@ -316,7 +316,7 @@ class _StepFunction:
         self._offsets.append(offset)
         self._values.append(max(value, self._values[-1]))
 
-    def at(self, offsets: pa.Array) -> pa.Array:
+    def values_at(self, offsets: pa.Array) -> pa.Array:
         numbers = latest.numbers_of(offsets)
         first_step, last_step = (bisect.bisect_right(self._offsets, numbers[index]) for index in (0, -1))
         run_ends = [
@@ -384,7 +384,7 @@ class CommitColumns:
         runs = list(latest.partition_runs(rows))
         empty_array = pa.array([], pa.int64())
         versions, times = (
-            pa.concat_arrays([empty_array, *(steps[p].at(run["_offset"]) for p, run in runs)])
+            pa.concat_arrays([empty_array, *(steps[p].values_at(run["_offset"]) for p, run in runs)])
             for steps in (self._versions, self._times)
         )
         if self._has_broker_timestamps:  # a push is stamped when it becomes visible, and a commit's rows earlier

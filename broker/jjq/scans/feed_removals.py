@@ -21,58 +21,61 @@ from jjq.scans.source import TableSource
 _log = logging.getLogger("jjq.topic")
 
 
-class Seen(NamedTuple):
+class PreviousRead(NamedTuple):
     """What is known about a reader's previous read, besides its offsets."""
 
     time: int | None = None
-    removed: int | None = None
+    start_offset_sum: int | None = None
     redacted_at: int | None = None
 
     @classmethod
-    def at(cls, point: ReadPoint) -> Seen:
-        return cls(removed=point.removed, redacted_at=point.redacted_at)
+    def from_point(cls, point: ReadPoint) -> PreviousRead:
+        return cls(start_offset_sum=point.removed, redacted_at=point.redacted_at)
 
 
 class RemovalWatch:
     """Warns a stream once of each removal that it passes."""
 
     def __init__(self) -> None:
-        self._seen: dict[str, Seen] = {}  # by topic ID
+        self._previous_reads: dict[str, PreviousRead] = {}  # by topic ID
 
     def check(
         self, topic: TableSource, offsets: Mapping[int, PartitionOffsets], start_offsets: Mapping[int, int]
     ) -> None:
         """Checks a batch. `start_offsets` lacks the partitions in which it has no records."""
-        last_read = self._seen.get(topic.id)
+        last_read = self._previous_reads.get(topic.id)
         read_ends = {partition: start_offsets.get(partition, bounds.end) for partition, bounds in offsets.items()}
         if last_read is None and all(read_ends[partition] <= bounds.start for partition, bounds in offsets.items()):
             read_ends = {}  # the stream begins at the earliest records
-        self._seen[topic.id] = warn_of_removals(topic, list(offsets.values()), read_ends, last_read)
+        self._previous_reads[topic.id] = warn_of_removals(topic, list(offsets.values()), read_ends, last_read)
 
 
 def warn_of_removals(
-    topic: TableSource, offsets: Sequence[PartitionOffsets], start_offsets: Mapping[int, int], seen: Seen | None = None
-) -> Seen:
+    topic: TableSource,
+    offsets: Sequence[PartitionOffsets],
+    start_offsets: Mapping[int, int],
+    last_read: PreviousRead | None = None,
+) -> PreviousRead:
     """Warns if records before `start_offsets` may have been changed since they were read.
 
     `offsets` are the topic's current ones. Returns the `last_read` for the next call.
     """
-    seen = seen or Seen()
+    last_read = last_read or PreviousRead()
     redacted_at = last_redacted(topic.row)
-    this_read = Seen(removed=sum(bounds.start for bounds in offsets), redacted_at=redacted_at)
+    this_read = PreviousRead(start_offset_sum=sum(bounds.start for bounds in offsets), redacted_at=redacted_at)
     read_ends = {p: start for p, start in start_offsets.items() if start > emptied_at(topic.row, p)}
     if topic.key or not read_ends or not topic._log.has_feed_versions():
         return this_read
 
     def may_have_read_before(time: int) -> bool:
-        if seen.time is not None:
-            return seen.time <= time
+        if last_read.time is not None:
+            return last_read.time <= time
         end_offsets = topic.past_state(time).ends
         return all(start <= end_offsets[partition] for partition, start in read_ends.items())
 
     with contextlib.suppress(DamagedSegment):  # the read reports any damage within its own range
-        if seen.redacted_at is not None:
-            is_redacted = redacted_at > seen.redacted_at
+        if last_read.redacted_at is not None:
+            is_redacted = redacted_at > last_read.redacted_at
         else:
             is_redacted = redacted_at > 0 and may_have_read_before(redacted_at)
         if is_redacted:
@@ -82,22 +85,22 @@ def warn_of_removals(
                 topic.name,
                 iso(redacted_at),
             )
-        if seen.removed != this_read.removed:
+        if last_read.start_offset_sum != this_read.start_offset_sum:
             read_partitions = [bounds for bounds in offsets if bounds.partition in read_ends]
-            _warn_of_trim(topic, read_partitions, seen, may_have_read_before)
+            _warn_of_trim(topic, read_partitions, last_read, may_have_read_before)
     return this_read
 
 
 def _warn_of_trim(
     topic: TableSource,
     offsets: Sequence[PartitionOffsets],
-    last_read: Seen,
+    last_read: PreviousRead,
     may_have_read_before: Callable[[int], bool],
 ) -> None:
     is_trimmed = any(bounds.start > emptied_at(topic.row, bounds.partition) for bounds in offsets)
     if not is_trimmed or has_bases(topic.row.config):
         return
-    if last_read.removed is None:
+    if last_read.start_offset_sum is None:
         removed_at = topic.past_state(topic._source.now_us()).removed_at
         if not removed_at or not may_have_read_before(removed_at):
             return

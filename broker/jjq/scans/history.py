@@ -96,7 +96,7 @@ def _check_copied_base(topic: TopicState, start: Any, end: Any) -> None:
         )
 
 
-def was_away(topic: TopicState, end_us: int) -> bool:
+def name_was_taken(topic: TopicState, end_us: int) -> bool:
     """Whether another topic had the name just before a time. Producer timestamps do not refer to the store's history."""
     swap = topic.row.swap
     is_earlier = topic.config.timestamps == "broker" and end_us <= swap.last_replaced_at
@@ -105,7 +105,7 @@ def was_away(topic: TopicState, end_us: int) -> bool:
 
 def check_replaced(topic: TopicState, end_positions: Iterable[object]) -> None:
     """Raises DataLoss if a parsed end is a time at which another topic had the name."""
-    if any(isinstance(end, At) and was_away(topic, end.us) for end in end_positions):
+    if any(isinstance(end, At) and name_was_taken(topic, end.us) for end in end_positions):
         raise DataLoss(
             f"topic {topic.name!r} was replaced at {iso(topic.row.swap.last_replaced_at)}, and another topic had its name "
             f"at the requested time; use a later time, or read a version that `jjq topic versions {topic.name}` lists",
@@ -274,7 +274,7 @@ def check_history(
         ):
             table_start = 0
         if table_start < bounds.start and end_position != 0:
-            raise missing_keys(topic, bounds.partition, table_start, bounds.start)
+            raise missing_keys_error(topic, bounds.partition, table_start, bounds.start)
 
 
 def _reverted_topic_emptied_at(row: TopicRow) -> int:
@@ -283,11 +283,13 @@ def _reverted_topic_emptied_at(row: TopicRow) -> int:
     return max((topic.emptied_at for topic in reverted_topics if topic.removed), default=0)
 
 
-def missing_keys(topic: TopicState, partition: int, first: int, intact_from: int, *, exact: bool = True) -> DataLoss:
+def missing_keys_error(
+    topic: TopicState, partition: int, first_offset: int, intact_from: int, *, exact: bool = True
+) -> DataLoss:
     """The error for a table that lacks the records from `first_offset` on or, unless `exact`, some of them."""
     return DataLoss(
         f"partition {partition} of topic {topic.name!r} has lost "
-        f"{counted(intact_from - first, 'record') if exact else 'records'} before offset {intact_from}, so keys may be missing",
+        f"{counted(intact_from - first_offset, 'record') if exact else 'records'} before offset {intact_from}, so keys may be missing",
         hint=Hint(
             "to read the remaining keys, pass on_data_loss='skip'",
             cli="to read the remaining keys, add --on-data-loss skip",
@@ -296,19 +298,19 @@ def missing_keys(topic: TopicState, partition: int, first: int, intact_from: int
         ),
         topic=topic.name,
         partition=partition,
-        asked=first,
+        asked=first_offset,
         earliest=intact_from,
-        lost=intact_from - first,
+        lost=intact_from - first_offset,
     )
 
 
-def before_base_error(topic: TopicState, base_snapshot: TableSnapshot, asked: int) -> DataLoss:
+def before_base_error(topic: TopicState, base_snapshot: TableSnapshot, asked_offset: int) -> DataLoss:
     return DataLoss(
         f"the history of topic {topic.name!r} does not reach back that far: partition {base_snapshot.partition} has no earlier "
         f"state than that at offset {base_snapshot.end}, after {iso(base_snapshot.max_ts)}; use a later time or offset",
         topic=topic.name,
         partition=base_snapshot.partition,
-        asked=asked,
+        asked=asked_offset,
         earliest=base_snapshot.end,
-        lost=max(0, base_snapshot.end - asked),
+        lost=max(0, base_snapshot.end - asked_offset),
     )

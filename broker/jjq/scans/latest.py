@@ -31,7 +31,7 @@ from jjq.reports import COPY_LOSES
 from jjq.start import At, parse_for
 
 # The arguments are the slices, the columns and the metadata.
-Read = Callable[[Sequence[Slice], pa.Schema, Sequence[str]], Iterator[pa.RecordBatch]]
+ReadSlices = Callable[[Sequence[Slice], pa.Schema, Sequence[str]], Iterator[pa.RecordBatch]]
 Changes = tuple[pa.Array, ...]  # keys, offsets and, with `sequence_by`, that column
 
 # The limit on distinct keys and their offsets. Removing duplicates takes about five times as much memory.
@@ -65,7 +65,7 @@ def times_of(parts: Iterable[TablePart]) -> dict[int, int]:
     return {part.partition: part.before for part in parts if part.before is not None}
 
 
-def read_before(times: Mapping[int, int], read: Read) -> Read:
+def read_before(times: Mapping[int, int], read: ReadSlices) -> ReadSlices:
     """Wraps `read` so that it leaves out the records at or after their partition's time."""
     if not times:
         return read
@@ -96,7 +96,7 @@ def warn_of_ordinary_marker(topic: TopicState) -> None:
         )
 
 
-def check_placement(topic: TopicState, slices: Sequence[Slice], read: Read) -> None:
+def check_placement(topic: TopicState, slices: Sequence[Slice], read: ReadSlices) -> None:
     """Raises KeyMoved if a key has records in two partitions, whose order is unknown. A declared key never has.
 
     `slices` has the planned range of every partition. Of two such partitions, at least one is not where the key hashes
@@ -108,7 +108,7 @@ def check_placement(topic: TopicState, slices: Sequence[Slice], read: Read) -> N
     def distinct_keys() -> Iterator[tuple[int, pa.Array]]:
         for partition_slices, read_partition in by_partition(slices, read, _NO_COLUMNS, ("_key",)):
             changes = changes_in(topic, partition_slices, read_partition, [])
-            while len(keys := winners(changes, MAX_WINNER_BYTES)[0]):
+            while len(keys := find_winners(changes, MAX_WINNER_BYTES)[0]):
                 yield partition_slices[0].partition, keys
 
     key_chunks = []
@@ -152,8 +152,8 @@ def report_keyless(topic: TopicState, partition: int, offsets: pa.Array, *, skip
 
 
 def by_partition(
-    slices: Sequence[Slice], read: Read, columns: pa.Schema, metadata: Sequence[str]
-) -> Iterator[tuple[list[Slice], Read]]:
+    slices: Sequence[Slice], read: ReadSlices, columns: pa.Schema, metadata: Sequence[str]
+) -> Iterator[tuple[list[Slice], ReadSlices]]:
     """Yields each partition's slices, with a function that reads their `columns`, `metadata` and `_offset`."""
     groups: list[list[list[Slice]]] = []
     free_bytes = 0
@@ -210,7 +210,7 @@ def numbers_of(offsets: pa.Array) -> Sequence[int]:
     )
 
 
-def with_marker(topic: TopicState, user_schema: pa.Schema) -> pa.Schema:
+def with_delete_marker(topic: TopicState, user_schema: pa.Schema) -> pa.Schema:
     """Adds the column that shows whether a record is a delete, if the topic can have deletes."""
     marker = pa.field(DELETED, pa.bool_()) if topic.key else RAW.field(0) if topic.schema is None else None
     return user_schema if marker is None or marker.name in user_schema.names else user_schema.append(marker)
@@ -227,7 +227,11 @@ def sequence_field(topic: TopicState) -> pa.Field | None:
 
 
 def changes_in(
-    topic: TopicState, slices: Sequence[Slice], read: Read, keyless: list[pa.Array], column: pa.Field | None = None
+    topic: TopicState,
+    slices: Sequence[Slice],
+    read: ReadSlices,
+    keyless_offsets: list[pa.Array],
+    column: pa.Field | None = None,
 ) -> Iterator[Changes]:
     """The changes of the slices in order. The keys are record keys, or an `integer_key` column.
 
@@ -237,7 +241,7 @@ def changes_in(
     for batch in read(slices, user_schema, ("_key", "_offset") if column is None else ("_offset",)) if slices else ():
         *sequence, keys, offsets = batch.columns
         if keys.null_count:
-            keyless.append(offsets.filter(keys.is_null()))
+            keyless_offsets.append(offsets.filter(keys.is_null()))
             keys, offsets = batch.drop_null().columns
         if len(keys):
             yield keys.cast(pa.large_binary() if column is None else pa.int64()), offsets, *sequence
@@ -247,7 +251,7 @@ def size_of(changes: Changes) -> int:
     return sum(column.nbytes for column in changes)
 
 
-def winners(changes: Iterator[Changes], max_bytes: float = math.inf) -> Changes:
+def find_winners(changes: Iterator[Changes], max_bytes: float = math.inf) -> Changes:
     """The winning change of each key, in no particular order.
 
     A result that is larger than `max_bytes` may cover only the first changes. The others remain in the iterator.
@@ -257,18 +261,20 @@ def winners(changes: Iterator[Changes], max_bytes: float = math.inf) -> Changes:
     for batch in changes:
         pending_changes.append(batch)
         if (free_bytes := free_bytes - size_of(batch)) <= 0:
-            pending_changes = [deduplicated(pending_changes)]
+            pending_changes = [deduplicate_changes(pending_changes)]
             if (size := size_of(pending_changes[0])) > max_bytes:
                 return pending_changes[0]
             free_bytes = max(
                 _MIN_PENDING_BYTES, min(_GROWTH_FACTOR * size, max(max_bytes - size, 2 * _MIN_PENDING_BYTES))
             )
     return (
-        deduplicated(pending_changes) if pending_changes else (pa.nulls(0, pa.large_binary()), pa.nulls(0, pa.int64()))
+        deduplicate_changes(pending_changes)
+        if pending_changes
+        else (pa.nulls(0, pa.large_binary()), pa.nulls(0, pa.int64()))
     )
 
 
-def deduplicated(changes: Sequence[Changes]) -> Changes:
+def deduplicate_changes(changes: Sequence[Changes]) -> Changes:
     columns = [pa.concat_arrays(chunks) for chunks in zip(*changes, strict=True)]
     keys, _, *sequence = columns
     slots = None
@@ -287,7 +293,7 @@ def deduplicated(changes: Sequence[Changes]) -> Changes:
 
 
 def records_at(
-    offsets: pa.Array, slices: Sequence[Slice], read: Read, user_schema: pa.Schema, metadata: Sequence[str]
+    offsets: pa.Array, slices: Sequence[Slice], read: ReadSlices, user_schema: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[pa.RecordBatch]:
     """The records of the slices that are at the sorted `offsets`. `metadata` must have `_offset`."""
     numbers = numbers_of(offsets)

@@ -39,7 +39,7 @@ def _current_end_offsets(topic: TableSource) -> tuple[str, list[int]]:
     return topic.id, [bounds.end for bounds in offsets]
 
 
-def warn_of_newer(name: str, records: int) -> None:
+def warn_of_newer_records(name: str, records: int) -> None:
     if records:
         _log.warning(
             "topic %r has %s after its newest version, which a restore of that version would remove; to give them a "

@@ -56,12 +56,14 @@ class _TailWinners:
             pa.concat_arrays([column, column]) for column in other_columns
         )
 
-    def unreplaced(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    def drop_replaced(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         """The snapshot's rows that the tail does not replace."""
         if not len(self):
             yield from batches
             return
-        for rows in chunks(batches, max(_CHUNK_BYTES, min(_CHUNK_TAILS * self._changes[0].nbytes, _MAX_CHUNK_BYTES))):
+        for rows in group_into_tables(
+            batches, max(_CHUNK_BYTES, min(_CHUNK_TAILS * self._changes[0].nbytes, _MAX_CHUNK_BYTES))
+        ):
             has_deletes = self._sequence_by is not None and pc.any(rows[DELETED]).as_py()
             keys, offsets, *sequence = self._changes_with_digests if has_deletes else self._changes
             rival_indexes = pc.index_in(rows[self._key].cast(keys.type), keys)
@@ -72,7 +74,7 @@ class _TailWinners:
                 survives = wins.fill_null(True)
             yield from rows.filter(survives).to_batches()
 
-    def winners(self) -> pa.Array:
+    def winning_offsets(self) -> pa.Array:
         """The offsets of the changes that no row given to `drop_replaced` has beaten."""
         offsets = self._changes[1].cast(pa.int64())
         if self._beaten_offsets:
@@ -85,7 +87,7 @@ def integer_key(topic: TopicState) -> pa.Field | None:
     return None if topic.config.sequence_by else latest.integer_key(topic)
 
 
-def chunks(batches: Iterable[pa.RecordBatch], max_bytes: int) -> Iterator[pa.Table]:
+def group_into_tables(batches: Iterable[pa.RecordBatch], max_bytes: int) -> Iterator[pa.Table]:
     pending_batches = []
     free_bytes = max_bytes
     for batch in batches:
@@ -98,11 +100,11 @@ def chunks(batches: Iterable[pa.RecordBatch], max_bytes: int) -> Iterator[pa.Tab
         yield pa.Table.from_batches(pending_batches)
 
 
-def merged(
+def merge_snapshot_and_tail(
     topic: TopicState,
     file: SnapshotRows | None,
     tail: Sequence[Slice],
-    read: latest.Read,
+    read: latest.ReadSlices,
     offset_ranges: Sequence[tuple[int, int]],
     user_schema: pa.Schema,
     metadata: Sequence[str],
@@ -138,7 +140,7 @@ def merged(
         rival_ranges = offset_ranges if is_covered else [(file.snapshot.start, file.snapshot.end)]
     max_bytes = latest.MAX_WINNER_BYTES * (1 if key_field is None else 2)  # Arrow compares integers in less memory
     unread_changes = latest.changes_in(topic, tail, read, keyless_chunks, key_field)
-    if latest.size_of(tail_winners := latest.winners(unread_changes, max_bytes)) > max_bytes and tail:
+    if latest.size_of(tail_winners := latest.find_winners(unread_changes, max_bytes)) > max_bytes and tail:
         survivors = SortedNumbers(tail[0].start if file is None else file.snapshot.start, tail[-1].end, pa.int64())
         unread_changes = itertools.chain(iter([tail_winners]), unread_changes)
         del tail_winners
@@ -164,11 +166,11 @@ def merged(
     changes = _TailWinners(topic, tail_winners)
     keyless_offsets = keyless_to_include()
     if file is not None:
-        yield from changes.unreplaced(file.rows(offset_ranges, user_schema, metadata))
+        yield from changes.drop_replaced(file.rows(offset_ranges, user_schema, metadata))
         if rival_ranges != offset_ranges:
-            for _ in changes.unreplaced(file.rows(rival_ranges, *working_columns(topic, pa.schema([]), ()))):
+            for _ in changes.drop_replaced(file.rows(rival_ranges, *working_columns(topic, pa.schema([]), ()))):
                 pass
-    if len(offsets := pa.concat_arrays([changes.winners(), *keyless_offsets])):
+    if len(offsets := pa.concat_arrays([changes.winning_offsets(), *keyless_offsets])):
         yield from read_from_tail(offsets.sort())
 
 
@@ -178,7 +180,7 @@ def _spill_winners(changes: Iterable[latest.Changes], survivors: SortedNumbers) 
     for columns in changes:
         spill.add(pa.record_batch(list(columns), ["key", "offset", "sequence"][: len(columns)]))
     for (batches,) in spill.read_groups():
-        survivors.add(latest.winners(tuple(batch.columns) for batch in batches)[1])
+        survivors.add(latest.find_winners(tuple(batch.columns) for batch in batches)[1])
 
 
 def _snapshot_then_tail(
@@ -216,7 +218,7 @@ def working_columns(
     topic: TopicState, user_schema: pa.Schema, metadata: Sequence[str]
 ) -> tuple[pa.Schema, tuple[str, ...]]:
     """Adds the columns that decide which record of a key wins, and whether it is a delete."""
-    user_schema = latest.with_marker(topic, user_schema)
+    user_schema = latest.with_delete_marker(topic, user_schema)
     if (
         field := latest.sequence_field(topic) or integer_key(topic)
     ) is not None and field.name not in user_schema.names:

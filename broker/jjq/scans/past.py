@@ -27,8 +27,8 @@ from jjq.scans.scan import Scan
 from jjq.scans.source import TableSource
 from jjq.start import At, Last, parse_for
 
-Source = TypeVar("Source", bound=TableSource)
-Reused = Callable[[int, int, int], int | None]  # as `TopicReader.check_lineage`
+TopicHandle = TypeVar("TopicHandle", bound=TableSource)
+CheckLineage = Callable[[int, int, int], int | None]  # as `TopicReader.check_lineage`
 _log = logging.getLogger("jjq.topic")
 
 
@@ -53,10 +53,10 @@ _OFFSET_GAPS = frozenset({Gap.TRIMMED, Gap.EXPIRED, Gap.LOST})
 
 
 @dataclass(frozen=True)
-class Past(Generic[Source]):
+class PastTable(Generic[TopicHandle]):
     """A topic up to the ends in `offsets`, unless there is a gap. With `Gap.LOST`, those end where the loss begins."""
 
-    topic: Source
+    topic: TopicHandle
     offsets: Sequence[PartitionOffsets] = ()
     gap: Gap | None = None
     partition: int = 0  # of the gap
@@ -80,7 +80,7 @@ class Past(Generic[Source]):
         }
         return {**start, **offsets} if isinstance(start, Mapping) else offsets or start
 
-    def require(self, action: str) -> Past[Source]:
+    def require(self, action: str) -> PastTable[TopicHandle]:
         """Raises DataLoss if there is a gap. `action` continues "the topic cannot be"."""
         if self.gap is None:
             return self
@@ -102,8 +102,8 @@ class Past(Generic[Source]):
 
 
 def locate(
-    topic: Source, when: At | ReadPoint | Mapping[Any, int] | int, gaps: Collection[Gap] = INCOMPLETE
-) -> Past[Source]:
+    topic: TopicHandle, when: At | ReadPoint | Mapping[Any, int] | int, gaps: Collection[Gap] = INCOMPLETE
+) -> PastTable[TopicHandle]:
     """Finds an earlier state of a refreshed topic's table. An integer is a version, and a time is inclusive.
 
     The result may have a replaced topic, unless `gaps` has `Gap.REPLACED`. For a read point or a time, it looks only
@@ -119,12 +119,14 @@ def locate(
     return _locate_version(topic, when)
 
 
-def version_of(topic: Source, version: object) -> Past[Source]:
+def version_of(topic: TopicHandle, version: object) -> PastTable[TopicHandle]:
     """A version for reading. Call it again after planning, in case records were removed in between. Raises DataLoss."""
     return locate(topic.pinned(), check_version(version)).require(f"read as of version {version}")
 
 
-def topic_to_read_at(topic: Source, time_us: int, *, skip: bool = False, may_be_newer: bool = False) -> Source:
+def topic_to_read_at(
+    topic: TopicHandle, time_us: int, *, skip: bool = False, may_be_newer: bool = False
+) -> TopicHandle:
     """The topic that had a table's rows at a time. Raises DataLoss.
 
     With producer timestamps, a time selects among the current records. With `skip`, a time before the topic's creation
@@ -194,10 +196,10 @@ def _resolve_topic_and_end(scan: Scan) -> Scan:
 
 def find_gap(
     row: TopicRow,
-    now: Sequence[PartitionOffsets],
+    current_offsets: Sequence[PartitionOffsets],
     end_positions: Sequence[tuple[int, int]],
     removed: int | None,
-    reused: Reused,
+    check_lineage: CheckLineage,
     gaps: Collection[Gap] = INCOMPLETE,
 ) -> tuple[list[PartitionOffsets], Gap | None, int]:
     """Compares an earlier state with a topic's offsets. `removed` was the sum of its first offsets, if that is known.
@@ -208,71 +210,72 @@ def find_gap(
     gap_partitions = dict[Gap, int]()
     # Records that moved to a base are not lost.
     start_offsets = (
-        history.emptied_at(row, bounds.partition) if has_bases(row.config) else bounds.start for bounds in now
+        history.emptied_at(row, bounds.partition) if has_bases(row.config) else bounds.start
+        for bounds in current_offsets
     )
     if removed is not None and removed < sum(start_offsets):
         gap_partitions[Gap.TRIMMED] = 0
-    for bounds in now:
+    for bounds in current_offsets:
         end, lineage = end_positions[bounds.partition] if bounds.partition < len(end_positions) else (0, bounds.lineage)
         reused_from = (
-            None if lineage == bounds.lineage or Gap.LOST not in gaps else reused(bounds.partition, end, lineage)
+            None if lineage == bounds.lineage or Gap.LOST not in gaps else check_lineage(bounds.partition, end, lineage)
         )
         intact_end = min(end, bounds.end) if reused_from is None else reused_from
         if intact_end < end or end < bounds.start:
             gap_partitions.setdefault(Gap.LOST if intact_end < end else Gap.EXPIRED, bounds.partition)
         offsets.append(PartitionOffsets(bounds.partition, bounds.start, intact_end, bounds.lineage))
-    if any(end for end, _ in end_positions[len(now) :]):
-        gap_partitions.setdefault(Gap.LOST, len(now))
+    if any(end for end, _ in end_positions[len(current_offsets) :]):
+        gap_partitions.setdefault(Gap.LOST, len(current_offsets))
     return next(
         ((offsets, gap, partition) for gap, partition in gap_partitions.items() if gap in gaps), (offsets, None, 0)
     )
 
 
 def _locate_positions(
-    topic: Source, positions: Sequence[tuple[int, int]], removed: int | None, gaps: Collection[Gap]
-) -> Past[Source]:
-    return Past(topic, *find_gap(topic.row, topic.offsets(), positions, removed, topic.reader.check_lineage, gaps))
+    topic: TopicHandle, positions: Sequence[tuple[int, int]], removed: int | None, gaps: Collection[Gap]
+) -> PastTable[TopicHandle]:
+    return PastTable(topic, *find_gap(topic.row, topic.offsets(), positions, removed, topic.reader.check_lineage, gaps))
 
 
 def _locate_end_offsets(
-    topic: Source, offsets: Sequence[PartitionOffsets], end_offsets: Mapping[int, int], gaps: Collection[Gap]
-) -> Past[Source]:
+    topic: TopicHandle, offsets: Sequence[PartitionOffsets], end_offsets: Mapping[int, int], gaps: Collection[Gap]
+) -> PastTable[TopicHandle]:
     positions = [(min(end_offsets.get(bounds.partition, 0), bounds.end), bounds.lineage) for bounds in offsets]
-    return Past(topic, *find_gap(topic.row, offsets, positions, None, topic.reader.check_lineage, gaps))
+    return PastTable(topic, *find_gap(topic.row, offsets, positions, None, topic.reader.check_lineage, gaps))
 
 
-def _locate_point(topic: Source, point: ReadPoint, gaps: Collection[Gap]) -> Past[Source]:
+def _locate_point(topic: TopicHandle, point: ReadPoint, gaps: Collection[Gap]) -> PastTable[TopicHandle]:
     if Gap.REPLACED not in gaps:
         point = point_in_copy(topic.row, point, needs_all_records=not topic.key)
     if point.topic_id != topic.id:
         if Gap.REPLACED in gaps:
-            return Past(topic, gap=Gap.REPLACED)
+            return PastTable(topic, gap=Gap.REPLACED)
         if point.topic_id not in replaced_ids(topic):
             raise InvalidArgument(
                 f"the read point is neither of topic {topic.name!r} nor of a replaced one that is still kept"
             )
         topic = topic.pinned(point.topic_id)
     if Gap.EMPTIED in gaps and point.emptied_at != last_emptied(topic.row):
-        return Past(topic, gap=Gap.EMPTIED)
+        return PastTable(topic, gap=Gap.EMPTIED)
     if _OFFSET_GAPS.isdisjoint(gaps):
-        return Past(topic)
+        return PastTable(topic)
     return _locate_positions(topic, point.places, None if topic.key else point.removed, gaps)
 
 
-def _locate_version(topic: Source, number: int) -> Past[Source]:
+def _locate_version(topic: TopicHandle, number: int) -> PastTable[TopicHandle]:
     version = next((candidate for candidate in topic._log.versions(1, number) if candidate.version == number), None)
     if version is None:
         latest_numbers = [version.version for version in topic._log.versions(1, ANY_VERSION)]
         if latest_numbers and number < latest_numbers[0]:
-            return Past(topic, gap=Gap.FORGOTTEN)
+            return PastTable(topic, gap=Gap.FORGOTTEN)
         advice = f"its latest is {latest_numbers[0]}" if latest_numbers else "listing its versions records the first"
         raise InvalidArgument(f"topic {topic.name!r} has no version {number}; {advice}", topic=topic.name)
     if not version.readable:
-        return Past(topic, gap=Gap.UNREADABLE)
+        return PastTable(topic, gap=Gap.UNREADABLE)
     return _locate_readable_version(topic, version)
 
 
-def _locate_readable_version(topic: Source, version: Version) -> Past[Source]:
+def _locate_readable_version(topic: TopicHandle, version: Version) -> PastTable[TopicHandle]:
     """Finds a version in its own topic, or in a copy that a revert has made. It prefers the current topic."""
     with contextlib.suppress(TopicDeleted):
         if end_positions := version_in_copy(topic.row, version):
@@ -283,30 +286,30 @@ def _locate_readable_version(topic: Source, version: Version) -> Past[Source]:
         for source in map(topic.pinned, replaced_ids(topic)):
             if end_positions := version_in_copy(source.row, version):
                 return _locate_positions(source, end_positions, None, INCOMPLETE)
-    return Past(topic, gap=Gap.UNREADABLE)
+    return PastTable(topic, gap=Gap.UNREADABLE)
 
 
-def _locate_time(topic: Source, time_us: int, gaps: Collection[Gap]) -> Past[Source]:
+def _locate_time(topic: TopicHandle, time_us: int, gaps: Collection[Gap]) -> PastTable[TopicHandle]:
     if (source := _topic_at(topic, time_us)) is None:
-        return Past(topic, gap=Gap.NOT_RETAINED)
+        return PastTable(topic, gap=Gap.NOT_RETAINED)
     if Gap.NOT_CREATED in gaps and source is not topic:
         swap = source.row.swap
         if swap.current_during and not swap.was_current(time_us):  # an overwrite from an empty result would erase it
-            return Past(topic, gap=Gap.NOT_CREATED)
+            return PastTable(topic, gap=Gap.NOT_CREATED)
     if Gap.ROLLED_BACK in gaps:
         rollback_loss = rollbacks.loss_at(source.row, topic.name, time_us, source._log.failovers())
         if rollback_loss is not None:
-            return Past(source, gap=Gap.ROLLED_BACK, loss=rollback_loss)
+            return PastTable(source, gap=Gap.ROLLED_BACK, loss=rollback_loss)
     if _OFFSET_GAPS.isdisjoint(gaps):
-        return Past(source)
+        return PastTable(source)
     try:
         end_offsets = end_offsets_as_of(source, time_us, with_base=True, skip=Gap.TRIMMED not in gaps)
     except DataLoss as loss:
-        return Past(source, gap=Gap.TRIMMED, loss=loss)
+        return PastTable(source, gap=Gap.TRIMMED, loss=loss)
     return _locate_end_offsets(source, source.offsets(), dict(enumerate(end_offsets)), gaps)
 
 
-def _topic_at(topic: Source, time_us: int) -> Source | None:
+def _topic_at(topic: TopicHandle, time_us: int) -> TopicHandle | None:
     """Returns the topic that had the table's name at a time, or None if that is no longer retained."""
     if time_us >= topic.row.swap.swapped_at or topic.row.swap.was_current(time_us):
         return topic
@@ -329,7 +332,7 @@ def replaced_ids(topic: TableSource) -> list[str]:
     ]
 
 
-def _locate_user_offsets(topic: Source, position: Mapping[Any, int]) -> Past[Source]:
+def _locate_user_offsets(topic: TopicHandle, position: Mapping[Any, int]) -> PastTable[TopicHandle]:
     """Finds the state at end offsets that a user gave.
 
     Offsets whose earlier records are all gone count as a gap, since they may predate that removal.
@@ -348,7 +351,7 @@ def _locate_user_offsets(topic: Source, position: Mapping[Any, int]) -> Past[Sou
     if any(explicit_ends.values()) and all(
         offset <= start_offsets[partition] for partition, offset in explicit_ends.items()
     ):
-        return Past(topic, gap=Gap.TRIMMED)
+        return PastTable(topic, gap=Gap.TRIMMED)
     return _locate_end_offsets(topic, offsets, end_offsets | explicit_ends, INCOMPLETE)
 
 

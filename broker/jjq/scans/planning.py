@@ -26,7 +26,7 @@ from jjq.filters.pruning import Filter, intersect
 from jjq.model import NOW, PartitionOffsets, Slice, TablePart, TableRead, TableSnapshot
 from jjq.scans import backdated, feed_commits, history, latest
 from jjq.scans.backdated import OffsetInterval
-from jjq.scans.feed_removals import Seen, warn_of_removals
+from jjq.scans.feed_removals import PreviousRead, warn_of_removals
 from jjq.scans.scan import Part, Scan
 from jjq.scans.source import LogAccess, TableSource
 from jjq.start import At, Edge, check_order, parse_for
@@ -195,7 +195,7 @@ def _warn_of_feed_start(scan: Scan, offsets: Sequence[PartitionOffsets], start_o
     resume_offsets = {
         partition: offset for partition, offset in start_offsets.items() if isinstance(positions[partition], At | int)
     }
-    warn_of_removals(topic, offsets, resume_offsets, Seen(time=time))
+    warn_of_removals(topic, offsets, resume_offsets, PreviousRead(time=time))
 
 
 def _check_feed(scan: Scan, tables: Sequence[PartitionOffsets]) -> None:
@@ -317,7 +317,7 @@ def plan_first_batch(log: LogAccess, ranges: Sequence[TablePart], *, current: bo
 def _with_first_deletes(log: LogAccess, parts: list[Part]) -> list[Part]:
     """Sets `deletes_from`, which tells a task how far a base may move while it reads."""
     topic = log.topic
-    marker = latest.with_marker(log.topic, pa.schema([]))
+    marker = latest.with_delete_marker(log.topic, pa.schema([]))
     if not marker.names:
         return [replace(part, deletes_from=part.rows.end) for part in parts]
     name = marker.names[0]

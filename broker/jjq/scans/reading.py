@@ -17,7 +17,7 @@ from jjq.format.projection import output_schema
 from jjq.format.sealed import BATCH_BYTES, rebatch
 from jjq.model import Slice, TableRead
 from jjq.scans import erased_keys, latest, past, planning
-from jjq.scans.merging import merged
+from jjq.scans.merging import merge_snapshot_and_tail
 from jjq.scans.scan import Part, Scan
 from jjq.scans.source import LogAccess, TableSource
 
@@ -30,7 +30,7 @@ def open_scan(requested_scan: Scan) -> tuple[list[Part], pa.RecordBatchReader]:
     if scan.topic is not requested_scan.topic:
         scan.topic.refresh()
     scan.selection()  # reports unknown columns before any planning error
-    scan = replace(scan, topic=scan.topic._fixed())
+    scan = replace(scan, topic=scan.topic._fixed_handle())
     log = LogAccess(scan.topic, scan.skip)
 
     def attempt() -> tuple[list[Part], pa.RecordBatchReader]:
@@ -208,7 +208,7 @@ def in_order_of(parts: Sequence[Part], reads: Sequence[Iterator[pa.RecordBatch]]
 def read_latest(
     topic: TopicState,
     slices: Sequence[Slice],
-    read: latest.Read,
+    read: latest.ReadSlices,
     user_schema: pa.Schema,
     metadata: Sequence[str] = (),
     *,
@@ -223,7 +223,7 @@ def read_latest(
     be: only the survivors in those slices are read. A record without a key raises InvalidArgument, or is left out with
     a warning if `skip_keyless` is set. With `keep_deletes`, the result is each key's last change.
     """
-    merge_schema = columns = latest.with_marker(topic, user_schema)
+    merge_schema = columns = latest.with_delete_marker(topic, user_schema)
     for field in filter(None, (latest.integer_key(topic), latest.sequence_field(topic))):
         columns = columns if field.name in columns.names else columns.append(field)
     slice_runs = itertools.groupby(slices if candidates is None else candidates, lambda log_slice: log_slice.partition)
@@ -231,7 +231,7 @@ def read_latest(
     merge_metadata = tuple(dict.fromkeys((*metadata, "_offset")))
     for tail, read_tail in latest.by_partition(slices, read, columns, (*metadata, "_key")):
         report = functools.partial(erased_keys.report_keyless, topic, tail, read, skip=skip_keyless)
-        rows = merged(
+        rows = merge_snapshot_and_tail(
             topic,
             None,
             tail,

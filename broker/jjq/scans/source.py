@@ -153,7 +153,7 @@ class TableSource(TopicState):
                     ends_without_start[partition] = end_offset
         check_end_offsets(self._row, ends_without_start)
 
-    def _fixed(self) -> Self:
+    def _fixed_handle(self) -> Self:
         """A handle for a lazy read, which a push through this one cannot move to a successor."""
         return copy.copy(self).stay()
 
@@ -164,7 +164,7 @@ class TableSource(TopicState):
         return self
 
     def _on_one_topic(
-        self, call: Callable[[], Result], *, may_switch: bool = False, or_with_offsets: bool = False
+        self, call: Callable[[], Result], *, may_switch: bool = False, switch_if_stable: bool = False
     ) -> Result:
         """Runs a read, and repeats it if the handle switches to a successor meanwhile.
 
@@ -178,7 +178,7 @@ class TableSource(TopicState):
                 if isinstance(error, TopicDeleted) and (
                     may_switch
                     or self._switches == "to consume"
-                    or (or_with_offsets and self._successor_has_stable_offsets())
+                    or (switch_if_stable and self._successor_has_stable_offsets())
                 ):
                     self._switch(log)
                 if self._log is log:

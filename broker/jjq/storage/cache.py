@@ -44,7 +44,7 @@ _IDLE_S = 10.0  # the prefetch thread exits after this long without work
 
 
 @dataclass(slots=True)
-class _Entry:
+class _SegmentEntry:
     """One cached segment. An active segment has no `file`, because its LogReader owns that."""
 
     reader: LogReader
@@ -52,73 +52,73 @@ class _Entry:
     segment: Segment
     file: SealedReader | StreamReader | None = None
     used_at: float = field(default_factory=time.monotonic)
-    readers: weakref.WeakSet[SegmentPins] = field(default_factory=weakref.WeakSet)
+    pinned_by: weakref.WeakSet[SegmentPins] = field(default_factory=weakref.WeakSet)
 
     def size(self) -> int:
         """Returns the memory used by touched parts of the mapping, or by fetched bytes."""
-        return 0 if self.file is None else self.file.mapped
+        return 0 if self.file is None else self.file.mapped_bytes
 
     def active_bytes(self) -> int | None:
-        return self.reader.live.mapped(self.partition, self.segment.uuid)
+        return self.reader.live.mapped_bytes(self.partition, self.segment.uuid)
 
 
-class Access:
+class CacheAccess:
     """Reads through the cache for one caller at a time.
 
     A consumer may stop after any batch of a read. `has_missed` records whether anything had to be loaded.
     """
 
     def __init__(self, hot: HotStore, *, is_consumer: bool) -> None:
-        self._hot = hot
+        self._hot_store = hot
         self._is_consumer = is_consumer
-        self.missed = False
+        self.has_missed = False
 
     def file(self, reader: LogReader, partition: int, segment: Segment, open_file: Callable[[], File]) -> File:
-        file, was_opened = self._hot.file(reader, partition, segment, open_file)
-        self.missed |= was_opened
+        file, was_opened = self._hot_store.file(reader, partition, segment, open_file)
+        self.has_missed |= was_opened
         if isinstance(file, ColdReader) and self._is_consumer:
-            file.may_prefetch = self._hot.may_prefetch
+            file.may_prefetch = self._hot_store.may_prefetch
         return file
 
     def forget(self, reader: LogReader) -> None:
-        self._hot.forget(reader)
+        self._hot_store.forget(reader)
 
     def scan(
         self, log: Hashable, sealed: SealedReader, start: int, end: int, columns: Columns | None, target_bytes: int
     ) -> Batches:
         step_bytes = target_bytes if self._is_consumer else None
-        return self._hot.decoded.scan(sealed, start, end, columns, CacheUse(log, step_bytes, self._record_miss))
+        return self._hot_store.decoded.scan(sealed, start, end, columns, CacheUse(log, step_bytes, self._record_miss))
 
     def preload(self, log: Hashable, sealed: SealedReader, start: int, end: int) -> None:
-        self._hot.decoded.preload(sealed, start, end, CacheUse(log, BATCH_BYTES, self._record_miss))
+        self._hot_store.decoded.preload(sealed, start, end, CacheUse(log, BATCH_BYTES, self._record_miss))
 
     def _record_miss(self) -> None:
-        self.missed = True
+        self.has_missed = True
 
 
-class SegmentPins(Access):
+class SegmentPins(CacheAccess):
     """The segments pinned by one reader of the subscriber `label`. The pins end when it is garbage collected."""
 
     def __init__(self, hot: HotStore, label: str) -> None:
         super().__init__(hot, is_consumer=True)
         self.label = label
         self.segments: dict[int, set[str]] = {}  # segments by partition
-        self.requested: dict[int, int] = {}  # start offset of the latest prefetch request, by partition
+        self.prefetch_offsets: dict[int, int] = {}  # start offset of the latest prefetch request, by partition
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.label!r} in {self.segments}>"
 
-    def enter(self, reader: LogReader, partition: int, segments: Sequence[Segment]) -> None:
+    def pin(self, reader: LogReader, partition: int, segments: Sequence[Segment]) -> None:
         """Replaces the pinned segments of a partition."""
-        self._hot.enter(self, reader, partition, segments)
+        self._hot_store.pin(self, reader, partition, segments)
 
-    def ask(self, reader: LogReader, partition: int, start: int, rows: int) -> None:
+    def prefetch(self, reader: LogReader, partition: int, start: int, rows: int) -> None:
         """Prefetches `rows` records from offset `start` in the background."""
-        self._hot.ask(self, reader, partition, start, rows)
+        self._hot_store.prefetch(self, reader, partition, start, rows)
 
-    def leave(self) -> None:
+    def unpin_all(self) -> None:
         """Unpins everything and evicts the segments that no other reader pins."""
-        self._hot.leave(self)
+        self._hot_store.unpin_all(self)
 
 
 class HotStore:
@@ -130,17 +130,17 @@ class HotStore:
         process_settings()  # an invalid one must fail now, and not in a later read
         self._full_budget_bytes = budget_bytes
         self.decoded = DecodedCache(budget_bytes, self._trim)
-        self.plain = Access(self, is_consumer=False)
-        self.consumer = Access(self, is_consumer=True)
+        self.plain_access = CacheAccess(self, is_consumer=False)
+        self.consumer_access = CacheAccess(self, is_consumer=True)
         self._reset()
 
     def _reset(self) -> None:
         self._mutex = threading.Lock()
         self._changed = threading.Condition(self._mutex)
-        self._entries: OrderedDict[str, _Entry] = OrderedDict()  # by segment ID, least recently used first
+        self._entries: OrderedDict[str, _SegmentEntry] = OrderedDict()  # by segment ID, least recently used first
         self._queue: OrderedDict[tuple[str, int, int], tuple[LogReader, int, weakref.ref[SegmentPins]]] = OrderedDict()
         self._thread: threading.Thread | None = None
-        self._loading = False
+        self._is_loading = False
         self._closed = False
         self.hits = self.misses = self.prefetches = self.dropped = 0
 
@@ -185,11 +185,11 @@ class HotStore:
 
     def may_prefetch(self, file: ColdReader, number: int, columns: Columns | None) -> bool:
         """Whether to fetch a consumer's large batch early. Beyond a share of the budget, it would be evicted unread."""
-        if self.decoded.has(file, number, columns):
+        if self.decoded.has_batch(file, number, columns):
             return False
         with self._mutex:
             fetched_bytes = sum(
-                entry.file.mapped for entry in self._entries.values() if isinstance(entry.file, ColdReader)
+                entry.file.mapped_bytes for entry in self._entries.values() if isinstance(entry.file, ColdReader)
             )
         return fetched_bytes < self.budget_bytes // 4
 
@@ -219,14 +219,14 @@ class HotStore:
             if entry is not None and entry.file is not None:
                 self.dropped += 1
                 entry.file = None
-                if not entry.readers:
+                if not entry.pinned_by:
                     del self._entries[uuid]
         return True
 
-    def _entry_locked(self, reader: LogReader, partition: int, segment: Segment) -> _Entry:
+    def _entry_locked(self, reader: LogReader, partition: int, segment: Segment) -> _SegmentEntry:
         entry = self._entries.get(segment.uuid)
         if entry is None:
-            entry = self._entries[segment.uuid] = _Entry(reader, partition, segment)
+            entry = self._entries[segment.uuid] = _SegmentEntry(reader, partition, segment)
         entry.segment = segment
         self._entries.move_to_end(segment.uuid)
         return entry
@@ -242,7 +242,7 @@ class HotStore:
         used_since = time.monotonic() - _IN_USE_S
         with self._mutex:
             fetched_bytes = sum(
-                entry.file.mapped
+                entry.file.mapped_bytes
                 for entry in self._entries.values()
                 if isinstance(entry.file, ColdReader) and entry.used_at > used_since and not entry.file.is_exhausted
             )
@@ -254,7 +254,7 @@ class HotStore:
         """Closes unpinned files, then pinned ones, in LRU order until the limits hold. Active segments stay."""
         files = [entry.file for entry in self._entries.values() if entry.file is not None]
         kinds = list(map(type, files))
-        excess_bytes = self.decoded.bytes + sum([file.mapped for file in files]) - self.budget_bytes
+        excess_bytes = self.decoded.bytes + sum([file.mapped_bytes for file in files]) - self.budget_bytes
         excess_streams = kinds.count(StreamReader) - _MAX_STREAMS
         objects = kinds.count(ColdReader)
         excess_files = max(len(files) - objects - _MAX_FILES, objects - _max_objects())
@@ -264,7 +264,7 @@ class HotStore:
                 if not is_full and excess_streams <= 0:
                     return
                 is_stream = isinstance(entry.file, StreamReader)
-                if entry.file is None or not (is_full or is_stream) or bool(entry.readers) is not in_use:
+                if entry.file is None or not (is_full or is_stream) or bool(entry.pinned_by) is not in_use:
                     continue
                 self.dropped += 1
                 excess_bytes -= entry.size()
@@ -276,14 +276,14 @@ class HotStore:
 
     # Pinning
 
-    def enter(self, pins: SegmentPins, reader: LogReader, partition: int, segments: Sequence[Segment]) -> None:
+    def pin(self, pins: SegmentPins, reader: LogReader, partition: int, segments: Sequence[Segment]) -> None:
         """Replaces pins. The reads since the previous call count as one hit or one miss."""
         with self._mutex:
-            self.misses += pins.missed
-            self.hits += not pins.missed
-            pins.missed = False
+            self.misses += pins.has_missed
+            self.hits += not pins.has_missed
+            pins.has_missed = False
             # The reader has already fetched these bytes, so a prefetch that is still queued would repeat that.
-            if self._queue.pop((reader.topic_id, partition, pins.requested.pop(partition, -1)), None):
+            if self._queue.pop((reader.topic_id, partition, pins.prefetch_offsets.pop(partition, -1)), None):
                 self._changed.notify_all()
             if self._pin_locked(pins, reader, partition, segments):
                 self._forget_removed_locked()
@@ -291,14 +291,20 @@ class HotStore:
             self._trim()  # more of each mapping has been touched since it was opened
 
     def _pin_locked(
-        self, pins: SegmentPins, reader: LogReader, partition: int, segments: Sequence[Segment], *, also: bool = False
+        self,
+        pins: SegmentPins,
+        reader: LogReader,
+        partition: int,
+        segments: Sequence[Segment],
+        *,
+        keep_others: bool = False,
     ) -> bool:
         """Pins segments and, unless `keep_others` is set, unpins the others. Returns whether any was unpinned."""
         old_ids = pins.segments.get(partition, set())
         new_ids = {segment.uuid for segment in segments}
         for segment in segments:  # also refreshes a pinned segment whose state has changed
-            self._entry_locked(reader, partition, segment).readers.add(pins)
-        if also:
+            self._entry_locked(reader, partition, segment).pinned_by.add(pins)
+        if keep_others:
             pins.segments[partition] = old_ids | new_ids
             return False
         pins.segments[partition] = new_ids
@@ -308,7 +314,7 @@ class HotStore:
             # Fetched bytes are heap memory, so they are freed once passed. Prefetched segments lie ahead, and stay.
             if (
                 entry is not None
-                and not entry.readers
+                and not entry.pinned_by
                 and isinstance(entry.file, ColdReader)
                 and all(entry.segment.end <= segment.base for segment in segments)
             ):
@@ -319,39 +325,39 @@ class HotStore:
     def _unpin_locked(self, pins: SegmentPins, uuid: str) -> None:
         entry = self._entries.get(uuid)
         if entry is not None:
-            entry.readers.discard(pins)
-            if not entry.readers and entry.file is None:
+            entry.pinned_by.discard(pins)
+            if not entry.pinned_by and entry.file is None:
                 del self._entries[uuid]
 
-    def leave(self, pins: SegmentPins) -> None:
+    def unpin_all(self, pins: SegmentPins) -> None:
         with self._mutex:
             released_partitions = {
-                (entry.reader, entry.partition) for entry in self._entries.values() if pins in entry.readers
+                (entry.reader, entry.partition) for entry in self._entries.values() if pins in entry.pinned_by
             }
             for uuid in [uuid for uuids in pins.segments.values() for uuid in uuids]:
                 self._unpin_locked(pins, uuid)
                 entry = self._entries.get(uuid)
-                if entry is not None and not entry.readers:
+                if entry is not None and not entry.pinned_by:
                     del self._entries[uuid]
                     self.dropped += 1
             for uuid, entry in list(self._entries.items()):  # segments that were prefetched beyond the pinned ones
                 if (
                     isinstance(entry.file, ColdReader)
-                    and not entry.readers
+                    and not entry.pinned_by
                     and (entry.reader, entry.partition) in released_partitions
                 ):
                     del self._entries[uuid]
             self.decoded.forget({uuid for uuids in pins.segments.values() for uuid in uuids} - self._entries.keys())
             pins.segments.clear()
-            pins.requested.clear()
+            pins.prefetch_offsets.clear()
 
     # Prefetching
 
-    def ask(self, pins: SegmentPins, reader: LogReader, partition: int, start: int, rows: int) -> None:
+    def prefetch(self, pins: SegmentPins, reader: LogReader, partition: int, start: int, rows: int) -> None:
         with self._mutex:
             if self._closed or not self.budget_bytes:
                 return
-            pins.requested[partition] = start
+            pins.prefetch_offsets[partition] = start
             self._queue[reader.topic_id, partition, start] = reader, rows, weakref.ref(pins)
             if len(self._queue) > _MAX_PREFETCHES:
                 self._queue.popitem(last=False)
@@ -369,7 +375,7 @@ class HotStore:
         with self._mutex:
             if self._thread is not threading.current_thread():
                 return  # its start was interrupted; the next request starts another thread
-        access = Access(self, is_consumer=True)
+        access = CacheAccess(self, is_consumer=True)
         while True:
             with self._mutex:
                 if not self._changed.wait_for(lambda: self._queue or self._closed, _IDLE_S) or self._closed:
@@ -377,29 +383,29 @@ class HotStore:
                     self._changed.notify_all()
                     return
                 (_, partition, start), (reader, rows, pins_reference) = self._queue.popitem(last=False)
-                self._loading = True
+                self._is_loading = True
                 # Each reader's share of the budget must also hold the batches that it is still reading.
-                share = self.budget_bytes // max(1, sum(len(entry.readers) for entry in self._entries.values()))
+                share = self.budget_bytes // max(1, sum(len(entry.pinned_by) for entry in self._entries.values()))
             segments: list[Segment] = []
             # The reader reports the error when it reaches these records.
             with contextlib.suppress(JjqError, OSError, pa.ArrowException):
                 segments = reader.load(partition, start, rows, access, min(READ_AHEAD_BYTES, share // 3))
             pins = pins_reference()
             with self._mutex:
-                self.prefetches += access.missed
-                access.missed = False
-                if pins is not None and pins.requested.get(partition) == start and not self._closed:
-                    self._pin_locked(pins, reader, partition, segments, also=True)
+                self.prefetches += access.has_missed
+                access.has_missed = False
+                if pins is not None and pins.prefetch_offsets.get(partition) == start and not self._closed:
+                    self._pin_locked(pins, reader, partition, segments, keep_others=True)
             self._trim()
             with self._mutex:
-                self._loading = False
+                self._is_loading = False
                 self._changed.notify_all()
             del reader, pins
 
     def _forget_removed_locked(self) -> None:
         """Drops deleted files, whose disk space is not freed while they are mapped."""
         for uuid, entry in list(self._entries.items()):
-            if entry.readers or isinstance(entry.file, ColdReader):
+            if entry.pinned_by or isinstance(entry.file, ColdReader):
                 continue
             if entry.active_bytes() is None if entry.file is None else not entry.file.path.exists():
                 del self._entries[uuid]
@@ -412,10 +418,10 @@ class HotStore:
             for uuid in segment_ids:
                 del self._entries[uuid]
 
-    def settle(self, timeout: float | None = None) -> bool:
+    def await_prefetches(self, timeout: float | None = None) -> bool:
         """Waits for queued prefetches. Returns False after `timeout` seconds."""
         with self._mutex:
-            return self._changed.wait_for(lambda: not self._queue and not self._loading, timeout)
+            return self._changed.wait_for(lambda: not self._queue and not self._is_loading, timeout)
 
     # Statistics and lifecycle
 
@@ -462,7 +468,7 @@ def _max_objects() -> int:
     return 64 + min(descriptors.share(8), 512)
 
 
-def _describe(entry: _Entry, decoded: SegmentUsage) -> dict[str, Any]:
+def _describe(entry: _SegmentEntry, decoded: SegmentUsage) -> dict[str, Any]:
     active_bytes = entry.active_bytes()
     kinds = {"arrow": "sealed", "arrows": "rolled"}
     return {
@@ -475,5 +481,5 @@ def _describe(entry: _Entry, decoded: SegmentUsage) -> dict[str, Any]:
         "bytes": entry.size() + decoded.bytes + (active_bytes or 0),
         "cold": isinstance(entry.file, ColdReader),
         "batches": decoded.batches,
-        "for": sorted(pins.label for pins in entry.readers),
+        "for": sorted(pins.label for pins in entry.pinned_by),
     }

@@ -58,7 +58,7 @@ class RegistryEntry(Protocol):
     def close(self) -> None: ...
 
 
-class Registry(Protocol):
+class ProcessRegistry(Protocol):
     """Entries that disappear when their process does."""
 
     def join(self, scope: str, body: object) -> RegistryEntry: ...
@@ -73,7 +73,7 @@ class Receipts(Protocol):
 class Cluster:
     """One process's view of the brokers. Thread-safe."""
 
-    def __init__(self, registry: Registry, receipts: Receipts) -> None:
+    def __init__(self, registry: ProcessRegistry, receipts: Receipts) -> None:
         self._registry = registry
         self.receipts = receipts
         self.own_id: str | None = None  # set if this process is a broker
@@ -91,11 +91,11 @@ class Cluster:
         """The live brokers, sorted by address. A restarted broker hides the entry of its predecessor."""
         return _newest_by_address(self._oldest_first())
 
-    def serving(self, protocol: str) -> dict[str, BrokerInfo]:
+    def brokers_serving(self, protocol: str) -> dict[str, BrokerInfo]:
         """The live broker that started last, for each URL that is advertised for a protocol."""
         return {broker.urls[protocol]: broker for broker in self._oldest_first() if protocol in broker.urls}
 
-    def lacking(self, ability: str) -> list[BrokerInfo]:
+    def brokers_lacking(self, ability: str) -> list[BrokerInfo]:
         """The live brokers whose version predates a feature."""
         return _newest_by_address(
             _broker_info(body) for body in self._registry.members(_SCOPE).values() if not body.get(ability)
@@ -125,7 +125,7 @@ class Cluster:
         """The pipes that this broker runs. Brokers that cannot run any, or are set not to, get none."""
         return PipeShare(self.own_id, self._pipe_runners)
 
-    def retire(self, session_id: str) -> None:
+    def retire_session(self, session_id: str) -> None:
         """Tells the other brokers that a session's client has moved here."""
         self._retired_sessions.append((session_id, time.monotonic() + _RETIRED_S))
 

@@ -14,20 +14,20 @@ from jjq.base.forks import register_at_fork
 from jjq.model import TopicRow, visible_name
 from jjq.storage.cache import HotStore
 from jjq.storage.contracts import Storage, WatchedTopic
-from jjq.storage.following.follower import Key
+from jjq.storage.following.follower import PartitionKey
 from jjq.storage.reader import LogReader
 from jjq.system.descriptors import READERS, WRITERS
 from jjq.system.notification import Listener
 
 
-class Handle(Protocol):
+class ConsumerHandle(Protocol):
     """A consumer that closes with its store."""
 
     def close(self) -> None: ...
     def _after_fork(self) -> None: ...
 
 
-class Worker(Protocol):
+class Scheduler(Protocol):
     def stop(self) -> None: ...
 
 
@@ -53,8 +53,8 @@ class Context:
         self.metadata = storage.metadata.of
         self.now_us = storage.now_us
         self.tail_caches = storage.tail_caches
-        self.handles: weakref.WeakSet[Handle] = weakref.WeakSet()
-        self.scheduler: Worker | None = None
+        self.handles: weakref.WeakSet[ConsumerHandle] = weakref.WeakSet()
+        self.scheduler: Scheduler | None = None
         self.is_live = False  # known to be served, written to, or not a backup
         self._mutex = threading.RLock()
         self._readers: dict[tuple[str, str], LogReader] = {}  # by topic ID and name
@@ -98,7 +98,7 @@ class Context:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def start_scheduler(self, start: Callable[[Self], Worker | None]) -> None:
+    def start_scheduler(self, start: Callable[[Self], Scheduler | None]) -> None:
         """Starts background maintenance unless it is running. It stops when the store closes."""
         with self._mutex:
             self.scheduler = self.scheduler or start(self)
@@ -124,7 +124,7 @@ class Context:
         reader = self._readers.get((topic_id, name))
         if reader is None:
             with self._mutex:
-                new_reader = LogReader(self.storage, topic_id, visible_name(name), self.hot.plain)
+                new_reader = LogReader(self.storage, topic_id, visible_name(name), self.hot.plain_access)
                 reader = self._readers.setdefault((topic_id, name), new_reader)
         return reader
 
@@ -151,7 +151,7 @@ class Context:
         """
         tail_caches = self.tail_caches
 
-        def keys_of(row: TopicRow) -> tuple[Key, ...]:
+        def keys_of(row: TopicRow) -> tuple[PartitionKey, ...]:
             cache = tail_caches.get(row.id, 0)  # it may know of new partitions before the handle does
             return _partition_keys(
                 row.id, max(row.partitions, tail.partitions if cache and (tail := cache.tail) else 0)
@@ -160,7 +160,7 @@ class Context:
         return self.listen_to(lambda: [key for topic in topics() for key in keys_of(topic.row)], channel, topic_list)
 
     def listen_to(
-        self, partitions: Callable[[], Collection[Key]], channel: int | None = None, topic_list: bool = False
+        self, partitions: Callable[[], Collection[PartitionKey]], channel: int | None = None, topic_list: bool = False
     ) -> Listener:
         """Like `listen`, for individual partitions."""
 
@@ -174,13 +174,13 @@ class Context:
 
         listener = self.coordinator.listener(start_tailing, channel, topic_list)
         reference = weakref.ref(listener)
-        listener.on_close = self.tail_caches.leave
+        listener.on_close = self.tail_caches.stop_tailing
         self._listeners.add(listener)
         return listener
 
 
 @functools.lru_cache(maxsize=1024)
-def _partition_keys(topic_id: str, partitions: int) -> tuple[Key, ...]:
+def _partition_keys(topic_id: str, partitions: int) -> tuple[PartitionKey, ...]:
     return tuple((topic_id, partition) for partition in range(partitions))
 
 

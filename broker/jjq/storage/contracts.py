@@ -30,10 +30,10 @@ from jjq.storage.cluster import Cluster
 from jjq.storage.coordinator import Coordinator
 from jjq.storage.following.followers import TailCaches
 from jjq.storage.lifecycle import Lifecycle
-from jjq.storage.objects import Upload
+from jjq.storage.objects import ObjectUpload
 from jjq.storage.reused_files import SegmentCopier
 from jjq.storage.space import Space, StoreUsage
-from jjq.storage.statistics import Figures
+from jjq.storage.statistics import StoreFigures
 from jjq.storage.topic_cache import TopicCache
 from jjq.storage.upkeep import Batches, Housekeeping, Inspection, MaintenanceRun, PartitionSegments, Rewrite
 
@@ -95,7 +95,7 @@ class TopicLock(Protocol):
         """Deletes the topic, even if it is damaged. Its files stay until `due_at`."""
 
 
-class Topics(Protocol):
+class TopicAdmin(Protocol):
     """Changes to topics. Each is durable when its call or block ends."""
 
     def create(self, row: TopicRow) -> bool:
@@ -163,7 +163,7 @@ StreamCache = Callable[[Callable[[], StreamReader]], StreamReader]
 class LiveSegments(Protocol):
     """Reads the active segments that this process has open, without the catalog. A backend need not keep any."""
 
-    def mapped(self, partition: int, uuid: str) -> int | None:
+    def mapped_bytes(self, partition: int, uuid: str) -> int | None:
         """The mapped bytes of a segment, or None if it is not the last known active one."""
 
     def segments(self, partition: int) -> list[Segment]:
@@ -174,7 +174,9 @@ class LiveSegments(Protocol):
     ) -> pa.RecordBatch | None:
         """Up to `rows` records at `offset`. After None there may still be records, which a planned read finds."""
 
-    def singles(self, partition: int, offset: int) -> tuple[list[tuple[int, bytes | None, bytes | None]], bool]:
+    def read_single_rows(
+        self, partition: int, offset: int
+    ) -> tuple[list[tuple[int, bytes | None, bytes | None]], bool]:
         """See `StreamReader.read_single_rows`. If it returns no records, use `tail`."""
 
 
@@ -239,7 +241,7 @@ class SegmentSource(Protocol):
     def lineage(self, partition: int, offset: int) -> int:
         """The current lineage. An `offset` beyond the end is a reason to check for a failover first."""
 
-    def first_with(self, partitions: Sequence[int], ts: int, *, closed: bool) -> list[Segment | None]:
+    def first_segments_since(self, partitions: Sequence[int], ts: int, *, closed: bool) -> list[Segment | None]:
         """The first segment of each partition that may have a timestamp of at least `ts`. `closed` skips the active."""
 
     def await_writes(self, partitions: Sequence[int], ts: int) -> None:
@@ -251,7 +253,7 @@ class SegmentSource(Protocol):
     def active_bytes(self, partitions: Sequence[int]) -> list[int | None]:
         """The visible size of each partition's active segment, or None if it has none."""
 
-    def listing(self, partitions: Sequence[int]) -> list[tuple[list[Segment], str | None]]:
+    def list_segments(self, partitions: Sequence[int]) -> list[tuple[list[Segment], str | None]]:
         """All segments of each partition, and the ID of the one that still takes appends."""
 
     def find_dropped(self, partition: int, offset: int) -> Segment | None:
@@ -279,7 +281,7 @@ class SegmentSource(Protocol):
 
     def locate(self, partition: int, segment: Segment) -> SegmentLocation: ...
 
-    def missing(self, partition: int, segment: Segment, start: int, end: int) -> DamagedSegment:
+    def missing_error(self, partition: int, segment: Segment, start: int, end: int) -> DamagedSegment:
         """The error for offsets that the catalog lists in a segment, but that are not there."""
 
     def close(self) -> None:
@@ -311,7 +313,7 @@ class CommitBatch(NamedTuple):
     changes: Mapping[str, Change] = {}  # by the ID of each topic that gets a version
     is_checked: bool = False  # the caller has passed the files to `SegmentSink.check`
 
-    def written(self, topic_id: str) -> Counter[int]:
+    def rows_by_partition(self, topic_id: str) -> Counter[int]:
         """The number of records for each partition of a topic."""
         counts = Counter[int]()
         for file in self.staged:
@@ -320,7 +322,7 @@ class CommitBatch(NamedTuple):
         return counts
 
 
-class Committed(NamedTuple):
+class CommitResult(NamedTuple):
     """The assigned offsets. Without a `transaction`, they are those of an earlier commit of the writer's batch."""
 
     positions: Positions
@@ -357,7 +359,7 @@ class SegmentSink(Protocol):
     def check(self, staged: Sequence[StagedFile]) -> None:
         """Checks staged files early, so that a commit under a lock skips this slow step. Raises StagedFileMissing."""
 
-    def commit(self, batch: CommitBatch) -> Committed:
+    def commit(self, batch: CommitBatch) -> CommitResult:
         """Durably appends all files in order, applies the schemas that they propose, and records the writer's batch.
 
         Raises StagedFileMissing, WriterConflict or SchemaMismatch without changing anything.
@@ -382,7 +384,7 @@ class SegmentSink(Protocol):
         """Removes outputs that the catalog has not taken. Raises OSError."""
 
 
-class Objects(Protocol):
+class LargeObjects(Protocol):
     """Large objects, by SHA-256."""
 
     @property
@@ -391,7 +393,7 @@ class Objects(Protocol):
 
     def location(self, digest: str) -> str | Path: ...
 
-    def upload(self) -> AbstractContextManager[Upload]:
+    def upload(self) -> AbstractContextManager[ObjectUpload]:
         """A new object, which is discarded at the end of the block unless it was kept."""
 
     def open(self, digest: str) -> IO[bytes]:
@@ -434,7 +436,7 @@ class Storage(Protocol):
         """The brokers, if the store can have several."""
 
     @property
-    def topics(self) -> Topics: ...
+    def topics(self) -> TopicAdmin: ...
     @property
     def appender(self) -> Appender: ...
     @property
@@ -442,7 +444,7 @@ class Storage(Protocol):
     @property
     def copier(self) -> SegmentCopier: ...
     @property
-    def objects(self) -> Objects: ...
+    def objects(self) -> LargeObjects: ...
 
     def source(self, topic_id: str, name: str) -> SegmentSource:
         """A new source, which the caller closes."""
@@ -456,7 +458,7 @@ class Storage(Protocol):
 
     def inspection(self, report: VerifyReport) -> Inspection: ...
 
-    def figures(self, topic_id: str | None) -> Figures | None:
+    def figures(self, topic_id: str | None) -> StoreFigures | None:
         """The statistics of one topic or of all, or None if the caller has to visit each topic and consumer."""
 
     def failovers(self) -> list[Failover]:

@@ -16,7 +16,7 @@ Duty = Literal["seal", "merge", "table", "rewrite", "cleanup"]
 
 
 @contextmanager
-def wait_for(attempt: Callable[[], AbstractContextManager[object]], wait_s: float) -> Iterator[bool]:
+def wait_for_lock(attempt: Callable[[], AbstractContextManager[object]], wait_s: float) -> Iterator[bool]:
     """Tries to take a lock for up to `wait_s`. Yields whether it is held."""
     deadline = time.monotonic() + wait_s
     while True:
@@ -135,7 +135,7 @@ class Coordinator(Protocol):
     def dead_consumers(self, channel_id: int, consumers: Collection[str]) -> list[str]:
         """Those of the consumers whose membership has ended."""
 
-    def watch_lock(self, channel_id: int, acquired: Callable[[], None]) -> WatchLock | None:
+    def watch_lock(self, channel_id: int, on_acquired: Callable[[], None]) -> WatchLock | None:
         """The lock of a channel that has a consumer, or None if every process must watch it.
 
         Another thread calls `on_acquired` when this process gets the lock after queueing for it. With
@@ -163,5 +163,5 @@ class Coordinator(Protocol):
     def add_dropped(self, topic_id: str, rows: int) -> None:
         """Counts records that a full ephemeral topic discarded."""
 
-    def dropped(self, topic_id: str) -> int:
+    def count_dropped(self, topic_id: str) -> int:
         """The total given to `add_dropped`."""

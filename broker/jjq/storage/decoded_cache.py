@@ -29,7 +29,7 @@ import pyarrow as pa
 from jjq.format.layout import Columns
 from jjq.format.sealed import BATCH_BYTES, SEALED_BATCH_BYTES, SealedReader
 from jjq.storage.bucket.reader import ColdReader
-from jjq.storage.decoded_rows import Chunk, SpilledRows
+from jjq.storage.decoded_rows import RowChunk, SpilledRows
 
 _SMALLEST_STEP_BYTES = 32 << 10
 _SMALLEST_CHUNK_BYTES = 128 << 10  # a batch is evicted rather than cut down to less
@@ -71,11 +71,11 @@ class _Boundary(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class _Entry:
+class _BatchEntry:
     id: _BatchId
     start: _Boundary
     end: _Boundary
-    chunk: Chunk | None  # in memory
+    chunk: RowChunk | None  # in memory
     used_at: float
     may_spill: bool
     spilled: SpilledRows | None = None
@@ -83,7 +83,7 @@ class _Entry:
     read_from: int = 0
     read_to: int = 0
 
-    def find(self, row: int) -> Chunk | None:
+    def find(self, row: int) -> RowChunk | None:
         chunk = self.chunk
         if chunk is not None:
             return chunk if chunk.first_row <= row < chunk.end_row else None
@@ -94,19 +94,19 @@ class _LruList:
     """Entries with their sizes in memory, least recently used first."""
 
     def __init__(self) -> None:
-        self.sizes: OrderedDict[_Entry, int] = OrderedDict()
+        self.sizes: OrderedDict[_BatchEntry, int] = OrderedDict()
         self.bytes = 0
 
-    def add(self, entry: _Entry, size: int) -> None:
+    def add(self, entry: _BatchEntry, size: int) -> None:
         self.sizes[entry] = size
         self.bytes += size
 
-    def remove(self, entry: _Entry) -> int:
+    def remove(self, entry: _BatchEntry) -> int:
         size = self.sizes.pop(entry, 0)
         self.bytes -= size
         return size
 
-    def oldest(self) -> _Entry:
+    def oldest(self) -> _BatchEntry:
         return next(iter(self.sizes))
 
 
@@ -125,11 +125,11 @@ class DecodedCache:
     def reset(self) -> None:
         """Start without batches and with new locks, as a forked child must."""
         self._mutex = threading.Lock()
-        self._entries: OrderedDict[_BatchId, _Entry] = OrderedDict()  # least recently used first
-        self._by_end: dict[_Boundary, _Entry] = {}
+        self._entries: OrderedDict[_BatchId, _BatchEntry] = OrderedDict()  # least recently used first
+        self._by_end: dict[_Boundary, _BatchEntry] = {}
         self._active = _LruList()
         self._spare = _LruList()
-        self._decoding: weakref.WeakValueDictionary[_BatchId, threading.Lock] = weakref.WeakValueDictionary()
+        self._decode_locks: weakref.WeakValueDictionary[_BatchId, threading.Lock] = weakref.WeakValueDictionary()
         self._downloads = threading.Semaphore(_DOWNLOADS)
         self._timer: threading.Timer | None = None
 
@@ -170,7 +170,7 @@ class DecodedCache:
 
     # Reading
 
-    def has(self, file: SealedReader, number: int, columns: Columns | None) -> bool:
+    def has_batch(self, file: SealedReader, number: int, columns: Columns | None) -> bool:
         """Whether a batch can be read up to its end without the file."""
         entry = self._entries.get(_BatchId(file.segment.uuid, number, columns))
         if entry is None:
@@ -187,12 +187,12 @@ class DecodedCache:
         entry = self._use(batch_id)
         chunk = None if entry is None else entry.chunk
         if chunk is None or len(chunk.rows) < file.field(number).rows:
-            chunk = Chunk.of(0, file.batch(number, columns))
+            chunk = RowChunk.of(0, file.batch(number, columns))
             self._add(file, batch_id, chunk, file.segment.uuid, may_spill=False)
             self._on_growth()
         return chunk.rows
 
-    def preload(self, file: SealedReader, start: int, end: int, reading: CacheUse) -> None:
+    def preload(self, file: SealedReader, start: int, end: int, cache_use: CacheUse) -> None:
         """Decode the batches with the offsets `[start, end)`, which a consumer is about to read."""
         for number in file.batches_in(start, end):
             batch_id = _BatchId(file.segment.uuid, number, None)
@@ -201,18 +201,18 @@ class DecodedCache:
             base_offset, end_offset = file.offsets_of(number)
             if file.is_compressed(number):
                 file.check_length()
-                self._load(file, batch_id, range(max(0, start - base_offset), end - base_offset), reading)
+                self._load(file, batch_id, range(max(0, start - base_offset), end - base_offset), cache_use)
             else:
                 deque(file.scan(max(start, base_offset), min(end, end_offset)), maxlen=0)  # loads its pages
 
     def scan(
-        self, file: SealedReader, start: int, end: int, columns: Columns | None, reading: CacheUse
+        self, file: SealedReader, start: int, end: int, columns: Columns | None, cache_use: CacheUse
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
         """Like `file.scan`."""
-        return file.scan(start, end, columns, functools.partial(self._read, file, start, end, columns, reading))
+        return file.scan(start, end, columns, functools.partial(self._read, file, start, end, columns, cache_use))
 
     def _read(
-        self, file: SealedReader, start: int, end: int, columns: Columns | None, reading: CacheUse, number: int
+        self, file: SealedReader, start: int, end: int, columns: Columns | None, cache_use: CacheUse, number: int
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
         """Yield the rows of one batch for a scan of `[start, end)`, with their first offsets."""
         batch_id = _BatchId(file.segment.uuid, number, columns)
@@ -220,26 +220,26 @@ class DecodedCache:
         batch_rows = end_offset - base_offset
         first_row = max(0, start - base_offset)
         end_row = min(batch_rows, end - base_offset)
-        is_consumer = reading.step_bytes is not None
+        is_consumer = cache_use.step_bytes is not None
         if batch_id not in self._entries:
             is_used_up = not is_consumer and end_row - first_row == batch_rows
             if is_used_up or not file.is_compressed(number):
-                chunk = Chunk(0, file.batch(number, columns), 0)
+                chunk = RowChunk(0, file.batch(number, columns), 0)
                 if isinstance(file, ColdReader) and 2 * (end - start) < batch_rows:
                     yield base_offset + first_row, chunk.copy(first_row, end_row - first_row)
                 else:
                     yield base_offset, chunk.rows
                 return
         if is_consumer and start >= base_offset:
-            self._retire_before(_Boundary(reading.log, base_offset, columns), is_near=2 * first_row < batch_rows)
+            self._retire_before(_Boundary(cache_use.log, base_offset, columns), is_near=2 * first_row < batch_rows)
         row = first_row
         while row < end_row:
-            entry, chunk = self._find(batch_id, row) or self._load(file, batch_id, range(row, end_row), reading)
+            entry, chunk = self._find(batch_id, row) or self._load(file, batch_id, range(row, end_row), cache_use)
             is_bulk = not is_consumer and end - start >= chunk.count_rows_in(SEALED_BATCH_BYTES)
             stop_row = min(end_row, chunk.end_row)
             step_rows = batch_rows
-            if reading.step_bytes is not None:
-                step_rows = chunk.count_rows_in(max(_SMALLEST_STEP_BYTES, reading.step_bytes))
+            if cache_use.step_bytes is not None:
+                step_rows = chunk.count_rows_in(max(_SMALLEST_STEP_BYTES, cache_use.step_bytes))
             elif is_bulk or (entry.read_to == row and stop_row == batch_rows):
                 self._retire(entry)
             entry.read_from = first_row
@@ -251,7 +251,7 @@ class DecodedCache:
                 yield base_offset + row, rows
                 row += count
 
-    def _use(self, batch_id: _BatchId) -> _Entry | None:
+    def _use(self, batch_id: _BatchId) -> _BatchEntry | None:
         with self._mutex:
             entry = self._entries.get(batch_id)
             if entry is not None:
@@ -261,39 +261,43 @@ class DecodedCache:
                     self._active.add(entry, size)
             return entry
 
-    def _find(self, batch_id: _BatchId, row: int) -> tuple[_Entry, Chunk] | None:
+    def _find(self, batch_id: _BatchId, row: int) -> tuple[_BatchEntry, RowChunk] | None:
         entry = self._use(batch_id)
         if entry is None or (chunk := entry.find(row)) is None:
             return None
         return entry, chunk
 
-    def _load(self, file: SealedReader, batch_id: _BatchId, rows: range, reading: CacheUse) -> tuple[_Entry, Chunk]:
+    def _load(
+        self, file: SealedReader, batch_id: _BatchId, rows: range, cache_use: CacheUse
+    ) -> tuple[_BatchEntry, RowChunk]:
         """Decode and add a batch for a read of `rows`, unless another thread is doing so."""
         _, number, columns = batch_id
-        is_consumer = reading.step_bytes is not None
+        is_consumer = cache_use.step_bytes is not None
         is_download = is_consumer and isinstance(file, ColdReader) and file.is_large(number)
         with self._mutex:
-            decode_lock = self._decoding.setdefault(batch_id, threading.Lock())
+            decode_lock = self._decode_locks.setdefault(batch_id, threading.Lock())
         with decode_lock, self._downloads if is_download else contextlib.nullcontext():
             if hit := self._find(batch_id, rows.start):
                 return hit
-            chunk = Chunk.of(0, file.batch(number, columns))
+            chunk = RowChunk.of(0, file.batch(number, columns))
             is_at_edge = rows.start == 0 or rows.stop == len(chunk.rows)
             is_sequential = is_consumer or is_at_edge or batch_id in self._entries
             # After a random read, writing a small batch to disk would cost as much as decoding it again.
             may_spill = is_sequential or chunk.bytes > 2 * BATCH_BYTES
-            entry = self._add(file, batch_id, chunk, reading.log, may_spill=may_spill)
+            entry = self._add(file, batch_id, chunk, cache_use.log, may_spill=may_spill)
             entry.read_from = rows.start
             if is_download and isinstance(file, ColdReader):
                 file.release(number, columns)
             self._on_growth()
-        if reading.on_miss is not None:
-            reading.on_miss()
+        if cache_use.on_miss is not None:
+            cache_use.on_miss()
         return entry, chunk
 
-    def _add(self, file: SealedReader, batch_id: _BatchId, chunk: Chunk, log: Hashable, *, may_spill: bool) -> _Entry:
+    def _add(
+        self, file: SealedReader, batch_id: _BatchId, chunk: RowChunk, log: Hashable, *, may_spill: bool
+    ) -> _BatchEntry:
         start, end = (_Boundary(log, offset, batch_id.columns) for offset in file.offsets_of(batch_id.number))
-        entry = _Entry(batch_id, start, end, chunk, time.monotonic(), may_spill)
+        entry = _BatchEntry(batch_id, start, end, chunk, time.monotonic(), may_spill)
         with self._mutex:
             if batch_id in self._entries:
                 self._drop_locked(self._entries[batch_id])
@@ -317,7 +321,7 @@ class DecodedCache:
             boundary = entry.start
             is_near = False
 
-    def _retire(self, entry: _Entry) -> None:
+    def _retire(self, entry: _BatchEntry) -> None:
         with self._mutex:
             if size := self._active.remove(entry):
                 self._spare.add(entry, size)
@@ -333,7 +337,7 @@ class DecodedCache:
         while (entry := self._evict(limit)) is not None:
             self._spill(entry, limit)
 
-    def _evict(self, limit: int) -> _Entry | None:
+    def _evict(self, limit: int) -> _BatchEntry | None:
         """Drop batches until the others fit. Return the first one that should move to disk instead, if any."""
         with self._mutex:
             self._drop_idle_locked()
@@ -348,7 +352,7 @@ class DecodedCache:
                 self._drop_locked(entry)
         return None
 
-    def _spill(self, entry: _Entry, limit: int) -> None:
+    def _spill(self, entry: _BatchEntry, limit: int) -> None:
         """Move a batch to disk. Without room there, cut it down, or readers that take turns would evict each other."""
         chunk = entry.chunk
         assert chunk is not None
@@ -365,7 +369,7 @@ class DecodedCache:
             else:
                 self._shorten_locked(entry, chunk, limit)
 
-    def _shorten_locked(self, entry: _Entry, chunk: Chunk, limit: int) -> None:
+    def _shorten_locked(self, entry: _BatchEntry, chunk: RowChunk, limit: int) -> None:
         """Keep only the next rows of a batch, within an equal share of the limit."""
         share = max(_SMALLEST_CHUNK_BYTES, limit // (len(self._active.sizes) + 2))
         if chunk.bytes <= share and max(self._active.sizes.values(), default=0) > share:
@@ -374,12 +378,12 @@ class DecodedCache:
         row = entry.read_from
         count = chunk.count_rows_in(share * 3 // 4)
         if chunk.first_row <= row < chunk.end_row and count < len(chunk.rows):
-            entry.chunk = Chunk.of(row, chunk.copy(row, count))
+            entry.chunk = RowChunk.of(row, chunk.copy(row, count))
             self._active.add(entry, entry.chunk.bytes)
         else:
             self._drop_locked(entry)
 
-    def _drop_locked(self, entry: _Entry) -> None:
+    def _drop_locked(self, entry: _BatchEntry) -> None:
         self._active.remove(entry)
         self._spare.remove(entry)
         if self._entries.get(entry.id) is entry:

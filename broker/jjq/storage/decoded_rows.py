@@ -13,7 +13,7 @@ from jjq.storage.disk_cache import DISK
 _CHUNK_BYTES = 256 << 10  # on disk, a chunk is read and verified as a unit
 
 
-class Chunk(NamedTuple):
+class RowChunk(NamedTuple):
     """Consecutive rows of a batch. `bytes` is the size of their buffers."""
 
     first_row: int
@@ -21,7 +21,7 @@ class Chunk(NamedTuple):
     bytes: int
 
     @classmethod
-    def of(cls, first_row: int, rows: pa.RecordBatch) -> Chunk:
+    def of(cls, first_row: int, rows: pa.RecordBatch) -> RowChunk:
         return cls(first_row, rows, rows.get_total_buffer_size())
 
     @property
@@ -49,7 +49,7 @@ class _Message(NamedTuple):
 class SpilledRows:
     """All rows of a batch in the disk tier, as uncompressed Arrow messages. Thread-safe."""
 
-    def __init__(self, source: Chunk) -> None:
+    def __init__(self, source: RowChunk) -> None:
         """Write the rows. If the disk tier has no room, `bytes` is 0."""
         self._key = uuid.uuid4().hex
         self._schema = source.rows.schema
@@ -62,7 +62,7 @@ class SpilledRows:
         mapping = self._mapping
         return 0 if mapping is None else len(mapping)
 
-    def _write(self, file: BinaryIO, source: Chunk) -> None:
+    def _write(self, file: BinaryIO, source: RowChunk) -> None:
         for row in range(0, source.end_row, self._chunk_rows):
             # A copy, because older versions of pyarrow write some slices wrongly; see `shifted_arrays`.
             data = pa.concat_batches([source.slice(row, self._chunk_rows), source.rows[:0]]).serialize()
@@ -72,7 +72,7 @@ class SpilledRows:
     def _unmap(self) -> None:
         self._mapping = None
 
-    def read(self, row: int) -> Chunk | None:
+    def read(self, row: int) -> RowChunk | None:
         """Return the mapped chunk that has a row, or None if it is evicted or damaged."""
         mapping = self._mapping
         if mapping is None or not DISK.touch(self._key):
@@ -82,7 +82,7 @@ class SpilledRows:
         data = mapping.slice(message.position, message.length)
         if crc32c(data) != message.crc:
             return None
-        return Chunk.of(index * self._chunk_rows, pa.ipc.read_record_batch(data, self._schema))
+        return RowChunk.of(index * self._chunk_rows, pa.ipc.read_record_batch(data, self._schema))
 
     def drop(self) -> None:
         DISK.drop(self._key)

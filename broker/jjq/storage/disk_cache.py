@@ -42,25 +42,25 @@ class RemoteFile(Protocol):
     def read(self, position: int, length: int) -> pa.Buffer: ...
 
 
-class _Extent(NamedTuple):
+class _CachedExtent(NamedTuple):
     start: int  # in the object
     end: int
     position: int  # in the temporary file
     crc: int
 
 
-class _Copy:
+class _CacheFile:
     """The cached ranges of one object, or a mapped file. Its space is freed when the last reader has finished."""
 
     def __init__(self, *, is_mapped: bool = False) -> None:
         self.is_mapped = is_mapped
         self.on_drop: Callable[[], object] | None = None
-        self.extents: list[_Extent] = []  # sorted and disjoint
+        self.extents: list[_CachedExtent] = []  # sorted and disjoint
         self.fd = -1
         self.size = 0
         self.used_at = 0.0
 
-    def find(self, start: int, end: int) -> tuple[list[_Extent], list[tuple[int, int]]]:
+    def find(self, start: int, end: int) -> tuple[list[_CachedExtent], list[tuple[int, int]]]:
         """The extents that overlap a range, and the gaps that they leave in it."""
         first_index = bisect.bisect_right(self.extents, start, key=lambda extent: extent.end)
         overlaps = self.extents[first_index : bisect.bisect_left(self.extents, end, key=lambda extent: extent.start)]
@@ -69,7 +69,7 @@ class _Copy:
         )
         return overlaps, [(low, high) for low, high in gaps if low < high]
 
-    def load(self, extents: list[_Extent], start: int, end: int) -> list[pa.Buffer]:
+    def load(self, extents: list[_CachedExtent], start: int, end: int) -> list[pa.Buffer]:
         buffers = []
         for extent in extents:
             if extent.start < end and start < extent.end:
@@ -90,7 +90,7 @@ class _Copy:
             for position in range(low, high, _EXTENT_BYTES):
                 chunk = data[position - start : min(position + _EXTENT_BYTES, high) - start]
                 files.pwrite(self.fd, chunk, self.size)
-                bisect.insort(self.extents, _Extent(position, position + len(chunk), self.size, crc32c(chunk)))
+                bisect.insort(self.extents, _CachedExtent(position, position + len(chunk), self.size, crc32c(chunk)))
                 self.size += len(chunk)
 
 
@@ -107,7 +107,7 @@ class DiskCache:
 
     def reset(self) -> None:
         self._mutex = threading.Lock()
-        self._copies: OrderedDict[str, _Copy] = OrderedDict()  # by key, least recently used first
+        self._copies: OrderedDict[str, _CacheFile] = OrderedDict()  # by key, least recently used first
         self._limit = 0
         self._share = 1.0
         self._off_until = 0.0
@@ -137,7 +137,7 @@ class DiskCache:
                 while sum(not copy.is_mapped for copy in self._copies.values()) >= descriptors.share(8):
                     if not self._evict_locked():
                         return False
-                self._copies[key] = _Copy()
+                self._copies[key] = _CacheFile()
             return self._use_locked(key) is not None
 
     def drop(self, key: str) -> None:
@@ -168,7 +168,7 @@ class DiskCache:
             is_cached = self._end_reservation(key, copy, mapping, on_drop)
         return mapping if is_cached else None
 
-    def _reserve(self, key: str, size: int) -> _Copy | None:
+    def _reserve(self, key: str, size: int) -> _CacheFile | None:
         with self._mutex:
             self._drop_locked(key)
             self._limit = self.limit_bytes
@@ -176,12 +176,12 @@ class DiskCache:
                 return None
             if len(self._copies) >= _MAX_FILES and not self._evict_locked():
                 return None
-            self._copies[key] = _Copy(is_mapped=True)
+            self._copies[key] = _CacheFile(is_mapped=True)
             self._copies[key].size = size
             return self._use_locked(key)
 
     def _end_reservation(
-        self, key: str, copy: _Copy, mapping: pa.Buffer | None, on_drop: Callable[[], object] | None
+        self, key: str, copy: _CacheFile, mapping: pa.Buffer | None, on_drop: Callable[[], object] | None
     ) -> bool:
         """Replaces a reservation with the written file. Returns False if that is missing, dropped or too large."""
         with self._mutex:
@@ -213,7 +213,7 @@ class DiskCache:
             return file.read(position, length)
         downloads = [file.read(low, high - low)] if gaps else []
         for data in downloads:
-            self._keep(file.key, copy, low, data)
+            self._store_range(file.key, copy, low, data)
         return pa.py_buffer(b"".join([*prefix, *downloads, *suffix])) if prefix or suffix or not gaps else downloads[0]
 
     def _make_room_locked(self, size: int) -> bool:
@@ -222,7 +222,7 @@ class DiskCache:
                 return False
         return True
 
-    def _keep(self, key: str, copy: _Copy, position: int, data: pa.Buffer) -> None:
+    def _store_range(self, key: str, copy: _CacheFile, position: int, data: pa.Buffer) -> None:
         try:
             with self._mutex:
                 if self._make_room_locked(len(data)) and self._copies.get(key) is copy:
@@ -230,7 +230,7 @@ class DiskCache:
         except OSError as error:
             self._turn_off(error)
 
-    def _use_locked(self, key: str) -> _Copy | None:
+    def _use_locked(self, key: str) -> _CacheFile | None:
         if (copy := self._copies.get(key)) is not None:
             copy.used_at = time.monotonic()
             self._copies.move_to_end(key)

@@ -36,7 +36,7 @@ _PARSERS: tuple[tuple[Callable[[pa.DataType], bool], Callable[[str], Any]], ...]
     (pa.types.is_boolean, lambda text: text == "True"),
 )
 
-Known = dict[str, Bounds | None]  # one file's statistics, by column
+FileBounds = dict[str, Bounds | None]  # one file's statistics, by column
 Result = TypeVar("Result")
 
 
@@ -60,9 +60,9 @@ def for_each_file(call: Callable[[Slice], Result], slices: Sequence[Slice]) -> I
     return overlapped(call, slices, FOOTERS_AT_ONCE) if is_slow else map(call, slices)
 
 
-def narrow(
+def narrow_slices(
     slices: Sequence[Slice],
-    keeps: Callable[[Segment], bool | None],
+    decide_segment: Callable[[Segment], bool | None],
     find_ranges: Callable[[Slice, Segment], list[tuple[int, int]]],
 ) -> list[Slice]:
     """Keep or drop each entire slice, as `decide_segment` says.
@@ -77,7 +77,7 @@ def narrow(
         except FileNotFoundError:  # just compacted; the read will replan
             return [log_slice]
 
-    verdicts = [(log_slice, log_slice.segment is None or keeps(log_slice.segment)) for log_slice in slices]
+    verdicts = [(log_slice, log_slice.segment is None or decide_segment(log_slice.segment)) for log_slice in slices]
     narrowed_slices = iter(
         for_each_file(narrow_slice, [log_slice for log_slice, verdict in verdicts if verdict is None])
     )
@@ -101,7 +101,7 @@ class FileStatistics:
 
     def of(
         self, slices: Sequence[Slice], names: Collection[str], open_file: Callable[[int, Segment], SealedReader]
-    ) -> dict[str, Known]:
+    ) -> dict[str, FileBounds]:
         """Return the statistics of the slices' sealed files, by ID.
 
         A file is opened only if nothing is known of any of the columns, so its entry may lack some of them.
@@ -142,8 +142,8 @@ class FileStatistics:
             self._cached_bounds = {}
         return bounds_by_file
 
-    def _known_bounds(self, segment: Segment, names: Iterable[str]) -> Known:
-        bounds: Known = {}
+    def _known_bounds(self, segment: Segment, names: Iterable[str]) -> FileBounds:
+        bounds: FileBounds = {}
         cache = self._cached_bounds
         for name in names:
             if name == "_timestamp":

@@ -18,7 +18,7 @@ from jjq.errors import JjqError, StoreError
 _GROUP_BYTES = 32 << 20
 
 
-class _Submitted(Protocol):
+class _WriteRequest(Protocol):
     size: int
     offset: int  # negative until it is written
     error: BaseException | None
@@ -28,7 +28,7 @@ class _Mutex(AbstractContextManager[object, None], Protocol):
     def locked(self) -> bool: ...
 
 
-Request = TypeVar("Request", bound=_Submitted)
+Request = TypeVar("Request", bound=_WriteRequest)
 
 
 class _Group(Generic[Request]):
@@ -47,11 +47,11 @@ class GroupCommit(Generic[Request]):
         self._mutex = mutex
         self._max_size = max_size
         self._lock = threading.Lock()  # guards `_open_group` and the members of groups
-        self._open: _Group[Request] | None = None
+        self._open_group: _Group[Request] | None = None
 
     def is_idle(self) -> bool:
         """Whether a request would be written alone. This is a hint: writing still requires the mutex."""
-        return self._open is None and not self._mutex.locked()
+        return self._open_group is None and not self._mutex.locked()
 
     def submit(self, request: Request, write: Callable[[list[Request]], None]) -> None:
         """Return once the request is written, or raise its error.
@@ -79,9 +79,11 @@ class GroupCommit(Generic[Request]):
         try:
             with new_group.lock:
                 with self._lock:
-                    if self._open is None or self._open.size + request.size > (self._max_size or _GROUP_BYTES):
-                        self._open = new_group
-                    group = self._open
+                    if self._open_group is None or self._open_group.size + request.size > (
+                        self._max_size or _GROUP_BYTES
+                    ):
+                        self._open_group = new_group
+                    group = self._open_group
                     group.size += request.size
                     group.requests.append(request)
                 if group is new_group:
@@ -108,6 +110,6 @@ class GroupCommit(Generic[Request]):
 
     def _close(self, group: _Group[Request], *, started: bool) -> None:
         with self._lock:
-            if self._open is group:
-                self._open = None
+            if self._open_group is group:
+                self._open_group = None
             group.started = started

@@ -18,14 +18,14 @@ def reassigned_offsets_error(topic: str, partition: int, start: int, end: int, r
     )
 
 
-def missing_records_error(topic: str, partition: int, asked: int, earliest: int, end: int) -> DataLoss:
-    lost_count = min(earliest, end) - asked
+def missing_records_error(topic: str, partition: int, asked_offset: int, earliest: int, end: int) -> DataLoss:
+    lost_count = min(earliest, end) - asked_offset
     return DataLoss(
-        f"partition {partition} of topic {topic!r}: offset {asked} was asked for, the earliest left is "
+        f"partition {partition} of topic {topic!r}: offset {asked_offset} was asked for, the earliest left is "
         f"{earliest}; {counted(lost_count, 'record is gone', 'records are gone')}",
         topic=topic,
         partition=partition,
-        asked=asked,
+        asked=asked_offset,
         earliest=earliest,
         lost=lost_count,
     )

@@ -33,11 +33,11 @@ def pin_readers(ranges: Sequence[tuple[LogReader, OffsetRange]]) -> list[LogRead
     ]
 
 
-def fetch_streams(planned: Iterable[tuple[LogReader, Sequence[Slice]]]) -> None:
+def fetch_streams(plans: Iterable[tuple[LogReader, Sequence[Slice]]]) -> None:
     """Fetches the stream records among the slices of pinned readers in one round trip. Reading them then needs none."""
     requests = [
         (reader, reader._pinned, StreamRange(log_slice.segment, log_slice.start, log_slice.end))
-        for reader, slices in planned
+        for reader, slices in plans
         for log_slice in slices
         if reader._pinned is not None and log_slice.segment is not None and log_slice.segment.kind == "arrows"
     ]

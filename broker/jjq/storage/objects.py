@@ -13,11 +13,11 @@ from jjq.errors import DamagedSegment, InvalidArgument
 from jjq.system import files
 
 
-class Upload:
+class ObjectUpload:
     """An object that is being written and hashed in the temporary file `path`."""
 
     def __init__(
-        self, path: Path, fd: int, keep: Callable[[Upload], None], admit: Callable[[int], None] | None = None
+        self, path: Path, fd: int, keep: Callable[[ObjectUpload], None], admit: Callable[[int], None] | None = None
     ) -> None:
         self._admit = admit  # raises an error if a chunk of this size does not fit
         self.path = path

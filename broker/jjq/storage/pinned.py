@@ -15,12 +15,12 @@ class PinnedState:
     """The offsets and segments of some ranges at one moment. Other ranges give None. For one thread at a time."""
 
     def __init__(
-        self, catalog: Catalog, topic_id: str, ranges: Sequence[OffsetRange], covered: Sequence[Coverage]
+        self, catalog: Catalog, topic_id: str, ranges: Sequence[OffsetRange], range_coverages: Sequence[Coverage]
     ) -> None:
         self._catalog = catalog
         self._topic_id = topic_id
         self._coverages: dict[int, list[tuple[OffsetRange, Coverage]]] = {}
-        for offset_range, coverage in zip(ranges, covered, strict=True):
+        for offset_range, coverage in zip(ranges, range_coverages, strict=True):
             self._coverages.setdefault(offset_range.partition, []).append((offset_range, coverage))
         self.streams: dict[StreamRange, Batches] = {}  # fetched and not yet read
 
@@ -28,8 +28,8 @@ class PinnedState:
         coverages = self._coverages.get(partition)
         return None if coverages is None else coverages[0][1].offsets
 
-    def cover(self, wanted: OffsetRange) -> Coverage | None:
-        partition, start, end = wanted
+    def cover(self, offset_range: OffsetRange) -> Coverage | None:
+        partition, start, end = offset_range
         for pinned_range, (offsets, segments) in self._coverages.get(partition, ()):
             if pinned_range.start <= start and end <= pinned_range.end:
                 return Coverage(

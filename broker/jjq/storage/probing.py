@@ -17,9 +17,9 @@ from jjq.storage.bucket.reader import OpenFile, read_ahead
 _SAMPLE_BATCHES = 4  # after this many batches, probing stops if most of them have matched
 
 
-def matching(slices: Sequence[Slice], probe: Probe, open_file: OpenFile) -> list[Slice]:
+def probe_slices(slices: Sequence[Slice], probe: Probe, open_file: OpenFile) -> list[Slice]:
     """Drop the sealed batches that have no match. Missing and damaged files stay, and are left to the read."""
-    search = _Search(probe)
+    search = _MatchSearch(probe)
     matches = {}
     for log_slice, get_file in read_ahead(list(filter(is_worth_probing, slices)), open_file, search.columns_ahead):
         with contextlib.suppress(FileNotFoundError, DamagedSegment):
@@ -29,7 +29,7 @@ def matching(slices: Sequence[Slice], probe: Probe, open_file: OpenFile) -> list
     return [match for log_slice in slices for match in matches.get(log_slice, [log_slice])]
 
 
-class _Search:
+class _MatchSearch:
     """Finds the batches with a match. It fetches only a sample until that shows that probing saves work."""
 
     def __init__(self, probe: Probe) -> None:

@@ -29,12 +29,12 @@ from jjq.model import PartitionOffsets, Segment, SegmentInfo, Slice
 from jjq.storage.bucket.object_store import ObjectStore
 from jjq.storage.bucket.reader import SLICES_AHEAD, ColdReader, OpenFile, read_ahead
 from jjq.storage.contracts import Coverage, OffsetRange, Storage
-from jjq.storage.file_statistics import FileStatistics, for_each_file, narrow
+from jjq.storage.file_statistics import FileStatistics, for_each_file, narrow_slices
 from jjq.storage.loss_errors import missing_records_error, reassigned_offsets_error
 from jjq.storage.pinned import PinnedState
-from jjq.storage.probing import matching
+from jjq.storage.probing import probe_slices
 from jjq.storage.remote_streams import fetch_remote_streams
-from jjq.storage.segment_infos import describe
+from jjq.storage.segment_infos import describe_segments
 from jjq.storage.upkeep import Batches
 
 LOST = "lost"  # the segment kind for records that repair could not recover
@@ -94,13 +94,13 @@ class LogReader:
             return self.unpinned
         return self._pinned_to(range_list, self.source.cover(range_list))
 
-    def _pinned_to(self, ranges: Sequence[OffsetRange], covered: Sequence[Coverage]) -> LogReader:
+    def _pinned_to(self, ranges: Sequence[OffsetRange], coverages: Sequence[Coverage]) -> LogReader:
         reader = copy.copy(self)
-        reader._pinned = PinnedState(self._catalog, self.topic_id, ranges, covered)
+        reader._pinned = PinnedState(self._catalog, self.topic_id, ranges, coverages)
         reader._unpinned, reader._cold = self.unpinned, functools.cache(self.unpinned._cold)
         return reader
 
-    def leading(self, slices: list[Slice], max_bytes: int) -> list[Slice]:
+    def leading_slices(self, slices: list[Slice], max_bytes: int) -> list[Slice]:
         """The first slices that are worth fetching for one batch. Local files are read lazily, so they are all kept."""
         if not self.is_remote and not any(log_slice.cold_url for log_slice in slices):
             return slices
@@ -115,7 +115,7 @@ class LogReader:
 
     def is_worth_loading(self, partition: int, segment: Segment, end: int, compressed: bool) -> bool:
         """Whether reading on from a segment up to `end` would open another, or fetch or decompress a batch."""
-        if self.live.mapped(partition, segment.uuid) is not None:
+        if self.live.mapped_bytes(partition, segment.uuid) is not None:
             return False
         # Remote streams are fetched when the reader is next pinned.
         return segment.key is not None or (not self.is_remote and (segment.end < end or compressed))
@@ -172,7 +172,7 @@ class LogReader:
             self.source.await_writes(unsettled_partitions, ts)
 
     def _seek_stamps(self, partitions: Sequence[int], ts: int, closed: bool) -> list[int | None]:
-        candidates = list(zip(partitions, self.source.first_with(partitions, ts, closed=closed), strict=True))
+        candidates = list(zip(partitions, self.source.first_segments_since(partitions, ts, closed=closed), strict=True))
         streams = [segment for _, segment in candidates if segment is not None and segment.kind == "arrows"]
         stream_offsets = {} if self.source.bulk is None else self.source.bulk.seek(self.topic_id, streams, ts)
 
@@ -207,17 +207,19 @@ class LogReader:
                     return self._sealed_reader(partition, segment, self._cache).seek_time(ts)
                 return self.source.seek_stream(partition, segment, ts)
             except FileNotFoundError:
-                (current_segment,) = self.source.first_with((partition,), ts, closed=closed)
+                (current_segment,) = self.source.first_segments_since((partition,), ts, closed=closed)
                 if current_segment == segment:
-                    raise self.source.missing(partition, segment, segment.base, segment.end) from None
+                    raise self.source.missing_error(partition, segment, segment.base, segment.end) from None
                 segment = current_segment
         return None
 
     def segment_infos(self, partitions: Sequence[int]) -> list[SegmentInfo]:
         """Every segment of these partitions, oldest first within each."""
-        listings = zip(partitions, self.source.listing(partitions), strict=True)
+        listings = zip(partitions, self.source.list_segments(partitions), strict=True)
         return [
-            info for partition, listing in listings for info in describe(self.topic, self.source, partition, *listing)
+            info
+            for partition, listing in listings
+            for info in describe_segments(self.topic, self.source, partition, *listing)
         ]
 
     def plan(
@@ -234,10 +236,10 @@ class LogReader:
         coverage = None if self._pinned is None else self._pinned.cover(offset_range)
         if coverage is None or end > coverage.offsets.end:
             (coverage,) = self.source.cover((offset_range,))
-            return self.unpinned._slices(offset_range, coverage, lineage, skip_lost, self._cold)
-        return self._slices(offset_range, coverage, lineage, skip_lost, self._cold)
+            return self.unpinned._to_slices(offset_range, coverage, lineage, skip_lost, self._cold)
+        return self._to_slices(offset_range, coverage, lineage, skip_lost, self._cold)
 
-    def _slices(
+    def _to_slices(
         self,
         offset_range: OffsetRange,
         coverage: Coverage,
@@ -255,7 +257,7 @@ class LogReader:
             raise reassigned_offsets_error(self.topic, partition, start, end, reused_from)
         if start < offsets.start:
             if not skip_lost:
-                raise self.lost(partition, start, offsets.start, end)
+                raise self.loss_error(partition, start, offsets.start, end)
             return self.plan(partition, offsets.start, end, skip_lost=True)
         if end > offsets.end:
             raise InvalidArgument(
@@ -271,7 +273,7 @@ class LogReader:
                 continue
             if segment.kind == LOST:
                 if not skip_lost:
-                    raise self.lost(partition, slice_start, self._first_surviving(partition, segment.end), end)
+                    raise self.loss_error(partition, slice_start, self._first_surviving(partition, segment.end), end)
                 continue
             slices.append(
                 Slice(
@@ -337,12 +339,12 @@ class LogReader:
                 )
             return self.source.stream_ranges(log_slice, segment, since, until)
 
-        return narrow(slices, keeps, matching_ranges)
+        return narrow_slices(slices, keeps, matching_ranges)
 
     def where(self, slices: Sequence[Slice], tests: Sequence[Test]) -> list[Slice]:
         """Drop the sealed batches whose statistics show that no row passes all tests."""
         bounds_by_file = self._statistics.of(slices, {test.column for test in tests}, self._open)
-        return narrow(
+        return narrow_slices(
             slices,
             lambda segment: segment.kind != "arrow" or decide(tests, bounds_by_file[segment.uuid]),
             lambda log_slice, segment: self._open(log_slice.partition, segment).ranges_where(
@@ -404,7 +406,7 @@ class LogReader:
             offset = max(offset, segment.end)
         return offset
 
-    def lost(self, partition: int, asked: int, earliest: int, end: int) -> DataLoss:
+    def loss_error(self, partition: int, asked: int, earliest: int, end: int) -> DataLoss:
         return missing_records_error(self.topic, partition, asked, earliest, end)
 
     def read(
@@ -413,7 +415,7 @@ class LogReader:
         user: pa.Schema,
         metadata: Sequence[str],
         target_bytes: int,
-        most_rows: int = 1 << 20,
+        max_rows: int = 1 << 20,
         cache: SegmentCache | None = None,
     ) -> Iterator[pa.RecordBatch]:
         """Read the slices in order, as verified batches of about `target_bytes`.
@@ -435,11 +437,11 @@ class LogReader:
                 for base_offset, batch, physical in reader._read_physical(log_slice, scan, stream):
                     yield project(batch, physical, base_offset, log_slice, user, metadata, output)
 
-        return rebatch(read_projected(), target_bytes, most_rows)
+        return rebatch(read_projected(), target_bytes, max_rows)
 
     def matching(self, slices: Sequence[Slice], probe: Probe) -> list[Slice]:
         """Drop the sealed batches without a match, where reading the filter's columns first saves work."""
-        return matching(slices, probe, self._opener(slices, self._cache))
+        return probe_slices(slices, probe, self._opener(slices, self._cache))
 
     def _plan_missing_segments(self, slices: Sequence[Slice]) -> Sequence[Slice]:
         """Plans the slices that have no segment together. One that cannot be planned fails when it is reached."""
@@ -527,7 +529,7 @@ class LogReader:
                 for base_offset, batch in batches:
                     start, end = max(base_offset, offset), min(base_offset + batch.num_rows, stop)
                     if start != offset or start >= end:
-                        raise self.source.missing(log_slice.partition, segment, offset, stop)
+                        raise self.source.missing_error(log_slice.partition, segment, offset, stop)
                     if end - start < batch.num_rows:
                         batch = batch.slice(start - base_offset, end - start)
                     yield start, batch, self._metadata.physical(segment.schema_version)
@@ -536,11 +538,11 @@ class LogReader:
                 missing_segment = plan[0].segment
                 plan = self._replan(log_slice, offset)
                 if plan and plan[0].segment == missing_segment:
-                    raise self.source.missing(log_slice.partition, segment, segment.base, segment.end) from None
+                    raise self.source.missing_error(log_slice.partition, segment, segment.base, segment.end) from None
                 continue
             if offset < stop:
                 if self.check_lineage(log_slice.partition, stop, log_slice.lineage) is None:
-                    raise self.source.missing(log_slice.partition, segment, offset, stop)
+                    raise self.source.missing_error(log_slice.partition, segment, offset, stop)
                 plan = []  # the records were discarded after planning; replanning reports that
                 continue
             plan = plan[1:]

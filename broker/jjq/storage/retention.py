@@ -31,7 +31,7 @@ class Weighting(NamedTuple):
 _UNWEIGHTED = Weighting()
 
 
-def expired(
+def find_expired(
     segments: Sequence[Segment],
     active_bytes: int | None,
     config: TopicConfig,
@@ -100,43 +100,49 @@ def _weigh_segments(
             size = 0
 
 
-def inherit(
-    old: Sequence[Segment], weighting: Weighting, new: Sequence[Segment], config: TopicConfig, added_rows: int
+def inherit_weighting(
+    old_segments: Sequence[Segment],
+    weighting: Weighting,
+    new_segments: Sequence[Segment],
+    config: TopicConfig,
+    added_rows: int,
 ) -> Weighting:
     """Weighs a corrected partition so that no record has more segments or bytes after it than it had.
 
     Only rows beyond those removed count as appended bytes. `added_rows` is their number in the whole topic.
     """
-    old_weights = list(_weigh_segments(old, weighting, config))
-    counts = [0] * len(new)
-    sizes = [0] * len(new)
+    old_weights = list(_weigh_segments(old_segments, weighting, config))
+    counts = [0] * len(new_segments)
+    sizes = [0] * len(new_segments)
     partial_indexes = set()
     last_counted = max((index for index, (count, _) in enumerate(old_weights) if count), default=-1)
-    for index, (heir, (count, size)) in enumerate(zip(_find_heirs(old, new), old_weights, strict=True)):
+    for index, (heir, (count, size)) in enumerate(
+        zip(_find_heirs(old_segments, new_segments), old_weights, strict=True)
+    ):
         if heir >= 0:
             counts[heir] += count or 0
             sizes[heir] += size
             if count is None and index > last_counted:
                 partial_indexes.add(heir)  # later appends complete it
-    rows = sum(segment.rows for segment in new)
-    growth = max(0, min(added_rows, rows - sum(segment.rows for segment in old)))
-    sizes[-1] += sum(segment.length for segment in new) * growth // rows
+    rows = sum(segment.rows for segment in new_segments)
+    growth = max(0, min(added_rows, rows - sum(segment.rows for segment in old_segments)))
+    sizes[-1] += sum(segment.length for segment in new_segments) * growth // rows
     weights = []
-    for index, (segment, count, size) in enumerate(zip(new, counts, sizes, strict=True)):
+    for index, (segment, count, size) in enumerate(zip(new_segments, counts, sizes, strict=True)):
         is_usual = not config.retention_segments or count == 1 or (not count and index in partial_indexes)
         extra_bytes = size - segment.length if config.retention_bytes else 0
         if extra_bytes or not is_usual:
             weights.append(Weight(segment.base, segment.end, None if is_usual else count, extra_bytes))
-    return Weighting({segment.end for segment, count in zip(new, counts, strict=True) if not count}, weights)
+    return Weighting({segment.end for segment, count in zip(new_segments, counts, strict=True) if not count}, weights)
 
 
-def _find_heirs(old: Sequence[Segment], new: Sequence[Segment]) -> Iterator[int]:
+def _find_heirs(old_segments: Sequence[Segment], new_segments: Sequence[Segment]) -> Iterator[int]:
     """For each old segment, the index of its copy, which has the same append time, or else of the one before, or -1.
 
     In doubt it chooses an earlier segment, because that can only delay an expiry.
     """
-    new_times = list(itertools.accumulate((segment.appended_at for segment in new), max))
-    old_times = list(itertools.accumulate((segment.appended_at for segment in reversed(old)), min))[::-1]
+    new_times = list(itertools.accumulate((segment.appended_at for segment in new_segments), max))
+    old_times = list(itertools.accumulate((segment.appended_at for segment in reversed(old_segments)), min))[::-1]
     for time, group in itertools.groupby(old_times):  # the files of one commit have the same time
         count = len(list(group))
         first_copy = bisect.bisect_left(new_times, time)

@@ -28,7 +28,7 @@ class AgedFile(StagedFile):
     appended_at: int | None  # None for the time of the commit
 
 
-def aged(file: StagedFile, appended_at: int | None) -> StagedFile:
+def with_append_time(file: StagedFile, appended_at: int | None) -> StagedFile:
     if type(file) is not StagedFile:
         return file
     return AgedFile(**{field.name: getattr(file, field.name) for field in fields(file)}, appended_at=appended_at)
@@ -56,13 +56,13 @@ class ReusedFile(AgedFile):
 class SegmentCopier(Protocol):
     """Creates the files of `ReusedFile`s. Each topic owns its files, so deleting one topic never affects another."""
 
-    def copy(self, source_id: str, wanted: Sequence[ReusedFile]) -> list[ReusedFile]:
+    def copy(self, source_id: str, reused_files: Sequence[ReusedFile]) -> list[ReusedFile]:
         """Durably stages copies of a topic's segments, and returns them, perhaps with new IDs.
 
         It leaves out those that are gone or cannot be copied as they are. After an error, nothing stays staged.
         """
 
-    def committed(self, copies: Sequence[ReusedFile]) -> None:
+    def record_committed(self, copies: Sequence[ReusedFile]) -> None:
         """Records the offsets of committed copies, as far as repair needs them."""
 
     def discard(self, copies: Sequence[ReusedFile]) -> None:

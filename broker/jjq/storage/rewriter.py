@@ -31,7 +31,7 @@ class SegmentWriter:
         sink: SegmentSink,
         metadata: TopicMetadata,
         partition: PartitionSegments,
-        first: Segment,
+        first_segment: Segment,
         prefix_max_ts: int,
         level: int,
     ) -> None:
@@ -40,12 +40,12 @@ class SegmentWriter:
         self._locate = partition.location
         self._topic_id = partition.topic.id
         self._partition = partition.partition
-        self._schema = metadata.physical(first.schema_version)
-        self._version = first.schema_version
+        self._schema = metadata.physical(first_segment.schema_version)
+        self._version = first_segment.schema_version
         self._compression = config.compression
         self._max_bytes = config.segment_bytes
         self._batch_size = BatchSize(partition.topic, config)
-        self._next_offset = first.base
+        self._next_offset = first_segment.base
         self._prefix_max_ts = prefix_max_ts
         self._level = level
         self._writer: SealedWriter | None = None

@@ -61,7 +61,7 @@ class SchemaChanges:
             self._added_schemas += [(topic.id, n, schema) for n, schema in schemas.items() if n > topic.schema_version]
             self.topics.append(replace(topic, schema_version=max(schemas), schema=merged_schema))
 
-    def versioned(self, file: StagedFile) -> StagedFile:
+    def with_final_version(self, file: StagedFile) -> StagedFile:
         """The file with its final schema version."""
         if isinstance(file, MergingFile):
             return replace(file, schema_version=self._versions[file.topic_id][file.schema])

@@ -11,8 +11,8 @@ from jjq.storage.contracts import SegmentSource
 _STATES = {"arrows": "rolled", "arrow": "sealed"}
 
 
-def describe(
-    topic: str, source: SegmentSource, partition: int, segments: Sequence[Segment], active: str | None
+def describe_segments(
+    topic: str, source: SegmentSource, partition: int, segments: Sequence[Segment], active_id: str | None
 ) -> Iterator[SegmentInfo]:
     ids = [None, *(segment.uuid for segment in segments), None]
     for i, segment in enumerate(segments):
@@ -20,7 +20,7 @@ def describe(
             topic=topic,
             partition=partition,
             id=segment.uuid,
-            state="active" if segment.uuid == active else _STATES.get(segment.kind, segment.kind),
+            state="active" if segment.uuid == active_id else _STATES.get(segment.kind, segment.kind),
             start=segment.base,
             end=segment.end,
             rows=segment.rows,

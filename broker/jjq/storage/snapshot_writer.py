@@ -46,11 +46,11 @@ def replace_base(
     storage: Storage,
     segments: PartitionSegments,
     old_base: TableSnapshot,
-    intact: Iterable[pa.RecordBatch],
+    intact_batches: Iterable[pa.RecordBatch],
     report: RepairReport,
 ) -> None:
     """Replaces a damaged base with its intact batches. If any is missing, reads of the table report the loss."""
-    new_base = write(storage, TopicConfig.from_dict(segments.topic.config), replace(old_base, key=None), intact)
+    new_base = write(storage, TopicConfig.from_dict(segments.topic.config), replace(old_base, key=None), intact_batches)
     if new_base.rows < old_base.rows:
         new_base = replace(new_base, intact_from=old_base.end)
     new_base = replace(new_base, created_at=max(storage.now_us(), old_base.created_at + 1))

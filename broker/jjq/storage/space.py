@@ -19,7 +19,7 @@ from jjq.errors import StoreError
 Reclaim = Callable[[Callable[[], bool], threading.Event], None]
 
 
-class Purpose(enum.Enum):
+class WritePurpose(enum.Enum):
     """Why a thread writes. Each value is the share of the disk's margin that such a write must leave free.
 
     Retention waits for pipes and for rejected jobs. If their backlog has filled the disk, only their writes can free it.
@@ -31,11 +31,11 @@ class Purpose(enum.Enum):
     REWRITE = 0.125  # the rest is for the catalog
 
 
-PURPOSE = ContextVar[Purpose]("purpose")
+PURPOSE = ContextVar[WritePurpose]("purpose")
 
 
 @contextlib.contextmanager
-def writing_for(purpose: Purpose) -> Iterator[None]:
+def writing_for(purpose: WritePurpose) -> Iterator[None]:
     """Set how much of the margin this thread's writes may use."""
     token = PURPOSE.set(purpose)
     try:
@@ -44,9 +44,9 @@ def writing_for(purpose: Purpose) -> Iterator[None]:
         PURPOSE.reset(token)
 
 
-def draining() -> contextlib.AbstractContextManager[None]:
+def writing_for_pipe() -> contextlib.AbstractContextManager[None]:
     """Let a pipe's writes use some of the space that producers leave free."""
-    return writing_for(Purpose.PIPE)
+    return writing_for(WritePurpose.PIPE)
 
 
 def is_out_of_space(error: StoreError) -> bool:

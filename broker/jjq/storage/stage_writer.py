@@ -34,7 +34,7 @@ class PartitionWriter:
         topic: TopicRow,
         partition: int,
         owner: tuple[str, int] | None,
-        done: list[StagedFile],
+        finished_files: list[StagedFile],
         config: TopicConfig | None = None,
     ) -> None:
         self._sink = sink
@@ -42,7 +42,7 @@ class PartitionWriter:
         self.partition = partition
         self._config = config or TopicConfig.from_dict(topic.config)
         self._owner = owner
-        self._finished_files = done
+        self._finished_files = finished_files
         self.schema_version = topic.schema_version
         self._schema = physical(topic.schema)
         self._batch_size = BatchSize(topic, self._config)
@@ -73,13 +73,13 @@ class PartitionWriter:
                 self._writer.write(batch)
                 self._writer.suspend()  # a stage may write to thousands of partitions
             if self._writer.counted_bytes >= self._config.segment_bytes:
-                self._end()
+                self._finish_file()
                 self._sink.offload(self._finished_files[-1:])
 
     def _translate_errors(self) -> AbstractContextManager[None]:
         return files.translated("stage records in", self._sink.location(self.topic.id, self.partition))
 
-    def _end(self) -> None:
+    def _finish_file(self) -> None:
         writer = self._writer
         assert writer is not None
         with self._translate_errors():
@@ -90,7 +90,7 @@ class PartitionWriter:
     def finish(self) -> None:
         self._flush()
         if self._writer is not None:
-            self._end()
+            self._finish_file()
 
     def buffered_bytes(self) -> int | None:
         """The size of the buffered rows, or None once a file was started."""

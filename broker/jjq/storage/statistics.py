@@ -22,18 +22,18 @@ class TopicFigures(NamedTuple):
     lost_records: int
     pushed_bytes: int
     tiers: Tiers  # of the closed segments
-    dropped: int  # the records that a full ephemeral topic discarded
-    recent: int | None  # the records of the last RATE_S seconds, or None if they cannot be counted
+    dropped_records: int  # the records that a full ephemeral topic discarded
+    recent_records: int | None  # the records of the last RATE_S seconds, or None if they cannot be counted
 
 
 class ChannelFigures(NamedTuple):
     paused: bool
     counts: ChannelCounts
-    seconds: float | None  # see `Channel.oldest_seconds`
+    oldest_seconds: float | None  # see `Channel.oldest_seconds`
     consumers: list[ConsumerInfo]
 
 
-class Figures(NamedTuple):
+class StoreFigures(NamedTuple):
     """Topics, subscribers and channels by ID."""
 
     topics: dict[str, TopicFigures]

@@ -44,20 +44,20 @@ class TopicMetadata:
         self.written_as: str | None = None  # the name under which this process appends
         self.drafted_version = 0  # of the schema, when this process last began to replace the topic
         self.has_stable_offsets = False  # whether corrections are known to preserve the table's offsets
-        self._physical: dict[int, pa.Schema] = {}
+        self._physical_schemas: dict[int, pa.Schema] = {}
         self._templates: dict[int, RowsTemplate | None] = {}
         self._row_templates: dict[int, SingleRowTemplate | None] = {}
         self._row_codecs: dict[int, RowCodec] = {}
 
     def forget(self) -> None:
-        self._physical.clear()
+        self._physical_schemas.clear()
         self._row_templates.clear()
         self._row_codecs.clear()
 
     def cache_schema(self, row: TopicRow) -> None:
         """Caches the schema of a row that has just been read, which saves a later query."""
-        if row.schema_version not in self._physical:
-            self._physical[row.schema_version] = physical(row.schema)
+        if row.schema_version not in self._physical_schemas:
+            self._physical_schemas[row.schema_version] = physical(row.schema)
 
     def row(self) -> TopicRow:
         row = self._catalog.topic_by_id(self._topic_id)
@@ -98,14 +98,14 @@ class TopicMetadata:
 
     def physical(self, version: int) -> pa.Schema:
         """The columns of the segments of a schema version or, for its negative, of the snapshots."""
-        schema = self._physical.get(version)
+        schema = self._physical_schemas.get(version)
         if schema is None and version < 0:
-            schema = self._physical[version] = snapshots.layout(self.physical(-version))
+            schema = self._physical_schemas[version] = snapshots.layout(self.physical(-version))
         elif schema is None:
             schemas = self._catalog.schemas(self._topic_id)
             if version not in schemas:
                 raise self._catalog.deleted(self._topic_id)
-            schema = self._physical[version] = physical(schemas[version])
+            schema = self._physical_schemas[version] = physical(schemas[version])
         return schema
 
     def staged_schema(self, file: StagedFile) -> pa.Schema:

@@ -17,7 +17,7 @@ from jjq.reports import MaintenanceReport, Progress
 
 FAN_IN = 8  # how many small sealed neighbours are worth merging
 URGENT_BACKLOG = 1 / 16  # above this fraction of its limit, the backlog does not wait for the next run
-_MOST_PERIODS = 1000
+_MAX_PERIODS = 1000
 SYNC_BYTES = 16 << 20  # of outputs that share their syncs in a directory. A writer's sync may have to wait for them.
 STAGED_US = 7 * 86_400_000_000  # how long a staged file waits for its commit
 Batches = Iterator[tuple[int, pa.RecordBatch]]  # verified batches with their base offsets
@@ -30,7 +30,7 @@ def merge_period_us(config: TopicConfig) -> int | None:
     if config.retention_us is None:
         return None
     # A segment age of a minute, chosen to archive records soon, must not leave a file for each minute of a year.
-    return max(config.roll_age_us, min(DAY_US, config.retention_us // _MOST_PERIODS))
+    return max(config.roll_age_us, min(DAY_US, config.retention_us // _MAX_PERIODS))
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +52,7 @@ class Rewrite(NamedTuple):
     outputs: Sequence[Segment]
 
 
-class Expired(NamedTuple):
+class ExpiredSegments(NamedTuple):
     """The oldest segments of a partition that exceed a retention limit: their number, and where the first and last end."""
 
     topic_id: str
@@ -62,12 +62,12 @@ class Expired(NamedTuple):
     end: int
 
 
-class Compactable(NamedTuple):
+class CompactableSegments(NamedTuple):
     """Consecutive segments that compaction should consider, and the IDs of those that it must leave alone."""
 
     row: PartitionRow
     segments: list[Segment]
-    skipped: set[str]
+    skipped_ids: set[str]
 
 
 class PartitionSegments(Protocol):
@@ -123,15 +123,15 @@ class Housekeeping(Protocol):
     def backlog(self) -> float:
         """The size of the rolled segments, as a fraction of the limit at which writes are refused, if there is one."""
 
-    def to_roll(self, topics: Sequence[TopicRow]) -> Sequence[TopicRow]:
+    def topics_to_roll(self, topics: Sequence[TopicRow]) -> Sequence[TopicRow]:
         """The topics with an active segment that is past its age."""
 
-    def expired(self, topics: Sequence[tuple[TopicRow, TopicConfig]]) -> Iterable[Expired]:
+    def find_expired(self, topics: Sequence[tuple[TopicRow, TopicConfig]]) -> Iterable[ExpiredSegments]:
         """Applies the rules of `storage.retention.find_expired` to every partition, topic by topic."""
 
-    def compactable(
+    def find_compactable(
         self, partitions: Sequence[tuple[PartitionRow, TopicConfig]], *, bucket_is_down: bool
-    ) -> Iterable[Compactable]:
+    ) -> Iterable[CompactableSegments]:
         """The partitions with segments to compact below the given rows' ends."""
 
     def unused_topics(self, written_before: int) -> list[str]:

@@ -25,10 +25,10 @@ from jjq.api.consume.groups import GroupInfo, check_group_name
 from jjq.api.consume.pubsub import PubSub
 from jjq.api.consume.redis_compat import Name, SubscriberCounts, as_payload, as_text, text_list
 from jjq.api.consume.subscriber import Subscriber
-from jjq.api.continued_reads import across_corrections
+from jjq.api.continued_reads import tail_across_corrections
 from jjq.api.handle import AsyncClosing, HidesInternals
 from jjq.api.pipes import Pipes, settings_as_text
-from jjq.api.pipes import not_found as pipe_not_found
+from jjq.api.pipes import pipe_not_found_error as pipe_not_found
 from jjq.api.produce.open_producers import close_all
 from jjq.api.produce.producer import Producer
 from jjq.api.redaction import check_request, describe_copies, run_steps
@@ -876,8 +876,8 @@ class Store(AsyncClosing, HidesInternals):
             topic = self.topic(topic)
         positions = {partition: LogPosition(offset, lineage) for partition, (offset, lineage) in places.items()}
         topic._check_start({partition: position.offset for partition, position in positions.items()})
-        return across_corrections(
-            self._open(), topic._fixed(), positions, columns, flag(new_partitions, "new_partitions")
+        return tail_across_corrections(
+            self._open(), topic._fixed_handle(), positions, columns, flag(new_partitions, "new_partitions")
         )
 
     # Writing, and large objects

@@ -58,7 +58,7 @@ def test_a_late_notification_does_not_keep_an_ended_follower(store, listener):
     wake = next(iter(watch._partitions.values())).lock.wake
     listener.close()
     wake()
-    assert watch.unwatched() == []
+    assert watch.list_unwatched() == []
 
 
 def test_a_reader_that_adds_a_partition_keeps_following_the_others(store, monkeypatch):

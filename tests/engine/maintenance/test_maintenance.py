@@ -21,7 +21,7 @@ from jjq.engine.maintenance.run import Maintenance, maintain
 from jjq.errors import DataLoss, StoreReadOnly
 from jjq.format.sealed import SEALED_BATCH_BYTES, SealedReader
 from jjq.model import Segment
-from jjq.storage.retention import expired
+from jjq.storage.retention import find_expired
 from jjq.storage.upkeep import STAGED_US
 from jjq.system import files
 from tests.support.stores import assert_intact, flip, paths, roll, tables
@@ -270,18 +270,18 @@ def segment(number: int, length: int = 100, appended_at: int = 0) -> Segment:
 def test_retention_by_age_removes_only_leading_expired_segments() -> None:
     config = TopicConfig(retention_us=50)
     segments = [segment(0, appended_at=10), segment(1, appended_at=90), segment(2, appended_at=20)]
-    assert [each.base for each in expired(segments, 0, config, 100)] == [0]
-    assert [each.base for each in expired(segments, 0, config, 141)] == [0, 1, 2]
-    assert expired(segments, 0, config, 60) == []
+    assert [each.base for each in find_expired(segments, 0, config, 100)] == [0]
+    assert [each.base for each in find_expired(segments, 0, config, 141)] == [0, 1, 2]
+    assert find_expired(segments, 0, config, 60) == []
 
 
 def test_retention_by_size_keeps_at_least_the_limit() -> None:
     config = TopicConfig(retention_bytes=250)
     segments = [segment(i) for i in range(5)]
-    assert [each.base for each in expired(segments, 0, config, 0)] == [0, 1]
-    assert [each.base for each in expired(segments, 60, config, 0)] == [0, 1, 2]
-    assert [each.base for each in expired(segments, 1000, config, 0)] == [0, 1, 2, 3, 4]
-    assert expired([segment(0, 250)], 0, config, 0) == []
+    assert [each.base for each in find_expired(segments, 0, config, 0)] == [0, 1]
+    assert [each.base for each in find_expired(segments, 60, config, 0)] == [0, 1, 2]
+    assert [each.base for each in find_expired(segments, 1000, config, 0)] == [0, 1, 2, 3, 4]
+    assert find_expired([segment(0, 250)], 0, config, 0) == []
 
 
 def test_old_segments_expire_and_offsets_continue(store: jjq.Store) -> None:

@@ -15,7 +15,7 @@ from jjq.config import TopicConfig
 from jjq.engine.maintenance.run import Maintenance
 from jjq.model import Segment
 from jjq.storage.reader import LogReader
-from jjq.storage.retention import expired
+from jjq.storage.retention import find_expired
 from tests.support.channels import Clock, values
 from tests.support.messages import mentions
 from tests.support.stores import assert_intact, roll
@@ -58,7 +58,7 @@ def segment(number: int) -> Segment:
 @pytest.mark.parametrize(("most", "active", "left"), [(3, None, 3), (3, 0, 2), (1, 50, 0), (9, 50, 5), (5, None, 5)])
 def test_the_newest_segments_stay_and_the_active_one_counts(most: int, active: int | None, left: int) -> None:
     segments = [segment(number) for number in range(5)]
-    gone = expired(segments, active, TopicConfig(retention_segments=most), 0)
+    gone = find_expired(segments, active, TopicConfig(retention_segments=most), 0)
     assert segments[len(gone) :] == segments[5 - left :]
     assert gone == segments[: 5 - left]
 
@@ -66,9 +66,9 @@ def test_the_newest_segments_stay_and_the_active_one_counts(most: int, active: i
 def test_the_first_limit_that_is_reached_counts() -> None:
     segments = [segment(number) for number in range(5)]
     config = TopicConfig(retention_segments=4, retention_bytes=200, retention_us=1000)
-    assert len(expired(segments, None, config, 1)) == 3
-    assert len(expired(segments, None, TopicConfig(retention_segments=4, retention_bytes=450), 1)) == 1
-    assert len(expired(segments, None, TopicConfig(retention_segments=2, retention_us=1000), 5000)) == 5
+    assert len(find_expired(segments, None, config, 1)) == 3
+    assert len(find_expired(segments, None, TopicConfig(retention_segments=4, retention_bytes=450), 1)) == 1
+    assert len(find_expired(segments, None, TopicConfig(retention_segments=2, retention_us=1000), 5000)) == 5
 
 
 def test_segment_limit_applies_to_each_partition(store: jjq.Store) -> None:

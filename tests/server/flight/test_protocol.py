@@ -313,7 +313,7 @@ def test_tickets_and_commands_of_any_bytes_are_refused(front: RunningServer, dat
 
 
 def test_a_ticket_cannot_name_a_file_or_a_topic_that_is_gone(front: RunningServer) -> None:
-    made = wire.Ticket("0" * 32, (wire.Range(0, 0, 5, 0),), pa.schema([]), (), 1000)
+    made = wire.Ticket("0" * 32, (wire.TicketRange(0, 0, 5, 0),), pa.schema([]), (), 1000)
     with pytest.raises(flight.FlightServerError) as caught:
         front.client.do_get(flight.Ticket(made.pack())).read_all()
     assert code_of(caught.value) == "topic_deleted"
@@ -389,7 +389,7 @@ def test_ticket_columns_must_belong_to_its_topic(front: RunningServer, columns: 
     """
     topic = front.store.create_topic("t")
     topic.push_many([b"v"] * 1000)
-    made = wire.Ticket(topic.id, (wire.Range(0, 0, 1000, 0),), pa.schema(columns), (), 1000)
+    made = wire.Ticket(topic.id, (wire.TicketRange(0, 0, 1000, 0),), pa.schema(columns), (), 1000)
     with pytest.raises(flight.FlightServerError, match="GetFlightInfo") as caught:
         front.client.do_get(flight.Ticket(made.pack())).read_all()
     assert code_of(caught.value) == "schema_mismatch"
@@ -402,7 +402,7 @@ def test_a_ticket_may_have_a_column_that_was_added_a_moment_ago(front: RunningSe
     with jjq.open(front.directory) as elsewhere:
         elsewhere.alter_topic("t", add_columns=pa.schema([("b", pa.string())]))
     schema = pa.schema([("a", pa.int64()), ("b", pa.string())])
-    made = wire.Ticket(topic.id, (wire.Range(0, 0, 1, 0),), schema, (), 1000)
+    made = wire.Ticket(topic.id, (wire.TicketRange(0, 0, 1, 0),), schema, (), 1000)
     assert front.client.do_get(flight.Ticket(made.pack())).read_all().to_pylist() == [{"a": 1, "b": None}]
 
 

@@ -131,7 +131,7 @@ def test_the_topics_of_a_produce_request_share_round_trips(shared, serve, monkey
 
     def send_slowly(appends, parts):
         began.append(len(parts))
-        until(lambda: sum(began) + len(getattr(appends._groups._open, "requests", ())) == len(names))
+        until(lambda: sum(began) + len(getattr(appends._groups._open_group, "requests", ())) == len(names))
         send(appends, parts)
 
     monkeypatch.setattr("jjq.postgres.shared_appends._WAIT_S", 3600)

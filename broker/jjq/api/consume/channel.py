@@ -17,7 +17,7 @@ from typing import Any
 
 from jjq.access.store_state import StoreState
 from jjq.api.consume.runners import TaskRunner, ThreadRunner
-from jjq.api.consume.worker import Flag, WorkerSettings, locked
+from jjq.api.consume.worker import Flag, WorkerSettings, lock_deliveries
 from jjq.api.handle import Handle, HidesInternals, embedded_only
 from jjq.api.topic import Topic
 from jjq.base.awaiting import in_thread
@@ -39,9 +39,9 @@ class _NotGiven:
 NOT_GIVEN: Any = _NotGiven()  # distinct from None, which means no limit
 
 
-def dead_letter_name(topic: str, channel: str, chosen: str | None) -> str:
+def dead_letter_name(topic: str, channel: str, chosen_name: str | None) -> str:
     """The name of a channel's dead-letter topic; raises InvalidName when that is too long."""
-    name = chosen
+    name = chosen_name
     if name is None:
         name = f"{topic.removesuffix(EPHEMERAL)}.{channel.removesuffix(EPHEMERAL)}.dead"
     return check_name(name, "topic")
@@ -148,9 +148,9 @@ class Channel(HidesInternals, Handle):
         self._max_in_flight = max_in_flight
         topic._switches = "to consume"  # the handle switches to the successor after each correction
         self._consumer_id: str | None = None  # set by the first receive
-        self._suspect_beside: int | None = None  # set by a worker; see `LeaseRequest`
+        self._max_beside_suspect: int | None = None  # set by a worker; see `LeaseRequest`
         self._process: tuple[str, int] | None = None
-        self._ahead: deque[Delivery] = deque()  # received, but not yet returned to a caller
+        self._prefetched_deliveries: deque[Delivery] = deque()  # received, but not yet returned to a caller
 
     @property
     def id(self) -> int:
@@ -310,7 +310,7 @@ class Channel(HidesInternals, Handle):
         )
 
     @property
-    def _releases(self) -> bool:
+    def _can_release(self) -> bool:
         """Whether the store can release deliveries. An older broker cannot."""
         return True
 
@@ -328,10 +328,10 @@ class Channel(HidesInternals, Handle):
     def _interrupt(self) -> None:
         """Makes this handle's waiting receives return at once, if the backend can."""
 
-    def _take_many_ahead(self, max_records: int, max_bytes: int) -> list[Delivery]:
+    def _take_prefetched(self, max_records: int, max_bytes: int) -> list[Delivery]:
         """Removes and returns as many of the deliveries received in advance as fit the limits."""
-        count = fitting([delivery.record for delivery in self._ahead], max_records, max_bytes)
-        return [self._ahead.popleft() for _ in range(count)]
+        count = fitting([delivery.record for delivery in self._prefetched_deliveries], max_records, max_bytes)
+        return [self._prefetched_deliveries.popleft() for _ in range(count)]
 
     def ack_many(self, deliveries: Iterable[Delivery]) -> None:
         """Acknowledges deliveries in one transaction. DeliveryExpired lists those that this consumer no longer held."""
@@ -383,7 +383,7 @@ class Channel(HidesInternals, Handle):
         delivery_list = list_of(deliveries, Delivery, "expected a list of deliveries from receive")
         has_locks = any(delivery._lock is not None for delivery in delivery_list)
         if has_locks:  # only a worker's deliveries have locks
-            with locked(delivery_list):
+            with lock_deliveries(delivery_list):
                 self._settle_locked(delivery_list, outcome, **options)
         else:
             self._settle_locked(delivery_list, outcome, **options)
@@ -494,5 +494,5 @@ class Channel(HidesInternals, Handle):
         """`areceive` with checked arguments. If it is cancelled, it passes what it has leased to `_give_back`."""
 
     @abstractmethod
-    def _settle(self, deliveries: list[Delivery], how: str, **options: Any) -> None:
+    def _settle(self, deliveries: list[Delivery], outcome: str, **options: Any) -> None:
         """Applies `outcome` and records the result in each delivery's `_settled`."""

@@ -73,7 +73,7 @@ class PubSub(Handle, metaclass=_BackendDispatch):
         self._skips_confirmations = flag(ignore_subscribe_messages, "ignore_subscribe_messages")
         self._names: set[str] = set()
         self._patterns: dict[str, re.Pattern[str]] = {}
-        self._waiting: deque[Message] = deque()
+        self._pending_messages: deque[Message] = deque()
         self._name_handlers: dict[str, Handler | None] = {}
         self._pattern_handlers: dict[str, Handler | None] = {}
         self.dropped = 0  # messages that a bounded topic dropped before this subscription read them
@@ -170,15 +170,15 @@ class PubSub(Handle, metaclass=_BackendDispatch):
 
     def _buffer_backlog(self) -> None:
         """Queues the messages published so far, so that they precede a change and are not affected by it."""
-        size = size_of(list(self._waiting))
-        while len(self._waiting) < _BACKLOG_MESSAGES and size < _BACKLOG_BYTES:
+        size = size_of(list(self._pending_messages))
+        while len(self._pending_messages) < _BACKLOG_MESSAGES and size < _BACKLOG_BYTES:
             message = self._buffer_next()
             if not message:
                 break
             size += size_of(message)
 
     def _reply(self, message: Message) -> None:
-        self._waiting.append(message)
+        self._pending_messages.append(message)
 
     def _message(self, kind: str, pattern: bytes | None, channel: bytes | None, data: Any) -> Message:
         return {"type": kind, "pattern": pattern, "channel": channel, "data": data}
@@ -240,7 +240,7 @@ class PubSub(Handle, metaclass=_BackendDispatch):
         if self.subscribed:
             return True
         with self._mutex:  # another thread may be about to queue its last confirmation
-            return bool(self._waiting)
+            return bool(self._pending_messages)
 
     def __aiter__(self) -> AsyncIterator[Message]:
         """Like `listen`, without blocking the event loop. Handlers may be coroutine functions."""
@@ -249,8 +249,8 @@ class PubSub(Handle, metaclass=_BackendDispatch):
     async def _listen_async(self) -> AsyncIterator[Message]:
         while self._is_listening():
             await self._prefetch()
-            if self._waiting:
-                message, handler = self._decode_and_route(self._waiting.popleft())
+            if self._pending_messages:
+                message, handler = self._decode_and_route(self._pending_messages.popleft())
                 if handler is not None:
                     result = handler(message)
                     # A handler that happens to return a producer's future has not asked to wait for the write.
@@ -290,7 +290,7 @@ class PubSub(Handle, metaclass=_BackendDispatch):
         """Ends the subscription and discards its unread messages. Closing it again has no effect."""
         self._names = set()
         self._patterns = {}
-        self._waiting.clear()
+        self._pending_messages.clear()
 
     @abstractmethod
     def _change(self, kind: str, name: str) -> None:

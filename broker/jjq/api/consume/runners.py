@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from jjq.api.consume.stop_signals import forward_stop_signals
-from jjq.api.consume.worker import ACK, RELEASE, Job, Settlement, Worker, WorkerSettings, log, requeue
+from jjq.api.consume.worker import ACK, RELEASE, ChannelWorker, Job, Settlement, WorkerSettings, log, requeue
 from jjq.base.awaiting import in_thread
 from jjq.base.clock import monotonic
 from jjq.errors import InvalidArgument
@@ -57,7 +57,7 @@ class _Runner:
         context.run(decimal.setcontext, self._decimal_context.copy())
         return context
 
-    def _on_stop_signal(self, worker: Worker, signal_number: int) -> None:
+    def _on_stop_signal(self, worker: ChannelWorker, signal_number: int) -> None:
         """Asks the worker to stop. A second Ctrl-C ends the grace period.
 
         It runs in a signal handler, so it takes no lock.
@@ -69,7 +69,7 @@ class _Runner:
         worker.is_stopping = True
         self._wake()
 
-    def _grace_pauses(self, worker: Worker) -> Iterator[float]:
+    def _grace_pauses(self, worker: ChannelWorker) -> Iterator[float]:
         """Stops the worker, and yields pauses while its jobs may still finish."""
         worker.stop()
         if self._settings.grace_s is not None:
@@ -82,7 +82,7 @@ class ThreadRunner(_Runner):
     def __init__(self, channel: Any, handler: Handler, settings: WorkerSettings) -> None:
         self._events: queue.SimpleQueue[None] = queue.SimpleQueue()  # safe in a signal handler
         super().__init__(handler, settings, lambda: self._events.put(None))
-        self._worker = Worker(channel, settings, on_change=self._wake_if_stopping)
+        self._worker = ChannelWorker(channel, settings, on_change=self._wake_if_stopping)
 
     def _wake_if_stopping(self) -> None:
         if self._worker.is_stopping:
@@ -122,7 +122,7 @@ class ThreadRunner(_Runner):
                     settlement = RELEASE
                     worker.fail(InvalidArgument("the handler is a coroutine function; use `await channel.arun(...)`"))
             except BaseException as error:  # noqa: BLE001 - logged, and raised by `run` unless it is an Exception
-                settlement = worker.failure(job, error)
+                settlement = worker.handle_failure(job, error)
             worker.finish(job, settlement)
 
 
@@ -133,7 +133,7 @@ class TaskRunner(_Runner):
         self._loop = asyncio.get_running_loop()
         self._stopping = asyncio.Event()
         super().__init__(handler, settings, self._dispatch_soon)
-        self._worker = Worker(channel, settings, self._wake)
+        self._worker = ChannelWorker(channel, settings, self._wake)
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def run(self) -> None:
@@ -218,7 +218,7 @@ class TaskRunner(_Runner):
         except BaseException as error:  # noqa: BLE001 - logged, and raised by `run` unless it is an Exception
             if limit.expired():
                 error.add_note(f"The job exceeded its time_limit of {self._settings.time_limit_s:g} s.")
-            return self._worker.failure(job, error)
+            return self._worker.handle_failure(job, error)
         return ACK
 
 

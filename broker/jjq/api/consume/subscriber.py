@@ -59,8 +59,8 @@ class Subscriber(HidesInternals, Handle):
         self.row = row
         topic._switches = "to consume"  # the handle switches to the successor after each correction
         self.skipped = 0  # lost records that this handle has skipped
-        self._polls = False
-        self._iterating: int | None = None  # the thread that has an open iterator
+        self._is_polling = False
+        self._iterating_thread: int | None = None  # the thread that has an open iterator
         self._consumer: object | None = None  # set during a poll or one step of an iterator
 
     @property
@@ -91,7 +91,7 @@ class Subscriber(HidesInternals, Handle):
     def __repr__(self) -> str:
         if self._closed:
             state = "closed"
-        elif self._polls:
+        elif self._is_polling:
             state = "polling"
         else:
             state = "open"
@@ -157,14 +157,14 @@ class Subscriber(HidesInternals, Handle):
 
     def _records(self) -> Iterator[Record]:
         with self._consuming():
-            self._iterating = threading.get_ident()
+            self._iterating_thread = threading.get_ident()
         try:
             while True:
                 with self._consuming():
                     record = self._next_record()
                 yield record
         finally:
-            self._iterating = None
+            self._iterating_thread = None
 
     def __aiter__(self) -> AsyncIterator[Record]:
         """Iterates without blocking the event loop."""
@@ -174,7 +174,7 @@ class Subscriber(HidesInternals, Handle):
     async def _records_async(self) -> AsyncIterator[Record]:
         def begin() -> None:
             self._claim(None)  # only checks that the handle is free; each step claims it
-            self._iterating = threading.get_ident()
+            self._iterating_thread = threading.get_ident()
 
         await with_lock(self._mutex, begin)
         try:
@@ -182,7 +182,7 @@ class Subscriber(HidesInternals, Handle):
                 records = await self._poll_async(max_records=1, seconds=None, max_bytes=TAKE_BYTES, iterating=True)
                 yield records[0]
         finally:
-            self._iterating = None
+            self._iterating_thread = None
 
     @contextlib.contextmanager
     def _consuming(self) -> Iterator[None]:
@@ -199,7 +199,7 @@ class Subscriber(HidesInternals, Handle):
     def _claim(self, consumer: object) -> None:
         """Reserves this handle for a consumer. Raises SubscriberBusy if another is polling or iterating."""
         with self._mutex:
-            if self._consumer is not None or self._iterating not in (None, threading.get_ident()):
+            if self._consumer is not None or self._iterating_thread not in (None, threading.get_ident()):
                 raise SubscriberBusy(
                     f"another thread is polling subscriber {self.name!r} through this handle; use pop to share a "
                     "subscriber"

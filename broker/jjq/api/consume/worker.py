@@ -74,7 +74,7 @@ class Job:
     started_at: float = math.inf
 
 
-class Worker:
+class ChannelWorker:
     """Receives jobs for a runner, keeps their leases alive and sends their results.
 
     It is thread-safe. `on_change` is called from any thread when jobs can start or the worker has failed.
@@ -91,12 +91,12 @@ class Worker:
         self._has_results = threading.Condition(self._mutex)
         self._waiting_jobs: deque[Job] = deque()
         self._running_jobs: set[Job] = set()
-        self._overdue: set[Job] = set()  # the running jobs whose threads have exceeded `time_limit`
+        self._overdue_jobs: set[Job] = set()  # the running jobs whose threads have exceeded `time_limit`
         self._jobs_by_key: dict[bytes, Job] = {}  # the running jobs by key
         self._blocked_jobs: list[Job] = []  # each waits for a running job that has its key but has lost its lease
         self.capacity = settings.concurrency  # the most running jobs, including overdue ones
-        self._results: dict[Settlement, list[Job]] = {}
-        self._job_s = math.inf  # the recent mean duration of a job
+        self._pending_settlements: dict[Settlement, list[Job]] = {}
+        self._mean_job_s = math.inf  # the recent mean duration of a job
         self._is_retrying = False  # the last receive returned a redelivery
         self._suspect: Job | None = None  # nothing is received until it is settled, so a crash ends one last attempt
         self._is_settler_idle = False  # it has no timer, because there was nothing to touch
@@ -153,7 +153,7 @@ class Worker:
         if job.delivery.expired:
             if job is self._suspect:
                 self._suspect = None
-        elif self._overdue and self._would_hang_locked(job):
+        elif self._overdue_jobs and self._would_hang_locked(job):
             settlement = self.retry(job, "an earlier attempt exceeded its time_limit and is still running")
             self._queue_locked(settlement, [job])
         elif job.key is not None and self._jobs_by_key.setdefault(job.key, job) is not job:
@@ -168,7 +168,7 @@ class Worker:
     def _would_hang_locked(self, job: Job) -> bool:
         """Whether overdue attempts at this job's record already occupy all the threads that one record may have."""
         record = job.delivery.record
-        records = [overdue.delivery.record for overdue in self._overdue]
+        records = [overdue.delivery.record for overdue in self._overdue_jobs]
         threads = sum(1 for other in records if other.partition == record.partition and other.offset == record.offset)
         max_threads = 2 if job.key is None else 1  # jobs with an ordered key must not overlap
         return threads >= max_threads
@@ -184,13 +184,13 @@ class Worker:
         """Raises `capacity` for each job that has exceeded its time limit, because a thread cannot be interrupted."""
         with self._mutex:
             started_by = monotonic() - limit_s
-            late_jobs = [job for job in self._running_jobs - self._overdue if job.started_at <= started_by]
+            late_jobs = [job for job in self._running_jobs - self._overdue_jobs if job.started_at <= started_by]
             if not late_jobs:
                 return
-            self._set_overdue_locked(self._overdue.union(late_jobs))
+            self._set_overdue_locked(self._overdue_jobs.union(late_jobs))
             for job in late_jobs:
                 self._unblock_locked(job.key)
-            usable_threads = self.capacity - len(self._overdue)
+            usable_threads = self.capacity - len(self._overdue_jobs)
             self._has_room.notify()
             self._has_jobs.notify_all()
         for job in late_jobs:
@@ -206,7 +206,7 @@ class Worker:
         concurrency = self._settings.concurrency
         max_spare_threads = max(concurrency, _SPARE_THREADS)
         capacity = concurrency + min(len(jobs), max_spare_threads)
-        self._overdue = jobs
+        self._overdue_jobs = jobs
         self.capacity = capacity
 
     def finish(self, job: Job, settlement: Settlement) -> None:
@@ -214,20 +214,20 @@ class Worker:
         duration_s = monotonic() - job.started_at
         with self._mutex:
             self._running_jobs.discard(job)
-            if job in self._overdue:
-                self._set_overdue_locked(self._overdue - {job})
+            if job in self._overdue_jobs:
+                self._set_overdue_locked(self._overdue_jobs - {job})
             if job.key is not None:
                 del self._jobs_by_key[job.key]
                 self._unblock_locked(job.key)
-            if self._job_s == math.inf:
-                self._job_s = duration_s
+            if self._mean_job_s == math.inf:
+                self._mean_job_s = duration_s
             else:
-                self._job_s = 0.9 * self._job_s + 0.1 * duration_s
+                self._mean_job_s = 0.9 * self._mean_job_s + 0.1 * duration_s
             self._queue_locked(settlement, [job])
             if self._room_locked():
                 self._has_room.notify()
 
-    def failure(self, job: Job, error: BaseException) -> Settlement:
+    def handle_failure(self, job: Job, error: BaseException) -> Settlement:
         """Logs the exception of a handler, and returns the settlement that it calls for."""
         log.error("the handler failed on %r", job.delivery, exc_info=error)
         if not isinstance(error, Exception):
@@ -264,7 +264,7 @@ class Worker:
         while self._receiver.is_alive() and monotonic() < deadline:
             self._channel._interrupt()  # repeated, because an interrupt is lost if the receive has not begun
             self._receiver.join(0.05)
-        self._channel._suspect_beside = None
+        self._channel._max_beside_suspect = None
         with self._mutex:
             self._is_ending = True
             self._has_results.notify()
@@ -302,9 +302,9 @@ class Worker:
         prefetch_count = 0
         # A crash uses an attempt of every job that the process holds. So none waits behind a job that may have caused
         # a crash before, and none waits on its only attempt.
-        if self._channel._releases and self._channel.max_attempts != 1 and not self._is_retrying:
+        if self._channel._can_release and self._channel.max_attempts != 1 and not self._is_retrying:
             spare_slots = (self._channel.max_in_flight - concurrency) // 2  # the rest is for unsent acknowledgements
-            starting_soon = int(concurrency * _AHEAD_S / max(self._job_s, 1e-6))
+            starting_soon = int(concurrency * _AHEAD_S / max(self._mean_job_s, 1e-6))
             prefetch_count = min(spare_slots, starting_soon)
         room = self.capacity + prefetch_count - len(self._running_jobs) - len(self._waiting_jobs)
         if room <= prefetch_count // 2:
@@ -326,7 +326,7 @@ class Worker:
     def _limit_suspects_locked(self) -> None:
         """Tells the channel how many other deliveries this consumer may hold when it receives a suspect."""
         if not self.is_stopping:
-            self._channel._suspect_beside = self._long_jobs_locked() + len(self._blocked_jobs)
+            self._channel._max_beside_suspect = self._long_jobs_locked() + len(self._blocked_jobs)
 
     def _receive(self) -> None:
         """The receiver thread: asks for deliveries whenever there is room for them."""
@@ -375,12 +375,12 @@ class Worker:
 
     def _queue_locked(self, settlement: Settlement, jobs: Iterable[Job]) -> None:
         """Passes jobs to the settler thread."""
-        if not self._results:
+        if not self._pending_settlements:
             self._has_results.notify()
-        self._results.setdefault(settlement, []).extend(jobs)
+        self._pending_settlements.setdefault(settlement, []).extend(jobs)
 
     def _release_waiting_locked(self) -> None:
-        if self._waiting_jobs and self._channel._releases:
+        if self._waiting_jobs and self._channel._can_release:
             self._queue_locked(RELEASE, self._waiting_jobs)
             self._waiting_jobs.clear()
 
@@ -389,7 +389,7 @@ class Worker:
         check_at = 0.0
         while True:
             with self._mutex:
-                if not self._results and not self._is_ending:
+                if not self._pending_settlements and not self._is_ending:
                     self._is_settler_idle = not (self._running_jobs or self._waiting_jobs)
                     if self._is_settler_idle:
                         self._has_results.wait()
@@ -403,8 +403,8 @@ class Worker:
                     touch_s = self._channel.ack_timeout / 3  # it can change when the broker restarts
                     jobs_to_touch = self._review_locked(now, touch_s)
                     check_at = now + min(touch_s, _STALE_S) / 2
-                results = self._results
-                self._results = {}
+                results = self._pending_settlements
+                self._pending_settlements = {}
                 if self._is_ending and not results:
                     return
             if jobs_to_touch:
@@ -420,7 +420,7 @@ class Worker:
     def _review_locked(self, now: float, touch_s: float) -> list[Job]:
         """Releases jobs that wait behind slow ones. Returns the jobs to touch."""
         if self._waiting_jobs and now - self._waiting_jobs[0].received_at > _STALE_S:
-            self._job_s = math.inf
+            self._mean_job_s = math.inf
             self._release_waiting_locked()
             self._has_room.notify()
         if self._suspect is not None and now - self._suspect.received_at > self._channel.ack_timeout:
@@ -464,7 +464,7 @@ class Worker:
         backoff = None
         while jobs:
             try:
-                with locked([job.delivery for job in jobs], wait=waits_for_locks) as deliveries:
+                with lock_deliveries([job.delivery for job in jobs], wait=waits_for_locks) as deliveries:
                     unsettled_deliveries = [delivery for delivery in deliveries if delivery._settled is None]
                     if unsettled_deliveries:
                         settle = getattr(self._channel, settlement.method)
@@ -480,7 +480,7 @@ class Worker:
 
 
 @contextlib.contextmanager
-def locked(deliveries: list[Any], *, wait: bool = True) -> Iterator[list[Any]]:
+def lock_deliveries(deliveries: list[Any], *, wait: bool = True) -> Iterator[list[Any]]:
     """Locks a worker's deliveries, always in the same order. Yields those that are not locked by another thread."""
     with contextlib.ExitStack() as stack:
         busy_locks = set()

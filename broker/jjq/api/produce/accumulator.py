@@ -38,7 +38,7 @@ class PushFuture:
 
     __slots__ = ("_batch", "_index")  # sharing the batch's state is cheaper than a standard future
 
-    def __init__(self, batch: Batch, index: int) -> None:
+    def __init__(self, batch: PendingBatch, index: int) -> None:
         self._batch = batch
         self._index = index
 
@@ -57,7 +57,7 @@ class PushFuture:
         error = self.exception(timeout)
         if error is not None:
             raise error
-        batch, index = self._batch.where(self._index)
+        batch, index = self._batch.locate_record(self._index)
         stamp = batch.timestamp if batch.stamps is None else batch.stamps[index]
         offset = -1 if batch.offset < 0 else batch.offset + index  # -1: a full ephemeral topic dropped the batch
         return Position(batch.partition, offset, stamp)
@@ -65,7 +65,7 @@ class PushFuture:
     def exception(self, timeout: float | None = None) -> BaseException | None:
         """Waits like `result`, and returns the error of the push, or None if it succeeded."""
         self._batch.wait(timeout)
-        batch, _ = self._batch.where(self._index)
+        batch, _ = self._batch.locate_record(self._index)
         return batch.error
 
     def add_done_callback(self, callback: Callable[[PushFuture], Any]) -> None:
@@ -84,42 +84,42 @@ class OverflowFuture(PushFuture):
     def __init__(self, future: PushFuture, size: int) -> None:
         super().__init__(future._batch, future._index)
         self._size = size
-        self._batch.overflow += size
+        self._batch.overflow_bytes += size
 
     def __await__(self) -> Generator[Any, None, Position]:
         size = self._size
         self._size = 0
-        self._batch.overflow -= size
+        self._batch.overflow_bytes -= size
         try:
             return (yield from super().__await__())
         finally:
-            self._batch.overflow += size
+            self._batch.overflow_bytes += size
             self._size += size
 
 
-class Batch:
+class PendingBatch:
     """Records for one append. `partition_count` is the partition count used for routing, or 0 if the caller chose."""
 
     __slots__ = (
         "_callbacks",
         "_events",
-        "_moved",
+        "_new_locations",
         "_waiters",
-        "began",
         "error",
         "finished",
         "headers",
+        "is_plain",
+        "is_ready",
         "keys",
         "limit",
         "offset",
-        "overflow",
+        "overflow_bytes",
         "partition",
         "partition_count",
-        "plain",
-        "ready",
         "row_format",
         "size",
         "stamps",
+        "started_at",
         "timestamp",
         "topic",
         "values",
@@ -134,12 +134,12 @@ class Batch:
         self.keys: list[bytes | None] | None = None  # these three lists are created on first use
         self.headers: list[Any] | None = None
         self.stamps: list[int] | None = None
-        self.plain = True  # no keys, headers or timestamps
-        self.ready = False  # queued for writing, but still accepting records
+        self.is_plain = True  # no keys, headers or timestamps
+        self.is_ready = False  # queued for writing, but still accepting records
         self.size = 0
-        self.overflow = 0  # bytes accepted beyond the producer's window, for records that no task is awaiting
+        self.overflow_bytes = 0  # bytes accepted beyond the producer's window, for records that no task is awaiting
         self.limit = min(topic.config.max_batch_bytes, _MAX_BYTES)
-        self.began = time.monotonic()
+        self.started_at = time.monotonic()
         self.offset = -1  # the first record's offset, or -1 until the batch is written
         self.timestamp: int | None = 0  # the append time: 0 until written, and None if the write reported no time
         self.error: BaseException | None = None
@@ -147,7 +147,7 @@ class Batch:
         self._waiters: list[threading.Lock] = []
         self._callbacks: deque[Callable[[], Any]] = deque()
         self._events: dict[asyncio.AbstractEventLoop, asyncio.Event] = {}
-        self._moved: list[tuple[Batch, int]] | None = None  # each record's location after `divide`
+        self._new_locations: list[tuple[PendingBatch, int]] | None = None  # each record's location after `divide`
 
     def add(self, value: Any, key: bytes | None, headers: Any, stamp: int | None) -> int:
         """Adds a record and returns its index."""
@@ -163,7 +163,7 @@ class Batch:
         if stamp is not None:
             self.stamps = self.stamps or []
             self.stamps[index:] = [stamp]
-        self.plain = self.keys is None and self.headers is None and self.stamps is None
+        self.is_plain = self.keys is None and self.headers is None and self.stamps is None
         self.values.append(value)  # last, because this makes the record count
         return index
 
@@ -173,13 +173,13 @@ class Batch:
             if column is not None:
                 del column[len(self.values) :]
 
-    def divide(self, *, in_halves: bool = False) -> list[Batch]:
+    def divide(self, *, in_halves: bool = False) -> list[PendingBatch]:
         """Splits the batch into new ones, and remembers where each record went.
 
         The records are routed again under the current partition count. With `in_halves`, they keep their partition.
         """
-        new_batches: dict[tuple[int, int, bool], Batch] = {}
-        self._moved = []
+        new_batches: dict[tuple[int, int, bool], PendingBatch] = {}
+        self._new_locations = []
         for index, value in enumerate(self.values):
             key = None if self.keys is None else self.keys[index]
             if in_halves:
@@ -190,12 +190,12 @@ class Batch:
             is_second_half = in_halves and index >= len(self.values) // 2
             destination = partition, partition_count, is_second_half
             if destination not in new_batches:
-                new_batches[destination] = Batch(self.topic, partition, partition_count, self.row_format)
+                new_batches[destination] = PendingBatch(self.topic, partition, partition_count, self.row_format)
             new_batch = new_batches[destination]
             headers = None if self.headers is None else self.headers[index]
             stamp = None if self.stamps is None else self.stamps[index]
             new_index = new_batch.add(value, key, headers, stamp)
-            self._moved.append((new_batch, new_index))
+            self._new_locations.append((new_batch, new_index))
         for new_batch in new_batches.values():
             new_batch.size = self.size  # an upper bound
         return list(new_batches.values())
@@ -230,11 +230,11 @@ class Batch:
         self.values = values
         self.keys = keys
 
-    def request(self) -> Append:
+    def build_request(self) -> Append:
         """Builds the request that appends the records. Raises the errors of an invalid push."""
         row_format = self.row_format
         if row_format is None:
-            return append.request(self.topic, self.values, self.keys, self.headers, self.stamps)
+            return append.build_request(self.topic, self.values, self.keys, self.headers, self.stamps)
         size = self.size + OVERHEAD_BYTES
         return Append(
             row_format.version,
@@ -249,17 +249,17 @@ class Batch:
     def write(self) -> None:
         """Appends the records and stores their position. Raises MorePartitions and the errors of a push."""
         position_range = append.append_one(
-            self.topic, self.topic._log, self.partition, self.partition_count, self.request()
+            self.topic, self.topic._log, self.partition, self.partition_count, self.build_request()
         )
         self.offset = position_range.start
         self.timestamp = position_range.timestamp
 
-    def where(self, index: int) -> tuple[Batch, int]:
+    def locate_record(self, index: int) -> tuple[PendingBatch, int]:
         """Returns the batch that holds a record after any `divide`, and the record's index there."""
-        if self._moved is None or self.error is not None:
+        if self._new_locations is None or self.error is not None:
             return self, index
-        batch, index = self._moved[index]
-        return batch.where(index)
+        batch, index = self._new_locations[index]
+        return batch.locate_record(index)
 
     # The following methods share no lock, because an interrupt could leave it held.
 
@@ -351,14 +351,14 @@ def _is_final(error: BaseException | None) -> bool:
     return isinstance(error, JjqError)
 
 
-def write_together(batches: Sequence[Batch]) -> dict[Batch, BaseException | None]:
+def write_together(batches: Sequence[PendingBatch]) -> dict[PendingBatch, BaseException | None]:
     """Appends batches for different partitions in one call. Those of a topic must have the same routing.
 
     Returns None for each written batch, and the error for each one in a write that failed. The rest were not attempted.
     """
     try:
         sorted_batches = sorted(batches, key=lambda batch: batch.partition)
-        requests = {batch: batch.request() for batch in sorted_batches}
+        requests = {batch: batch.build_request() for batch in sorted_batches}
     except Exception:  # noqa: BLE001 - the batch at fault raises it again when it is written alone
         return {}
     appends_by_topic: dict[tuple[Topic, int], list[tuple[int, Append]]] = {}
@@ -368,7 +368,7 @@ def write_together(batches: Sequence[Batch]) -> dict[Batch, BaseException | None
         topic._log: TopicAppend(topic.id, topic.name, appends, partition_count)
         for (topic, partition_count), appends in appends_by_topic.items()
     }
-    results: dict[Batch, BaseException | None]
+    results: dict[PendingBatch, BaseException | None]
     try:
         batches[0].topic._log.append_topics(writes)
     except Exception as error:  # noqa: BLE001 - the futures must receive every error

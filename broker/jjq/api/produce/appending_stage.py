@@ -7,7 +7,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.access import append
-from jjq.access.partitioning import prepare
+from jjq.access.partitioning import to_physical_table
 from jjq.access.stage import Stage
 from jjq.api.topic import Topic
 from jjq.columns.evolution import merge_schemas
@@ -31,18 +31,20 @@ class AppendingStage(Stage):
         topic_id: str,
         table: pa.Table,
         partition: int | None,
-        default: int,
+        default_partition: int,
         key: str | None,
-        extra: dict[str, Any],
+        system_columns: dict[str, Any],
         merge_schema: bool,
     ) -> None:
         if topic_id not in self._topics:
             self._topics[topic_id] = self._store.topic_by_id(topic_id)
         topic = self._topics[topic_id]
         new_schema = merge_schemas(topic.schema, table.schema) if merge_schema else None
-        rows = topic.retry_schema(lambda: prepare(topic, table, schema=new_schema, key=key, **extra))
+        rows = topic.retry_schema(lambda: to_physical_table(topic, table, schema=new_schema, key=key, **system_columns))
         widens = merge_schema and new_schema != topic.schema
-        append.push_prepared(topic, topic._log, rows, partition, merge_schema=widens, keyless=default)
+        append.push_prepared(
+            topic, topic._log, rows, partition, merge_schema=widens, keyless_partition=default_partition
+        )
 
     def _finish(self) -> list[StagedFile]:
         return []

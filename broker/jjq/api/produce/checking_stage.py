@@ -7,7 +7,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.access.partitioning import prepare
+from jjq.access.partitioning import to_physical_table
 from jjq.access.stage import Stage
 from jjq.api.topic import Topic
 from jjq.columns.evolution import merge_schemas
@@ -42,18 +42,18 @@ class CheckingStage(Stage):
         topic_id: str,
         table: pa.Table,
         partition: int | None,
-        default: int,
+        default_partition: int,
         key: str | None,
-        extra: dict[str, Any],
+        system_columns: dict[str, Any],
         merge_schema: bool,
     ) -> None:
         topic = next(topic for topic in self._topics.values() if topic.id == topic_id)
-        check_arrays([*table.schema.names, *extra], [*table.columns, *extra.values()])
+        check_arrays([*table.schema.names, *system_columns], [*table.columns, *system_columns.values()])
         schema = None
         if merge_schema:
             schema = merge_schemas(topic.schema, table.schema)
-        prepare(topic, table, schema=schema, key=key, **extra)
-        for column in [*table.columns, *extra.values()]:
+        to_physical_table(topic, table, schema=schema, key=key, **system_columns)
+        for column in [*table.columns, *system_columns.values()]:
             if column.nbytes > self._max_value_bytes:
                 topic.check_size(longest(column), self._max_value_bytes, "a value")
 

@@ -17,7 +17,7 @@ from jjq.base.forks import register_at_fork
 log = logging.getLogger("jjq.producer")
 
 producers: weakref.WeakSet[Any] = weakref.WeakSet()  # a producer's thread keeps it alive
-_closed_at_exit = False
+_has_exit_handlers = False
 
 
 def close_all(store: object = None) -> None:
@@ -44,7 +44,7 @@ def _write_at_exit(write: Callable[[], object]) -> None:
         write()
     except KeyboardInterrupt:
         atexit.unregister(_write_at_exit)  # skip the remaining handlers too
-        unwritten_count = sum(producer._pending for producer in live_members(producers))
+        unwritten_count = sum(producer._pending_count for producer in live_members(producers))
         log.warning(
             "interrupted during exit: %s not written",
             counted(unwritten_count, "pushed record was", "pushed records were"),
@@ -61,8 +61,8 @@ def close_at_exit() -> None:
     Registration happens once, when the first producer thread starts. The handler therefore runs before those
     registered earlier, which may stop a broker or remove the store's directory.
     """
-    global _closed_at_exit
-    if _closed_at_exit:
+    global _has_exit_handlers
+    if _has_exit_handlers:
         return
     atexit.register(_write_at_exit, flush_all)
     # multiprocessing children do not run atexit handlers.
@@ -71,7 +71,7 @@ def close_at_exit() -> None:
 
         if parent_process() is not None:
             util.Finalize(None, _write_at_exit, [close_all], exitpriority=0)
-    _closed_at_exit = True
+    _has_exit_handlers = True
 
 
 def _before_fork() -> None:
@@ -81,8 +81,8 @@ def _before_fork() -> None:
 
 
 def _after_fork_in_child() -> None:
-    global _closed_at_exit
-    _closed_at_exit = False  # a child may exit in a different way
+    global _has_exit_handlers
+    _has_exit_handlers = False  # a child may exit in a different way
     for producer in live_members(producers):
         producer._after_fork()
 

@@ -20,7 +20,7 @@ from typing import Any, Protocol
 
 from jjq.access import append, outcomes
 from jjq.access.topic_state import Headers, Timestamp
-from jjq.api.produce.accumulator import Batch, OverflowFuture, PushFuture, blames_a_record, write_together
+from jjq.api.produce.accumulator import OverflowFuture, PendingBatch, PushFuture, blames_a_record, write_together
 from jjq.api.produce.open_producers import close_at_exit, producers
 from jjq.api.topic import Topic
 from jjq.base.awaiting import in_thread, on_event_loop
@@ -96,13 +96,15 @@ class Producer:
         self._on_error = on_error
         self._topics: dict[str, Topic] = {}
         self._routings: dict[str, tuple[str, int]] = {}  # the topic ID and partition count last used for each name
-        self._open_batches: dict[tuple[str, int], Batch] = {}
-        self._ready_batches: deque[Batch] = deque()
-        self._writing: list[Batch] = []
-        self._unreported_batches: list[Batch] = []  # those being written, or their parts, until they have a result
+        self._open_batches: dict[tuple[str, int], PendingBatch] = {}
+        self._ready_batches: deque[PendingBatch] = deque()
+        self._writing_batches: list[PendingBatch] = []
+        self._unreported_batches: list[
+            PendingBatch
+        ] = []  # those being written, or their parts, until they have a result
         self._writing_since = math.inf  # while the writer waits for a broker
         self._is_abandoned = False  # `close` has failed the pending records, so the writer's results come too late
-        self._pending = 0  # records pushed and not yet acknowledged
+        self._pending_count = 0  # records pushed and not yet acknowledged
         self._closed = False
         self._retry_deadline = math.inf  # the deadline for retries after closing
         self._outage_error: BrokerUnavailable | None = None  # once set, the remaining batches fail with it
@@ -117,8 +119,8 @@ class Producer:
         """Initialises the state that a fork resets. The thread starts with the first record."""
         self._mutex = threading.Lock()
         self._changed = threading.Condition(self._mutex)
-        self._flushing = 0
-        self._full: list[threading.Lock] = []  # one lock for each push that waits for the window
+        self._flush_count = 0
+        self._window_waiters: list[threading.Lock] = []  # one lock for each push that waits for the window
         self._thread: threading.Thread | None = None
 
     def push(
@@ -182,16 +184,16 @@ class Producer:
                 batch = self._open_batches.get((topic, destination))
                 if (
                     batch is not None
-                    and batch.plain
+                    and batch.is_plain
                     and batch.partition_count == partition_count
                     and batch.row_format is row_format
                     and batch.size + size <= batch.limit
-                    and self._pending < self._window
+                    and self._pending_count < self._window
                     and not self._closed
                 ):
                     values = batch.values
                     values.append(data)
-                    self._pending += 1
+                    self._pending_count += 1
                     batch.size += size
                     if batch.size >= self._batch_bytes:
                         self._queue_full_locked(batch)
@@ -209,7 +211,7 @@ class Producer:
             size += len(plain_key or b"")
             if size > target._record_bytes:
                 # `size` is an upper bound. Building a request checks the exact size.
-                append.request(target, [value], [plain_key], headers=None, timestamps=None)
+                append.build_request(target, [value], [plain_key], headers=None, timestamps=None)
         pairs = None if headers is None else check_headers(headers)
         if pairs:
             header_bytes = headers_size(pairs)
@@ -221,7 +223,7 @@ class Producer:
             with self._mutex:
                 if self._closed:
                     raise StoreClosed("the producer was closed; create another with store.producer()")
-                fits = self._pending < self._window
+                fits = self._pending_count < self._window
                 if fits or self._may_overflow_locked():
                     stamp = None if stamps is None else stamps[0]
                     future = self._add_locked(
@@ -235,7 +237,7 @@ class Producer:
                 # reacquiring the mutex, the `with` block would release another thread's lock.
                 room = threading.Lock()
                 room.acquire()
-                self._full.append(room)
+                self._window_waiters.append(room)
                 self._changed.notify_all()
             room.acquire()
 
@@ -243,12 +245,12 @@ class Producer:
         """Whether to accept a record beyond the window, because waiting for room would block an event loop."""
         if not on_event_loop():
             return False
-        batches = {*self._writing, *self._ready_batches, *self._open_batches.values()}
-        return sum(batch.overflow for batch in batches if not batch.finished) < _OVERFLOW_BYTES
+        batches = {*self._writing_batches, *self._ready_batches, *self._open_batches.values()}
+        return sum(batch.overflow_bytes for batch in batches if not batch.finished) < _OVERFLOW_BYTES
 
     def _is_urgent_locked(self) -> bool:
         """Whether a caller is waiting for the pending records, so that batches must not linger."""
-        return bool(self._flushing or self._full or self._closed or self._pending > self._window)
+        return bool(self._flush_count or self._window_waiters or self._closed or self._pending_count > self._window)
 
     def _open_on_first_use(self, topic: str, value: Any, **options: Any) -> Topic:
         """Opens a topic. A missing one is created only if it would accept this record."""
@@ -292,12 +294,12 @@ class Producer:
             self._close_batch_locked(batch)
             batch = None
         if batch is None:
-            batch = Batch(target, destination, partition_count, row_format)
+            batch = PendingBatch(target, destination, partition_count, row_format)
             if not self._open_batches:
                 self._changed.notify_all()
         index = batch.add(data, key, headers, stamp)
         self._open_batches[topic, destination] = batch  # only now, so that an interrupt cannot leave an empty batch
-        self._pending += 1
+        self._pending_count += 1
         batch.size += size
         if batch.size >= self._batch_bytes:
             self._queue_full_locked(batch)
@@ -306,25 +308,25 @@ class Producer:
     def _notify_locked(self) -> None:
         """Wakes the writer thread and all blocked pushes."""
         self._changed.notify_all()
-        for room in self._full:
+        for room in self._window_waiters:
             if room.locked():
                 room.release()
-        self._full.clear()  # last, so that an interrupted call can be repeated
+        self._window_waiters.clear()  # last, so that an interrupted call can be repeated
 
-    def _queue_full_locked(self, batch: Batch) -> None:
+    def _queue_full_locked(self, batch: PendingBatch) -> None:
         """Queues a full batch. It keeps growing until it is written, which saves writes and syncs."""
-        if not batch.ready:
+        if not batch.is_ready:
             self._changed.notify_all()  # first, in case of an interrupt
-            batch.ready = True
+            batch.is_ready = True
             self._ready_batches.append(batch)
         if batch.size >= _MAX_GROWTH * self._batch_bytes:
             self._close_batch_locked(batch)
 
-    def _close_batch_locked(self, batch: Batch) -> None:
+    def _close_batch_locked(self, batch: PendingBatch) -> None:
         """Closes a batch to further records and queues it."""
         del self._open_batches[batch.topic.name, batch.partition]
-        if not batch.ready:
-            batch.ready = True
+        if not batch.is_ready:
+            batch.is_ready = True
             self._ready_batches.append(batch)
 
     def flush(self, timeout: float | None = None) -> None:
@@ -333,8 +335,8 @@ class Producer:
         deadline = None if seconds is None else time.monotonic() + seconds
         with self._mutex:
             # Track batches rather than a count, because later records of other topics may finish first.
-            earlier_batches = [*self._writing, *self._ready_batches, *self._open_batches.values()]
-            self._flushing += 1
+            earlier_batches = [*self._writing_batches, *self._ready_batches, *self._open_batches.values()]
+            self._flush_count += 1
             self._changed.notify_all()
         try:
             for batch in earlier_batches:
@@ -343,10 +345,10 @@ class Producer:
                 else:
                     batch.wait(max(0.0, deadline - time.monotonic()))
         except TimeoutError:
-            raise TimeoutError(f"{counted(self._pending, 'record is', 'records are')} not written yet") from None
+            raise TimeoutError(f"{counted(self._pending_count, 'record is', 'records are')} not written yet") from None
         finally:
             with self._mutex:
-                self._flushing -= 1
+                self._flush_count -= 1
 
     def close(self) -> None:
         """Writes the pending records and stops, retrying for at most `delivery_timeout_s`. Safe to repeat."""
@@ -382,11 +384,13 @@ class Producer:
             self._outage_error = error
             sent_batches = self._unreported_batches
             queued_batches = dict.fromkeys([*self._ready_batches, *self._open_batches.values()])
-            divided_batches = [batch for batch in self._writing if batch not in sent_batches and not batch.finished]
+            divided_batches = [
+                batch for batch in self._writing_batches if batch not in sent_batches and not batch.finished
+            ]
             self._ready_batches.clear()
             self._open_batches.clear()
         for batch in sent_batches:
-            self._report(batch, outcomes.unknown(error))
+            self._report(batch, outcomes.as_unknown_error(error))
         for batch in queued_batches:
             self._report(batch, error)
         for batch in divided_batches:
@@ -397,7 +401,7 @@ class Producer:
         with self._mutex:
             if not self._closed:
                 self._retry_deadline = time.monotonic() + self._delivery_timeout_s
-            self._flushing += 1
+            self._flush_count += 1
             if close:
                 self._closed = True
             self._notify_locked()
@@ -427,7 +431,9 @@ class Producer:
 
     def __repr__(self) -> str:
         state = "closed" if self._closed else "open"
-        return f"<Producer {state}, {self._pending} pending, {self.acknowledged} acknowledged, {self.failed} failed>"
+        return (
+            f"<Producer {state}, {self._pending_count} pending, {self.acknowledged} acknowledged, {self.failed} failed>"
+        )
 
     def _run(self) -> None:
         with self._mutex:
@@ -441,17 +447,17 @@ class Producer:
         while True:
             with self._mutex:
                 first_batch = self._next_batch_locked()
-                batches: list[Batch] = []
+                batches: list[PendingBatch] = []
                 if first_batch is not None:
                     batches = [first_batch, *self._take_companions_locked(first_batch)]
-                self._writing = batches
+                self._writing_batches = batches
                 self._unreported_batches = list(batches)
                 self._start_clock(batches)
             if not batches:
                 return
             for batch in batches:
                 batch.trim()
-            results: dict[Batch, BaseException | None] = {}
+            results: dict[PendingBatch, BaseException | None] = {}
             if len(batches) > 1 and self._outage_error is None:
                 results = write_together(batches)
             # The written batches go first, so that they do not wait for the retries of others.
@@ -461,7 +467,7 @@ class Producer:
                 else:
                     self._deliver(batch, results.get(batch))
 
-    def _start_clock(self, batches: list[Batch]) -> None:
+    def _start_clock(self, batches: list[PendingBatch]) -> None:
         """Records when a write to a broker begins, so that `close` can abandon it if it stalls.
 
         An embedded write is never abandoned, because the store would close under it.
@@ -471,7 +477,9 @@ class Producer:
         else:
             self._writing_since = math.inf
 
-    def _deliver(self, batch: Batch, failure: BaseException | None = None, divide_until: float | None = None) -> None:
+    def _deliver(
+        self, batch: PendingBatch, failure: BaseException | None = None, divide_until: float | None = None
+    ) -> None:
         """Writes one batch and reports its result, dividing it if necessary.
 
         `failure` is the error of a first attempt that was made together with other batches.
@@ -501,7 +509,7 @@ class Producer:
             self._deliver(sub_batch, divide_until=divide_until)
         batch.finish(None)
 
-    def _finish(self, batch: Batch, error: BaseException | None) -> None:
+    def _finish(self, batch: PendingBatch, error: BaseException | None) -> None:
         """Reports the writer's result for a batch, unless `close` has already failed it."""
         with self._mutex:
             if self._is_abandoned:
@@ -510,11 +518,11 @@ class Producer:
             self._writing_since = math.inf
         self._report(batch, error)
 
-    def _report(self, batch: Batch, error: BaseException | None) -> None:
+    def _report(self, batch: PendingBatch, error: BaseException | None) -> None:
         """Counts a batch's records as acknowledged or failed, completes their futures and calls `on_error`."""
         with self._mutex:
             rows = len(batch.values)
-            self._pending -= rows
+            self._pending_count -= rows
             if error is None:
                 self.acknowledged += rows
             else:
@@ -534,16 +542,18 @@ class Producer:
                     except Exception:
                         log.exception("a producer's on_error callback failed")
 
-    def _next_batch_locked(self) -> Batch | None:
+    def _next_batch_locked(self) -> PendingBatch | None:
         """Waits for the next due batch. Returns None when the producer is closed and drained."""
         while True:
             linger_left_s = None
-            oldest_batch = next((batch for batch in self._open_batches.values() if not batch.ready), None)
+            oldest_batch = next((batch for batch in self._open_batches.values() if not batch.is_ready), None)
             if oldest_batch is not None:
-                linger_left_s = oldest_batch.began + self._linger_s - time.monotonic()
+                linger_left_s = oldest_batch.started_at + self._linger_s - time.monotonic()
                 # Oldest first, so that full batches cannot starve a lingering one. This also keeps partition order.
                 is_due = linger_left_s <= 0 or self._is_urgent_locked()
-                has_older_ready = bool(self._ready_batches) and self._ready_batches[0].began <= oldest_batch.began
+                has_older_ready = (
+                    bool(self._ready_batches) and self._ready_batches[0].started_at <= oldest_batch.started_at
+                )
                 if is_due and not has_older_ready:
                     del self._open_batches[oldest_batch.topic.name, oldest_batch.partition]
                     return oldest_batch
@@ -560,27 +570,27 @@ class Producer:
             else:
                 self._changed.wait()
 
-    def _take_companions_locked(self, first_batch: Batch) -> list[Batch]:
+    def _take_companions_locked(self, first_batch: PendingBatch) -> list[PendingBatch]:
         """Takes the batches of other partitions and topics that can be written together with `first_batch`.
 
         Once one batch has lingered, the younger ones go with it, which costs less than writes of their own.
         """
         if first_batch.topic.config.ephemeral:  # a full topic refuses or drops each batch separately
             return []
-        if self._is_urgent_locked() or not first_batch.ready:
+        if self._is_urgent_locked() or not first_batch.is_ready:
             began_by = math.inf
         else:
             began_by = time.monotonic() - self._linger_s
         group = {(first_batch.topic.name, first_batch.partition): first_batch}
         size = first_batch.size
         routings: dict[str, object] = {first_batch.topic.name: (first_batch.topic, first_batch.partition_count)}
-        lingering_batches = [batch for batch in self._open_batches.values() if not batch.ready]
+        lingering_batches = [batch for batch in self._open_batches.values() if not batch.is_ready]
         for batch in [*self._ready_batches, *lingering_batches]:
             name = batch.topic.name
             routing = (batch.topic, batch.partition_count)
             if routings.setdefault(name, routing) != routing or batch.topic.config.ephemeral:
                 routings[name] = None  # this batch may hold earlier records for the keys of any later one
-            elif (name, batch.partition) not in group and (batch.ready or batch.began <= began_by):
+            elif (name, batch.partition) not in group and (batch.is_ready or batch.started_at <= began_by):
                 size += batch.size
                 if size > _GROUP_BYTES:
                     break
@@ -590,11 +600,11 @@ class Producer:
             topic_partition = batch.topic.name, batch.partition
             if self._open_batches.get(topic_partition) is batch:
                 del self._open_batches[topic_partition]
-            if batch.ready:
+            if batch.is_ready:
                 self._ready_batches.remove(batch)
         return companions
 
-    def _write(self, batch: Batch, failure: BaseException | None) -> BaseException | None:
+    def _write(self, batch: PendingBatch, failure: BaseException | None) -> BaseException | None:
         """Writes with retries and returns the final error, if any. Raises MorePartitions to request rerouting."""
         deadline = time.monotonic() + self._delivery_timeout_s
         backoff = Backoff(_FIRST_RETRY_S, _LONGEST_RETRY_S)
@@ -629,7 +639,7 @@ class Producer:
                 return error
             time.sleep(backoff.next())
 
-    def _switch_after_swap(self, batch: Batch) -> bool:
+    def _switch_after_swap(self, batch: PendingBatch) -> bool:
         """Moves an unwritten batch to the topic that has replaced its own, if any. Raises MorePartitions to route it."""
         try:
             current_topic = self._store.topic(batch.topic.name)
@@ -645,11 +655,11 @@ class Producer:
 
     def _after_fork(self) -> None:
         """In a forked child, leaves the pending records to the parent."""
-        batches = [*self._writing, *self._ready_batches, *self._open_batches.values()]
+        batches = [*self._writing_batches, *self._ready_batches, *self._open_batches.values()]
         self._open_batches.clear()
         self._ready_batches.clear()
-        self._writing = []
-        self._pending = 0
+        self._writing_batches = []
+        self._pending_count = 0
         self._writing_since = math.inf
         self._init_process_state()
         for batch in batches:

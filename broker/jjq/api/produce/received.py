@@ -7,8 +7,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.access.append import append_one, checked_request
-from jjq.access.append import request as build_request
+from jjq.access.append import append_one, build_request, checked_request
 from jjq.access.partitioning import check_route, with_declared_keys
 from jjq.api.topic import Topic
 from jjq.base.checks import check_int
@@ -62,7 +61,7 @@ def append_to_partitions(
     stamps: Sequence[int] | None,
     max_record_bytes: int,
     push_id: tuple[bytes, int] | None,
-    written: Mapping[int, tuple[int, int]],
+    written_positions: Mapping[int, tuple[int, int]],
 ) -> tuple[list[tuple[int, Append]], JjqError | None]:
     """Splits a batch by (partition, row count) and appends it. Returns each partition's request, and any error.
 
@@ -79,11 +78,11 @@ def append_to_partitions(
         partition_batch = tight(batch.slice(first_row, rows))
         request = _check_and_build_request(topic, partition, partition_batch, partition_stamps, max_record_bytes)
         request.producer, request.sequence = push_id or NO_PRODUCER
-        request.offset, request.timestamp = written.get(partition, (-1, 0))
+        request.offset, request.timestamp = written_positions.get(partition, (-1, 0))
         requests.append((partition, request))
         first_row += rows
-    unwritten_requests = [(partition, request) for partition, request in requests if partition not in written]
-    if written:
+    unwritten_requests = [(partition, request) for partition, request in requests if partition not in written_positions]
+    if written_positions:
         partition_count = 0  # a partly written batch cannot be routed again, so accept any count
     try:
         topic._log.append_all(unwritten_requests, partition_count)

@@ -115,7 +115,7 @@ class Archiver:
             errors.append(str(error))
         self._cold.set_warning(next(iter(errors[earlier_error_count:]), None))
 
-    def _run_as_owner(self, settings: cold.Settings, now: int, grace_us: int, thorough: bool) -> None:
+    def _run_as_owner(self, settings: cold.ColdSettings, now: int, grace_us: int, thorough: bool) -> None:
         self._abort_interrupted_uploads()
         # Both are fixed before the topic files are saved, which must cover every schema and every deletion.
         uploads = self._plan_uploads(now, thorough)

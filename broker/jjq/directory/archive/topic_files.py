@@ -26,7 +26,7 @@ _SAVED_NAMES = Meta.COLD_NAMES.key()
 class TopicFiles:
     """The files of the `topics` that existed at one moment of a maintenance run."""
 
-    def __init__(self, root: Path, catalog: Catalog, settings: cold.Settings, topics: Collection[TopicRow]) -> None:
+    def __init__(self, root: Path, catalog: Catalog, settings: cold.ColdSettings, topics: Collection[TopicRow]) -> None:
         self._root = root
         self._catalog = catalog
         self._objects = settings.objects()

@@ -84,10 +84,10 @@ class LiveFiles:
         self._readers.pop(partition, None)
         return True
 
-    def mapped(self, partition: int, uuid: str) -> int | None:
+    def mapped_bytes(self, partition: int, uuid: str) -> int | None:
         """The mapped bytes of a segment, or None if it is not the last known active one."""
         reader = self._readers.get(partition)
-        return reader.mapped if reader is not None and reader.path.stem == uuid else None
+        return reader.mapped_bytes if reader is not None and reader.path.stem == uuid else None
 
     def segments(self, partition: int) -> list[Segment]:
         """A list with the last known active segment, if any. Only its ID and base offset are filled in."""
@@ -143,13 +143,15 @@ class LiveFiles:
             )
         return next(rebatch(output_batches, target_bytes), None)
 
-    def singles(self, partition: int, offset: int) -> tuple[list[tuple[int, bytes | None, bytes | None]], bool]:
+    def read_single_rows(
+        self, partition: int, offset: int
+    ) -> tuple[list[tuple[int, bytes | None, bytes | None]], bool]:
         """Call `StreamReader.singles` on the active file. If it returns no records, use `tail`."""
         with self._mutex:
             reader = self._readers.get(partition)
             if reader is None:
                 return [], False
-            rows, at_end = reader.singles(offset)
+            rows, at_end = reader.read_single_rows(offset)
             is_closed = rows and not at_end and reader.end()[1]  # a redaction may have replaced such a file
             return ([], False) if is_closed else (rows, at_end)
 

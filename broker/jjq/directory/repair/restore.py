@@ -79,7 +79,7 @@ def restore(url: object, root: Path, progress: Progress | None, adopt: bool) -> 
     return report
 
 
-def _find_store(url: str) -> cold.Settings:
+def _find_store(url: str) -> cold.ColdSettings:
     """Returns the settings of the archived store at a URL.
 
     Accepts the URL of a cold store, with or without a store's ID. The settings do not make the caller the owner.
@@ -94,7 +94,7 @@ def _find_store(url: str) -> cold.Settings:
         sizes = objects.sizes(f"{key}/{OWNER}" for key in sorted(objects.list()) if is_id(key))
         store_ids = [key.partition("/")[0] for key, size in sizes.items() if size is not None]
     directory_ids = [
-        store_id for store_id in store_ids if not _is_shared_store(cold.Settings(url, store_id, "", "").objects())
+        store_id for store_id in store_ids if not _is_shared_store(cold.ColdSettings(url, store_id, "", "").objects())
     ]
     if store_ids and not directory_ids:
         raise InvalidArgument(
@@ -107,7 +107,7 @@ def _find_store(url: str) -> cold.Settings:
         raise InvalidArgument(
             f"{location} holds several stores; use one of {', '.join(map(objects.location, directory_ids))}"
         )
-    return cold.Settings(url, directory_ids[0], "", "")
+    return cold.ColdSettings(url, directory_ids[0], "", "")
 
 
 def _is_shared_store(objects: ObjectStore) -> bool:

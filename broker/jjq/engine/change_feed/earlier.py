@@ -115,7 +115,7 @@ class EarlierRecords:
             batches = file.rows_with(set(stored_keys.to_pylist()), self._user_schema, self._metadata)
         else:
             batches = file.rows([(snapshot.start, snapshot.end)], self._user_schema, self._metadata)
-        for rows in merging.chunks(batches, _SCAN_BYTES):
+        for rows in merging.group_into_tables(batches, _SCAN_BYTES):
             if self._sequence_by is not None and pc.any(rows[DELETED]).as_py():
                 plain_keys = pa.concat_arrays([keys, keys]).take(pc.index_in(rows["_key"], keys_and_digests()))
                 matches = rows.set_column(rows.schema.names.index("_key"), "_key", plain_keys).filter(
@@ -139,7 +139,7 @@ class EarlierRecords:
             matches: list[latest.Changes] = []
             size_limit = max_bytes
             batches = next(readers)[1](unread_slices[p], *self._key_columns) if unread_slices[p] else ()
-            for rows in merging.chunks(batches, _SCAN_BYTES):
+            for rows in merging.group_into_tables(batches, _SCAN_BYTES):
                 *sequence, tail_keys, offsets = (pa.concat_arrays(column.chunks) for column in rows.columns)
                 changes = (tail_keys.cast(self._key_type), offsets, *sequence)
                 if index.size + sum(column.nbytes for column in changes) > size_limit:
@@ -147,7 +147,7 @@ class EarlierRecords:
                     matches = _merge_winners([*matches, scan(changes, keys)])
                     size_limit = 0
                 else:
-                    index = index.with_changes(latest.deduplicated([changes]), offsets[-1].as_py() + 1, ratio=2)
+                    index = index.with_changes(latest.deduplicate_changes([changes]), offsets[-1].as_py() + 1, ratio=2)
             self._indexes.keep((self._topic.id, p), index, initial_index)
             self._current_index = {p: index}
             if matches := _merge_winners([*search(index.runs, keys), *matches]):
@@ -171,7 +171,7 @@ class EarlierRecords:
 
 def _merge_winners(matches: Sequence[latest.Changes]) -> list[latest.Changes]:
     matches = [changes for changes in matches if len(changes[0])]
-    return [latest.deduplicated(matches)] if matches else []
+    return [latest.deduplicate_changes(matches)] if matches else []
 
 
 def _slices_around(offsets: Sequence[int], slices: Sequence[Slice]) -> Iterator[Slice]:

@@ -32,7 +32,7 @@ from jjq.errors import StoreClosed
 from jjq.model import ChannelCounts, ChannelRow, ConsumerInfo, LogPosition
 from jjq.storage.context import Context
 from jjq.storage.coordinator import Membership
-from jjq.storage.space import Purpose, writing_for
+from jjq.storage.space import WritePurpose, writing_for
 
 _CLOSE_S = 5.0  # how long `close` waits for the database of a shared store
 _log = logging.getLogger("jjq.channel")
@@ -101,7 +101,7 @@ class EngineChannel(Channel):
         self._receives: set[Receive] = set()
         self._close_future: Future[None] | None = None
         self._opened_at = time.monotonic()
-        self._ahead.clear()
+        self._prefetched_deliveries.clear()
 
     def share_records(self) -> None:
         """Lets this consumer get the same `Record` objects as others. Its caller must never modify them."""
@@ -215,12 +215,12 @@ class EngineChannel(Channel):
                 owner.interrupt(receive)
 
     def _return_later(self, deliveries: list[Delivery]) -> None:
-        self._ahead.extend(deliveries)
+        self._prefetched_deliveries.extend(deliveries)
         in_background(self._return_unseen)
 
     def _return_unseen(self) -> None:
         with self._mutex:  # `close` waits for this, because it would count an attempt
-            self._give_back([self._ahead.popleft() for _ in range(len(self._ahead))])
+            self._give_back([self._prefetched_deliveries.popleft() for _ in range(len(self._prefetched_deliveries))])
 
     def join(self, ack_timeout: float | None = None) -> str:
         owner = self._ensure_owner()
@@ -240,7 +240,7 @@ class EngineChannel(Channel):
 
     def _bury(self, leases: Sequence[Lease], now: int) -> None:
         try:
-            with writing_for(Purpose.DEAD_LETTERS):
+            with writing_for(WritePurpose.DEAD_LETTERS):
                 dead_letters.bury(self._context, self._topic, self.row, self._state, leases, now)
             self.row = replace(self.row, dead_letter=self._state.row().dead_letter)
         except FATAL_ERRORS:
@@ -273,8 +273,8 @@ class EngineChannel(Channel):
         """Commits the acknowledgements of `ack_soon` now."""
         _call_guarded(self._ensure_owner().flush)
 
-    def _settle(self, deliveries: list[Delivery], how: str, **options: Any) -> None:
-        _call_guarded(self._apply_outcome, deliveries, how, **options)
+    def _settle(self, deliveries: list[Delivery], outcome: str, **options: Any) -> None:
+        _call_guarded(self._apply_outcome, deliveries, outcome, **options)
 
     def _apply_outcome(self, deliveries: list[Delivery], outcome: str, **options: Any) -> None:
         now = self._clock()
@@ -391,7 +391,7 @@ class EngineChannel(Channel):
 
     def _register(self) -> None:
         """Registers this consumer with the coordinator and in the catalog."""
-        is_remote_worker = self._process is not None and self._suspect_beside is not None
+        is_remote_worker = self._process is not None and self._max_beside_suspect is not None
         consumer = new_consumer_id(needs_handover=is_remote_worker and self.ordered)
         self._membership = self._coordinator.join_channel(self.id, consumer)
         try:
@@ -450,7 +450,7 @@ class EngineChannel(Channel):
 
     def _end_consumer(self, owner: ChannelOwner) -> None:
         for receive in self._receives.copy():
-            self._ahead.extend(owner.leave(receive))
+            self._prefetched_deliveries.extend(owner.leave(receive))
         owner.flush()
         with self._mutex:
             if (consumer := self._consumer_id) is not None:

@@ -22,7 +22,7 @@ from jjq.catalog.leases import Lease, LeaseBitmap
 from jjq.catalog.objects import copy_references
 from jjq.catalog.rows import Positions, Statements
 from jjq.columns.casting import conform
-from jjq.columns.deferral import NOT_BEFORE, Pairs
+from jjq.columns.deferral import NOT_BEFORE, HeaderPairs
 from jjq.columns.headers import headers_array
 from jjq.columns.records import METADATA
 from jjq.engine.channels import dead_letter_topics, letter_origins
@@ -44,7 +44,7 @@ def bury(
 ) -> None:
     """Moves exhausted leases to the dead-letter topic. If two consumers race, only one succeeds."""
     tables: list[pa.Table] = []
-    headers: list[Pairs] = []
+    headers: list[HeaderPairs] = []
     intact_leases: list[Lease] = []
     lost_bitmaps: list[LeaseBitmap] = []
     for lease, rows in zip(
@@ -105,7 +105,7 @@ def _move_records(
     state: ChannelState,
     leases: Sequence[Lease],
     table: pa.Table,
-    headers: Sequence[Pairs],
+    headers: Sequence[HeaderPairs],
     now: int,
 ) -> None:
     if target.key:
@@ -158,7 +158,7 @@ class _BuriedByAnother(Exception):
     """Rolls the transaction back."""
 
 
-def _object_digest(headers: Pairs) -> str | None:
+def _object_digest(headers: HeaderPairs) -> str | None:
     """The hash of the large object that a record refers to, if any."""
     if reference := next((value for name, value in headers if name == objects.HEADER), None):
         with contextlib.suppress(InvalidArgument):
@@ -166,7 +166,7 @@ def _object_digest(headers: Pairs) -> str | None:
     return None
 
 
-def _dead_letter_headers(batch: pa.RecordBatch, channel: ChannelRow, lease: Lease) -> Iterator[Pairs]:
+def _dead_letter_headers(batch: pa.RecordBatch, channel: ChannelRow, lease: Lease) -> Iterator[HeaderPairs]:
     """Each record's own headers, followed by its source position and the reason for the failure."""
     timestamps = batch.column("_timestamp").cast(pa.int64()).to_pylist()
     offsets = batch.column("_offset").to_pylist()

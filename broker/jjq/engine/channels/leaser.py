@@ -34,7 +34,7 @@ class ChannelConsumer(Protocol):
     _consumer_id: str | None
     _leased_at: float
     _shares_records: bool
-    _suspect_beside: int | None
+    _max_beside_suspect: int | None
 
     @property
     def topic(self) -> Topic: ...
@@ -192,7 +192,7 @@ class ChannelLeaser:
                 _check_may_block(dispatch)
                 self._release_consumers(dead_consumers)
             summary.holders.clear()
-        return surveyed_at >= wait.began or not wait.is_last
+        return surveyed_at >= wait.started_at or not wait.is_last
 
     def _valid_cached_state(self) -> LeaseState | None:
         cached_state = self._cached_state
@@ -251,7 +251,7 @@ class ChannelLeaser:
                 receive.max_bytes,
                 (receive.measurement or ({}, {}))[0] if reads_first else None,
                 only_fresh=not dispatch.may_block,
-                suspect_beside=consumer._suspect_beside,
+                suspect_beside=consumer._max_beside_suspect,
             )
         self._cached_state, self._before_request = None, (self.listener.token, monotonic())
 

@@ -11,7 +11,7 @@ from jjq.columns.records import bytes_of
 from jjq.engine.channels.lookahead import key_hash
 from jjq.engine.consume.live import live_records
 from jjq.model import Record
-from jjq.storage.following.follower import Unread
+from jjq.storage.following.follower import UnreadTail
 
 _SURPLUS_ROWS = 16  # decoding this many unwanted records costs no more than buffering them
 
@@ -26,7 +26,7 @@ class LiveOffer(NamedTuple):
         return [self.offered_records[offset - self.offer.start] for offset in lease.offsets()]
 
 
-def live_offer(topic: Topic, unread: Unread, start: int, wanted_rows: int, *, shared: bool) -> LiveOffer | None:
+def live_offer(topic: Topic, unread: UnreadTail, start: int, wanted_rows: int, *, shared: bool) -> LiveOffer | None:
     """Offers about `wanted_rows` records from `start` on.
 
     Returns None if they are in a much larger batch, which is better read ahead.

@@ -106,7 +106,7 @@ class ChannelReader:
         row = self._topic.row
         positions = self._positions
         order = [*range(self._first_partition, len(positions)), *range(self._first_partition)]
-        tails = self._tail_caches.unread([(row, partition, *positions[partition]) for partition in order], wait)
+        tails = self._tail_caches.find_unread([(row, partition, *positions[partition]) for partition in order], wait)
         wanted_rows = max(wanted_rows, _ORDERED_ROWS) if self._channel.ordered else wanted_rows
         offers = {}
         end_positions = {}

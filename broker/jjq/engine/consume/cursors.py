@@ -51,7 +51,7 @@ def resolve_positions(
     for partition, offset in offsets.items():
         earliest = bounds[partition].start
         if offset < earliest and on_data_loss != "skip":
-            loss = log_reader(topic).lost(partition, offset, earliest, bounds[partition].end)
+            loss = log_reader(topic).loss_error(partition, offset, earliest, bounds[partition].end)
             raise DataLoss(f"{loss.message}; start at 'earliest' to read the remaining records", **loss.details)
         positions[partition] = LogPosition(max(offset, earliest), bounds[partition].lineage)
     return positions

@@ -207,7 +207,7 @@ class Fetcher:
             dispatch_all()  # a busy consumer never sleeps, which is when notifications are read
         positions = [(row, window.partition, window.offset, window.lineage) for window in empty_windows]
         for window, unread in zip(
-            empty_windows, self._context.tail_caches.unread(positions, wait, whole_topic=True), strict=True
+            empty_windows, self._context.tail_caches.find_unread(positions, wait, whole_topic=True), strict=True
         ):
             if unread is None:
                 is_quiet = False

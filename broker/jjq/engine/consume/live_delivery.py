@@ -11,7 +11,7 @@ from jjq.api.topic import Topic
 from jjq.engine.consume.live import LiveRecords, live_records
 from jjq.storage.following.follower import Wait
 from jjq.storage.following.followers import TailCaches
-from jjq.storage.following.waiting import Waiting
+from jjq.storage.following.waiting import WaitLoop
 from jjq.system.notification import Listener
 
 
@@ -34,7 +34,7 @@ def take_live(tail_caches: TailCaches, topic: Topic, listener: Listener, credit:
         batches = []
         remaining_records = credit.max_records
         remaining_bytes = credit.max_bytes
-        tails = tail_caches.unread(positions, wait, whole_topic=True)
+        tails = tail_caches.find_unread(positions, wait, whole_topic=True)
         if listener.changes != credit.epoch or listener.is_closed or not listener.is_notified:
             raise _LiveDeliveryEnded
         for unread, (_, partition, offset, _) in zip(tails, positions, strict=True):
@@ -51,6 +51,6 @@ def take_live(tail_caches: TailCaches, topic: Topic, listener: Listener, credit:
         return batches
 
     try:
-        return Waiting(listener, credit.seconds).until(attempt, lambda: tail_caches.watch.poll_s, is_armed=True)
+        return WaitLoop(listener, credit.seconds).until(attempt, lambda: tail_caches.watch.poll_s, is_armed=True)
     except _LiveDeliveryEnded:
         return None

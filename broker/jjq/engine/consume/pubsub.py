@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from jjq.api.consume.pubsub import Message, PubSub
-from jjq.api.continued_reads import resumed
+from jjq.api.continued_reads import resume_positions
 from jjq.api.topic import Topic
 from jjq.base.forks import register_at_fork
 from jjq.base.patterns import glob
@@ -21,7 +21,7 @@ from jjq.errors import DataLoss, JjqError, TopicDeleted
 from jjq.model import LogPosition, TopicRow
 from jjq.storage.context import Context
 from jjq.storage.following.follower import Wait
-from jjq.storage.following.waiting import Waiting, wait_for_records
+from jjq.storage.following.waiting import WaitLoop, wait_for_records
 
 _subscriptions: weakref.WeakSet[EnginePubSub] = weakref.WeakSet()
 
@@ -89,7 +89,7 @@ class EnginePubSub(PubSub):
         return wait_for_records(self._next_message, seconds, self._listener)
 
     async def _prefetch(self) -> None:
-        await Waiting(self._listener).until_in_thread(lambda wait: self._has_message(wait) or not self.subscribed)
+        await WaitLoop(self._listener).until_in_thread(lambda wait: self._has_message(wait) or not self.subscribed)
 
     def _start_and_announce(self) -> None:
         """Takes positions before announcing, so that every message that `publish` counts is delivered."""
@@ -132,7 +132,7 @@ class EnginePubSub(PubSub):
         offsets = topic.offsets()
         departure = self._departures.get(topic.name)
         if departure and topic.row.continues(departure[0]):
-            return resumed(topic.row, offsets, *departure)
+            return resume_positions(topic.row, offsets, *departure)
         return {
             bounds.partition: LogPosition(bounds.start if is_new else bounds.end, bounds.lineage) for bounds in offsets
         }
@@ -145,23 +145,23 @@ class EnginePubSub(PubSub):
 
     def _next_message(self, wait: Wait | None = None) -> Message | None:
         with self._mutex:
-            return self._waiting.popleft() if self._has_message(wait) else None
+            return self._pending_messages.popleft() if self._has_message(wait) else None
 
     def _has_message(self, wait: Wait | None) -> bool:
         """Buffers the next message if there is one."""
         with self._mutex:
             self._check_open()
-            return bool(self._waiting or self._buffer_next(wait))
+            return bool(self._pending_messages or self._buffer_next(wait))
 
     def _buffer_next(self, wait: Wait | None = None) -> Message | None:
         if not self.subscribed:
             return None
         if self._buffer_record(wait):
-            return self._waiting[-1]
+            return self._pending_messages[-1]
         if self._have_topics_changed(wait):
             self._update_readings()
             if self._buffer_record(wait):
-                return self._waiting[-1]
+                return self._pending_messages[-1]
             self._listener.wake()  # the caller must rearm the listener to include the new topics
         return None
 
@@ -200,8 +200,8 @@ class EnginePubSub(PubSub):
             record = reading.fetcher.take(partition)
             channel = reading.topic.name.encode()
             if reading.is_named:
-                self._waiting.append(self._message("message", None, channel, record.value))
-            self._waiting.extend(
+                self._pending_messages.append(self._message("message", None, channel, record.value))
+            self._pending_messages.extend(
                 self._message("pmessage", pattern.encode(), channel, record.value) for pattern in reading.patterns
             )
             self._first_index = index + 1
@@ -251,7 +251,7 @@ class EnginePubSub(PubSub):
             if reading.holder is not None:
                 reading.holder.forget()
         self._readings.clear()
-        self._waiting.clear()
+        self._pending_messages.clear()
         self._is_inherited = self.subscribed and not self._closed
 
 

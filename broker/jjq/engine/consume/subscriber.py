@@ -25,7 +25,7 @@ from jjq.model import TAKE_BYTES, LogPosition, PartitionLag, Record, SubscriberR
 from jjq.storage.context import Context
 from jjq.storage.coordinator import Lock
 from jjq.storage.following.follower import Wait
-from jjq.storage.following.waiting import Waiting, wait_for_records
+from jjq.storage.following.waiting import WaitLoop, wait_for_records
 from jjq.system.notification import read_in_background, safety_s
 
 Result = TypeVar("Result")
@@ -169,7 +169,7 @@ class EngineSubscriber(Subscriber):
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 while seconds != 0:
-                    await Waiting(self._listener).until_in_thread(read_ahead)
+                    await WaitLoop(self._listener).until_in_thread(read_ahead)
                     if records := await take():
                         return records
         while await in_thread(lambda: read_ahead(None)):
@@ -360,7 +360,7 @@ class EngineSubscriber(Subscriber):
             # A read-only store needs no lock, because its cursors never move.
             if self._lock is None and not self._context.read_only:
                 self._lock = self._acquire_consumer_lock()
-                self._polls = True
+                self._is_polling = True
 
     def _acquire_consumer_lock(self) -> Lock:
         lock = self._context.coordinator.lock_subscriber(self.id)
@@ -466,8 +466,8 @@ class EngineSubscriber(Subscriber):
     def _after_fork(self) -> None:
         """The parent keeps polling, so the child starts without a lock or positions."""
         topic = self._topic  # the listener must not keep this handle alive
-        self._mutex, self._listener, self._polls = threading.RLock(), self._context.listen(lambda: [topic]), False
+        self._mutex, self._listener, self._is_polling = threading.RLock(), self._context.listen(lambda: [topic]), False
         self._cursor_checks = {}
-        self._lock = self._consumer = self._iterating = self._peeked_partition = self._pop_fetcher = (
+        self._lock = self._consumer = self._iterating_thread = self._peeked_partition = self._pop_fetcher = (
             self._poll_fetcher
         ) = None

@@ -32,7 +32,7 @@ def tail(
     requests = {partition: PartitionRequest(topic, partition, *position) for partition, position in places.items()}
     shown_version = -1
     with WaitingRead(context, seconds) as waiting_read, contextlib.suppress(JjqError):
-        while waiting_read.left_s:
+        while waiting_read.remaining_s:
             for read in waiting_read.read_partitions(list(requests.values()), BATCH_BYTES):
                 if not read.has_news():
                     continue

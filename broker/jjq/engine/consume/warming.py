@@ -36,4 +36,4 @@ def warm(context: Context) -> None:
                 if any(
                     segment.key for segment in catalog.segments(subscriber.topic_id, partition, offset, offset + 1)[1]
                 ):
-                    context.hot.pins(subscriber.name).ask(reader, partition, offset, 1)
+                    context.hot.pins(subscriber.name).prefetch(reader, partition, offset, 1)

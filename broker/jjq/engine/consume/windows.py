@@ -96,7 +96,7 @@ class WindowReader:
 
     def release(self) -> None:
         if self._pins is not None:
-            self._pins.leave()
+            self._pins.unpin_all()
 
     def load(self, window: ReadWindow, rows: int) -> bool:
         """Whether a window has a decoded record, after reading and decoding about `rows` if necessary."""
@@ -171,7 +171,7 @@ class WindowReader:
         partition = window.partition
         reader = log_reader(self._topic)
         if window.is_checked and self._is_raw:
-            rows, is_at_end = reader.live.singles(partition, window.offset)
+            rows, is_at_end = reader.live.read_single_rows(partition, window.offset)
             if rows and self._is_on_checked_file(window):
                 window.at_end = is_at_end
                 self._pin_active(window)
@@ -218,9 +218,7 @@ class WindowReader:
         if self._pins is not None:
             reader = partition_read.reader.unpinned
             slices = partition_read.slices
-            self._pins.enter(
-                reader, window.partition, [s.segment for s in slices if s.segment and s.start < window.end]
-            )
+            self._pins.pin(reader, window.partition, [s.segment for s in slices if s.segment and s.start < window.end])
             segment = next((log_slice for log_slice in slices if window.end < log_slice.end), slices[-1]).segment
             window.has_closed_segments = True
             if segment is not None and window.end < partition_read.offsets.end:
@@ -231,19 +229,19 @@ class WindowReader:
 
     def _is_on_checked_file(self, window: ReadWindow) -> bool:
         """Whether the shared live reader is still on the checked file. Another consumer may have moved it on."""
-        return log_reader(self._topic).live.mapped(window.partition, window.checked_file) is not None
+        return log_reader(self._topic).live.mapped_bytes(window.partition, window.checked_file) is not None
 
     def _pin_active(self, window: ReadWindow) -> None:
         """Tells the cache that the reader now needs only the active segment."""
         if window.has_closed_segments and self._pins is not None:
             window.has_closed_segments = False
             reader = log_reader(self._topic)
-            self._pins.enter(reader, window.partition, reader.live.segments(window.partition))
+            self._pins.pin(reader, window.partition, reader.live.segments(window.partition))
 
     def prefetch(self, window: ReadWindow) -> None:
         window.wants_prefetch = False
         assert self._pins is not None
-        self._pins.ask(log_reader(self._topic), window.partition, window.end, window.rows)
+        self._pins.prefetch(log_reader(self._topic), window.partition, window.end, window.rows)
 
     def _buffer(self, window: ReadWindow, batch: pa.RecordBatch, max_bytes: int) -> bool:
         window.batch = batch

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from jjq.api.jobs import ExportRun, Job, topics_of
+from jjq.api.jobs import ExportRun, JobStats, topics_of
 from jjq.base.checks import check_int, list_of, short_repr
 from jjq.catalog.job_list import ExportRecord, JobListCatalog
 from jjq.catalog.meta_keys import Meta
@@ -28,7 +28,7 @@ class EngineJobs:
         self._context = context
         self._catalog = JobListCatalog(context.catalog.driver)
 
-    def all(self, topic: str | None) -> list[Job]:
+    def all(self, topic: str | None) -> list[JobStats]:
         return [measured_job.job for measured_job in self.measure(topic)]
 
     def measure(self, topic: str | None) -> list[MeasuredJob]:

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from jjq.api.jobs import Reader
+from jjq.api.jobs import ReaderStats
 from jjq.engine.jobs.rule import BEHIND_S, judge_lag
 from jjq.engine.jobs.status import MeasuredJob
 from jjq.engine.jobs.tables import TopicListing
@@ -43,7 +43,7 @@ class _ReaderStatus:
     positions: Mapping[int, int] | None = None
     backlogs: Sequence[ReaderBacklog] = ()
 
-    def to_entry(self) -> Reader:
+    def to_entry(self) -> ReaderStats:
         has_work = bool(self.lag or self.lost or self.is_outdated)
         waiting_s = self.waiting_s if has_work else 0.0
         state = self.halt or judge_lag(waiting_s=waiting_s, unknown_s=self.unknown_s)
@@ -75,7 +75,7 @@ class _ReaderStatus:
 
 def describe_readers(
     context: Context, stats: Mapping[str, Any], jobs: Sequence[MeasuredJob], broker_timed_topics: Collection[str]
-) -> list[Reader]:
+) -> list[ReaderStats]:
     """Returns the status of the readers in `stats`. In `broker_timed_topics`, a record's age is its waiting time."""
     readers = [_job_status(measured_job) for measured_job in jobs]
     readers += [_pipe_status(pipe) for pipe in stats["pipes"]]

@@ -7,7 +7,7 @@ from itertools import islice
 from typing import Literal, NamedTuple
 
 from jjq.access.read_point import last_emptied, last_redacted
-from jjq.api.jobs import Job
+from jjq.api.jobs import JobStats
 from jjq.catalog.job_list import ExportRecord
 from jjq.engine.jobs.queries import QueryWriter
 from jjq.engine.jobs.rule import BEHIND_S, judge_lag
@@ -18,7 +18,7 @@ from jjq.storage.context import Context
 
 
 class MeasuredJob(NamedTuple):
-    job: Job
+    job: JobStats
     backlogs: list[ReaderBacklog]
 
     @property
@@ -78,7 +78,7 @@ class _JobStatus:
     version: int | None = None
     outdated: bool = False
 
-    def to_entry(self, now: int) -> Job:
+    def to_entry(self, now: int) -> JobStats:
         """Returns the entry, with its totals and its age at a time. `with_states` completes it."""
         known_lags = [source.lag for source in self.sources if source.lag is not None]
         is_lag_known = bool(known_lags) and len(known_lags) == len(self.sources)

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from jjq.model import TopicRow
 from jjq.storage.context import Context
-from jjq.storage.coordinator import RETRY_S, wait_for
+from jjq.storage.coordinator import RETRY_S, wait_for_lock
 
 
 def partition_name(topic_id: str, partition: int) -> str:
@@ -25,11 +25,11 @@ def claim_topic(context: Context, topic: TopicRow, wait_s: float) -> Iterator[bo
     deadline = time.monotonic() + wait_s
     with contextlib.ExitStack() as locks:
         if not coordinator.shares_maintenance:
-            yield locks.enter_context(wait_for(coordinator.maintenance_lock, wait_s))
+            yield locks.enter_context(wait_for_lock(coordinator.maintenance_lock, wait_s))
             return
         unclaimed_partitions = {partition_name(topic.id, partition) for partition in range(topic.partitions)}
         # Without this claim, two callers could each hold some of the partitions.
-        if locks.enter_context(wait_for(lambda: coordinator.claim("rewrite", [topic.id]), wait_s)):
+        if locks.enter_context(wait_for_lock(lambda: coordinator.claim("rewrite", [topic.id]), wait_s)):
             while True:
                 unclaimed_partitions -= locks.enter_context(coordinator.claim("merge", unclaimed_partitions))
                 if not unclaimed_partitions or time.monotonic() >= deadline:

@@ -104,7 +104,7 @@ class Compactor:
         fewest_files = self._housekeeping.writes_to_bucket
         partitions = [(row, configs[row.topic_id]) for row in rows]
         jobs = []
-        for row, segments, skipped_ids in self._housekeeping.compactable(
+        for row, segments, skipped_ids in self._housekeeping.find_compactable(
             partitions, bucket_is_down=self._bucket_is_down
         ):
             if not merge:
@@ -323,7 +323,7 @@ class _InputReadAhead:
         self._opened_files = ObjectStore.map(self._open, openers, lambda request: request[0].length)
 
     def _opener(self, job: _CompactionJob, segment: Segment) -> Callable[[], SealedReader] | None:
-        if not self._packs.has(segment):
+        if not self._packs.has_segment(segment):
             return job.files.opener(segment)
         packs = self._packs
         schema = self._context.metadata(job.row.topic_id).physical(segment.schema_version)

@@ -24,7 +24,7 @@ from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
 from jjq.storage.reader import LOST
 from jjq.storage.space import is_out_of_space
-from jjq.storage.upkeep import Expired, Housekeeping, MaintenanceRun
+from jjq.storage.upkeep import ExpiredSegments, Housekeeping, MaintenanceRun
 
 _SMALL_BASE_BYTES = 64 << 10  # copies of such a base cost less to store than to upload
 
@@ -51,7 +51,7 @@ class HistoryMaintenance:
 
     def find_due_topics(
         self, topics: Sequence[TopicRow]
-    ) -> Iterator[tuple[TopicRow, list[Expired], Mapping[tuple[str, int], Floor]]]:
+    ) -> Iterator[tuple[TopicRow, list[ExpiredSegments], Mapping[tuple[str, int], Floor]]]:
         """The topics with segments older than their history, and the consumers that those wait for."""
         configs = {topic.id: (topic, TopicConfig.from_dict(topic.config)) for topic in topics}
         history_limits = [
@@ -59,8 +59,8 @@ class HistoryMaintenance:
             for topic, config in configs.values()
             if config.history_us
         ]
-        expired_by_topic: dict[str, list[Expired]] = {}
-        for expired_range in self._housekeeping.expired(history_limits):
+        expired_by_topic: dict[str, list[ExpiredSegments]] = {}
+        for expired_range in self._housekeeping.find_expired(history_limits):
             expired_by_topic.setdefault(expired_range.topic_id, []).append(expired_range)
         floors = self._catalog.history.floors(
             {topic_id: configs[topic_id][1].retention_waits for topic_id in expired_by_topic}
@@ -68,7 +68,7 @@ class HistoryMaintenance:
         return ((configs[topic_id][0], ranges, floors) for topic_id, ranges in expired_by_topic.items())
 
     def drop_expired(
-        self, topic: TopicRow, expired_ranges: Sequence[Expired], floors: Mapping[tuple[str, int], Floor]
+        self, topic: TopicRow, expired_ranges: Sequence[ExpiredSegments], floors: Mapping[tuple[str, int], Floor]
     ) -> None:
         """Moves the bases past the expired segments that the awaited consumers have read."""
         config = TopicConfig.from_dict(topic.config)

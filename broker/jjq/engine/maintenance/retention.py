@@ -16,7 +16,7 @@ from jjq.engine.swaps.inherited_retention import select_expiring_topics
 from jjq.model import TopicRow, visible_name
 from jjq.reports import MaintenanceReport
 from jjq.storage.reader import LOST
-from jjq.storage.upkeep import Expired
+from jjq.storage.upkeep import ExpiredSegments
 
 log = logging.getLogger("jjq.topics")
 
@@ -42,7 +42,7 @@ def has_same_limits(planned_topic: TopicRow, tx: Statements) -> bool:
 def drop(
     catalog: Catalog,
     topic: TopicRow,
-    expiries: Sequence[Expired],
+    expiries: Sequence[ExpiredSegments],
     floors: Mapping[tuple[str, int], Floor],
     due_at: int,
     report: MaintenanceReport,

@@ -35,8 +35,8 @@ from jjq.model import TableSnapshot, TopicRow, is_hidden
 from jjq.reports import MaintenanceReport, Progress
 from jjq.storage.context import Context
 from jjq.storage.coordinator import Duty
-from jjq.storage.space import Purpose, writing_for
-from jjq.storage.upkeep import URGENT_BACKLOG, Expired, MaintenanceRun
+from jjq.storage.space import WritePurpose, writing_for
+from jjq.storage.upkeep import URGENT_BACKLOG, ExpiredSegments, MaintenanceRun
 
 _EPHEMERAL_IDLE_US = 3_600_000_000  # an ephemeral topic without holders is deleted after this long
 _WORTH_SEALING_BYTES = 64 << 10  # reclaiming leaves a topic open if all its active segments are smaller
@@ -303,15 +303,15 @@ class Maintenance:
         def roll(topic: TopicRow) -> None:
             self.report.rolled += self._context.storage.appender.roll(topic, self._now())
 
-        for topic in self._housekeeping.to_roll(topics):
+        for topic in self._housekeeping.topics_to_roll(topics):
             self._try_step(topic.name, roll, topic)
 
     def expire(self, *topics: TopicRow) -> int:
         """Drops expired segments, except those that an awaited consumer has not read. Returns their number."""
         configs = ((topic, TopicConfig.from_dict(topic.config)) for topic in topics)
         limited_topics = {topic.id: (topic, config) for topic, config in configs if retention.has_limit(config)}
-        expired_by_topic: dict[str, list[Expired]] = {}
-        for expiry in self._housekeeping.expired(list(limited_topics.values())):
+        expired_by_topic: dict[str, list[ExpiredSegments]] = {}
+        for expiry in self._housekeeping.find_expired(list(limited_topics.values())):
             expired_by_topic.setdefault(expiry.topic_id, []).append(expiry)
         floors = self._catalog.history.floors(
             {topic_id: limited_topics[topic_id][1].retention_waits for topic_id in expired_by_topic}
@@ -364,7 +364,7 @@ class Maintenance:
 
     def _build_caches(self, topic: TopicRow) -> None:
         for _, parts in self._snapshots.due_caches([topic]):  # another process may have built them before the claim
-            with writing_for(Purpose.GROWTH):
+            with writing_for(WritePurpose.GROWTH):
                 self._snapshots.build_caches(topic, parts)
 
     def _run_build_step(self, step: Callable[..., object], topic: TopicRow, *arguments: object) -> None:

@@ -95,7 +95,7 @@ class Tombstones:
         """Whether a base has expired deletes. It reads only the offsets that have expired since the last removal."""
         ages = self._ages[base_snapshot.topic_id, base_snapshot.partition]
         for rows in read_base_rows(
-            topic, base_snapshot, ages.removed_end, latest.with_marker(topic, pa.schema([])), ()
+            topic, base_snapshot, ages.removed_end, latest.with_delete_marker(topic, pa.schema([])), ()
         ):
             expired_rows, later_rows = _split_at_offset(rows, ages.expired_end)
             if len(latest.without_deletes(topic, expired_rows)) < len(expired_rows):

@@ -12,7 +12,7 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from jjq.access.by_name import by_name
-from jjq.api.pipes import not_found
+from jjq.api.pipes import pipe_not_found_error
 from jjq.api.topic import Topic
 from jjq.catalog.pipes import BLOCKED, PipeCatalog, PipeConflict, PipeRow, Progress
 from jjq.columns.evolution import schema_from_text
@@ -297,7 +297,7 @@ class EnginePipes:
     def _find(self, name: str) -> PipeRow:
         pipes_by_name = {pipe.name: pipe for pipe in self._catalog.all() if not pipe.rebuild}
         if name not in pipes_by_name:
-            raise not_found(name, list(pipes_by_name))
+            raise pipe_not_found_error(name, list(pipes_by_name))
         return pipes_by_name[name]
 
     def _describe(self, pipes: list[PipeRow]) -> list[PipeInfo]:

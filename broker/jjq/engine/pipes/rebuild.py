@@ -175,7 +175,7 @@ def _has_moved_back(context: Context, pipe: PipeRow, source: Topic) -> bool:
     progress_by_partition = PipeCatalog(context.catalog.driver).progress().get(pipe.id, {})
     for partition, progress in progress_by_partition.items():
         # A pipe with more results than offsets was told to skip such a loss, unless one event can give several rows.
-        if progress.rows + progress.dead > progress.offset and not pipe.settings.mirrors:
+        if progress.rows + progress.dead > progress.offset and not pipe.settings.is_mirror:
             return True
         has_new_lineage = progress.lineage != offsets[partition].lineage
         if has_new_lineage and reader.check_lineage(partition, progress.offset, progress.lineage) is not None:
@@ -233,7 +233,7 @@ def _check_only_writer(context: Context, name: str, settings: PipeSettings) -> N
         foreign_count = sum(
             len(column) - pc.equal(column, settings.source).true_count for column in source_topic_columns
         )
-        if not (foreign_count or settings.mirrors):  # one of Debezium's events can give several records
+        if not (foreign_count or settings.is_mirror):  # one of Debezium's events can give several records
             foreign_count = count_updated_rows(context, topic)
         if foreign_count:
             raise InvalidArgument(
@@ -252,7 +252,7 @@ def were_skipped(context: Context, hidden_pipe: PipeRow, records: pa.RecordBatch
     pipe = _pipe_by_id(context, hidden_pipe.rebuild.pipe_id)
     dead_letter_row = context.catalog.topic(str(hidden_pipe.settings.dead_letter))
     target = context.catalog.topic(hidden_pipe.settings.target)
-    can_stop = pipe is not None and (pipe.settings.on_rejection == "stop" or pipe.settings.mirrors)
+    can_stop = pipe is not None and (pipe.settings.on_rejection == "stop" or pipe.settings.is_mirror)
     if not can_stop or dead_letter_row is None:
         return [False] * len(records)
     identity = [*SOURCE.names, "value"]

@@ -126,7 +126,7 @@ class DeadLetterKeys:
         for bounds in offsets:
             read_until = self._end_offsets.get((topic.id, bounds.partition), 0)
             start_offsets[bounds.partition] = min(max(bounds.start, read_until), bounds.end)
-        for batch in topic._fixed().read(
+        for batch in topic._fixed_handle().read(
             start_offsets, columns=[], metadata=["_key", "_partition", "_offset", "_headers"]
         ):
             keys = self._keys_of(batch).to_pylist()

@@ -26,7 +26,7 @@ from jjq.errors import InvalidArgument, JjqError, TopicDeleted, TopicInUse
 from jjq.model import LogPosition
 from jjq.storage.context import Context
 from jjq.storage.following.follower import Wait
-from jjq.storage.space import draining
+from jjq.storage.space import writing_for_pipe
 
 log = logging.getLogger("jjq.pipes")
 
@@ -218,7 +218,7 @@ class PipeRunner:
             has_work = active_pipe.worker.pipe.rebuild or any(pipe_read.has_news() for pipe_read in pipe_reads)
             if has_work and not self._stopping.is_set():
                 try:
-                    with self.measure_batch(active_pipe.worker.pipe), draining():
+                    with self.measure_batch(active_pipe.worker.pipe), writing_for_pipe():
                         self._advance(active_pipe, pipe_reads)
                 except PipeConflict:
                     self._mark_stale()

@@ -30,7 +30,7 @@ def stored_rows(
     metadata = [*metadata, "_offset"]
     # Explicit offsets, because a read from `earliest` would warn that it omits the bases.
     start_offsets = {offsets.partition: offsets.start for offsets in topic.offsets()}
-    yield from topic._fixed().read(start_offsets, columns=columns, metadata=metadata)
+    yield from topic._fixed_handle().read(start_offsets, columns=columns, metadata=metadata)
     for snapshot in topic.table_snapshots():
         if snapshot.is_base:
             file = SnapshotFile(context, topic.name, snapshot)
@@ -67,7 +67,7 @@ def replace_types(context: Context, topic: Topic, new_fields: Mapping[FieldPath,
             row = close_early(context, lock, row)
             locked_end_offsets = {state.partition: state.end_offset for state in context.catalog.partitions(topic.id)}
             if locked_end_offsets != end_offsets:  # rows have arrived since the first check
-                check_values(topic._fixed().read(end_offsets, columns=columns))
+                check_values(topic._fixed_handle().read(end_offsets, columns=columns))
             schema = check_schema(replaced(row.schema or (), changes))
             lock.save(replace(row, schema=schema, schema_version=version + 1))
             PipeCatalog(context.catalog.driver).fence_pending_commits(topic.id)

@@ -20,7 +20,7 @@ from jjq.columns.evolution import can_represent, schema_from_text, schema_to_tex
 from jjq.columns.headers import headers_array
 from jjq.columns.provisional import innermost, is_inferred, leaves, replaced, with_inferred_flag
 from jjq.columns.schema import TIMESTAMP, match_names
-from jjq.config import MAX_RECORD_BYTES, TopicConfig, check_partitions, normalise
+from jjq.config import MAX_RECORD_BYTES, TopicConfig, check_partitions, normalise_settings
 from jjq.debezium.placeholder import Placeholder
 from jjq.decoding.extras import require
 from jjq.decoding.names import DECLARED, RESCUED, SOURCE, as_declared
@@ -101,7 +101,7 @@ def inherit_settings(context: Context, retry: PipeSettings, original_pipe: PipeR
     """
     names = ["epoch_unit", "timezone", "placeholder"]
     parent = original_pipe.settings
-    if parent.mirrors:
+    if parent.is_mirror:
         retry = replace(retry, format=parent.format)
         names += ["registry", "allow_new_columns", "decimals"]
     if parent.on_error == "rescue":
@@ -135,7 +135,7 @@ def with_target_settings(settings: PipeSettings, target: TopicRow) -> PipeSettin
     """Takes the table's settings from the target, which may have been created or altered outside the pipe."""
     config = TopicConfig.from_dict(target.config)
     history = settings.history
-    if history is None or normalise({"history": history})["history_us"] != config.history_us:
+    if history is None or normalise_settings({"history": history})["history_us"] != config.history_us:
         history = None if config.history_us is None else format_duration(config.history_us)
     return replace(
         settings, key=config.key or (), sequence_by=config.sequence_by, history=history, partitions=target.partitions
@@ -198,7 +198,7 @@ def check_settings(context: Context, settings: PipeSettings, *, replacing: bool 
         check_target(context, settings, target)
         return target
     # The target is created with its first row. Check now what its creation would check.
-    provisional_key = {"key": "unknown"} if settings.mirrors else {}  # the first event gives the key
+    provisional_key = {"key": "unknown"} if settings.is_mirror else {}  # the first event gives the key
     TopicConfig().changed(provisional_key | _table_settings(settings))
     declared_schema = declared_columns(settings)
     if not (settings.max_columns or len(declared_schema)):
@@ -218,7 +218,7 @@ def check_target(context: Context, settings: PipeSettings, target: TopicRow) -> 
             f"topic {target.name!r} {problem}, so it cannot be a "
             "pipe's target; choose a new name, or a topic with columns"
         )
-    if settings.mirrors and (not target.config.get("key") or target.config.get("sequence_by")):
+    if settings.is_mirror and (not target.config.get("key") or target.config.get("sequence_by")):
         raise SchemaMismatch(f"a Debezium pipe needs a target with a key and no sequence_by, unlike {target.name!r}")
     _check_rescued(settings, target.schema)
     table_settings = _table_settings(settings)

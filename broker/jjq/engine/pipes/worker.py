@@ -92,7 +92,7 @@ class PipeWorker:
         self._target_handle: Topic | None = None  # the target, until its settings or schema change
         self._columns: _TargetColumns | None = None
         self._creation_warnings: list[str] = []  # from choosing the columns of a new target, which happens only once
-        self._mirror = Mirror(self._settings, registry_wait_s) if self._settings.mirrors else None
+        self._mirror = Mirror(self._settings, registry_wait_s) if self._settings.is_mirror else None
         self._placeholder = Placeholder(self._settings.placeholder)
         self._dead_letter_keys = DeadLetterKeys(with_ids=bool(self._mirror and self._settings.registry))
         # A rebuild or retry must choose the same columns as the table's pipe.

@@ -18,7 +18,9 @@ from jjq.storage.context import Context
 _MAX_LISTED = 100  # positions; they are stored with the topic until the redaction ends
 
 
-def uncovered_offsets(topic: Topic, plan: Sequence[Slice], read: latest.Read, matched_offsets: pa.Array) -> list[int]:
+def uncovered_offsets(
+    topic: Topic, plan: Sequence[Slice], read: latest.ReadSlices, matched_offsets: pa.Array
+) -> list[int]:
     """Returns the offsets that become their keys' latest once the records at `matched_offsets` lose their keys."""
     matches = latest.records_at(matched_offsets, plan, read, NO_COLUMNS, ["_key", "_offset"])
     keys = pa.chunked_array([rows["_key"].cast(pa.large_binary()) for rows in matches], pa.large_binary())
@@ -51,7 +53,7 @@ def unread_changes(context: Context, topic: Topic, erased_offsets: Mapping[int, 
     effects = []
     for pipe in (pipe for pipe in pipes.all() if pipe.source_id == topic.id and not pipe.rebuild):
         target = context.catalog.topic(pipe.settings.target)
-        if pipe.is_keyed or pipe.settings.mirrors or (target is not None and target.config.get("key")):
+        if pipe.is_keyed or pipe.settings.is_mirror or (target is not None and target.config.get("key")):
             progress = pipes.progress().get(pipe.id, {})
             unread_count = sum(
                 pc.greater_equal(offsets, progress.get(partition, Progress()).offset).true_count

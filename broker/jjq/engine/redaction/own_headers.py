@@ -7,7 +7,7 @@ import re
 import pyarrow as pa
 
 from jjq.columns import compute as pc
-from jjq.columns.deferral import NOT_BEFORE, Pairs
+from jjq.columns.deferral import NOT_BEFORE, HeaderPairs
 from jjq.columns.headers import headers_array, null_headers
 from jjq.engine.channels.dead_letter_topics import PREFIX
 
@@ -31,7 +31,7 @@ def keep_own_headers(headers: pa.Array) -> tuple[pa.Array, pa.Array]:
     )
 
 
-def _select_own_headers(pairs: Pairs) -> Pairs:
+def _select_own_headers(pairs: HeaderPairs) -> HeaderPairs:
     return [
         (name, b"redacted" if name == _REASON else value)
         for name, value in pairs

@@ -50,7 +50,7 @@ class SnapshotFile:
         if cached and self._reader.is_remote:
             cache_on_disk(context, file)
         with self._translate_errors():
-            self._file = context.hot.plain.file(
+            self._file = context.hot.plain_access.file(
                 self._reader, snapshot.partition, file, lambda: source.open_sealed(snapshot.partition, file)
             )
         self._index = _indexes.get(self._file) or _indexes.setdefault(self._file, SnapshotIndex(self._file))
@@ -60,7 +60,7 @@ class SnapshotFile:
         try:
             yield
         except FileNotFoundError as error:
-            path = self._reader.source.missing(self.snapshot.partition, self.snapshot.file, 0, 0).path
+            path = self._reader.source.missing_error(self.snapshot.partition, self.snapshot.file, 0, 0).path
             raise UnusableSnapshot(self.snapshot, path, "is missing") from error
         except DamagedSegment as error:
             raise UnusableSnapshot(self.snapshot, error.path, "is damaged") from error

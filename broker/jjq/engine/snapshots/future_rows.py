@@ -18,7 +18,7 @@ from jjq.engine.snapshots.locator import SnapshotLocator
 from jjq.errors import DataLoss, Hint
 from jjq.model import Slice, TablePart
 from jjq.scans import latest
-from jjq.scans.merging import merged, working_columns
+from jjq.scans.merging import merge_snapshot_and_tail, working_columns
 
 
 def without_future_rows(
@@ -27,7 +27,7 @@ def without_future_rows(
     part: TablePart,
     file: SnapshotFile | None,
     tail: Sequence[Slice],
-    read: latest.Read,
+    read: latest.ReadSlices,
 ) -> Iterator[pa.RecordBatch]:
     """Returns a part's merged `rows`. Raises DataLoss for winners from after the part's time, or skips them.
 
@@ -37,7 +37,7 @@ def without_future_rows(
         return rows
     topic = locator.topic
     future_batches = []
-    for batch in merged(
+    for batch in merge_snapshot_and_tail(
         topic, file, tail, read, offset_ranges, *working_columns(topic, pa.schema([]), ("_timestamp",))
     ):
         is_future = pc.greater_equal(batch["_timestamp"].cast(pa.int64()), part.before)

@@ -71,7 +71,9 @@ class SnapshotLocator(LogAccess):
             elif part.start < snapshot.end and (self.skip or snapshot.start <= part.start):
                 best_snapshot = snapshot
         if best_snapshot is not None and best_snapshot.intact_from > part.start and not self._with_gaps:
-            loss = history.missing_keys(self.topic, part.partition, part.start, best_snapshot.intact_from, exact=False)
+            loss = history.missing_keys_error(
+                self.topic, part.partition, part.start, best_snapshot.intact_from, exact=False
+            )
             self.report_loss(loss)
         is_later = best_snapshot is not None and part.lineage is not None and part.lineage < best_snapshot.lineage
         if is_later and self.topic.reader.check_lineage(part.partition, part.end, part.lineage or 0) is not None:

@@ -95,17 +95,17 @@ def _tail_changes(locator: SnapshotLocator, plans: Sequence[SnapshotPlan]) -> li
         for tail, read in latest.by_partition(list(itertools.chain(*slices)), locator.read, columns, ("_key",)):
             part, index = stale_indexes[tail[0].partition]
             unread_changes = latest.changes_in(topic, tail, read, [])
-            size = latest.size_of(new_changes := latest.winners(unread_changes, latest.MAX_WINNER_BYTES))
+            size = latest.size_of(new_changes := latest.find_winners(unread_changes, latest.MAX_WINNER_BYTES))
             is_complete = size <= latest.MAX_WINNER_BYTES
             if is_complete or size / len(new_changes[0]) * (part.end - index.end) <= tail_index.MAX_BYTES:
                 new_changes = (
-                    new_changes if is_complete else latest.winners(itertools.chain([new_changes], unread_changes))
+                    new_changes if is_complete else latest.find_winners(itertools.chain([new_changes], unread_changes))
                 )
                 indexes.extend((topic.id, part.partition), index, new_changes, part.end)
             else:  # an index might exceed its memory limit, so scan for the keys
                 keys = pa.array(part.keys or (), pa.large_binary())
                 matches = (tail_index.scan(changes, keys) for changes in itertools.chain([new_changes], unread_changes))
-                new_changes = latest.winners(changes for changes in matches if len(changes[0]))
+                new_changes = latest.find_winners(changes for changes in matches if len(changes[0]))
             winners[part.partition] = index.find(part.keys or (), new_changes)
         locator.context.hot.decoded.charge(indexes, indexes.size)
     return [winners[plan.part.partition] for plan in plans]

@@ -22,7 +22,7 @@ from jjq.format.sealed import rebatch
 from jjq.format.statistics import Outline
 from jjq.model import Slice, TablePart, TableRead, TableSnapshot
 from jjq.scans import latest
-from jjq.scans.merging import merged, working_columns
+from jjq.scans.merging import merge_snapshot_and_tail, working_columns
 from jjq.storage.context import Context
 
 _AHEAD_BYTES = 4 << 20  # of each snapshot in object storage that is opened before its turn
@@ -89,7 +89,7 @@ def winning_records(
     *,
     for_snapshot: bool = False,
 ) -> Iterator[tuple[TablePart, Iterator[pa.RecordBatch]]]:
-    """Yields each part with its `merged` records. The requests of several partitions overlap."""
+    """Yields each part with its merged records. The requests of several partitions overlap."""
     context = locator.context
     topic = locator.topic
     times = latest.times_of(plan.part for plan, _ in planned_parts)
@@ -107,7 +107,9 @@ def winning_records(
     for (part, snapshot, _), tail in planned_parts:
         file = None if snapshot is None else next(files)
         read_tail = next(tails)[1] if tail else locator.read
-        rows = merged(topic, file, tail, read_tail, part.spans, user_schema, metadata, for_snapshot=for_snapshot)
+        rows = merge_snapshot_and_tail(
+            topic, file, tail, read_tail, part.spans, user_schema, metadata, for_snapshot=for_snapshot
+        )
         yield part, without_future_rows(rows, locator, part, file, tail, read_tail)
 
 

@@ -52,7 +52,7 @@ def _merge_runs(runs: Sequence[latest.Changes]) -> latest.Changes:
     keys = pa.chunked_array([run[0] for run in runs])
     if pc.all(pc.less(keys[:-1], keys[1:])).as_py():  # new keys are often in order
         return tuple(map(pa.concat_arrays, zip(*runs, strict=True)))
-    run = runs[0] if len(runs) == 1 else latest.deduplicated(runs)
+    run = runs[0] if len(runs) == 1 else latest.deduplicate_changes(runs)
     order = pc.array_sort_indices(run[0])
     return tuple(column.take(order) for column in run)
 

@@ -22,7 +22,7 @@ from jjq.plans.keeping import age_group, plan_copy_passes
 from jjq.plans.preconditions import Precondition
 from jjq.scans.source import LogAccess
 from jjq.storage.context import Context
-from jjq.storage.reused_files import ReusedFile, aged
+from jjq.storage.reused_files import ReusedFile, with_append_time
 
 OpenTopic = Callable[[Context, TopicRow], Topic]  # an argument, because topic handles depend on this package
 _FileOrSlice = StagedFile | Slice
@@ -119,7 +119,7 @@ def fill(
         if isinstance(error, DataLoss | SchemaMismatch):
             _check_unchanged(context, draft.row)  # a conflict is the better explanation
         raise
-    context.storage.copier.committed(reused_files)
+    context.storage.copier.record_committed(reused_files)
     context.catalog.driver.retry(lambda: _copy_statistics(context, reused_files))
 
 
@@ -130,12 +130,12 @@ def _with_ages(
     partitions = sorted(
         {file.partition for file in files if file.uuid in source_end_offsets and file.partition < source.partitions}
     )
-    listings = context.reader(source.id, source.name).source.listing(partitions) if partitions else []
+    listings = context.reader(source.id, source.name).source.list_segments(partitions) if partitions else []
     segments_by_partition = {partition: segments for partition, (segments, _) in zip(partitions, listings, strict=True)}
     for file in files:
         segments = segments_by_partition.get(file.partition, []) if file.uuid in source_end_offsets else []
         index = bisect.bisect_left(segments, source_end_offsets.get(file.uuid, 0), key=lambda segment: segment.end)
-        yield aged(file, segments[index].appended_at) if index < len(segments) else file
+        yield with_append_time(file, segments[index].appended_at) if index < len(segments) else file
 
 
 def _plan_by_partition(log: LogAccess, contents: Sequence[_FileOrSlice]) -> list[list[_FileOrSlice]]:

@@ -10,7 +10,7 @@ from jjq.engine.early_closes import CLOSED_EARLY, WEIGHTS, weighting_of
 from jjq.history.versions import Change
 from jjq.model import DRAFT, Segment, TopicRow, is_hidden, is_replaced
 from jjq.plans.restoring import raised_limits
-from jjq.storage.retention import inherit
+from jjq.storage.retention import inherit_weighting
 
 
 def after_swap(
@@ -31,7 +31,7 @@ def after_swap(
     early_end_offsets = list[list[int]]()
     weights = list[list[int | None]]()
     for partition, segments in new_segments.items():
-        new_weighting = inherit(
+        new_weighting = inherit_weighting(
             old_segments.get(partition, []), weighting_of(old_topic, partition), segments, config, new_rows - old_rows
         )
         early_end_offsets += [[partition, end] for end in sorted(new_weighting.closed_early)]

@@ -28,7 +28,7 @@ from jjq.format.sealed import BATCH_BYTES
 from jjq.model import Position
 from jjq.storage.bucket.large_objects import download
 from jjq.storage.context import Context
-from jjq.storage.objects import Upload
+from jjq.storage.objects import ObjectUpload
 
 log = logging.getLogger("jjq.objects")
 # A push that died leaves a reference without an offset. This long after that is noticed, the topic is searched for its
@@ -37,7 +37,7 @@ _MARGIN_US = 86_400_000_000
 
 
 @contextlib.contextmanager
-def upload(context: Context) -> Iterator[Upload]:
+def upload(context: Context) -> Iterator[ObjectUpload]:
     """Starts an upload. The shared lock keeps cleanup away from it, however long it takes."""
     context.check_open(write=True)
     with context.coordinator.objects_lock(shared=True), context.objects.upload() as new_upload:
@@ -45,7 +45,7 @@ def upload(context: Context) -> Iterator[Upload]:
 
 
 def push_upload(
-    context: Context, topic_id: str, data: Upload, record: ObjectRecord, push: Callable[..., Position]
+    context: Context, topic_id: str, data: ObjectUpload, record: ObjectRecord, push: Callable[..., Position]
 ) -> Position:
     """Stores a complete upload and pushes its record. Call it inside the `upload` block."""
     references = context.catalog.objects
@@ -73,7 +73,7 @@ def push_upload(
     return position
 
 
-def stage_upload(context: Context, topic_id: str, data: Upload) -> None:
+def stage_upload(context: Context, topic_id: str, data: ObjectUpload) -> None:
     """Stores a complete upload as an orphan, whose record maintenance finds later. Call it inside the `upload` block."""
     references = context.catalog.objects
     reference = _reserve(context, topic_id, data)
@@ -82,7 +82,7 @@ def stage_upload(context: Context, topic_id: str, data: Upload) -> None:
     references.mark_orphan(reference)
 
 
-def _reserve(context: Context, topic_id: str, data: Upload) -> str:
+def _reserve(context: Context, topic_id: str, data: ObjectUpload) -> str:
     """Adds a reference from the topic or its latest successor, and returns its ID."""
     references = context.catalog.objects
     reference = uuid.uuid4().hex

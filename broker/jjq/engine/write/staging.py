@@ -10,7 +10,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.access.partitioning import prepare, split
+from jjq.access.partitioning import route_rows, to_physical_table
 from jjq.access.stage import CommitRequest, Stage
 from jjq.access.topic_state import TopicState
 from jjq.catalog.continuations import successor
@@ -58,9 +58,9 @@ class EngineStage(Stage):
         topic_id: str,
         table: pa.Table,
         partition: int | None,
-        default: int,
+        default_partition: int,
         key: str | None,
-        extra: dict[str, Any],
+        system_columns: dict[str, Any],
         merge_schema: bool,
     ) -> None:
         # `default` selects the partition for rows that neither `partition` nor a key routes.
@@ -75,18 +75,18 @@ class EngineStage(Stage):
         topic = self._topics[topic_id]
         if partition is not None:
             topic.check_partition(partition)  # first, because finding a new partition also refreshes the schema
-        check_arrays([*table.schema.names, *extra], [*table.columns, *extra.values()])
+        check_arrays([*table.schema.names, *system_columns], [*table.columns, *system_columns.values()])
         # Records that are copied into a draft keep their timestamps, even if the topic normally assigns them.
-        extra = extra | {"is_copy": topic.name.startswith(DRAFT)}
+        system_columns = system_columns | {"is_copy": topic.name.startswith(DRAFT)}
         if merge_schema:
             row = self._merge_schema(topic, table.schema)
-            prepared_rows = prepare(topic, table, schema=row.schema, key=key, **extra)
+            prepared_rows = to_physical_table(topic, table, schema=row.schema, key=key, **system_columns)
             if len(table):
                 self._merged_topics[topic_id] = row
         else:
-            prepared_rows = topic.retry_schema(lambda: prepare(topic, table, key=key, **extra))
+            prepared_rows = topic.retry_schema(lambda: to_physical_table(topic, table, key=key, **system_columns))
             row = topic.row
-        routed_batches = split(topic, prepared_rows, partition, default % topic.partitions)
+        routed_batches = route_rows(topic, prepared_rows, partition, default_partition % topic.partitions)
         with self._abandon_on_error():
             for index, batch in routed_batches:
                 self.add_prepared(row, index, batch, topic.config)
@@ -122,7 +122,7 @@ class EngineStage(Stage):
         try:
             yield
         except BaseException:
-            self._broken = True
+            self._is_broken = True
             self.abandon()
             raise
 

@@ -16,7 +16,7 @@ from jjq.model import Segment, TopicRow
 from jjq.reports import MaintenanceReport
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
-from jjq.storage.coordinator import wait_for
+from jjq.storage.coordinator import wait_for_lock
 from jjq.storage.reader import LOST
 from jjq.storage.rewriter import SegmentWriter
 from jjq.storage.space import Space, is_out_of_space
@@ -119,7 +119,7 @@ def _do_nothing(*_: object) -> None:
 @contextlib.contextmanager
 def _maintenance_lock(context: Context, topic: TopicRow) -> Iterator[None]:
     """Keeps maintenance out, which would remove the copies as leftovers before they are in the catalog."""
-    with wait_for(context.coordinator.maintenance_lock, WAIT_S) as is_locked:
+    with wait_for_lock(context.coordinator.maintenance_lock, WAIT_S) as is_locked:
         if not is_locked:
             raise StoreError(f"topic {topic.name!r} was not trimmed, because maintenance is running; try again later")
         yield

@@ -15,7 +15,7 @@ from jjq import wire
 from jjq.api.features import Features
 from jjq.api.topic import Topic
 from jjq.base.checks import check_int, flag, short_repr
-from jjq.config import stored_settings
+from jjq.config import to_stored_settings
 from jjq.errors import DamagedSegment, InvalidArgument, JjqError, StoreError, StoreFormat, TopicDeleted, TopicNotFound
 from jjq.model import StagedFile, TopicRow, check_named, is_hidden
 from jjq.server.auth.guard import NEEDS, Caller, Guard
@@ -275,7 +275,9 @@ def topic(call: Call, name: Any) -> dict[str, Any]:
 def topic_by_id(call: Call, topic_id: Any) -> dict[str, Any]:
     topic = call.refreshed("topic.describe", topic_id)
     # Clients up to 0.3.0 ask for this before they work out a table, in which they would ignore `sequence_by`.
-    return pack_topic(topic.row) | ({"config": stored_settings(topic.row.config)} if topic.config.sequence_by else {})
+    return pack_topic(topic.row) | (
+        {"config": to_stored_settings(topic.row.config)} if topic.config.sequence_by else {}
+    )
 
 
 @action
@@ -426,7 +428,7 @@ def segments(
 @action
 def describe(call: Call, topic_id: Any, pinned: bool = False) -> dict[str, Any]:
     description = call.topic("topic.describe", topic_id, pinned=pinned).describe()
-    return {**description, "schema": wire.outgoing(description["schema"])}
+    return {**description, "schema": wire.wrap_value(description["schema"])}
 
 
 @action

@@ -104,7 +104,7 @@ def receive(
         suspect_beside = check_int(suspect_beside, "suspect_beside")
     with waiting(call, timeout) as seconds:
         tracker = _channel(call, handle, channel)
-        tracker.channel._suspect_beside = suspect_beside  # noqa: SLF001
+        tracker.channel._max_beside_suspect = suspect_beside  # noqa: SLF001
         deliveries = tracker.receive(max_records, max_bytes, seconds)
     if deliveries and seconds and is_cancelled.get()():  # the client left while it waited, so they use no attempt
         tracker.settle("release", list(deliveries))

@@ -32,7 +32,7 @@ def retire_sessions(call: Call, sessions: Any) -> None:
     """End up to eight sessions that a client has left on other brokers. Only that client knows their IDs."""
     for session_id in texts(sessions, "sessions")[-8:]:
         if call.state.cluster is not None and len(session_id) <= 64:
-            call.state.cluster.retire(session_id)
+            call.state.cluster.retire_session(session_id)
 
 
 @action

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from jjq.api.jobs import ExportRun, Job
+from jjq.api.jobs import ExportRun, JobStats
 from jjq.model import check_name
 from jjq.server.auth.guard import NEEDS
 from jjq.server.flight.actions import Call, action
@@ -13,7 +13,7 @@ from jjq.server.operations.jobs import visible_jobs
 
 
 @action
-def jobs(call: Call, topic: Any = None) -> list[Job]:
+def jobs(call: Call, topic: Any = None) -> list[JobStats]:
     """List the Spark queries and Delta exports that the caller may see."""
     if topic is not None:
         check_name(topic, "topic")

@@ -25,7 +25,7 @@ class _TopicRows(NamedTuple):
     topic_id: str
     name: str
     version: int
-    among: int
+    partition_count: int
     id: int
     since: dict[int, int]
     rows_by_partition: dict[int, list[Any]]
@@ -80,7 +80,7 @@ def _append(call: Call, producer: bytes, entries: list[_TopicRows], *, is_resent
     """
     in_cluster = call.state.cluster is not None
     checked_writes = dict[Topic, TopicAppend]()
-    writes = [TopicAppend(entry.topic_id, entry.name, [], entry.among) for entry in entries]
+    writes = [TopicAppend(entry.topic_id, entry.name, [], entry.partition_count) for entry in entries]
     all_receipts: list[dict[int, tuple[int, int]]] = [{} for _ in entries]
     for entry, write, receipts in zip(entries, writes, all_receipts, strict=True):
         with write.keeping_error():
@@ -90,7 +90,7 @@ def _append(call: Call, producer: bytes, entries: list[_TopicRows], *, is_resent
                 partition: rows for partition, rows in entry.rows_by_partition.items() if partition not in receipts
             }
             if unwritten_rows:
-                write.partition_count = 0 if receipts else entry.among
+                write.partition_count = 0 if receipts else entry.partition_count
                 topic = _prepare_write(call, producer, entry._replace(rows_by_partition=unwritten_rows), write)
                 checked_writes[topic] = write
     append_topics(checked_writes)
@@ -98,7 +98,7 @@ def _append(call: Call, producer: bytes, entries: list[_TopicRows], *, is_resent
         if is_resent and in_cluster and isinstance(write.error, JjqError):
             with write.keeping_error():
                 if not isinstance(write.error, TopicDeleted):  # it says nothing about the attempt on the other broker
-                    raise outcomes.unknown(write.error)
+                    raise outcomes.as_unknown_error(write.error)
                 # A replaced topic accepts no more appends, so a search is conclusive.
                 receipts.update(_find_receipts(call, producer, entry))
             if len(receipts) == len(entry.rows_by_partition):
@@ -128,7 +128,7 @@ def _find_receipts(call: Call, producer: bytes, entry: _TopicRows) -> dict[int, 
     except InconclusiveSearch:
         refuse_unknown()
     except JjqError as error:
-        raise outcomes.unknown(error) from None
+        raise outcomes.as_unknown_error(error) from None
 
 
 def _prepare_write(call: Call, producer: bytes, entry: _TopicRows, write: TopicAppend) -> Topic:

@@ -21,7 +21,7 @@ from pyarrow import flight
 
 from jjq.base.checks import check_int, size_of
 from jjq.errors import BrokerUnavailable, Forbidden, InvalidArgument, JjqError, StoreClosed, StoreError, TooManyRequests
-from jjq.wire import settle
+from jjq.wire import flag_as_settled
 
 SILENCE_S = 30.0  # clients ping four times per period
 _POLL_S = 2.0
@@ -172,7 +172,7 @@ class Session:
         except BaseException as error:
             response.error = error
             if isinstance(error, JjqError):
-                settle(error)
+                flag_as_settled(error)
             # Cache a copy: the original's traceback keeps the request data alive.
             response.error = copy.copy(error)
             size += _ERROR_BYTES + size_of([*map(str, error.args), getattr(error, "details", None)])

@@ -187,11 +187,11 @@ def _push(call: Call, topic: Topic, upload: Upload) -> None:
             call.caller.may_push(topic.name, batch.num_rows, buffer_bytes(batch))
             check_rows(topic, batch)
             positions = topic.push_table(batch)
-            outcomes.extend(written_ranges, positions.ranges)
+            outcomes.extend_ranges(written_ranges, positions.ranges)
             ranges = [[extent.partition, extent.start, extent.end, extent.timestamp] for extent in positions.ranges]
             upload.tell(wire.encode({"ranges": ranges}))
     except JjqError as error:
-        raise outcomes.partial(error, written_ranges)  # noqa: B904 - it sets the cause
+        raise outcomes.as_partial_error(error, written_ranges)  # noqa: B904 - it sets the cause
 
 
 class _AppendStream:
@@ -307,7 +307,7 @@ class _AppendStream:
             except InconclusiveSearch:
                 refuse_unknown()
             except JjqError as error:
-                raise outcomes.unknown(error) from None
+                raise outcomes.as_unknown_error(error) from None
             if len(receipts) < len(partitions):
                 try:
                     return act(receipts)
@@ -331,7 +331,7 @@ class _AppendStream:
         if error is None:
             return reply
         if not may_be_partial:
-            raise outcomes.unknown(error) from error
+            raise outcomes.as_unknown_error(error) from error
         failed_partitions = [partition for partition, request in requests if request.error is not None]
         return reply | {"failure": report(error, self._call.state), "failed": failed_partitions}
 

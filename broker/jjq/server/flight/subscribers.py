@@ -180,7 +180,7 @@ def poll(
             "seeks": consumer.seeks,
         }
         replies.clear()  # subscribers that wait together have the same positions
-        encoded = replies[key] = wire.Encoded(wire.encode(reply if epoch is None else reply | {"live": epoch}))
+        encoded = replies[key] = wire.EncodedMessage(wire.encode(reply if epoch is None else reply | {"live": epoch}))
     return encoded
 
 
@@ -366,7 +366,7 @@ def _text(name: Any) -> str:
 
 
 def _pack_message(message: Message) -> dict[str, Any]:
-    return {**message, "data": wire.outgoing(message["data"])}
+    return {**message, "data": wire.wrap_value(message["data"])}
 
 
 @action

@@ -7,11 +7,11 @@ import uuid
 from http import HTTPStatus
 from typing import Any
 
-from jjq.access.outcomes import REPORTED
+from jjq.access.outcomes import REPORTED_DETAILS
 from jjq.errors import InvalidArgument, JjqError
 from jjq.server.operations.redaction import without_paths
 from jjq.store import Store
-from jjq.wire import shortened
+from jjq.wire import shorten_message
 
 log = logging.getLogger("jjq.server.http")
 
@@ -56,7 +56,18 @@ STATUS = {
 }
 
 _RETRYABLE = frozenset(("stopping", "request_timeout"))  # the same request may succeed later
-_DETAILS = ("topic", "partition", "asked", "earliest", "lost", "expired", "retry_after", "channel", "resume", *REPORTED)
+_DETAILS = (
+    "topic",
+    "partition",
+    "asked",
+    "earliest",
+    "lost",
+    "expired",
+    "retry_after",
+    "channel",
+    "resume",
+    *REPORTED_DETAILS,
+)
 
 
 class RequestError(InvalidArgument):
@@ -86,7 +97,7 @@ def body_of(error: Exception, store: Store, *, streaming: bool = False) -> dict[
         log.error("HTTP request failed (%s)", reference, exc_info=error)
         message = f"internal error; search the broker's log for {reference}"
         return {"code": "internal", "message": message, "retryable": streaming}  # a stream can always resume
-    message = shortened(without_paths(error.message_for("http"), store.location))
+    message = shorten_message(without_paths(error.message_for("http"), store.location))
     body = {"code": error.code, "message": message, "retryable": error.retryable}
     details = {name: error.details[name] for name in _DETAILS if error.details.get(name) is not None}
     return body | ({"details": details} if details else {})

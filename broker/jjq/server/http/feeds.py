@@ -27,7 +27,7 @@ from jjq.server.operations.internals import (
     ReadLoss,
     RedactionWatch,
     Wait,
-    Waiting,
+    WaitLoop,
     internals,
     read,
     read_matching,
@@ -237,7 +237,7 @@ class TopicBroadcaster:
         listener = internals(self._store).listen(lambda: [self.topic])
         try:
             while True:
-                await Waiting(listener).until_in_thread(self._poll)
+                await WaitLoop(listener).until_in_thread(self._poll)
                 chunks = self._polled_chunks
                 self._polled_chunks = []
                 for chunk in chunks:
@@ -396,7 +396,7 @@ class TopicWatcher:
         listener = internals(self._store).listen(list, topic_list=True)
         try:
             while True:
-                await Waiting(listener).until_in_thread(lambda _: self._poll())
+                await WaitLoop(listener).until_in_thread(lambda _: self._poll())
                 old_names = self._names
                 new_names = self._polled_names
                 self._names = new_names

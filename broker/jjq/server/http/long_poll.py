@@ -10,7 +10,7 @@ from typing import TypeVar
 from jjq.api.topic import Topic
 from jjq.server.auth.guard import NEEDS
 from jjq.server.http.requests import Request
-from jjq.server.operations.internals import Wait, Waiting, internals
+from jjq.server.operations.internals import Wait, WaitLoop, internals
 from jjq.system.notification import Listener
 
 Found = TypeVar("Found")
@@ -38,7 +38,7 @@ async def long_poll(request: Request, topic: Topic, poll: Callable[[], Found], t
 
 async def poll_listener(request: Request, listener: Listener, poll: Callable[[], Found], timeout: float) -> Found:
     """Like `long_poll` for any listener, which is closed afterwards. The last poll begins after the timeout."""
-    waiter = Waiting(listener, timeout, _POLL_S)
+    waiter = WaitLoop(listener, timeout, _POLL_S)
     last_result = list[Found]()
     client_gone = asyncio.ensure_future(request.gone())
     client_gone.add_done_callback(lambda _: None if client_gone.cancelled() else waiter.stop())

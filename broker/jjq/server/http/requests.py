@@ -26,7 +26,7 @@ from jjq.server.http.parameters import TICKET
 from jjq.server.http.routing import JSON, Operation
 from jjq.server.http.state import HttpState
 from jjq.server.memory import CHECK_S, TOO_SLOW
-from jjq.server.operations.internals import Damaged, describe_existing
+from jjq.server.operations.internals import DamageReports, describe_existing
 from jjq.server.operations.json_rows import encode_json
 from jjq.server.operations.limits import check_limit
 from jjq.server.operations.redaction import without_paths
@@ -170,12 +170,12 @@ class Request:
 
         return await self.run(read_current)
 
-    def visible_damage(self, damaged: Damaged) -> Damaged:
+    def visible_damage(self, damaged: DamageReports) -> DamageReports:
         return [damage | {"error": without_paths(damage["error"], self.store.location)} for damage in damaged]
 
     def listing(self, key: str, entries: Iterable[Any], describe: Callable[[Any], Any]) -> dict[str, Any]:
         """Describe entries under `key`, skipping deleted ones and reporting damaged ones separately."""
-        damaged: Damaged = []
+        damaged: DamageReports = []
         return {key: describe_existing(entries, describe, damaged), "damaged": self.visible_damage(damaged)}
 
     def topic_filter(self) -> str | None:

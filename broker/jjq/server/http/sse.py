@@ -13,7 +13,7 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
-from jjq.api.continued_reads import in_successor
+from jjq.api.continued_reads import locate_in_successor
 from jjq.api.topic import Topic
 from jjq.base.checks import counted
 from jjq.errors import JjqError, TopicDeleted
@@ -284,7 +284,7 @@ class TopicSource:
             except TopicDeleted:
                 self.leave(stream)
                 self._broadcaster = None
-                if (successor := await asyncio.to_thread(in_successor, self._topic, self.positions)) is None:
+                if (successor := await asyncio.to_thread(locate_in_successor, self._topic, self.positions)) is None:
                     raise
                 self._move_to(*successor)
 

@@ -386,6 +386,6 @@ async def fetch(client: Client, request: Request) -> Reply:
         try:
             cleanup.enter_context(client.state.guard.subscription(client.caller))
         except TooManyRequests:  # this client polls instead of being notified
-            await asyncio.sleep(waiting_read.left_s)
+            await asyncio.sleep(waiting_read.remaining_s)
         await waiting_read.until_in_thread(pending_fetch.poll, lambda: pending_fetch.retry_delay_s or _MAX_WAIT_S)
         return pending_fetch.reply()

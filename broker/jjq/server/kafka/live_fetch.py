@@ -20,7 +20,7 @@ from jjq.server.kafka.fetch_encoding import encode_recent
 from jjq.server.kafka.messages import Reply, Request, encode_partition
 from jjq.server.kafka.state import Client, Quiet, Served
 from jjq.server.memory import SMALL_BYTES
-from jjq.server.operations.internals import ReaderPosition, Unread, Wait, Waiting, listen_to, tail_caches_of
+from jjq.server.operations.internals import ReaderPosition, UnreadTail, Wait, WaitLoop, listen_to, tail_caches_of
 from jjq.system.notification import Listener
 
 _LOOP_BYTES = 32 << 10  # more than this is encoded in a thread
@@ -71,7 +71,7 @@ class _LiveFetch:
             listener = await self._tail_partitions(keys, now)
         if not listener.is_notified:
             raise _NotLive
-        return await Waiting(listener, deadline - time.monotonic()).until_async(self._try_on_loop_or_thread)
+        return await WaitLoop(listener, deadline - time.monotonic()).until_async(self._try_on_loop_or_thread)
 
     async def _tail_partitions(self, keys: set[tuple[str, int]], now: float) -> Listener:
         client = self._client
@@ -157,7 +157,7 @@ class _LiveFetch:
             topics.append(topic)
         return topics
 
-    def _read_tails(self, topics: list[Topic], wait: Wait, may_block: bool) -> list[Unread | None]:
+    def _read_tails(self, topics: list[Topic], wait: Wait, may_block: bool) -> list[UnreadTail | None]:
         positions: list[ReaderPosition] = []
         for topic_query, topic in zip(self._request.body.topics, topics, strict=True):
             row = topic.row
@@ -168,12 +168,12 @@ class _LiveFetch:
                     raise _NotLive
                 positions.append((row, query.partition, position.offset, position.lineage))
         try:
-            return self._tail_caches.unread(positions, wait, may_block=may_block)
+            return self._tail_caches.find_unread(positions, wait, may_block=may_block)
         except WouldBlock:
             self._stale_positions = positions
             raise
 
-    def _encode_records(self, topic: Topic, query: Any, tail: Unread, may_block: bool) -> bytes:
+    def _encode_records(self, topic: Topic, query: Any, tail: UnreadTail, may_block: bool) -> bytes:
         position = self._client.served[topic.name, query.partition]
         client_epoch = query.current_leader_epoch
         if topic.id != position.topic_id:
@@ -193,7 +193,7 @@ class _LiveFetch:
             chunks.append(data)
         return b"".join(chunks)
 
-    def _encode_partition_reply(self, topic: Topic, query: Any, tail: Unread, records: bytes) -> bytes:
+    def _encode_partition_reply(self, topic: Topic, query: Any, tail: UnreadTail, records: bytes) -> bytes:
         offsets = tail.offsets
         reply = {
             "partition_index": offsets.partition,

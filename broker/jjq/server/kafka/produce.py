@@ -499,7 +499,7 @@ def _build_append(topic: Topic, partition: int, batch: DecodedBatch, now: int) -
     if request is None:
         keys, values, headers, _ = batch.listed()
         payloads = values if topic.schema is None else rows.to_rows(topic, keys, values)
-        request = append.request(topic, payloads, keys, headers, None)
+        request = append.build_request(topic, payloads, keys, headers, None)
     if topic.key:
         rows.check_partition(topic, request, partition)
     if topic.config.timestamps == "producer":

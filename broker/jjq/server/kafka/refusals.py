@@ -9,7 +9,7 @@ from collections.abc import Hashable
 
 from jjq.server.counters import Requests
 from jjq.server.kafka.codes import Code, KafkaError
-from jjq.wire import shortened
+from jjq.wire import shorten_message
 
 log = logging.getLogger("jjq.server.kafka")
 
@@ -37,7 +37,7 @@ class Refusals:
             if subject in self._logged_subjects or len(self._logged_subjects) >= _MAX_LINES:
                 return
             self._logged_subjects.add(subject)
-        log.warning("%s", shortened(message), extra={"fields": fields})
+        log.warning("%s", shorten_message(message), extra={"fields": fields})
 
     def batch(self, topic: str, partition: int, host: str, error: KafkaError, *, exists: bool) -> None:
         """Record a refused batch. Clients choose the names of missing topics, so those may be counted without one."""

@@ -39,7 +39,7 @@ from jjq.server.operations.topics import TopicHandles
 from jjq.server.settings import ServerSettings
 from jjq.store import Store
 from jjq.system.notification import Listener
-from jjq.wire import shortened
+from jjq.wire import shorten_message
 
 log = logging.getLogger("jjq.server.kafka")
 
@@ -125,7 +125,7 @@ class ServerState:
             broker_ids = {}
             second_addresses = {}
             own_id = None if cluster is None else cluster.own_id
-            for url, broker in ({} if cluster is None else cluster.serving("kafka")).items():
+            for url, broker in ({} if cluster is None else cluster.brokers_serving("kafka")).items():
                 node = Node.at(*Address.of_url(url))
                 broker_ids[node] = broker.id
                 if "second_kafka" in broker.urls:
@@ -290,7 +290,7 @@ class Client:
         if code in _LOGGED_CODES:  # most responses have no room for the message
             self.state.refusals.warn(error.code, f"a request from {self.host} failed: {error}")
         message = without_paths(self.caller.redact(error).message_for("cli"), self.state.store.location)
-        return KafkaError(code, shortened(message), error.details.get("record"))
+        return KafkaError(code, shorten_message(message), error.details.get("record"))
 
 
 def check_partition(partition: int, partitions: Sequence[object]) -> None:

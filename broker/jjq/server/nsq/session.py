@@ -37,7 +37,7 @@ from jjq.server.operations.redaction import without_paths
 from jjq.server.operations.topics import TopicHandles
 from jjq.server.settings import ServerSettings
 from jjq.store import Store
-from jjq.wire import shortened
+from jjq.wire import shorten_message
 
 log = logging.getLogger("jjq.server.nsq")
 
@@ -308,7 +308,7 @@ class Session:
                 log.warning("%s from %s failed: %s", name, self._peer[0], error)
             visible_error = error if self._token_caller is None else self._token_caller.redact(error)
             reason = without_paths(visible_error.message_for("cli"), self._store.location)
-            raise ProtocolError(code, shortened(reason)) from error
+            raise ProtocolError(code, shorten_message(reason)) from error
 
     def describe(self) -> dict[str, Any]:
         """Return this client's entry in /stats."""

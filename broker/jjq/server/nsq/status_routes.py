@@ -19,7 +19,7 @@ from jjq.server.nsq.protocol import is_name
 from jjq.server.nsq.routes import name_parameter
 from jjq.server.nsq.server import NsqServer
 from jjq.server.nsq.session import Session
-from jjq.server.operations.internals import Damaged, internals
+from jjq.server.operations.internals import DamageReports, internals
 
 table = RouteTable("NSQ")
 
@@ -205,7 +205,7 @@ def _list_publishers(request: Request) -> list[dict[str, Any]]:
     return publishers
 
 
-def _collect_stats(request: Request) -> tuple[list[dict[str, Any]], Damaged]:
+def _collect_stats(request: Request) -> tuple[list[dict[str, Any]], DamageReports]:
     topic_filter = request.arguments["topic"]
     channel_filter = request.arguments["channel"]
     if topic_filter:

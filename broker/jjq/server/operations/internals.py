@@ -10,10 +10,10 @@ import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import IO, Any, NamedTuple, Protocol
 
-from jjq.access.objects import Pairs
+from jjq.access.objects import HeaderPairs
 from jjq.access.topic_state import Timestamp
 from jjq.api.backend import RedactionStep
-from jjq.api.damage import Damaged, describe_existing
+from jjq.api.damage import DamageReports, describe_existing
 from jjq.api.jobs import Jobs
 from jjq.api.topic import Topic
 from jjq.api.views import Views
@@ -54,11 +54,11 @@ from jjq.storage.bucket.range_cache import CACHE
 from jjq.storage.cluster import Cluster, PipeShare, owner_of
 from jjq.storage.contracts import InconclusiveSearch
 from jjq.storage.coordinator import Lock, Registration
-from jjq.storage.following.follower import Key, ReaderPosition, Unread, Wait
+from jjq.storage.following.follower import PartitionKey, ReaderPosition, UnreadTail, Wait
 from jjq.storage.following.followers import TailCaches
 from jjq.storage.following.recent import RecentBatch
-from jjq.storage.following.waiting import Waiting, wait_for_records
-from jjq.storage.objects import Upload
+from jjq.storage.following.waiting import WaitLoop, wait_for_records
+from jjq.storage.objects import ObjectUpload
 from jjq.store import Store
 from jjq.system.notification import Listener
 
@@ -67,7 +67,7 @@ __all__ = [
     "CACHE",
     "AppendOnlyName",
     "BackgroundWork",
-    "Damaged",
+    "DamageReports",
     "EngineChannel",
     "EngineSubscriber",
     "Fetcher",
@@ -94,9 +94,9 @@ __all__ = [
     "TopicHolder",
     "TransactionConflict",
     "TransactionRow",
-    "Unread",
+    "UnreadTail",
     "Wait",
-    "Waiting",
+    "WaitLoop",
     "WaitingRead",
     "background_work",
     "base_snapshots_of",
@@ -187,22 +187,22 @@ class Internals(Protocol):
     def temporary_file(self) -> IO[bytes]:
         """An unnamed file on the store's disk. Raises OSError."""
 
-    def upload(self) -> contextlib.AbstractContextManager[Upload]:
+    def upload(self) -> contextlib.AbstractContextManager[ObjectUpload]:
         """Receive an object in chunks. Call `push_upload` inside the block to keep it."""
 
     def push_upload(
         self,
         topic: Topic,
-        upload: Upload,
+        upload: ObjectUpload,
         value: Any,
-        pairs: Pairs,
+        pairs: HeaderPairs,
         key: bytes | str | None,
         timestamp: Timestamp,
         partition: int | None,
     ) -> Position:
         """Keep an uploaded object, and push a record that refers to it."""
 
-    def stage_upload(self, topic_id: str, upload: Upload) -> None:
+    def stage_upload(self, topic_id: str, upload: ObjectUpload) -> None:
         """Keep an uploaded object for a record that a commit will add."""
 
     def probe(self) -> None:
@@ -287,7 +287,7 @@ def tail_caches_of(store: Store) -> TailCaches:
     return store.context.tail_caches
 
 
-def listen_to(store: Store, partitions: Callable[[], Collection[Key]]) -> Listener:
+def listen_to(store: Store, partitions: Callable[[], Collection[PartitionKey]]) -> Listener:
     """Like `Internals.listen`, for pairs of topic ID and partition."""
     return store.context.listen_to(partitions)
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
-from jjq.api.jobs import Job, Reader
+from jjq.api.jobs import JobStats, ReaderStats
 from jjq.model import EPHEMERAL
 from jjq.server.auth.guard import NEEDS, Caller
 from jjq.server.operations.reports import hide_location
@@ -54,21 +54,21 @@ def _without_name(value: Any, topic: str) -> Any:
     return value
 
 
-def visible_jobs(caller: Caller, jobs: Iterable[Job | Reader]) -> list[Job | Reader]:
+def visible_jobs(caller: Caller, jobs: Iterable[JobStats | ReaderStats]) -> list[JobStats | ReaderStats]:
     """Keep the entries of `jobs` or `readers` that the caller may see."""
     if caller.can(NEEDS["stats"], None):
         return list(jobs)
     return [hide_dead_letter(caller, job, f"{job['name']}.dead") for job in jobs if _is_visible(caller, job)]
 
 
-def visible_readers(store: Store, caller: Caller, readers: Iterable[Reader]) -> list[Reader]:
+def visible_readers(store: Store, caller: Caller, readers: Iterable[ReaderStats]) -> list[ReaderStats]:
     """Keep the readers that the caller may see, and hide the store's location in the reason for a pipe's stop."""
     return [
         hide_location(store, reader) if reader["kind"] == "pipe" else reader for reader in visible_jobs(caller, readers)
     ]
 
 
-def _is_visible(caller: Caller, job: Job | Reader) -> bool:
+def _is_visible(caller: Caller, job: JobStats | ReaderStats) -> bool:
     sources = [source["topic"] for source in job["sources"] if source["topic"] is not None]
     targets = list(job["targets"])
     if job["kind"] == "query" and job["dead_letter"] is not None:  # a query writes there with its own token

@@ -9,7 +9,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.api.pipes import not_found
+from jjq.api.pipes import pipe_not_found_error
 from jjq.api.topic import Topic
 from jjq.errors import SchemaMismatch
 from jjq.model import check_name
@@ -122,7 +122,7 @@ def find_pipe(store: Store, caller: Caller, name: Any, operation: str | None = N
 def _authorized_pipe(store: Store, caller: Caller, name: Any, operation: str | None) -> dict[str, Any]:
     pipes = {info.name: info.to_dict() for info in store.pipes()}
     if (pipe := pipes.get(check_name(name, "pipe"))) is None:
-        raise not_found(name, [info["name"] for info in visible_pipes(store, caller, pipes.values())])
+        raise pipe_not_found_error(name, [info["name"] for info in visible_pipes(store, caller, pipes.values())])
     if operation is None:
         caller.may(NEEDS["pipe.list"], pipe["source"], named=False)
         caller.may(ANY, pipe["target"], named=False)

@@ -40,10 +40,10 @@ class SharedPolls:
             waits = self._waits
             update_done = self._done
             self._positions, self._waits, self._done = [], [], asyncio.Event()
-            strictest_wait = Wait(max(wait.began for wait in waits), any(wait.is_last for wait in waits))
+            strictest_wait = Wait(max(wait.started_at for wait in waits), any(wait.is_last for wait in waits))
             try:
                 with contextlib.suppress(JjqError, TimeoutError):
                     async with asyncio.timeout(_PATIENCE_S):
-                        await asyncio.to_thread(self._tail_caches.unread, positions, strictest_wait)
+                        await asyncio.to_thread(self._tail_caches.find_unread, positions, strictest_wait)
             finally:
                 update_done.set()

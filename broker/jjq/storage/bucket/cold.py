@@ -34,7 +34,7 @@ COLLECTED_AT_ONCE = 512
 _NO_OWNER = "the bucket, the prefix or this object does not exist"
 
 
-class Settings(NamedTuple):
+class ColdSettings(NamedTuple):
     url: str
     store_id: str  # kept here because repair may give the store a new ID
     home: str
@@ -64,7 +64,7 @@ def object_key(digest: str, attempt: str) -> str:
 class CopyDetector(Protocol):
     """Finds copies of a store that have the same home."""
 
-    def doubt(self, objects: ObjectStore, token: str, *, renew: bool) -> str | None:
+    def detect_copy(self, objects: ObjectStore, token: str, *, renew: bool) -> str | None:
         """Says why this store may be a copy. Only with `renew` does it write, so that other copies can notice it."""
 
 
@@ -75,24 +75,24 @@ class ColdStore:
     """
 
     def __init__(
-        self, catalog: Catalog, store_id: str, home: Callable[[], str], copies: CopyDetector | None = None
+        self, catalog: Catalog, store_id: str, home: Callable[[], str], copy_detector: CopyDetector | None = None
     ) -> None:
         self._catalog = catalog
         self._store_id = store_id
         self._home = home
-        self._copies = copies
-        self._recent_settings: Settings | None = None
+        self._copy_detector = copy_detector
+        self._recent_settings: ColdSettings | None = None
 
-    def settings(self) -> Settings | None:
+    def settings(self) -> ColdSettings | None:
         text = self._catalog.meta(SETTINGS)
-        settings = self._recent_settings = None if text is None else Settings(**json.loads(text))
+        settings = self._recent_settings = None if text is None else ColdSettings(**json.loads(text))
         return settings
 
     def is_set(self) -> bool:
         """Whether there is a cold store. Once there is, the answer needs no query."""
         return (self._recent_settings or self.settings()) is not None
 
-    def save(self, settings: Settings) -> None:
+    def save(self, settings: ColdSettings) -> None:
         self._catalog.set_meta(SETTINGS, json.dumps(settings._asdict()))
         self._recent_settings = settings
 
@@ -110,7 +110,7 @@ class ColdStore:
             raise InvalidArgument("no cold store is set", hint=hint)
         self._catalog.set_meta(GRACE, str(grace_us))
 
-    def _require_settings(self) -> Settings:
+    def _require_settings(self) -> ColdSettings:
         if (settings := self.settings()) is None:
             raise StoreFormat("the catalog does not say where the cold store is; run `jjq cold set URL`")
         return settings
@@ -129,7 +129,7 @@ class ColdStore:
         store_id = self._store_id if old_settings is None else old_settings.store_id
         home = self._home()
         # The first token is not random, so that processes that set the same URL at once agree on it.
-        new_settings = Settings(object_url.check_url(url), store_id, home, uuid.uuid4().hex if adopt else home)
+        new_settings = ColdSettings(object_url.check_url(url), store_id, home, uuid.uuid4().hex if adopt else home)
         objects = new_settings.objects()
         owner = _read_owner(objects)
         is_moved = old_settings is None or old_settings.url != new_settings.url
@@ -159,8 +159,8 @@ class ColdStore:
         _check_access(objects)
         if adopt:
             self._record_abandoned(objects)
-        if self._copies is not None:
-            self._copies.doubt(objects, new_settings.token, renew=True)
+        if self._copy_detector is not None:
+            self._copy_detector.detect_copy(objects, new_settings.token, renew=True)
         self.save(new_settings)
         self.set_warning(None)
 
@@ -212,7 +212,9 @@ class ColdStore:
             cause = "this store was copied, moved or restored"
         elif settings.token != owner.get("token"):
             cause = "another copy of this store has taken over"
-        elif self._copies is not None and (doubt := self._copies.doubt(objects, settings.token, renew=renew)):
+        elif self._copy_detector is not None and (
+            doubt := self._copy_detector.detect_copy(objects, settings.token, renew=renew)
+        ):
             cause = doubt
         else:
             return None
@@ -221,7 +223,7 @@ class ColdStore:
             f"if no other copy is in use, run `jjq cold adopt`"
         )
 
-    def problem(self, *, renew: bool = False) -> str | None:
+    def find_problem(self, *, renew: bool = False) -> str | None:
         """Contacts the bucket, if there is one, and says why maintenance cannot use it."""
         try:
             return self.ownership_problem(renew=renew) if self.settings() else None
@@ -243,7 +245,7 @@ class ColdStore:
     def _known_keys(self) -> set[str]:
         return set(map(packs.object_of, self._catalog.uploads.known()))
 
-    def unknown(self) -> list[str]:
+    def list_unknown_objects(self) -> list[str]:
         """Returns the locations of objects that have no catalog row. They are never deleted."""
         objects = self.objects()
         known_keys = self._known_keys()

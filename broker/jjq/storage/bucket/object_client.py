@@ -25,7 +25,7 @@ _CHUNKS_IN_FLIGHT = 4
 _COPY_BYTES = 1 << 20
 
 
-class Client:
+class ObjectClient:
     """A thread-safe client. It connects on first use, and overlapping requests share its connections and login."""
 
     def __init__(self, url: str) -> None:

@@ -25,7 +25,7 @@ import pyarrow as pa
 from jjq.base.activity import BUCKET
 from jjq.errors import ObjectStoreUnavailable
 from jjq.storage.bucket import object_url, request_pool
-from jjq.storage.bucket.object_client import Client, Fetch
+from jjq.storage.bucket.object_client import Fetch, ObjectClient
 from jjq.storage.bucket.packs import locate_member, object_of
 from jjq.system import files
 
@@ -48,7 +48,7 @@ _ERROR_TOO_LONG = "Failed to flush response stream"
 _UNREACHABLE = "NETWORK_CONNECTION"
 
 # By process ID and URL. A forked child must neither use nor close its parent's connections.
-_clients: dict[tuple[int, str], Client] = {}
+_clients: dict[tuple[int, str], ObjectClient] = {}
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ class ObjectStore:
         """The URL of an object without options, for display."""
         return f"{self.url.partition('?')[0]}/{key}"
 
-    def request(self, operation: str, key: str, action: Callable[[Client, str], Result]) -> Result:
+    def request(self, operation: str, key: str, action: Callable[[ObjectClient, str], Result]) -> Result:
         """Call `action` with the client and the key's path. Repeat it while throttled, and translate failures."""
         client_id = (os.getpid(), self.url)
         deadline = time.monotonic() + THROTTLED_S
@@ -121,7 +121,7 @@ class ObjectStore:
         with files.reading(path):
             source = path.open("rb", buffering=0)
 
-        def upload(client: Client, target: str) -> None:
+        def upload(client: ObjectClient, target: str) -> None:
             source.seek(0)
             client.write(target, iter(lambda: source.read(CHUNK_BYTES), b""))
 
@@ -154,14 +154,14 @@ class ObjectStore:
                 self, key, member.stored_length(pack.size), lambda position, size: pack._fetch(start + position, size)
             )
 
-        def open_if_present(client: Client, path: str) -> tuple[int, Fetch] | None:
+        def open_if_present(client: ObjectClient, path: str) -> tuple[int, Fetch] | None:
             with contextlib.suppress(FileNotFoundError):
                 return client.open(path)
             return None
 
         if (open_object := self.request("read", key, open_if_present)) is None:
             self._check_exists(key)
-            open_object = self.request("read", key, Client.open)  # another process has just written it
+            open_object = self.request("read", key, ObjectClient.open)  # another process has just written it
         return ObjectFile(self, key, *open_object)
 
     def get(self, key: str) -> bytes:
@@ -169,16 +169,16 @@ class ObjectStore:
 
     def size(self, key: str) -> int | None:
         """The length of an object, or None if it or its bucket is missing."""
-        return _size_of(key, self.request("find", object_of(key), Client.size))
+        return _size_of(key, self.request("find", object_of(key), ObjectClient.size))
 
     def list(self, directory: str = "") -> dict[str, int | None]:
         """The sizes of a directory's entries by key, with None for subdirectories. Empty if it is missing."""
-        entries = self.request("list", directory, Client.list)
+        entries = self.request("list", directory, ObjectClient.list)
         return {f"{directory}/{name}".lstrip("/"): size for name, size in entries.items()}
 
     def delete(self, key: str) -> None:
         """Delete an object if it exists."""
-        self.request("delete", key, Client.delete)
+        self.request("delete", key, ObjectClient.delete)
 
     # Many objects. The requests overlap. The first failure is raised once the requests in flight have ended.
 
@@ -187,7 +187,7 @@ class ObjectStore:
         call: Callable[[Item], Result], items: Iterable[Item], size: Callable[[Item], int] | None = None
     ) -> Generator[Result, None, None]:
         """Yield `call(item)` in order, from the process's pool. See `request_pool.map_in_order`."""
-        return request_pool.ordered(call, items, size)
+        return request_pool.map_in_order(call, items, size)
 
     def put_many(self, sources: Mapping[str, bytes | pa.Buffer | Path]) -> None:
         """Upload bytes or finished files under unused keys beside `owner`. A failure may leave partial objects."""
@@ -274,9 +274,9 @@ def _size_of(key: str, object_size: int | None) -> int | None:
     return object_size if member is None or object_size is None else member.stored_length(object_size)
 
 
-def _connect(pid: int, url: str) -> Client:
+def _connect(pid: int, url: str) -> ObjectClient:
     """Create and cache a client, evicting the oldest beyond MAX_CLIENTS. An evicted client closes when unused."""
-    client = _clients.setdefault((pid, url), Client(url))
+    client = _clients.setdefault((pid, url), ObjectClient(url))
     for client_id in [cached_id for cached_id in list(_clients) if cached_id[0] == pid][:-MAX_CLIENTS]:
         _clients.pop(client_id, None)
     return client

@@ -41,9 +41,9 @@ _CREDENTIALS_ADVICE = (
 )
 
 
-def check_url(given: object) -> str:
+def check_url(raw_url: object) -> str:
     """Return a URL or absolute path as a normalised URL. Errors do not repeat it, since it may hold a secret."""
-    text = os.fspath(given) if isinstance(given, (str, os.PathLike)) else None
+    text = os.fspath(raw_url) if isinstance(raw_url, (str, os.PathLike)) else None
     invalid_url = InvalidArgument(
         f"object storage needs an absolute path or a URL such as s3://bucket/prefix (schemes: {', '.join(_OPTIONS)})"
     )

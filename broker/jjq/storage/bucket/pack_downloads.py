@@ -50,7 +50,7 @@ class PackDownloads:
             self.objects = objects()
             self._spool = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 - see `close`
 
-    def has(self, segment: Segment) -> bool:
+    def has_segment(self, segment: Segment) -> bool:
         return (member := locate_member(segment.key)) is not None and member.pack in self._pack_ranges
 
     def open(self, key: str) -> ObjectFile:

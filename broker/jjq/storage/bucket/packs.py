@@ -18,7 +18,7 @@ File = TypeVar("File", bound=StagedFile)
 MEMBER_BYTES = 8 << 20  # a larger file is worth its own requests
 PACK_BYTES = 64 << 20
 # A member's ID is a UUID of version 8. All others have version 4.
-_VERSION_AT = 12
+_VERSION_INDEX = 12
 _VERSION = "8"
 _MEMBER_KEY = re.compile(r"([^#]+)#\d+:(\d+)\+(\d+)")
 
@@ -43,7 +43,7 @@ def object_of(key: str) -> str:
     return key.partition("#")[0]
 
 
-def groups(files: Iterable[StagedFile]) -> list[list[StagedFile]]:
+def group_into_packs(files: Iterable[StagedFile]) -> list[list[StagedFile]]:
     """The files of each pack to write. Those that are large, or would be alone, are left out."""
     all_groups: list[list[StagedFile]] = []
     open_groups: dict[str, tuple[list[StagedFile], int]] = {}
@@ -62,7 +62,7 @@ def groups(files: Iterable[StagedFile]) -> list[list[StagedFile]]:
 def as_members(files: Sequence[File]) -> list[File]:
     """The files with the IDs that they have in a new pack."""
     random = uuid.uuid4().hex
-    pack = random[8:_VERSION_AT] + _VERSION + random[_VERSION_AT + 1 :]
+    pack = random[8:_VERSION_INDEX] + _VERSION + random[_VERSION_INDEX + 1 :]
     members = []
     start = 0
     for file in files:
@@ -76,7 +76,7 @@ def member_name(file: StagedFile) -> str | None:
 
     The name binds the member to its topic and partition.
     """
-    if file.uuid[_VERSION_AT : _VERSION_AT + 1] != _VERSION:
+    if file.uuid[_VERSION_INDEX : _VERSION_INDEX + 1] != _VERSION:
         return None
     pack = file.uuid[8:]
     return f"{file.topic_id}-{pack}.pack#{file.partition}:{int(file.uuid[:8], 16) ^ _mask(pack)}+{file.length}"

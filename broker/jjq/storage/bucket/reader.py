@@ -50,7 +50,7 @@ OpenFile = Callable[[Slice, Segment], SealedReader]
 _Run = tuple[int, Columns | None]  # a run's number, and the columns that are fetched of it
 
 
-class _Fetch:
+class _RunFetch:
     """The requests for ascending ranges of an object. They start at once."""
 
     def __init__(self, read: Callable[[int, int], pa.Buffer], ranges: Sequence[layout.Range]) -> None:
@@ -79,7 +79,7 @@ class ColdReader(SealedReader):
         self.segment = segment
         self._file = file or objects.open(segment.key)
         self._mutex = threading.Lock()
-        self._fetches: OrderedDict[_Run, _Fetch] = OrderedDict()  # least recently used first
+        self._fetches: OrderedDict[_Run, _RunFetch] = OrderedDict()  # least recently used first
         self._finished_run: _Run | None = None
         # The run, end and columns of the last read-ahead.
         self._last_read_ahead: tuple[int, int, Columns | None] | None = None
@@ -89,11 +89,11 @@ class ColdReader(SealedReader):
         self.may_prefetch: Callable[[ColdReader, int, Columns | None], bool] | None = None
         self._check_size(self._file.size)
         is_small = segment.length <= (_SMALL_MEMBER_BYTES if locate_member(segment.key) else layout.SMALL_FILE_BYTES)
-        self._tail_at = 0 if is_small else segment.length - _TAIL_BYTES
-        self._tail = DISK.read(self._file, self._tail_at, segment.length - self._tail_at)
+        self._tail_position = 0 if is_small else segment.length - _TAIL_BYTES
+        self._tail = DISK.read(self._file, self._tail_position, segment.length - self._tail_position)
         self._load_footer(schema)
-        self.mapped = len(self._tail)
-        self._edges = _run_edges(self._blocks)
+        self.mapped_bytes = len(self._tail)
+        self._run_edges = _run_edges(self._blocks)
         self._summaries = unpack_summaries(self.footer_metadata().get(BATCH_SUMMARIES))
         if len(self._summaries) != len(self):  # older files describe a batch only in its head
             self._summaries = []
@@ -130,18 +130,18 @@ class ColdReader(SealedReader):
         return self._first_row(number) + self._summaries[number].rows if self._summaries else super()._end_row(number)
 
     def _range(self, position: int, length: int) -> pa.Buffer:
-        if position >= (tail_position := self._tail_at):
+        if position >= (tail_position := self._tail_position):
             return self._tail.slice(position - tail_position, length)
         return DISK.read(self._file, position, length)
 
     def _run_of(self, number: int, columns: Columns | None) -> _Run:
-        run = bisect.bisect_right(self._edges, number) - 1
+        run = bisect.bisect_right(self._run_edges, number) - 1
         return run, None if columns is None or not self._entries or (run, None) in self._fetches else columns
 
-    def _start_fetch(self, run: _Run) -> _Fetch | None:
+    def _start_fetch(self, run: _Run) -> _RunFetch | None:
         """Starts to fetch a run, unless it is cached or on its way. Returns None if it came with the footer."""
-        numbers = range(*self._edges[run[0] : run[0] + 2])
-        if self._blocks[numbers[0]][0] >= self._tail_at:
+        numbers = range(*self._run_edges[run[0] : run[0] + 2])
+        if self._blocks[numbers[0]][0] >= self._tail_position:
             return None
         with self._mutex:
             fetch = self._fetches.get(run)
@@ -149,10 +149,10 @@ class ColdReader(SealedReader):
                 self._drop_locked(run)
                 column_ranges = (byte_range for number in numbers for byte_range in self.ranges(number, run[1]))
                 ranges = layout.join_ranges(column_ranges, _GAP_BYTES, _RUN_REQUESTS)
-                fetch = self._fetches[run] = _Fetch(partial(CACHE.read, self.segment.uuid, self._file), ranges)
-                self.mapped += fetch.bytes
+                fetch = self._fetches[run] = _RunFetch(partial(CACHE.read, self.segment.uuid, self._file), ranges)
+                self.mapped_bytes += fetch.bytes
             self._fetches.move_to_end(run)
-            while self.mapped > _CACHED_BYTES and len(self._fetches) > 2:
+            while self.mapped_bytes > _CACHED_BYTES and len(self._fetches) > 2:
                 self._drop_locked(next(iter(self._fetches)))
         return fetch
 
@@ -165,7 +165,7 @@ class ColdReader(SealedReader):
 
     def _drop_locked(self, run: _Run | None) -> None:
         if run is not None and (fetch := self._fetches.pop(run, None)) is not None:
-            self.mapped -= fetch.bytes
+            self.mapped_bytes -= fetch.bytes
 
     def prefetch(self, start: int, end: int, budget: int = READ_AHEAD_BYTES, columns: Columns | None = None) -> int:
         """Starts to fetch the offsets `[start, end)`, up to about `budget` bytes. Returns the unused budget."""
@@ -176,7 +176,7 @@ class ColdReader(SealedReader):
                 budget -= self._blocks[numbers[0]][2]
             elif (fetch := self._start_fetch(run)) is not None:
                 budget -= fetch.bytes if run[1] is None else max(fetch.bytes, len(fetch.tasks) * _REQUEST_BYTES)
-            numbers = range(self._edges[run[0] + 1], numbers.stop)
+            numbers = range(self._run_edges[run[0] + 1], numbers.stop)
         return budget
 
     def is_large(self, number: int) -> bool:
@@ -191,7 +191,7 @@ class ColdReader(SealedReader):
     def release(self, number: int, columns: Columns | None) -> None:
         """Frees the fetched bytes of a batch that the caller keeps in decoded form, unless later batches need them."""
         run = self._run_of(number, columns)
-        if self._entries and number + 1 == self._edges[run[0] + 1]:
+        if self._entries and number + 1 == self._run_edges[run[0] + 1]:
             with self._mutex:
                 self._drop_locked(run)
 
@@ -208,7 +208,7 @@ class ColdReader(SealedReader):
         """Frees runs as scans pass their ends. The latest stays, for redeliveries and readers that are close behind."""
         self.is_exhausted = offset == self.segment.end
         run = self._run_of(number, columns)
-        if number + 1 < self._edges[run[0] + 1] or offset < self.segment.base + self._end_row(number):
+        if number + 1 < self._run_edges[run[0] + 1] or offset < self.segment.base + self._end_row(number):
             return
         with self._mutex:
             if self._finished_run is not None and self._finished_run[0] < run[0]:
@@ -234,7 +234,7 @@ class ColdReader(SealedReader):
         with self._mutex:
             for run in list(self._fetches):
                 self._drop_locked(run)
-            self._tail_at = self.segment.length
+            self._tail_position = self.segment.length
         return super().damaged(why, number)
 
 

@@ -34,7 +34,7 @@ def _reset() -> None:
 register_at_fork(after_in_child=_reset)
 
 
-def ordered(
+def map_in_order(
     call: Callable[[Item], Result], items: Iterable[Item], size: Callable[[Item], int] | None = None
 ) -> Generator[Result, None, None]:
     """Like `map`, with overlapping calls. `items` is consumed lazily, in the caller's thread.

@@ -12,7 +12,7 @@ from jjq.storage.batch_size import estimate_bytes
 from jjq.storage.following.recent import MAX_BYTES, RecentBatch
 from jjq.system.notification import Listener
 
-Key = tuple[str, int]  # topic ID and partition
+PartitionKey = tuple[str, int]  # topic ID and partition
 ReaderPosition = tuple[TopicRow, int, int, int | None]  # the topic as a reader knows it, partition, offset and lineage
 
 _LIVE_ROWS = 1024  # a consumer that lags by more catches up from storage
@@ -27,15 +27,15 @@ class Wait(NamedTuple):
     is sure to see all writes from before then, because earlier attempts rely on notifications, which can be late.
     """
 
-    began: float
+    started_at: float
     is_last: bool = False
 
     def oldest_check(self, now: float, poll_s: float) -> float:
         """Return the earliest time at which the offsets may have been checked for this attempt to use them."""
-        return max(now - poll_s, self.began) if self.is_last else now - poll_s
+        return max(now - poll_s, self.started_at) if self.is_last else now - poll_s
 
 
-class Unread(NamedTuple):
+class UnreadTail(NamedTuple):
     """A partition's offsets, and the batches with all its records from a position on. The first may begin earlier."""
 
     offsets: PartitionOffsets
@@ -49,10 +49,10 @@ class Tail(NamedTuple):
     name: str
     partitions: int
     tag: Hashable  # changes whenever the records in memory may have changed in the store
-    active: Segment | None  # the active segment, as the last check of the store found it
+    active_segment: Segment | None  # the active segment, as the last check of the store found it
     batches: tuple[RecentBatch, ...] = ()  # the records held in memory, in order and without gaps
 
-    def after(self, offset: int) -> tuple[RecentBatch, ...] | None:
+    def batches_from(self, offset: int) -> tuple[RecentBatch, ...] | None:
         """The batches with all records from an offset on, or None if some are not in memory."""
         batches = self.batches
         offsets = self.offsets
@@ -70,7 +70,7 @@ class Tail(NamedTuple):
     def load_from(self, offset: int) -> int | None:
         """Where to start reading the active segment for a consumer at `offset`, or None if it lags too far."""
         batches = self.batches
-        active = self.active
+        active = self.active_segment
         start = batches[-1].end if batches and batches[0].base_offset <= offset <= batches[-1].end else offset
         if active is None or not max(active.base, active.end - _LIVE_ROWS) <= start < active.end:
             return None
@@ -80,15 +80,15 @@ class Tail(NamedTuple):
 class TailCache:
     """The cached end of one partition. `tail` is None if readers must ask the store, as after deletion or damage."""
 
-    __slots__ = ("checked_at", "key", "listeners", "notice", "seen", "tail")
+    __slots__ = ("checked_at", "checked_notice", "key", "listeners", "notice", "tail")
 
-    def __init__(self, key: Key) -> None:
+    def __init__(self, key: PartitionKey) -> None:
         self.key = key
         self.tail: Tail | None = None
         self.listeners: set[weakref.ref[Listener]] = set()
         self.checked_at = float("-inf")  # when the last check of the store began
         # The numbers of the latest notification, and of the latest one before that check.
-        self.notice = self.seen = 0
+        self.notice = self.checked_notice = 0
 
     def notify(self, *, is_append: bool) -> None:
         """Mark the tail as stale, and wake the readers so that they check the store."""
@@ -102,7 +102,7 @@ class TailCache:
                 listener.wake(is_append=is_append)
 
     def is_stale(self, oldest_check: float) -> bool:
-        return self.notice != self.seen or self.checked_at < oldest_check
+        return self.notice != self.checked_notice or self.checked_at < oldest_check
 
     def may_have_lost(self, offset: int, wait: Wait, now: float) -> bool:
         """Whether the records from an offset on could have been removed or changed before the read began."""
@@ -110,10 +110,10 @@ class TailCache:
         tail = self.tail
         if tail is None or offset == tail.offsets.end:
             return False
-        since = max(wait.began, now - _VALID_S)
+        since = max(wait.started_at, now - _VALID_S)
         if checked_at >= since:
             return False
-        batches = tail.after(offset)
+        batches = tail.batches_from(offset)
         return not batches or batches[0].valid_at < since
 
 
@@ -132,7 +132,7 @@ class LogWatch(Protocol):
     def receive(self) -> None:
         """Delivers the notifications that have reached this process."""
 
-    def unwatched(self) -> Sequence[TailCache]:
+    def list_unwatched(self) -> Sequence[TailCache]:
         """Return the caches that get no notifications until their next check."""
 
     def notifies(self, caches: set[TailCache]) -> bool:

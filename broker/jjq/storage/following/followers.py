@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 
 from jjq.base.blocking import WouldBlock
 from jjq.model import PartitionOffsets
-from jjq.storage.following.follower import Key, LogWatch, ReaderPosition, Tail, TailCache, Unread, Wait
+from jjq.storage.following.follower import LogWatch, PartitionKey, ReaderPosition, Tail, TailCache, UnreadTail, Wait
 from jjq.storage.following.recent import RecentBatch
 from jjq.system.notification import Listener, dispatch_unread
 
@@ -21,7 +21,7 @@ _SWEEP_SHARE = 20  # checks of all partitions use at most 1/20 (5%) of a core
 _NO_PARTITIONS: dict[int, TailCache] = {}
 
 _ReadPositions = list[tuple[TailCache, int]]
-_Reader = tuple[Collection[Key], set[TailCache], weakref.ref[Listener]]
+_Reader = tuple[Collection[PartitionKey], set[TailCache], weakref.ref[Listener]]
 
 
 class TailCaches:
@@ -52,10 +52,10 @@ class TailCaches:
 
     # Readers
 
-    def start_tailing(self, listener: Listener, keys: Collection[Key]) -> bool:
+    def start_tailing(self, listener: Listener, keys: Collection[PartitionKey]) -> bool:
         """Makes changes to exactly these partitions wake a listener. Returns False if it must also poll."""
         known_keys, caches, _ = self._readers.get(weakref.ref(listener), (None, set[TailCache](), None))
-        caches_to_check = self.watch.unwatched()
+        caches_to_check = self.watch.list_unwatched()
         if known_keys != keys:
             reference = weakref.ref(listener, self._collected_listeners.append)
             caches = self._assign(reference, keys)
@@ -68,17 +68,17 @@ class TailCaches:
                 with self._check_lock:
                     self._check(caches_to_check, with_starts=True)
             except BaseException:
-                self.leave(listener)  # so that the next call starts again
+                self.stop_tailing(listener)  # so that the next call starts again
                 raise
         if listener.is_closed:  # another thread closed it during this call
-            self.leave(listener)
+            self.stop_tailing(listener)
         self._drop_collected()
         return self.watch.notifies(caches)
 
     def has_reader(self, listener: Listener) -> bool:
         return weakref.ref(listener) in self._readers
 
-    def leave(self, listener: Listener) -> None:
+    def stop_tailing(self, listener: Listener) -> None:
         self._assign(weakref.ref(listener), ())
 
     def close(self) -> None:
@@ -92,7 +92,7 @@ class TailCaches:
             if reference is not None:
                 self._assign(reference, ())
 
-    def _assign(self, reference: weakref.ref[Listener], keys: Collection[Key]) -> set[TailCache]:
+    def _assign(self, reference: weakref.ref[Listener], keys: Collection[PartitionKey]) -> set[TailCache]:
         caches = set()
         ended_caches = []
         with self._mutex:
@@ -121,9 +121,9 @@ class TailCaches:
 
     # Reading
 
-    def unread(
+    def find_unread(
         self, positions: Sequence[ReaderPosition], wait: Wait, *, whole_topic: bool = False, may_block: bool = True
-    ) -> list[Unread | None]:
+    ) -> list[UnreadTail | None]:
         """For each position, the batches after it, or None if the reader must plan a read from the store.
 
         That is so if it lags, or does not know the topic's name, the lineage or the schema of the batches. With
@@ -133,19 +133,19 @@ class TailCaches:
         """
         if (tails := self._poll(positions, wait) if may_block else self._peek(positions, wait)) is None:
             raise WouldBlock
-        unread_tails: list[Unread | None] = []
+        unread_tails: list[UnreadTail | None] = []
         for (row, _, offset, lineage), tail in zip(positions, tails, strict=True):
             if (
                 tail is None
                 or tail.name != row.name
                 or lineage not in (None, tail.offsets.lineage)
                 or (whole_topic and tail.partitions != row.partitions)
-                or (batches := tail.after(offset)) is None
+                or (batches := tail.batches_from(offset)) is None
                 or (batches and batches[-1].version > row.schema_version)
             ):
                 unread_tails.append(None)
             else:
-                unread_tails.append(Unread(tail.offsets, batches))
+                unread_tails.append(UnreadTail(tail.offsets, batches))
         return unread_tails
 
     def _peek(
@@ -161,7 +161,7 @@ class TailCaches:
             if cache is None or cache.is_stale(oldest_check) or (tail := cache.tail) is None:
                 return None
             if offset != tail.offsets.end:
-                if tail.after(offset) is None:
+                if tail.batches_from(offset) is None:
                     return None
                 if not has_received and cache.may_have_lost(offset, wait, now):
                     if self.watch.is_remote:
@@ -239,7 +239,7 @@ class TailCaches:
                     tail = _merge_tails(cached_tail, checked_tail, initial_tail) if cache.listeners else None
                     if tail is not cached_tail:
                         self._set_locked(cache, tail)
-                    cache.seen = notice
+                    cache.checked_notice = notice
                     cache.checked_at = started_at
                 if not cache.listeners:
                     self.watch.forget(cache)
@@ -250,7 +250,7 @@ class TailCaches:
                         cache.wake(is_append=True)
         except BaseException:
             for cache in old_states:
-                cache.seen = -1
+                cache.checked_notice = -1
             raise
 
     def _load(self, reads: _ReadPositions) -> None:
@@ -260,10 +260,10 @@ class TailCaches:
         requests = []
         for cache, offset in lowest_offsets.items():
             tail = cache.tail
-            if tail and tail.active and tail.after(offset) is None:
+            if tail and tail.active_segment and tail.batches_from(offset) is None:
                 start = tail.load_from(offset)
                 if start is not None:
-                    requests.append((cache, tail.active, start))
+                    requests.append((cache, tail.active_segment, start))
         if not requests:
             return
         for (cache, _, _), batch in zip(requests, self.watch.load(requests), strict=True):
@@ -295,7 +295,9 @@ class TailCaches:
                 offsets = PartitionOffsets(
                     old_offsets.partition, old_offsets.start, batches[-1].end, old_offsets.lineage
                 )
-                self._set_locked(cache, Tail(offsets, tail.name, tail.partitions, tag, tail.active, cached_batches))
+                self._set_locked(
+                    cache, Tail(offsets, tail.name, tail.partitions, tag, tail.active_segment, cached_batches)
+                )
         if continues_tail:
             cache.wake(is_append=True)
         else:
@@ -329,7 +331,7 @@ def _lags(tail: Tail | None, offset: int) -> bool:
     """Whether a reader at this offset is too far behind for the cache, and must read from storage."""
     if tail is None or offset >= tail.offsets.end:
         return False
-    return tail.after(offset) is None and tail.load_from(offset) is None
+    return tail.batches_from(offset) is None and tail.load_from(offset) is None
 
 
 def _merge_tails(cached_tail: Tail | None, new_tail: Tail | None, initial_tail: Tail | None) -> Tail | None:
@@ -348,16 +350,18 @@ def _merge_tails(cached_tail: Tail | None, new_tail: Tail | None, initial_tail: 
         return new_tail
     if offsets.end < cached_tail.offsets.end:
         offsets = PartitionOffsets(offsets.partition, offsets.start, cached_tail.offsets.end, offsets.lineage)
-    merged_tail = Tail(offsets, new_tail.name, new_tail.partitions, new_tail.tag, new_tail.active, cached_tail.batches)
+    merged_tail = Tail(
+        offsets, new_tail.name, new_tail.partitions, new_tail.tag, new_tail.active_segment, cached_tail.batches
+    )
     return cached_tail if merged_tail == cached_tail else merged_tail
 
 
-def _splice_batch(batches: tuple[RecentBatch, ...], loaded: RecentBatch) -> tuple[RecentBatch, ...]:
+def _splice_batch(batches: tuple[RecentBatch, ...], loaded_batch: RecentBatch) -> tuple[RecentBatch, ...]:
     """Return the loaded batch, together with the cached batches that adjoin it on either side."""
-    earlier_batches = [batch for batch in batches if batch.end <= loaded.base_offset]
-    later_batches = [batch for batch in batches if batch.base_offset >= loaded.end]
+    earlier_batches = [batch for batch in batches if batch.end <= loaded_batch.base_offset]
+    later_batches = [batch for batch in batches if batch.base_offset >= loaded_batch.end]
     return (
-        *(earlier_batches if earlier_batches and earlier_batches[-1].end == loaded.base_offset else ()),
-        loaded,
-        *(later_batches if later_batches and later_batches[0].base_offset == loaded.end else ()),
+        *(earlier_batches if earlier_batches and earlier_batches[-1].end == loaded_batch.base_offset else ()),
+        loaded_batch,
+        *(later_batches if later_batches and later_batches[0].base_offset == loaded_batch.end else ()),
     )

@@ -18,7 +18,7 @@ from jjq.base.backoff import Backoff
 from jjq.storage.following.follower import Wait
 from jjq.system.notification import Listener, safety_s
 
-Found = TypeVar("Found")
+Outcome = TypeVar("Outcome")
 
 _FIRST_PAUSE_S = 0.0005
 _LONGEST_PAUSE_S = 0.02
@@ -27,7 +27,7 @@ _SHARE = 20  # a thread that polls spends at most 1/20 (5%) of its time on attem
 _TIMER_S = 0.002  # an event loop's timers count milliseconds, so they can fire this early
 
 
-class Waiting:
+class WaitLoop:
     """One wait of `seconds`, or without a limit. Without notifications, it pauses for `poll_s`, or else backs off.
 
     Each form returns the result of its final attempt. Its `max_sleep_s` limits each sleep, for conditions that no
@@ -43,7 +43,7 @@ class Waiting:
         self._backoff: Backoff | None = None
 
     @property
-    def left_s(self) -> float:
+    def remaining_s(self) -> float:
         return max(0.0, self._deadline - time.monotonic())
 
     def next_attempt(self) -> Wait:
@@ -55,8 +55,8 @@ class Waiting:
         self._listener.wake()
 
     def until(
-        self, attempt: Callable[[Wait], Found], longest: Callable[[], float] = safety_s, *, is_armed: bool = False
-    ) -> Found:
+        self, attempt: Callable[[Wait], Outcome], max_sleep_s: Callable[[], float] = safety_s, *, is_armed: bool = False
+    ) -> Outcome:
         """The blocking form. With `is_armed`, the caller has armed the listener and called `read_in_background`."""
         listener = self._listener
         wait = Wait(self._started_at)
@@ -69,7 +69,7 @@ class Waiting:
             if not (should_arm or is_armed):
                 should_arm = True
                 continue
-            pause = min(self._pause_s(time.monotonic() - started_at), longest(), self.left_s)
+            pause = min(self._pause_s(time.monotonic() - started_at), max_sleep_s(), self.remaining_s)
             if is_armed:
                 listener.wait(functools.partial(listener.woken, token), pause)
             else:
@@ -77,34 +77,36 @@ class Waiting:
             wait = self.next_attempt()
 
     async def until_async(
-        self, attempt: Callable[[Wait], Awaitable[Found]], longest: Callable[[], float] = safety_s
-    ) -> Found:
+        self, attempt: Callable[[Wait], Awaitable[Outcome]], max_sleep_s: Callable[[], float] = safety_s
+    ) -> Outcome:
         """The awaitable form, which occupies no thread while it sleeps. The listener must be armed."""
         while True:
             self._token, wait = self._listener.token, self.next_attempt()
             if (outcome := await attempt(wait)) or wait.is_last:
                 return outcome
-            if remaining_s := self.left_s:
-                await self._listener.sleep_async(self._token, min(self._pause_s(), longest(), remaining_s + _TIMER_S))
+            if remaining_s := self.remaining_s:
+                await self._listener.sleep_async(
+                    self._token, min(self._pause_s(), max_sleep_s(), remaining_s + _TIMER_S)
+                )
 
     async def until_in_thread(
         self,
-        attempt: Callable[[Wait], Found],
-        longest: Callable[[], float] = safety_s,
+        attempt: Callable[[Wait], Outcome],
+        max_sleep_s: Callable[[], float] = safety_s,
         *,
-        run: Callable[..., Awaitable[Found]] | None = None,
-    ) -> Found:
+        run: Callable[..., Awaitable[Outcome]] | None = None,
+    ) -> Outcome:
         """`until_async` for a blocking attempt. It arms the listener too. `run` replaces `asyncio.to_thread`.
 
         Cancellation does not stop a running attempt, so the attempt must keep its records for the next call.
         """
         import asyncio  # imported lazily, because most programs never need it
 
-        def arm_and_attempt(wait: Wait) -> Found:
+        def arm_and_attempt(wait: Wait) -> Outcome:
             self._arm()
             return attempt(wait)
 
-        return await self.until_async(lambda wait: (run or asyncio.to_thread)(arm_and_attempt, wait), longest)
+        return await self.until_async(lambda wait: (run or asyncio.to_thread)(arm_and_attempt, wait), max_sleep_s)
 
     def _arm(self) -> None:
         self._token = self._listener.arm()
@@ -119,7 +121,7 @@ class Waiting:
 
 
 def wait_for_records(
-    attempt: Callable[[Wait | None], Found | None], timeout: float | None, listener: Listener
-) -> Found | None:
+    attempt: Callable[[Wait | None], Outcome | None], timeout: float | None, listener: Listener
+) -> Outcome | None:
     """Waits as a consumer's call does. With a timeout of 0, its only attempt gets no `Wait`, and so asks the store."""
-    return (attempt(None) if timeout == 0 else Waiting(listener, timeout).until(attempt)) or None
+    return (attempt(None) if timeout == 0 else WaitLoop(listener, timeout).until(attempt)) or None

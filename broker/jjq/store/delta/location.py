@@ -19,7 +19,7 @@ from jjq.base.checks import reject_tilde, short_repr
 from jjq.errors import CommitConflict, InvalidArgument, ObjectStoreUnavailable, StoreError
 from jjq.loading.delta_folder import LOG, LocalFolder, check_path
 from jjq.storage.bucket import aws, object_url
-from jjq.storage.bucket.object_client import Client, Fetch
+from jjq.storage.bucket.object_client import Fetch, ObjectClient
 
 _EMULATOR = "AZURITE_BLOB_STORAGE_URL"
 _DELETERS = 16
@@ -63,7 +63,7 @@ class Location:
             text = os.path.abspath(reject_tilde(text))
         url = object_url.check_url(text)
         self.folder = object_url.local_path(url)
-        self._client = Client(url)
+        self._client = ObjectClient(url)
         self.uri = url.partition("?")[0]
         self.name = str(self.folder or self.uri)
         self.options: dict[str, str] = {}

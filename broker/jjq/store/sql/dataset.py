@@ -32,7 +32,7 @@ class TopicDataset(dataset.Dataset):  # type: ignore[misc]
         self._topic = topic.pinned()
         self._point = point
         self._latest_by_key = current
-        self._named_handle = topic._fixed()  # a corrected topic has other rows before the point's ends
+        self._named_handle = topic._fixed_handle()  # a corrected topic has other rows before the point's ends
         self._offsets_give_row_count = not current and on_data_loss == "error"
         self._read = functools.partial(
             self._read_even_if_replaced,

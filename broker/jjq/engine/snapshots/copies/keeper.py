@@ -168,7 +168,7 @@ class CopyKeeper:
             if self.is_closed:
                 return
             if self._thread is None:
-                arguments = (context, topic._fixed())
+                arguments = (context, topic._fixed_handle())
                 thread = threading.Thread(target=self._work, args=arguments, name="jjq-maintenance-copy", daemon=True)
                 try:
                     thread.start()

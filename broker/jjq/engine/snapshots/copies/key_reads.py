@@ -38,7 +38,7 @@ def read_keys(
     copies = keeper.copies.all()
     partitions = set(keys.partitions(definition.partitions))
     state = context.reader(definition.id, definition.name).source.state(sorted(partitions))
-    topic = topic._fixed()  # another thread may refresh the caller's handle
+    topic = topic._fixed_handle()  # another thread may refresh the caller's handle
     if not state.definition == definition == topic.row:
         return None
     output_names = [*request.user_schema.names, *request.metadata]
@@ -95,9 +95,9 @@ def read_parts(context: Context, topic: Topic, request: TableRead) -> Iterator[p
     """`TopicLog.read_table` for parts that have only keys, such as those of a filter in SQL."""
     if not topic.key or request.deletes or request.unfiltered or not request.parts:
         return reading.read(context, topic, request)
-    topic = topic._fixed()
+    topic = topic._fixed_handle()
     keys = binaries([key for part in request.parts for key in part.keys or ()])
-    user_schema = latest.with_marker(topic, request.user)
+    user_schema = latest.with_delete_marker(topic, request.user)
     metadata = tuple(dict.fromkeys((*request.metadata, "_key", "_offset", "_partition")))
     batches = find_in_copies(context, topic, request.parts, keys, user_schema, metadata)
     if batches is None:

@@ -169,7 +169,7 @@ def run_on_disk(batches: Iterable[pa.RecordBatch], on_evicted: Callable[[str], N
     # Copy each batch first. A slice would count, and hold, all the memory that it shares.
     compact_batches = (pa.concat_batches([batch]) for batch in batches if len(batch))
     try:
-        chunks = list(map(map_chunk, merging.chunks(compact_batches, CHUNK_BYTES)))
+        chunks = list(map(map_chunk, merging.group_into_tables(compact_batches, CHUNK_BYTES)))
         index = map_file(8 * (row_count + 1), write_index)
     except BaseException:
         drop_files(files)

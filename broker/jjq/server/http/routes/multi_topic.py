@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from jjq.access.by_name import across_replacements
-from jjq.api.continued_reads import resumed
+from jjq.api.continued_reads import resume_positions
 from jjq.api.topic import Topic
 from jjq.base.patterns import check_pattern, glob
 from jjq.errors import DataLoss, JjqError, OffsetOutOfRange, TopicDeleted
@@ -151,7 +151,7 @@ def _translate_cursor(
     """Convert a client's cursor from before a correction to the topic's current offsets. Returns None if it has none."""
     for old_id, cursor in cursors.earlier_cursors(row, client_cursors):
         old_positions = {partition: LogPosition(offset, 0) for partition, offset in cursor.offsets.items()}
-        positions = resumed(row, topic_offsets.partitions, old_id, old_positions)
+        positions = resume_positions(row, topic_offsets.partitions, old_id, old_positions)
         return cursors.TopicCursor({partition: offset for partition, (offset, _) in positions.items()}, {})
     return None
 
@@ -357,9 +357,9 @@ def _begin(
     if predecessor or old_positions:
         row = request.store.topic_by_id(topic.id).row
         if predecessor and row.continues(predecessor[0]):
-            return resumed(row, topic.partitions, *predecessor)
+            return resume_positions(row, topic.partitions, *predecessor)
         for old_id in filter(row.continues, old_positions):
-            return resumed(row, topic.partitions, old_id, old_positions[old_id])
+            return resume_positions(row, topic.partitions, old_id, old_positions[old_id])
     return _first_positions(topic)
 
 

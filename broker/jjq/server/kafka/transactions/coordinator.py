@@ -270,7 +270,7 @@ def _check_brokers(client: Client, name: str, code: Code) -> None:
     cluster = cluster_of(client.state.store)
     if cluster is None:
         return
-    if older_brokers := cluster.lacking("transactions"):
+    if older_brokers := cluster.brokers_lacking("transactions"):
         versions = ", ".join(sorted({broker.version for broker in older_brokers}))
         raise _log_refusal(client, name, code, f"brokers of version {versions} share the store; upgrade or stop them")
 

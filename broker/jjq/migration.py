@@ -36,7 +36,7 @@ from jjq.system import files
 from jjq.system.scratch import Scratch
 
 if TYPE_CHECKING:
-    from jjq.postgres.importing import Import
+    from jjq.postgres.importing import StoreImport
 
 ORIGINAL_IDENTITY = "jjq.json.original"
 
@@ -72,13 +72,13 @@ def migrate(
     root = directory.directory_of(path)
     bucket = check_url(data)
     try:
-        from jjq.postgres.importing import Import
+        from jjq.postgres.importing import StoreImport
     except ImportError as error:
         raise InvalidArgument(f"a shared store needs the `postgres` extra; {install_advice('postgres')}") from error
     with files.translated("migrate", root):
         directory.prepare(root, create=False, read_only=False)
         retired_identity = _read_retired(root)
-        with contextlib.closing(Import(url)) as target:
+        with contextlib.closing(StoreImport(url)) as target:
             report = MigrationReport(target.location)
             if not target.has_catalog(retired_identity.get("migration")):
                 with _open_alone(root) as source:
@@ -122,7 +122,7 @@ def _open_alone(root: Path) -> Context:
     fd = files.open_lock(root / layout.STORE_LOCK)
     if not files.lock(fd, wait=False):
         files.close(fd)
-        raise StoreError(f"{root} is open in {directory.users(root)}; close it everywhere, then migrate it")
+        raise StoreError(f"{root} is open in {directory.describe_users(root)}; close it everywhere, then migrate it")
     return Context(DirectoryStorage(root, create=False, read_only=False, lock_fd=fd), HotStore())
 
 
@@ -157,19 +157,21 @@ def _list_files(source: Context) -> Iterator[_FileToCopy]:
                     )
     for digest, length, is_pushed in source.catalog.driver.rows("objects_to_migrate"):
         path = Path(source.objects.location(digest))
-        if is_pushed or path.exists() or source.catalog.uploads.live(digest):  # an interrupted push may have no file
+        if (
+            is_pushed or path.exists() or source.catalog.uploads.live_key(digest)
+        ):  # an interrupted push may have no file
             yield _FileToCopy(digest, path, length, None, object_key(digest, uuid.uuid4().hex))
 
 
-def _copy_files(source: Context, target: Import, report: MigrationReport, progress: Progress | None) -> None:
+def _copy_files(source: Context, target: StoreImport, report: MigrationReport, progress: Progress | None) -> None:
     all_files = list(_list_files(source))
-    uploaded_subjects = target.uploaded()
+    uploaded_subjects = target.uploaded_subjects()
     missing_files = [file for file in all_files if file.subject not in uploaded_subjects]
     report.skipped = len(all_files) - len(missing_files)
     meter = ProgressMeter(progress, total=sum(file.length for file in missing_files))
 
     archive_keys = {
-        file.subject: source.catalog.uploads.live(file.subject) for file in missing_files if not file.path.exists()
+        file.subject: source.catalog.uploads.live_key(file.subject) for file in missing_files if not file.path.exists()
     }
     cold = source.cold.objects() if any(archive_keys.values()) else None
 

@@ -11,7 +11,7 @@ from jjq.base.urls import is_database_url, without_password
 from jjq.directory.backup import run
 from jjq.directory.repair.directory import DirectoryRepair
 from jjq.directory.repair.objects import restore_objects
-from jjq.directory.repair.repair import Repair
+from jjq.directory.repair.repair import SegmentRepair
 from jjq.directory.repair.restore import restore as restore_directory
 from jjq.directory.root import directory_of
 from jjq.directory.storage import DirectoryStorage
@@ -105,7 +105,7 @@ def repair(path: str | os.PathLike[str], progress: Progress | None = None) -> Re
         files.translated("repair", storage.root),
         DirectoryStorage(storage.root, create=False, lock_fd=storage.prepare()) as store,
     ):
-        Repair(store, storage, progress).run()
+        SegmentRepair(store, storage, progress).run()
         with Context(store, HotStore()) as context:
             restore_objects(store, storage, partial(find_references, context))
     return storage.report

@@ -85,7 +85,7 @@ import os, signal, sys
 import jjq
 from jjq.system import files
 store = jjq.open(sys.argv[1], maintenance=False)
-with store.context.logs[store.topic("t").id, 0].exclusive():
+with store.context.logs[store.topic("t").id, 0].exclusive_lock():
     reading, writing = os.pipe()
     if os.fork():
         os.close(writing)

@@ -12,7 +12,7 @@ import pytest
 import jjq
 from jjq import cli, migration
 from jjq.directory import layout
-from jjq.postgres.importing import Import
+from jjq.postgres.importing import StoreImport
 from tests.support.brokers import create_token_secret
 from tests.support.cluster import Node
 from tests.support.cold import history, maintain, numbered, values
@@ -80,7 +80,7 @@ def test_an_interrupted_migration_resumes(source, database, bucket, monkeypatch,
     before = contents(source)
     with monkeypatch.context() as patch:
         if step != "upload":
-            patch.setattr(migration if step == "_retire" else Import, step, interrupt)
+            patch.setattr(migration if step == "_retire" else StoreImport, step, interrupt)
         with pytest.raises(KeyboardInterrupt):
             migration.migrate(source, database.url, data=bucket.url, progress=interrupt if step == "upload" else None)
     with pytest.raises(jjq.StoreNotFound):
@@ -200,7 +200,7 @@ def test_migration_with_a_cold_store_resumes_after_a_kill_at_every_step(tiered, 
 @pytest.mark.parametrize("checksum", ["valid", "as 0.2.0 wrote it"])
 def test_last_step_resumes_with_a_cold_store(tiered, database, tmp_path, monkeypatch, checksum):
     with monkeypatch.context() as patch:
-        patch.setattr(Import, "publish", lambda _: 1 / 0)
+        patch.setattr(StoreImport, "publish", lambda _: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             migration.migrate(tiered, database.url, data=tmp_path / "bucket")
     identity = tiered / layout.IDENTITY

@@ -28,7 +28,7 @@ def test_trim_reaches_the_bucket_and_a_restore(store, topic, bucket, url, tmp_pa
 
 def test_restore_keeps_a_segment_whose_remainder_was_not_archived(store, topic, url, tmp_path, monkeypatch):
     topic.trim(13)
-    monkeypatch.setattr("jjq.directory.archive.policy.to_upload", lambda *_: [])
+    monkeypatch.setattr("jjq.directory.archive.policy.select_uploads", lambda *_: [])
     assert len(store.maintain(grace_us=0).errors) == 1  # the obsolete segment remains in the bucket
     assert restored(url, tmp_path / "restored") == numbered(10, 30)
 

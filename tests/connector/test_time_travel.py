@@ -139,6 +139,6 @@ def test_a_stream_keeps_its_recent_commits_and_one_for_each_older_minute(store, 
 
     def kept(own):
         driver = store.context.catalog.driver
-        return [n for n, at in enumerate(times) if commit_times.pending_at(driver, own.id, at, as_of=True)]
+        return [n for n, at in enumerate(times) if commit_times.uncommitted_offsets_at(driver, own.id, at, as_of=True)]
 
     assert (kept(topic), len(kept(keyed))) == ([0, 60, 120, 180, 240, *range(279, 300)], 300)

@@ -57,7 +57,7 @@ def evicting(directory: Path, url: str) -> Iterator[None]:
         patch.setattr(scheduler, "INTERVAL_S", 3600.0)
         # Replacing the policy leaves the topics' settings as the tests expect them.
         patch.setattr(policy, "evicts", lambda _: True)
-        patch.setattr(policy, "to_evict", lambda files, *_: [each for each in files if each.key])
+        patch.setattr(policy, "select_evictions", lambda files, *_: [each for each in files if each.key])
         for owner, names in READS.items():
             for name in names:
                 patch.setattr(owner, name, after_eviction(getattr(owner, name)))

@@ -247,13 +247,13 @@ def engine(store, location):
 def unlist(engine, topic):
     """Drops the older versions from the list, as happens to all but the last thousand."""
     with engine.catalog.driver.write(durable=False) as tx:
-        newest = versions.latest(tx, topic.row.table_id)
+        newest = versions.find_latest(tx, topic.row.table_id)
         tx.run("drop_versions", origin=topic.row.table_id)
         versions._save(tx, topic.row, [newest])
 
 
 def kept(engine, topic):
-    return [row.number for row in feed_versions.after(engine.catalog.driver, topic.row, -1, 10_000)]
+    return [row.number for row in feed_versions.read_after(engine.catalog.driver, topic.row, -1, 10_000)]
 
 
 @pytest.mark.slow
@@ -270,7 +270,7 @@ def test_feed_keeps_the_versions_that_have_left_the_list(store, engine, monkeypa
     monkeypatch.setattr(driver, "rows", lambda *a, rows=driver.rows, **k: statements.append(a) or rows(*a, **k))
     for offset, most in ((1100, 1), (1090, 6), (700, 15), (3, 15), (0, 15)):
         statements.clear()
-        assert feed_versions.last_where(driver, topic.row, lambda row, end=offset: row.ends[0] <= end).number == offset
+        assert feed_versions.find_last(driver, topic.row, lambda row, end=offset: row.ends[0] <= end).number == offset
         assert len(statements) <= most
     pass_history(store)
     store.maintain()

@@ -11,7 +11,7 @@ import pytest
 
 import jjq
 from jjq.access import partitioning
-from jjq.catalog.commit_times import pending_at
+from jjq.catalog.commit_times import uncommitted_offsets_at
 from jjq.directory.log.active import ActiveFile
 
 KEYS = list(range(8))
@@ -139,4 +139,4 @@ def test_commit_times_outlive_their_records_by_at_most_an_hour(store, prices, lo
             tx.run("drop_topic_commit_times", topic_id=prices.id)
             tx.run("add_commit_time", topic_id=prices.id, committed_at=old, delay=1, offsets='{"0": 0}')
         store.commit(staged(store, rows(1)))
-        assert pending_at(driver, prices.id, old) == ({0: 0} if has_records else {})
+        assert uncommitted_offsets_at(driver, prices.id, old) == ({0: 0} if has_records else {})

@@ -242,13 +242,13 @@ def test_staged_file_removed_while_a_commit_waits_for_locks_commits_nothing(
     """Maintenance may remove a file that it considers abandoned."""
     topic = store.create_topic("t")
     topic.push(b"before")
-    files, real = staged(store, b"a"), PartitionLog.exclusive
+    files, real = staged(store, b"a"), PartitionLog.exclusive_lock
 
     def late(log: PartitionLog) -> contextlib.AbstractContextManager[None]:
         store.discard(files)
         return real(log)
 
-    monkeypatch.setattr(PartitionLog, "exclusive", late)
+    monkeypatch.setattr(PartitionLog, "exclusive_lock", late)
     with pytest.raises(jjq.StagedFileMissing):
         store.commit(files, "w", 1)
     monkeypatch.undo()

@@ -67,4 +67,4 @@ def consume(store_path: Path, journal_path: Path, name: str, stop: Path) -> None
 
 def _line(delivery: jjq.Delivery) -> str:
     record = delivery.record
-    return f"{record.partition}:{record.offset} {delivery.attempts} {delivery._lease.due} {record.value.decode()}"
+    return f"{record.partition}:{record.offset} {delivery.attempts} {delivery._lease.due_at} {record.value.decode()}"

@@ -181,7 +181,7 @@ def test_failed_run_is_resumed_and_its_obsolete_files_go_first(store, path, copy
     store.create_topic("large").push_file(b"obsolete object", b"obsolete record")
     store.topic("t").push_file(bytes(100_000), {"n": 1})
     with monkeypatch.context() as patch:
-        patch.setattr("jjq.directory.backup.target.Target.prepare", fail)
+        patch.setattr("jjq.directory.backup.target.BackupTarget.prepare", fail)
         with pytest.raises(jjq.StoreError):
             backup(store, copy)
         assert sum(b"obsolete " in data for data in contents(copy).values()) == 2

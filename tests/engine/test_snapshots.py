@@ -126,7 +126,7 @@ def test_rebuilds_follow_the_size_of_the_table(store):
 
 @pytest.mark.slow
 def test_a_feeds_cost_follows_its_lag_with_few_earlier_snapshots_kept(store, log_rows, monkeypatch):
-    topic, usable = create(store, partitions=1), store.context.catalog.snapshots.usable
+    topic, usable = create(store, partitions=1), store.context.catalog.snapshots.list_usable
     for n in range(60):
         topic.push_many([{"id": str(key), "n": n} for key in range(10)])
         assert store.maintain().snapshots == 1

@@ -52,7 +52,7 @@ def both(tmp_path: Path) -> Iterator[tuple[ActiveFile, ActiveFile]]:
     append(one, 1000)
     other = ActiveFile.open(tmp_path, UUID)
     other.refresh_locked()
-    assert other.ready_locked()
+    assert other.catch_up_locked()
     yield one, other
     one.close_descriptors()
     other.close_descriptors()
@@ -66,13 +66,13 @@ def test_appends_by_the_other_process_are_picked_up(
     one, other = both
     for number in range(records):
         append(one, 2000 - number, sync)
-    if not other.ready_locked():  # too many to pick up without a refresh
+    if not other.catch_up_locked():  # too many to pick up without a refresh
         assert records > 60
         other.refresh_locked()
-        assert other.ready_locked()
+        assert other.catch_up_locked()
     assert known(other) == known(one)
     append(other, 3000)
-    assert one.ready_locked()
+    assert one.catch_up_locked()
     assert known(one) == known(other)
     assert (one.end, one.base_offset, one.opened_at) == (records + 2, 0, 1000)
     assert one.head_length == len(fmt.stream_head(physical(None)))
@@ -85,14 +85,14 @@ def test_lower_timestamps_from_the_other_process_count(both: tuple[ActiveFile, A
     for stamp in (7, 5, 6):
         message = TEMPLATE.encode_values([None], [b"value"]).stamped(stamp)
         one.append_locked(TOPIC, 0, [message], 2000, True)
-    assert other.ready_locked()
+    assert other.catch_up_locked()
     assert [one.min_ts, other.min_ts] == [5, 5]
 
 
 def test_file_closed_by_the_other_process_refuses_appends(both: tuple[ActiveFile, ActiveFile]) -> None:
     one, other = both
     one.close_locked("rolled")
-    assert [other.ready_locked(), one.ready_locked()] == [False, False]
+    assert [other.catch_up_locked(), one.catch_up_locked()] == [False, False]
     other.refresh_locked()
     assert other.closed
 
@@ -100,9 +100,9 @@ def test_file_closed_by_the_other_process_refuses_appends(both: tuple[ActiveFile
 def test_file_whose_sync_failed_refuses_appends(both: tuple[ActiveFile, ActiveFile]) -> None:
     one, other = both
     one._mark_failed_locked()
-    assert not other.ready_locked()
+    assert not other.catch_up_locked()
     other.refresh_locked()
-    assert [other.failed, other.ready_locked()] == [True, False]
+    assert [other.sync_failed, other.catch_up_locked()] == [True, False]
 
 
 def test_file_whose_sync_failed_refuses_appends_even_without_an_index_marker(
@@ -119,8 +119,8 @@ def test_file_whose_sync_failed_refuses_appends_even_without_an_index_marker(
             patch.setattr(files, name, refuse)
         with pytest.raises(OSError, match="refused"):
             one.sync_locked()
-    assert not one.torn_locked()
-    assert not one.ready_locked()
+    assert not one.is_torn_locked()
+    assert not one.catch_up_locked()
 
 
 @pytest.mark.parametrize("ahead", [True, False], ids=["over zeros", "at the end"])
@@ -129,7 +129,7 @@ def test_a_message_without_its_entry_is_torn(both: tuple[ActiveFile, ActiveFile]
     one, other = both
     while (one.path.stat().st_size > one.length) != ahead:
         append(one, 2000, sync=ahead)
-    assert [other.ready_locked(), other.torn_locked()] == [True, False]
+    assert [other.catch_up_locked(), other.is_torn_locked()] == [True, False]
     length, entries = other.length, one.index_path.stat().st_size
     append(one, 3000)
     with one.index_path.open("r+b") as index:  # its writer died before writing the entry
@@ -138,9 +138,9 @@ def test_a_message_without_its_entry_is_torn(both: tuple[ActiveFile, ActiveFile]
         with one.path.open("r+b") as messages:
             messages.seek(length + 8)
             messages.truncate() if not ahead else messages.write(bytes(one.length - length - 8))
-    assert not other.ready_locked()
+    assert not other.catch_up_locked()
     other.refresh_locked()
-    assert other.torn_locked()
+    assert other.is_torn_locked()
 
 
 def test_partial_entry_is_torn(both: tuple[ActiveFile, ActiveFile]) -> None:
@@ -148,9 +148,9 @@ def test_partial_entry_is_torn(both: tuple[ActiveFile, ActiveFile]) -> None:
     append(one, 2000)
     with one.index_path.open("r+b") as index:
         index.truncate(one.index_path.stat().st_size - 1)
-    assert not other.ready_locked()
+    assert not other.catch_up_locked()
     other.refresh_locked()
-    assert other.torn_locked()
+    assert other.is_torn_locked()
 
 
 @pytest.mark.parametrize("entries", [0, 1])
@@ -158,7 +158,7 @@ def test_truncated_index_is_damage(both: tuple[ActiveFile, ActiveFile], entries:
     one, other = both
     with one.index_path.open("r+b") as index:
         index.truncate(entries * fmt.ENTRY_SIZE)
-    assert not other.ready_locked()
+    assert not other.catch_up_locked()
     with pytest.raises(DamagedSegment):
         other.refresh_locked()
 
@@ -171,7 +171,7 @@ def test_empty_index_is_damage_on_open(both: tuple[ActiveFile, ActiveFile], mess
         one.path.write_bytes(b"")
     newcomer = ActiveFile.open(one.directory, UUID)
     try:
-        assert not newcomer.ready_locked()
+        assert not newcomer.catch_up_locked()
         with pytest.raises(DamagedSegment):
             newcomer.refresh_locked()
     finally:
@@ -186,6 +186,6 @@ def test_entry_with_a_flipped_bit_is_damage(both: tuple[ActiveFile, ActiveFile])
         (byte,) = index.read(1)
         index.seek(-1, 1)
         index.write(bytes([byte ^ 1]))
-    assert not other.ready_locked()
+    assert not other.catch_up_locked()
     with pytest.raises(DamagedSegment):
         other.refresh_locked()

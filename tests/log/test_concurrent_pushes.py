@@ -102,9 +102,9 @@ def takes_the_lock(path: Path, pipe: Connection, barrier: Any) -> None:
         topic = store.topic("t")
         log = store.context.logs[topic.id, 0]
         barrier.wait()
-        while log._waiting is None:
+        while log._peer_sync is None:
             topic.push(b"to meet others")
-        with log.exclusive():
+        with log.exclusive_lock():
             pipe.send(None)
             pipe.recv()
 

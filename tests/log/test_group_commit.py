@@ -52,7 +52,7 @@ class Pushes:
                 results[number] = error
 
         threads = [threading.Thread(target=push, args=(number,), daemon=True) for number in range(len(values))]
-        with self.log.exclusive():
+        with self.log.exclusive_lock():
             for thread, value in zip(threads, values, strict=True):
                 thread.start()
                 while thread.is_alive() and not self._is_queued(value):

@@ -112,7 +112,7 @@ def test_the_timestamp_that_a_push_returns_is_that_of_its_record(
 
 def test_request_with_a_stale_partition_count_is_not_served(path: Path, pushers: Callable[[int], list[Pusher]]) -> None:
     one, other = pushers(2)
-    waits = other.log._waiting
+    waits = other.log._peer_sync
     assert waits is not None
     assert waits.ask(b"among fewer", 1)
     with jjq.open(path, maintenance=False) as store:
@@ -132,11 +132,11 @@ def test_unsynced_topic_serves_no_requests(
     other.join()
     with jjq.open(path, maintenance=False) as store:
         store.alter_topic("t", **change)
-    assert other.log._waiting is not None
-    assert other.log._waiting.ask(b"asked", 0)
+    assert other.log._peer_sync is not None
+    assert other.log._peer_sync.ask(b"asked", 0)
     one.topic.push(b"one")
-    assert other.log._waiting.answer() is None
-    other.log._waiting.leave()
+    assert other.log._peer_sync.answer() is None
+    other.log._peer_sync.leave()
     assert values(path) == [b"other", b"one"]
 
 
@@ -147,7 +147,7 @@ def test_a_push_that_finds_its_topic_altered_is_synced_within_the_interval(
     with jjq.open(path, maintenance=False) as store:
         store.alter_topic("t", sync="interval", sync_interval_ms=250)
     told: list[float] = []
-    monkeypatch.setattr(one.log, "_unsynced", lambda log, seconds: told.append(seconds))
+    monkeypatch.setattr(one.log, "_request_sync", lambda log, seconds: told.append(seconds))
     one.topic.push(b"one")
     assert told == [0.25]
 
@@ -167,14 +167,14 @@ def test_any_push_writes_the_waiting_requests(
     path: Path, pushers: Callable[[int], list[Pusher]], act: Callable[[jjq.Topic], object], added: int
 ) -> None:
     one, other = pushers(2)
-    waits = other.log._waiting
+    waits = other.log._peer_sync
     assert waits is not None
     assert waits.ask(b"other", 0)
     before = one.topic.offsets()[0].end
     act(one.topic)
     answer = waits.answer()
     assert answer is not None
-    assert waits.counts(answer)
+    assert waits.is_committed(answer)
     assert answer.offset == before + added
     waits.leave()
     assert values(path)[-1] == b"other"
@@ -182,7 +182,7 @@ def test_any_push_writes_the_waiting_requests(
 
 def test_an_answer_whose_file_was_rolled_meanwhile_is_found(path: Path, pushers: Callable[[int], list[Pusher]]) -> None:
     one, other = pushers(2)
-    waits = other.log._waiting
+    waits = other.log._peer_sync
     assert waits is not None
     assert waits.ask(b"other", 0)
     one.topic.push(b"one")
@@ -225,11 +225,11 @@ def test_a_child_does_not_take_its_parents_slot(path: Path, pushers: Callable[[i
     if not child:
         done = 1
         with contextlib.suppress(BaseException):
-            forgotten = one.log._waiting is None
+            forgotten = one.log._peer_sync is None
             assert forgotten
             for _ in range(5):
                 one.topic.push(b"child")
-            assert one.log._waiting is None or one.slot != slot  # it may have contended with its parent
+            assert one.log._peer_sync is None or one.slot != slot  # it may have contended with its parent
             done = 0
         os._exit(done)
     for _ in range(5):

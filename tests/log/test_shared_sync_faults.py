@@ -50,15 +50,15 @@ def test_sequenced_value_with_an_index_entry_counts_even_if_the_others_have_none
     path: Path, pushers: Callable[[int], list[Pusher]]
 ) -> None:
     one, other = pushers(2)
-    assert other.log._waiting is not None
-    assert other.log._waiting.ask(b"other", 0)
+    assert other.log._peer_sync is not None
+    assert other.log._peer_sync.ask(b"other", 0)
     with FailsOnce("write", ".index", least=2 * ENTRY_SIZE, part=ENTRY_SIZE + 40) as disk:
         offset, _ = one.log.append_value(1, b"one", push_id=(b"p", 1))
     assert disk.failed
-    answer = other.log._waiting.answer()
+    answer = other.log._peer_sync.answer()
     assert answer is not None
-    assert not other.log._waiting.counts(answer)
-    other.log._waiting.leave()
+    assert not other.log._peer_sync.is_committed(answer)
+    other.log._peer_sync.leave()
     assert offset == 2
     assert values(path) == [b"one"]
 
@@ -106,8 +106,8 @@ def failing(kind: str) -> FailsOnce:
 
 def test_request_of_a_dead_process_is_not_written(path: Path, pushers: Callable[[int], list[Pusher]]) -> None:
     one, other = pushers(2)
-    assert other.log._waiting is not None
-    assert other.log._waiting.ask(b"of the dead", 0)
+    assert other.log._peer_sync is not None
+    assert other.log._peer_sync.ask(b"of the dead", 0)
     other.dies()
     one.topic.push(b"one")
     assert values(path) == [b"one"]
@@ -118,8 +118,8 @@ def test_reused_slot_does_not_inherit_the_request_of_a_dead_process(
 ) -> None:
     [one], [dead] = pushers(1), pushers(1)
     slot = dead.slot
-    assert dead.log._waiting is not None
-    assert dead.log._waiting.ask(b"of the dead", 0)
+    assert dead.log._peer_sync is not None
+    assert dead.log._peer_sync.ask(b"of the dead", 0)
     dead.dies()
     [heir] = pushers(1)
     assert heir.slot == slot
@@ -132,8 +132,8 @@ def test_failure_to_take_a_slot_does_not_revive_the_request_of_a_dead_process(
     path: Path, pushers: Callable[..., list[Pusher]], monkeypatch: pytest.MonkeyPatch, error: BaseException
 ) -> None:
     [one], [dead] = pushers(1), pushers(1)
-    assert dead.log._waiting is not None
-    assert dead.log._waiting.ask(b"of the dead", 0)
+    assert dead.log._peer_sync is not None
+    assert dead.log._peer_sync.ask(b"of the dead", 0)
     dead.dies()
     [heir] = pushers(1, meet=False)
     heir.topic.push(b"met")
@@ -141,12 +141,12 @@ def test_failure_to_take_a_slot_does_not_revive_the_request_of_a_dead_process(
     def fails(*_: object) -> None:
         raise error
 
-    with heir.log.exclusive():
-        heir.log._open_waiting()
-        assert heir.log._waiting is not None
-        monkeypatch.setattr(heir.log._waiting, "_set_request_number", fails)
+    with heir.log.exclusive_lock():
+        heir.log._open_peer_sync()
+        assert heir.log._peer_sync is not None
+        monkeypatch.setattr(heir.log._peer_sync, "_set_request_number", fails)
         with contextlib.suppress(KeyboardInterrupt):
-            heir.log._waiting.claim_slot_locked()
+            heir.log._peer_sync.claim_slot_locked()
     assert heir.slot == -1
     one.topic.push(b"one")
     assert values(path) == [b"one"]
@@ -168,8 +168,8 @@ def test_request_interrupted_by_an_os_error_is_not_written_twice(
     path: Path, pushers: Callable[[int], list[Pusher]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, other = pushers(2)
-    assert one.log._waiting is not None
-    say, somebody = one.log._waiting._set_request_number, files.open_rw(paths(path, "lock")[0])
+    assert one.log._peer_sync is not None
+    say, somebody = one.log._peer_sync._set_request_number, files.open_rw(paths(path, "lock")[0])
     assert files.lock(somebody, wait=False)
 
     def timed_out(slot: int, number: int) -> None:
@@ -179,7 +179,7 @@ def test_request_interrupted_by_an_os_error_is_not_written_twice(
             other.topic.push(b"other")
             raise TimeoutError
 
-    monkeypatch.setattr(one.log._waiting, "_set_request_number", timed_out)
+    monkeypatch.setattr(one.log._peer_sync, "_set_request_number", timed_out)
     assert one.topic.push(b"one").offset == 3
     assert values(path) == [b"other", b"one"]
 
@@ -188,8 +188,8 @@ def test_process_that_cannot_withdraw_its_request_loses_its_slot(
     path: Path, pushers: Callable[[int], list[Pusher]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, other = pushers(2)
-    assert one.log._waiting is not None
-    say = one.log._waiting._set_request_number
+    assert one.log._peer_sync is not None
+    say = one.log._peer_sync._set_request_number
 
     def full(slot: int, number: int) -> None:
         if not number:
@@ -199,8 +199,8 @@ def test_process_that_cannot_withdraw_its_request_loses_its_slot(
     def interrupted() -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(one.log._waiting, "_set_request_number", full)
-    monkeypatch.setattr(one.log._waiting, "await_round", interrupted)
+    monkeypatch.setattr(one.log._peer_sync, "_set_request_number", full)
+    monkeypatch.setattr(one.log._peer_sync, "await_round", interrupted)
     with partition_lock_held(path), pytest.raises(KeyboardInterrupt):
         one.topic.push(b"given up")
     assert one.slot == -1
@@ -231,9 +231,9 @@ def test_unreadable_index_reports_an_unknown_outcome(
     path: Path, pushers: Callable[[int], list[Pusher]], monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
     one, other = pushers(2)
-    waits = one.log._waiting
+    waits = one.log._peer_sync
     assert waits is not None
-    monkeypatch.setattr(waits, "answer", lambda: peer_sync.Answer(1, bytes(16), 0, 0, 0, bytes(ENTRY_SIZE)))
+    monkeypatch.setattr(waits, "answer", lambda: peer_sync.PeerAnswer(1, bytes(16), 0, 0, 0, bytes(ENTRY_SIZE)))
 
     def fails(_: object) -> int:
         raise OSError(code, os.strerror(code))
@@ -290,11 +290,11 @@ def test_incomplete_request_is_not_written(
     path: Path, pushers: Callable[[int], list[Pusher]], at: int, key: bytes | None
 ) -> None:
     one, other = pushers(2)
-    assert other.log._waiting is not None
-    assert other.log._waiting.ask(b"asked", 0, key)
+    assert other.log._peer_sync is not None
+    assert other.log._peer_sync.ask(b"asked", 0, key)
     flip(paths(path, "waiting")[0], (1 + other.slot) * peer_sync.SLOT_BYTES + at)
     one.topic.push(b"one")
-    other.log._waiting.leave()
+    other.log._peer_sync.leave()
     assert values(path) == [b"one"]
 
 
@@ -302,7 +302,7 @@ def test_incomplete_request_is_not_written(
 @pytest.mark.slow
 def test_incomplete_answer_is_ignored(path: Path, pushers: Callable[[int], list[Pusher]], at: int) -> None:
     one, other = pushers(2)
-    waits = other.log._waiting
+    waits = other.log._peer_sync
     assert waits is not None
     assert waits.ask(b"asked", 0)
     one.topic.push(b"one")
@@ -316,9 +316,9 @@ def test_request_left_by_two_interrupts_is_withdrawn_before_the_next_push(
     path: Path, pushers: Callable[[int], list[Pusher]]
 ) -> None:
     one, other = pushers(2)
-    assert other.log._waiting is not None
-    assert other.log._waiting.ask(b"raised", 0)
-    with other.log.exclusive():
+    assert other.log._peer_sync is not None
+    assert other.log._peer_sync.ask(b"raised", 0)
+    with other.log.exclusive_lock():
         pass
     one.topic.push(b"one")
     assert values(path) == [b"one"]
@@ -326,17 +326,17 @@ def test_request_left_by_two_interrupts_is_withdrawn_before_the_next_push(
 
 def test_leader_continues_if_it_cannot_read_the_requests(path: Path, pushers: Callable[[int], list[Pusher]]) -> None:
     one, other = pushers(2)
-    waits = one.log._waiting
+    waits = one.log._peer_sync
     assert waits is not None
-    assert other.log._waiting is not None
-    assert other.log._waiting.ask(b"asked", 0)
+    assert other.log._peer_sync is not None
+    assert other.log._peer_sync.ask(b"asked", 0)
     for number in range(1, 4):
         with Failing(number, ["read"], for_good=True):
             waits.begin_round_locked()
             assert waits.requests_locked() == []
         fcntl.fcntl(waits.fd, platform.LOCK_TRY, peer_sync.END_ROUND)
     assert [each.value for each in waits.requests_locked()] == [b"asked"]
-    other.log._waiting.leave()
+    other.log._peer_sync.leave()
 
 
 def test_pushes_continue_if_the_waiting_file_is_replaced_by_something_else(tmp_path: Path, path: Path) -> None:
@@ -359,7 +359,7 @@ def test_process_stopped_while_waking_does_not_break_later_rounds(
     path: Path, pushers: Callable[[int], list[Pusher]]
 ) -> None:
     one, _ = pushers(2)
-    waits = one.log._waiting
+    waits = one.log._peer_sync
     assert waits is not None
     waits.begin_round_locked()
     last = waits._last_round()
@@ -380,8 +380,8 @@ def test_recreated_waiting_file_revives_no_request(path: Path, pushers: Callable
     [old] = pushers(1)
     paths(path, "waiting")[0].unlink()
     one, dead = pushers(2)
-    assert dead.log._waiting is not None
-    assert dead.log._waiting.ask(b"of the dead", 0)
+    assert dead.log._peer_sync is not None
+    assert dead.log._peer_sync.ask(b"of the dead", 0)
     dead.dies()
     assert old.slot == 0
     one.topic.push(b"one")
@@ -392,7 +392,7 @@ def test_waiter_queues_for_the_lock_after_rounds_that_served_no_request(
     path: Path, pushers: Callable[[int], list[Pusher]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, other = pushers(2)
-    waits, real, rounds = one.log._waiting, files.try_fair_lock, 0
+    waits, real, rounds = one.log._peer_sync, files.try_fair_lock, 0
     assert waits is not None
     await_round = peer_sync.PeerSync.await_round
 

@@ -57,7 +57,7 @@ def test_a_clone_at_another_address_deletes_nothing_until_it_adopts(cloned):
     stores, _, server = cloned
     shared = stores["elsewhere"]
     original, clone = shared.open(), shared.open(server.port)
-    assert original.context.storage.driver.server() == clone.context.storage.driver.server()
+    assert original.context.storage.driver.server_identity() == clone.context.storage.driver.server_identity()
     clone.delete_topic("t")
     assert removed(clone) == 0
     assert f":{server.port}/" in clone.stats()["cold"]["warning"]

@@ -35,7 +35,7 @@ def warm_topics(store, count):
 
 def push_together(store, pool, topics):
     """Pushes each topic's name to it, while another statement seems to be in flight. Returns the futures."""
-    groups = store.context.storage.appender._statements._groups
+    groups = store.context.storage.appender._shared_appends._groups
     with contextlib.ExitStack() as in_flight:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(shared_appends, "_WAIT_S", 600)
@@ -91,14 +91,14 @@ def test_a_slow_statement_does_not_hold_back_other_topics(shared, store, pool):
     slow, other = warm_topics(store, 2)
     with locked(shared, slow):
         blocked = pool.submit(slow.push, b"new")
-        wait_until(store.context.storage.appender._statements._groups._mutex.locked)
+        wait_until(store.context.storage.appender._shared_appends._groups._mutex.locked)
         assert other.push(b"new").offset == 2
         assert not blocked.done()
     assert blocked.result().offset == 2
 
 
 def fail_after_commit(monkeypatch, error):
-    checked, errors = PostgresDriver._checked, [error]
+    checked, errors = PostgresDriver._execute_checked, [error]
 
     def failing(driver, connection, text, arguments=None):
         cursor = checked(driver, connection, text, arguments)
@@ -106,7 +106,7 @@ def fail_after_commit(monkeypatch, error):
             raise errors.pop()
         return cursor
 
-    monkeypatch.setattr(PostgresDriver, "_checked", failing)
+    monkeypatch.setattr(PostgresDriver, "_execute_checked", failing)
 
 
 def test_a_lost_reply_repeats_nothing_and_makes_a_failure_uncertain(shared, store, pool, monkeypatch):
@@ -129,7 +129,7 @@ def test_an_interrupt_fails_only_the_interrupted_thread(store, pool, monkeypatch
 @pytest.mark.parametrize("identity", [{"producer": b"abc", "sequence": 1}, {"sequenced": Sequenced(7, 0, 0, False)}])
 def test_a_resent_batch_is_not_handed_to_followers(store, monkeypatch, identity):
     (topic,), appender, handed = warm_topics(store, 1), store.context.storage.appender, []
-    monkeypatch.setattr(appender, "_hand_over", lambda _, batch, *__: handed.extend(batch.requests))
+    monkeypatch.setattr(appender, "_add_to_tail_cache", lambda _, batch, *__: handed.extend(batch.requests))
     requests = [Append(topic.row.schema_version, [None], [b"v"], **identity) for _ in range(3)]
     for together in (requests[:2], requests[2:]):
         appender.append(topic.id, [(0, request) for request in together], 0)

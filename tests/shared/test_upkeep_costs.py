@@ -15,7 +15,7 @@ from jjq.base.clock import now_us
 from jjq.catalog.objects import copy_references
 from jjq.config import DAY_US
 from jjq.engine.maintenance.run import Maintenance
-from jjq.postgres.driver import Transaction
+from jjq.postgres.driver import PostgresTransaction
 from tests.support import clouds
 from tests.support.costs import WIDTHS, counting
 from tests.support.http import http_serving
@@ -155,13 +155,13 @@ def test_totals_follow_every_change(local):
 
 
 def test_retention_fetches_only_the_rows_that_are_due(local, monkeypatch):
-    store, fetched, rows = local.open(), [], Transaction.rows
+    store, fetched, rows = local.open(), [], PostgresTransaction.rows
     topic = store.create_topic("t", segment_bytes=4096, compression=None, retention="365d")
     with store.stage() as stage:
         for _ in range(40):
             stage.write(topic, pa.table({"value": [bytes(4096)]}))
         store.commit(stage.finish())
-    monkeypatch.setattr(Transaction, "rows", lambda *a, **k: fetched.extend(found := rows(*a, **k)) or found)
+    monkeypatch.setattr(PostgresTransaction, "rows", lambda *a, **k: fetched.extend(found := rows(*a, **k)) or found)
     assert maintain(store).expired == 0
     assert len(fetched) <= 3
     store.alter_topic("t", retention_segments=38)

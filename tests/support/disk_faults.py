@@ -219,25 +219,25 @@ class Disk:
             with self._real_write(driver, durable=durable) as transaction:
                 yield transaction
             return
-        with driver._translated():
+        with driver._translate_errors():
             self._catalog_step("begin", driver, durable)
         with self._real_write(driver, durable=durable) as transaction:
             yield transaction
             self._catalog_step("commit", driver, durable)
         self.committed(driver, durable)
-        with driver._translated():
+        with driver._translate_errors():
             self._catalog_step("committed", driver, durable)
 
     def _statement(self, driver: SqliteDriver, name: str, durable: bool, values: dict[str, Any]) -> int:
         """Run a single-statement transaction through the same steps."""
         if not self.on:
             return self._real_run(driver, name, durable=durable, **values)
-        with driver._translated():
+        with driver._translate_errors():
             self._catalog_step("begin", driver, durable)
             self._catalog_step("commit", driver, durable)
         changed = self._real_run(driver, name, durable=durable, **values)
         self.committed(driver, durable)
-        with driver._translated():
+        with driver._translate_errors():
             self._catalog_step("committed", driver, durable)
         return changed
 

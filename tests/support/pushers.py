@@ -30,19 +30,19 @@ class Pusher:
 
     def join_shared_sync(self) -> None:
         self.topic.push(b"met")  # opens the partition's files
-        with self.log.exclusive():
-            self.log._open_waiting()
-            assert self.log._waiting is not None
-            self.log._waiting.claim_slot_locked()
+        with self.log.exclusive_lock():
+            self.log._open_peer_sync()
+            assert self.log._peer_sync is not None
+            self.log._peer_sync.claim_slot_locked()
 
     @property
     def slot(self) -> int:
-        assert self.log._waiting is not None
-        return self.log._waiting._slot
+        assert self.log._peer_sync is not None
+        return self.log._peer_sync._slot
 
     def dies(self) -> None:
         """Release this writer's locks, as the kernel does when a process is killed."""
-        waits, self.log._waiting = self.log._waiting, None
+        waits, self.log._peer_sync = self.log._peer_sync, None
         assert waits is not None
         waits.close()
 

@@ -42,12 +42,12 @@ def roll(store: Store, name: str, partition: int = 0) -> None:
 
 def roll_log(log: PartitionLog) -> bool:
     """Roll a directory's active file if it has records, and return whether it had any."""
-    with log.exclusive():
+    with log.exclusive_lock():
         log._path_checked_at = log._unchecked_until = 0
-        if log._row().active is None or not (active := run(log.ready_steps(now_us()))).rows:
+        if log._read_row().active is None or not (active := run(log.writable_file_steps(now_us()))).rows:
             return False
         active.close_locked("rolled")
-        run(log.ready_steps(now_us()))  # completes the roll, as the next push would
+        run(log.writable_file_steps(now_us()))  # completes the roll, as the next push would
         return True
 
 

@@ -138,11 +138,11 @@ OPERATIONS: tuple[tuple[Any, Callable[[jjq.Store], object], str], ...] = (
     (PartitionLog._write_value, lambda store: store.topic("t").push(b"a"), "topics/{id}/0/lock"),
     (PartitionLog._lock_or_ask, lambda store: store.topic("t").push(b"a"), "topics/{id}/0/lock"),
     (PartitionLog._write_group, lambda store: store.topic("t").push("a", headers={"h": b"1"}), "topics/{id}/0/lock"),
-    (PartitionLog.exclusive, lambda store: store.topic("t").push_table(pa.table({"value": ["a"]}), writer_id="w", batch_id=1),
+    (PartitionLog.exclusive_lock, lambda store: store.topic("t").push_table(pa.table({"value": ["a"]}), writer_id="w", batch_id=1),
      "topics/{id}/0/lock"),
     (SqliteDriver._lock_for_write, lambda store: store.topic("t").pause(), "catalog.lock"),
     (SqliteDriver._lock_for_write, lambda store: store.subscriber("s").pop(), "catalog.lock"),
-    (LocalCoordinator._locked, lambda store: store.maintain(), "maintenance.lock"),
+    (LocalCoordinator._lock_file, lambda store: store.maintain(), "maintenance.lock"),
     (LocalCoordinator.lock_subscriber, lambda store: store.subscriber("s").poll(), "subscribers/{subscriber}.lock"),
 )  # fmt: skip
 

@@ -19,7 +19,7 @@ from jjq.catalog.continuations import numbered_by
 from jjq.catalog.groups import GroupCatalog
 from jjq.catalog.history import HistoryCatalog
 from jjq.catalog.leases import inserted_id
-from jjq.catalog.meta_keys import Key, Meta, Owner, owned_by
+from jjq.catalog.meta_keys import Meta, MetaKey, Owner, keys_owned_by
 from jjq.catalog.objects import ObjectCatalog
 from jjq.catalog.rows import (
     MAX_OFFSET,
@@ -29,10 +29,10 @@ from jjq.catalog.rows import (
     Statements,
     add_garbage,
     check_current,
-    deleted,
     insert_schema,
     insert_topic,
     schema_of_bytes,
+    topic_deleted_error,
     topic_row,
     topic_update,
     transaction,
@@ -87,17 +87,17 @@ class Catalog:
         """Writes a consistent copy to a new file. Other processes may keep writing."""
         self.driver.backup(target)
 
-    def meta(self, key: Key) -> str | None:
+    def meta(self, key: MetaKey) -> str | None:
         row = self.driver.row("meta", key=key)
         return None if row is None else str(row[0])
 
     @transaction
-    def set_meta(self, key: Key, value: str, *, durable: bool = True) -> None:
+    def set_meta(self, key: MetaKey, value: str, *, durable: bool = True) -> None:
         with self.driver.scoped(f"meta {key}").write(durable=durable) as tx:
             tx.run("set_meta", key=key, value=value)
 
     @transaction
-    def claim_meta(self, key: Key, value: str) -> bool:
+    def claim_meta(self, key: MetaKey, value: str) -> bool:
         """Sets a key unless it exists. Returns whether it now has this value."""
         with self.driver.scoped(f"meta {key}").write(durable=True) as tx:
             tx.run("add_meta", key=key, value=value)
@@ -122,10 +122,10 @@ class Catalog:
         ]
 
     def _remember_name(self, row: TopicRow) -> TopicRow:
-        self.remember(row.id, row.name)
+        self.cache_name(row.id, row.name)
         return row
 
-    def remember(self, topic_id: str, name: str) -> None:
+    def cache_name(self, topic_id: str, name: str) -> None:
         """Caches a topic's name, so that errors can include it after the topic is deleted."""
         if len(self._names) >= _MAX_NAMES and topic_id not in self._names:
             self._names.clear()  # bounds memory when topics are created and deleted continually
@@ -135,15 +135,15 @@ class Catalog:
         """A topic's name when this process last saw it, if it has."""
         return self._names.get(topic_id)
 
-    def deleted(self, topic_id: str) -> TopicDeleted:
+    def deleted_error(self, topic_id: str) -> TopicDeleted:
         """Builds the error for a deleted topic, with its name if this process has seen it."""
-        return deleted(topic_id, self._names.get(topic_id))
+        return topic_deleted_error(topic_id, self._names.get(topic_id))
 
     def partition_count(self, topic_id: str) -> int:
         """Returns the current number of partitions. Raises TopicDeleted."""
         row = self.driver.row("partition_count", topic_id=topic_id)
         if row is None:
-            raise self.deleted(topic_id)
+            raise self.deleted_error(topic_id)
         return int(row[0])
 
     def check_current(self, topic_id: str, name: str | None = None) -> int:
@@ -153,9 +153,9 @@ class Catalog:
     def namespaces(self) -> list[str]:
         return [name for (name,) in self.driver.rows("namespaces")]
 
-    def set_namespace(self, name: str, declared: bool) -> bool:
+    def set_namespace(self, name: str, is_declared: bool) -> bool:
         """Declares or drops a namespace. Returns whether anything changed."""
-        return self.driver.run("add_namespace" if declared else "drop_namespace", durable=True, name=name) > 0
+        return self.driver.run("add_namespace" if is_declared else "drop_namespace", durable=True, name=name) > 0
 
     def topic_lineages(self, names: Sequence[str] | None) -> dict[str, TopicLineages]:
         """The named topics that exist, or all topics, by name. One query."""
@@ -174,7 +174,7 @@ class Catalog:
                 topics[name].lineages.append(lineage)
         return topics
 
-    def topic_ids(self) -> dict[str, str]:
+    def topic_names_by_id(self) -> dict[str, str]:
         """Returns the names of the visible topics by ID."""
         return dict(self.driver.rows("topic_ids"))
 
@@ -187,12 +187,12 @@ class Catalog:
 
     def pause_topic(self, topic_id: str, name: str, paused: bool) -> None:
         if not self.driver.run("pause_topic", durable=True, topic_id=topic_id, paused=int(paused)):
-            raise deleted(topic_id, name)
+            raise topic_deleted_error(topic_id, name)
 
     def topic_is_paused(self, topic_id: str, name: str) -> bool:
         row = self.driver.row("topic_paused", topic_id=topic_id)
         if row is None:
-            raise deleted(topic_id, name)
+            raise topic_deleted_error(topic_id, name)
         return bool(row[0])
 
     def schemas(self, topic_id: str) -> dict[int, pa.Schema | None]:
@@ -228,13 +228,13 @@ class Catalog:
     def read_partition(self, tx: Statements | Driver, topic_id: str, partition: int) -> PartitionRow:
         row = tx.row("partition", topic_id=topic_id, partition=partition)
         if row is None:
-            raise self.deleted(topic_id)
+            raise self.deleted_error(topic_id)
         return PartitionRow(*row)
 
     def partitions(self, topic_id: str) -> list[PartitionRow]:
         rows = self.driver.rows("partitions", topic_id=topic_id)
         if not rows:
-            raise self.deleted(topic_id)
+            raise self.deleted_error(topic_id)
         return [PartitionRow(*row) for row in rows]
 
     @transaction
@@ -247,7 +247,7 @@ class Catalog:
                 rows = [row for name in names for row in tx.rows("partitions_by_name", name=name)]
         partitions = [(str(row[0]), PartitionRow(*row[1:])) for row in rows]
         for topic, row in partitions:
-            self.remember(row.topic_id, topic)
+            self.cache_name(row.topic_id, topic)
         return partitions
 
     @transaction
@@ -333,7 +333,7 @@ class Catalog:
     def drop_writer(self, writer_id: str) -> bool:
         with self.driver.write(durable=True) as tx:
             tx.run("drop_writer_batches", writer_id=writer_id)
-            tx.run_many("drop_meta", owned_by(Owner.WRITER, writer_id))
+            tx.run_many("drop_meta", keys_owned_by(Owner.WRITER, writer_id))
             tx.run("set_meta", key=Meta.WRITER_RESET.key(), value=str(self.driver.now_us()))
             return tx.run("drop_writer", id=writer_id) > 0
 
@@ -350,7 +350,7 @@ class Catalog:
         """Saves new settings, a new schema or more partitions. Consumers start new partitions at offset 0."""
         with self.driver.write(durable=True) as tx:
             if not (rows := tx.rows("topic_with_each_schema", id=new_topic.id)):
-                raise self.deleted(new_topic.id)
+                raise self.deleted_error(new_topic.id)
             if also is not None:
                 also(tx)
             row = rows[0]
@@ -460,13 +460,18 @@ class Catalog:
         )
         return changed_rows > 0
 
-    def seeks(self, subscriber_id: str) -> int:
+    def seek_count(self, subscriber_id: str) -> int:
         """Counts a subscriber's seeks. The count fences commits of records that were polled before the last one."""
         return _read_seek_count(self.driver, subscriber_id) or 0
 
     @transaction
     def set_cursors(
-        self, subscriber_id: str, cursors: Mapping[int, LogPosition], *, only_forward: bool, seeks: int | None = None
+        self,
+        subscriber_id: str,
+        cursors: Mapping[int, LogPosition],
+        *,
+        only_forward: bool,
+        seek_count: int | None = None,
     ) -> bool:
         """Moves the cursors. With `only_forward`, it never moves them back. A later lineage counts as forward.
 
@@ -476,11 +481,11 @@ class Catalog:
         scope = f"subscriber {subscriber_id}"
         with self.driver.scoped(scope).write(durable=False) as tx:
             if self._has_lost_lock is not None and self._has_lost_lock(tx, scope):
-                raise fenced()
+                raise fenced_error()
             if (count := _read_seek_count(tx, subscriber_id)) is None:
                 return False
-            if seeks not in (None, count):
-                raise fenced()
+            if seek_count not in (None, count):
+                raise fenced_error()
             if not only_forward:
                 tx.run("set_meta", key=Meta.SEEKS.key(subscriber_id), value=str(count + 1))
             tx.run_many("advance_cursor" if only_forward else "set_cursor", _cursor_values(subscriber_id, cursors))
@@ -533,11 +538,11 @@ class Catalog:
 
 def drop_subscriber(tx: Statements, subscriber_id: str) -> bool:
     tx.run("drop_cursors", subscriber_id=subscriber_id)
-    tx.run_many("drop_meta", owned_by(Owner.SUBSCRIBER, subscriber_id))
+    tx.run_many("drop_meta", keys_owned_by(Owner.SUBSCRIBER, subscriber_id))
     return tx.run("drop_subscriber", id=subscriber_id) > 0
 
 
-def fenced() -> SubscriberBusy:
+def fenced_error() -> SubscriberBusy:
     return SubscriberBusy(
         "the subscriber was moved by a seek or taken over by another consumer after these records were polled, so "
         "the cursor was not changed; poll again to continue from the cursor",

@@ -11,15 +11,15 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from jjq.base.interrupts import in_main_thread
-from jjq.catalog.channels import ChannelState, find_leases, state_of
+from jjq.catalog.channels import ChannelState, find_leases, parse_lease_state
 from jjq.catalog.leases import (
-    Address,
     ByteBudget,
     Grant,
     LeaseBitmap,
     LeaseChanges,
     Leasing,
     Offer,
+    RecordAddress,
     SizesNeeded,
     flush_all,
 )
@@ -30,7 +30,7 @@ _PATIENCE_S = 0.1  # how long requests wait for the transaction before theirs, w
 
 
 @dataclass(eq=False)
-class Request:
+class ChannelRequest:
     """A change to one channel. Its result is valid once it `is_served` without an `error`."""
 
     channel: ChannelState
@@ -46,16 +46,16 @@ class Request:
 
 
 @dataclass(eq=False)
-class FinishRequest(Request):
+class FinishRequest(ChannelRequest):
     """Finishes records and adds them to a counter. `late_bitmaps` gets those no longer leased to the consumer."""
 
     bitmaps: Sequence[LeaseBitmap]
     counter: str = "acked"
-    late: list[LeaseBitmap] = field(init=False)
+    late_bitmaps: list[LeaseBitmap] = field(init=False)
 
 
 @dataclass(eq=False)
-class LeaseRequest(Request):
+class LeaseRequest(ChannelRequest):
     """Leases up to `max_records`: due records first, then those of the offers that contain the fetch position.
 
     With `sizes`, the records fit in `max_bytes`, and the error is SizesNeeded if the first due record has no size. With
@@ -65,24 +65,24 @@ class LeaseRequest(Request):
     """
 
     consumer: str
-    want: int
+    max_records: int
     max_in_flight: int
     deadline: int
     offers: Sequence[Offer]
     max_bytes: int
-    sizes: Mapping[Address, int] | None
+    sizes: Mapping[RecordAddress, int] | None
     only_fresh: bool = False
-    suspect_beside: int | None = None
+    max_beside_suspect: int | None = None
     grant: Grant = field(init=False)
 
 
-Kind = TypeVar("Kind", bound=Request)
+RequestType = TypeVar("RequestType", bound=ChannelRequest)
 
 
 class _RequestGroup:
     def __init__(self) -> None:
         self.lock = threading.RLock()  # held by the thread that opened the group, until it is done
-        self.requests: list[Request] = []
+        self.requests: list[ChannelRequest] = []
 
 
 class ChannelRequests:
@@ -94,26 +94,26 @@ class ChannelRequests:
         self._open: _RequestGroup | None = None
         self._running: _RequestGroup | None = None
 
-    def serve(self, *requests: Request) -> None:
+    def serve(self, *requests: ChannelRequest) -> None:
         """Serves requests of one channel, and waits for its lock if necessary."""
         if not in_main_thread():  # there, a signal handler's exception would fail the requests of other threads
             self._join_group(requests, may_wait=True)
         if unserved_requests := [request for request in requests if not request.is_served]:
             self._commit(unserved_requests, may_wait=True)
 
-    def lose(self, channel: ChannelState, bitmaps: Sequence[LeaseBitmap], now: int) -> None:
+    def finish_as_lost(self, channel: ChannelState, bitmaps: Sequence[LeaseBitmap], now: int) -> None:
         """Finishes records that can no longer be read."""
         self.serve(request := FinishRequest(channel, now, bitmaps, "lost"))
         request.check()
 
-    def try_serve(self, requests: Sequence[Request]) -> None:
+    def try_serve(self, requests: Sequence[ChannelRequest]) -> None:
         """Serves requests without waiting for their channels' locks.
 
         Leaves a request unserved if its channel is locked, or if another request made the transaction fail.
         """
         self._join_group(requests, may_wait=False)
 
-    def _join_group(self, requests: Sequence[Request], may_wait: bool) -> None:
+    def _join_group(self, requests: Sequence[ChannelRequest], may_wait: bool) -> None:
         new_group = _RequestGroup()
         with new_group.lock:
             with self._mutex:
@@ -137,7 +137,7 @@ class ChannelRequests:
             if self._open is group:
                 self._open = None
 
-    def _commit(self, requests: Sequence[Request], may_wait: bool) -> None:
+    def _commit(self, requests: Sequence[ChannelRequest], may_wait: bool) -> None:
         # A scope of its own excludes only administration, and the channels are then locked without waiting.
         driver = self._driver.scoped(requests[0].channel.scope if may_wait else secrets.token_hex(8))
         participants = requests  # those that share the transaction's outcome
@@ -182,7 +182,7 @@ def _interruption_error(cause: BaseException) -> StoreError:
     return error
 
 
-def _apply(tx: Statements, requests: Sequence[Request]) -> None:
+def _apply(tx: Statements, requests: Sequence[ChannelRequest]) -> None:
     for request in requests:
         request.error = None
     for finish_batch in _split_batches([request for request in requests if isinstance(request, FinishRequest)]):
@@ -191,14 +191,14 @@ def _apply(tx: Statements, requests: Sequence[Request]) -> None:
         _lease_records(tx, lease_batch)
 
 
-def _split_batches(requests: list[Kind]) -> list[list[Kind]]:
+def _split_batches(requests: list[RequestType]) -> list[list[RequestType]]:
     """Splits requests into batches with at most one for each channel.
 
     The requests of a batch do not see each other's changes.
     """
     if len(requests) < 2:
         return [requests] if requests else []
-    by_channel: dict[int, list[Kind]] = {}
+    by_channel: dict[int, list[RequestType]] = {}
     for request in requests:
         by_channel.setdefault(request.channel.id, []).append(request)
     return [list(filter(None, members)) for members in itertools.zip_longest(*by_channel.values())]
@@ -210,12 +210,12 @@ def _finish_records(tx: Statements, requests: Sequence[FinishRequest]) -> None:
     whole_leases: list[tuple[FinishRequest, LeaseBitmap]] = []
     subsets: list[tuple[FinishRequest, LeaseBitmap]] = []
     for request in requests:
-        request.late = []
+        request.late_bitmaps = []
         for bitmap in request.bitmaps:
             (subsets if bitmap.bits & (bitmap.bits + 1) else whole_leases).append((request, bitmap))
     values = [
         {
-            "id": bitmap.lease,
+            "id": bitmap.lease_id,
             "channel_id": request.channel.id,
             "attempts": bitmap.attempts,
             "start_offset": bitmap.base_offset,
@@ -234,15 +234,15 @@ def _finish_records(tx: Statements, requests: Sequence[FinishRequest]) -> None:
         done_bits = 0 if lease is None else changes[request].finish(lease, bitmap, request.now)
         changes[request].count(bitmap.partition, request.counter, done_bits.bit_count())
         if done_bits != bitmap.bits:
-            request.late.append(
+            request.late_bitmaps.append(
                 LeaseBitmap(
-                    bitmap.lease, bitmap.attempts, bitmap.partition, bitmap.base_offset, bitmap.bits & ~done_bits
+                    bitmap.lease_id, bitmap.attempts, bitmap.partition, bitmap.base_offset, bitmap.bits & ~done_bits
                 )
             )
     flush_all(tx, changes.values())
     for request in requests:
-        if request.late and not request.channel.exists(tx):
-            request.error = request.channel.gone(tx)
+        if request.late_bitmaps and not request.channel.exists(tx):
+            request.error = request.channel.deleted_error(tx)
 
 
 def _lease_records(tx: Statements, requests: Sequence[LeaseRequest]) -> None:
@@ -252,12 +252,12 @@ def _lease_records(tx: Statements, requests: Sequence[LeaseRequest]) -> None:
     changes = []
     for request, row in zip(requests, tx.row_each("channel_state", parameters), strict=True):
         if row is None:
-            request.error = request.channel.gone(tx)
+            request.error = request.channel.deleted_error(tx)
             continue
-        state = state_of(row)
+        state = parse_lease_state(row)
         request.grant = grant = Grant(state)
-        room = min(request.want, request.max_in_flight - state.in_flight)
-        if state.is_registered and not state.paused and room > 0 and not (state.ready and request.only_fresh):
+        room = min(request.max_records, request.max_in_flight - state.in_flight)
+        if state.is_registered and not state.paused and room > 0 and not (state.has_due_lease and request.only_fresh):
             budget = None if request.sizes is None else ByteBudget(request.max_bytes, request.sizes)
             leasing = Leasing(
                 tx,
@@ -268,10 +268,10 @@ def _lease_records(tx: Statements, requests: Sequence[LeaseRequest]) -> None:
                 request.deadline,
                 grant,
                 budget,
-                request.suspect_beside,
+                request.max_beside_suspect,
             )
             try:
-                changes.append(leasing.take(request.offers))
+                changes.append(leasing.lease_records(request.offers))
             except SizesNeeded as error:
                 request.error = error
     flush_all(tx, changes)

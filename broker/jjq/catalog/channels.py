@@ -23,12 +23,12 @@ from jjq.catalog.leases import (
     LeaseBitmap,
     LeaseChanges,
     LeaseState,
-    lease_of,
-    runs,
+    bit_runs,
+    parse_lease,
     subset_of,
     waiting_lease,
 )
-from jjq.catalog.meta_keys import Meta, Owner, owned_by
+from jjq.catalog.meta_keys import Meta, Owner, keys_owned_by
 from jjq.catalog.rows import Driver, Statements, transaction
 from jjq.errors import ChannelNotFound, TopicDeleted
 from jjq.model import ChannelRow, LogPosition
@@ -55,7 +55,7 @@ class ChannelState:
         self._topic_id = row.topic_id
         self._names = (row.name, row.topic)
 
-    def gone(self, reads: Statements | Driver) -> ChannelNotFound | TopicDeleted:
+    def deleted_error(self, reads: Statements | Driver) -> ChannelNotFound | TopicDeleted:
         name, topic = self._names
         if reads.row("topic_by_id", id=self._topic_id) is None:
             return TopicDeleted(
@@ -68,7 +68,7 @@ class ChannelState:
     def row(self) -> ChannelRow:
         row = self._driver.row("channel_by_id", channel_id=self.id)
         if row is None:
-            raise self.gone(self._driver)
+            raise self.deleted_error(self._driver)
         return channel_row(row)
 
     @transaction
@@ -81,7 +81,7 @@ class ChannelState:
                 max_attempts=max_attempts,
                 dead_letter=dead_letter,
             ):
-                raise self.gone(tx)
+                raise self.deleted_error(tx)
             set_append_only(tx, self.id, append_only)
 
     def is_append_only(self) -> bool:
@@ -92,7 +92,7 @@ class ChannelState:
     def pause(self, paused: bool) -> None:
         with self._driver.write(durable=True) as tx:
             if not tx.run("pause_channel", channel_id=self.id, paused=int(paused)):
-                raise self.gone(tx)
+                raise self.deleted_error(tx)
 
     @transaction
     def drop(self, *, if_unused: bool = False) -> bool:
@@ -102,9 +102,9 @@ class ChannelState:
                 return False
             for name in ("drop_channel_leases", "drop_channel_consumers", "drop_channel_partitions"):
                 tx.run(name, channel_id=self.id)
-            tx.run_many("drop_meta", owned_by(Owner.CHANNEL, self.id))
+            tx.run_many("drop_meta", keys_owned_by(Owner.CHANNEL, self.id))
             if not tx.run("drop_channel", channel_id=self.id):
-                raise self.gone(tx)
+                raise self.deleted_error(tx)
         return True
 
     @transaction
@@ -113,7 +113,7 @@ class ChannelState:
         with self._driver.write(durable=True) as tx:
             positions = self._read_positions(tx)
             if not positions:
-                raise self.gone(tx)
+                raise self.deleted_error(tx)
             tx.run("drop_channel_leases", channel_id=self.id)
             moves = []
             for partition, (end, lineage) in end_positions.items():
@@ -129,7 +129,7 @@ class ChannelState:
         with self._driver.snapshot() as tx:
             rows = tx.rows("channel_counts", channel_id=self.id)
             if not rows:
-                raise self.gone(tx)
+                raise self.deleted_error(tx)
             load = tx.row("channel_load", channel_id=self.id, now=now, never=NEVER)
         assert load is not None
         sums = {name: sum(row[2 + i] for row in rows) for i, name in enumerate(COUNTERS)}
@@ -138,17 +138,17 @@ class ChannelState:
     def state(self, consumer: str, now: int) -> LeaseState:
         row = self._driver.row("channel_state", channel_id=self.id, consumer_id=consumer, now=now)
         if row is None:
-            raise self.gone(self._driver)
-        return state_of(row)
+            raise self.deleted_error(self._driver)
+        return parse_lease_state(row)
 
     def fetch_positions(self) -> dict[int, LogPosition]:
         """Returns the fetch positions by partition."""
         positions = self._read_positions(self._driver)
         if not positions:
-            raise self.gone(self._driver)
+            raise self.deleted_error(self._driver)
         return positions
 
-    def first_unfinished(self) -> dict[int, LogPosition]:
+    def unfinished_positions(self) -> dict[int, LogPosition]:
         """Returns each partition's first position that is leased or not yet fetched."""
         rows = self._driver.rows("first_unfinished", channel_id=self.id)
         return {partition: LogPosition(offset, lineage) for partition, offset, lineage in rows}
@@ -158,7 +158,7 @@ class ChannelState:
 
     def _check_exists(self, tx: Statements) -> None:
         if not self.exists(tx):
-            raise self.gone(tx)
+            raise self.deleted_error(tx)
 
     def _read_positions(self, tx: Statements | Driver) -> dict[int, LogPosition]:
         rows = tx.rows("channel_places", channel_id=self.id)
@@ -176,7 +176,7 @@ class ChannelState:
         """Returns (ID, host, PID, start time, records in flight) for each consumer."""
         return self._driver.rows("channel_consumers", channel_id=self.id, now=now)
 
-    def holders(self) -> list[str]:
+    def busy_consumers(self) -> list[str]:
         """Returns the consumers that have records in flight."""
         return [row[0] for row in self._driver.rows("holders", channel_id=self.id, consumer_id="")]
 
@@ -198,10 +198,10 @@ class ChannelState:
     # Delivering
 
     @transaction
-    def skip_lost(self, partition: int, expected: LogPosition, target: LogPosition, lost: int) -> bool:
+    def skip_lost(self, partition: int, expected: LogPosition, target: LogPosition, lost_records: int) -> bool:
         """Advances a fetch position past missing records. Returns False if it was not at `expected`."""
         with self._driver.write(durable=False) as tx:
-            return self._set_position(tx, partition, expected, target, lost)
+            return self._set_position(tx, partition, expected, target, lost_records)
 
     @transaction
     def rewind_position(self, partition: int, expected: LogPosition, target: LogPosition) -> int | None:
@@ -214,12 +214,12 @@ class ChannelState:
             if not self._set_position(tx, partition, expected, target, 0):
                 return None
             for row in tx.rows("leases_beyond", channel_id=self.id, partition=partition, cut=target.offset):
-                lease = lease_of(row)
-                old_pending = lease.pending
+                lease = parse_lease(row)
+                old_pending = lease.pending_count
                 lease.end = max(lease.start, target.offset)
-                lease.done &= (1 << (lease.end - lease.start)) - 1
-                lease.pending = lease.undone.bit_count()
-                lost_records += old_pending - lease.pending
+                lease.done_bits &= (1 << (lease.end - lease.start)) - 1
+                lease.pending_count = lease.pending_bits.bit_count()
+                lost_records += old_pending - lease.pending_count
                 changes.save(lease)
             changes.count(partition, "lost", lost_records)
             changes.flush()
@@ -286,7 +286,7 @@ class ChannelState:
                 if moved_bits != bitmap.bits:
                     late_bitmaps.append(
                         LeaseBitmap(
-                            bitmap.lease,
+                            bitmap.lease_id,
                             bitmap.attempts,
                             bitmap.partition,
                             bitmap.base_offset,
@@ -315,17 +315,17 @@ class ChannelState:
         is_returned = counter == "returned"
         if lease is None or (is_touch and lease.consumer is None):
             return
-        bits = bitmap.within(lease)
+        bits = bitmap.pending_bits_in(lease)
         shift = lease.start - bitmap.base_offset
         consumer = lease.consumer if is_touch else None
-        if bits and bits == lease.undone and not is_returned:
+        if bits and bits == lease.pending_bits and not is_returned:
             lease.consumer = consumer
-            lease.due = due_at
+            lease.due_at = due_at
             lease.reason = reason
             changes.save(lease)
             yield subset_of(bitmap, bits, shift), lease
             return
-        for run_start, run_end in runs(bits):
+        for run_start, run_end in bit_runs(bits):
             run = ((1 << (run_end - run_start)) - 1) << run_start
             new_lease = Lease(
                 0,
@@ -341,22 +341,24 @@ class ChannelState:
                 reason,
             )
             changes.add(new_lease)
-            lease.done |= run
-            lease.pending -= run_end - run_start
+            lease.done_bits |= run
+            lease.pending_count -= run_end - run_start
             yield subset_of(bitmap, run, shift), new_lease
         if bits:
             changes.save(lease)
 
     # Dead letters
 
-    def bury(self, tx: Statements, leases: Sequence[Lease], now: int) -> bool:
+    def finish_as_dead(self, tx: Statements, leases: Sequence[Lease], now: int) -> bool:
         """Finishes leases as dead letters in the caller's transaction. Returns False if one of them has changed."""
-        if not all(tx.run_each("bury_lease", [self._lease_values(lease, pending=lease.pending) for lease in leases])):
+        if not all(
+            tx.run_each("bury_lease", [self._lease_values(lease, pending=lease.pending_count) for lease in leases])
+        ):
             return False
         changes = LeaseChanges(tx, self.id)
         for lease in leases:
             changes.wake(lease.key, now)
-            changes.count(lease.partition, "dead", lease.pending)
+            changes.count(lease.partition, "dead", lease.pending_count)
         changes.flush()
         return True
 
@@ -368,11 +370,11 @@ class ChannelState:
     def _lease_values(self, lease: Lease, **extra_values: int) -> dict[str, int]:
         return {"id": lease.id, "channel_id": self.id, "attempts": lease.attempts, **extra_values}
 
-    def dead_position(self) -> tuple[str | None, int]:
+    def revival_position(self) -> tuple[str | None, int]:
         """Returns the ID of the dead-letter topic and its first unrevived offset; see `REVIVAL_GUARD`."""
         row = self._driver.row("channel_dead", channel_id=self.id)
         if row is None:
-            raise self.gone(self._driver)
+            raise self.deleted_error(self._driver)
         return row[0], row[1]
 
     @transaction
@@ -397,7 +399,7 @@ class ChannelState:
             return True
 
 
-def state_of(row: tuple[Any, ...]) -> LeaseState:
+def parse_lease_state(row: tuple[Any, ...]) -> LeaseState:
     paused, max_attempts, ordered, registered, in_flight, ready, due, positions = row
     numbers = map(int, (positions or "").split())
     by_partition = {partition: LogPosition(next(numbers), next(numbers)) for partition in numbers}
@@ -412,9 +414,9 @@ def find_leases(tx: Statements, bitmaps: Sequence[tuple[int, LeaseBitmap]]) -> l
 
     No two bitmaps may belong to the same lease.
     """
-    rows = tx.row_each("lease", [{"channel_id": channel_id, "id": bitmap.lease} for channel_id, bitmap in bitmaps])
+    rows = tx.row_each("lease", [{"channel_id": channel_id, "id": bitmap.lease_id} for channel_id, bitmap in bitmaps])
     return [
-        None if row is None or row[6] != bitmap.attempts else lease_of(row)
+        None if row is None or row[6] != bitmap.attempts else parse_lease(row)
         for (_, bitmap), row in zip(bitmaps, rows, strict=True)
     ]
 

@@ -58,7 +58,7 @@ def add_commit(tx: Statements, segments: Mapping[tuple[str, int], Sequence[Segme
         )
 
 
-def pending_at(reads: Driver, topic_id: str, ts: int, *, as_of: bool = False) -> dict[int, int]:
+def uncommitted_offsets_at(reads: Driver, topic_id: str, ts: int, *, as_of: bool = False) -> dict[int, int]:
     """The first offset, by partition, of the commits that have rows from before `ts` but were not visible then.
 
     Without `as_of`, only a topic that `seeks_by_commit` has any.

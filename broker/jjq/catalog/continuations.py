@@ -7,8 +7,8 @@ import uuid
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from jjq.catalog.meta_keys import Key, Meta
-from jjq.catalog.pipes import PipeRow, Progress
+from jjq.catalog.meta_keys import Meta, MetaKey
+from jjq.catalog.pipes import PipeProgress, PipeRow
 from jjq.catalog.rows import Driver, Statements, topic_row
 from jjq.errors import TopicInUse
 from jjq.history.continuation import Copied
@@ -38,12 +38,12 @@ def successor(reads: Statements | Driver, topic_id: str, name: str | None = None
     return topic if topic.continues(topic_id) else None
 
 
-def stable_offsets_key(topic: TopicRow) -> Key:
+def stable_offsets_key(topic: TopicRow) -> MetaKey:
     """Returns the key in `meta` that gives a table stable offsets.
 
     A table has that entry once it has had a reader that stores its own positions.
     """
-    return Meta.KEEPS_OFFSETS.key(topic.table_id)
+    return Meta.STABLE_OFFSETS.key(topic.table_id)
 
 
 def has_stable_offsets(reads: Statements | Driver, topic: TopicRow) -> bool:
@@ -120,7 +120,7 @@ def move_writers(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, offse
     tx.run_many("copy_producer_batches", parameters)
 
 
-def move_consumers(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, copied: Sequence[Copied]) -> None:
+def move_consumers(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, mappings: Sequence[Copied]) -> None:
     """Moves consumers to a successor with the same offsets.
 
     It also moves the positions up to which dead letters have been revived or retried.
@@ -130,7 +130,7 @@ def move_consumers(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, cop
     for channel_id, dead_id, dead_next in tx.rows("dead_letter_topics", topic_id=new_topic.id):
         tx.run("set_channel_dead", channel_id=channel_id, dead_topic_id=dead_id, dead_next=dead_next | REVIVAL_GUARD)
     for channel_id, name, dead_next in tx.rows("revival_positions", topic_id=old_topic.id):
-        if (new_offset := _translate_offset(copied[0], offset := dead_next & ~REVIVAL_GUARD)) is None:
+        if (new_offset := _translate_offset(mappings[0], offset := dead_next & ~REVIVAL_GUARD)) is None:
             raise _straddled_position_error(old_topic, f"channel {name!r}", offset)
         tx.run(
             "set_channel_dead",
@@ -139,11 +139,11 @@ def move_consumers(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, cop
             dead_next=dead_next - offset + new_offset,
         )
     for route, partition, offset, *other_fields in tx.rows("routes_from_source", topic_id=old_topic.id):
-        if (new_offset := _translate_offset(copied[partition], offset)) is None:
+        if (new_offset := _translate_offset(mappings[partition], offset)) is None:
             pipes = (PipeRow(*row) for row in tx.rows("pipes"))
             names = (f"pipe {pipe.name!r}" for pipe in pipes if pipe.settings.dead_letter == old_topic.name)
             raise _straddled_position_error(old_topic, next(names, "a deleted pipe"), offset, partition)
-        position = Progress(new_offset, *other_fields)._asdict()
+        position = PipeProgress(new_offset, *other_fields)._asdict()
         tx.run("set_pipe_position", id=route.replace(old_topic.id, new_topic.id), partition=partition, **position)
 
 

@@ -36,17 +36,17 @@ def _read_versions(
     return [FeedVersionRow(*row[:3], json.loads(row[3]), json.loads(row[4]), row[5]) for row in by_number.values()]  # type: ignore[call-arg]
 
 
-def up_to(reads: Driver, topic: TopicRow, number: int, count: int = 1) -> list[FeedVersionRow]:
+def read_up_to(reads: Driver, topic: TopicRow, number: int, count: int = 1) -> list[FeedVersionRow]:
     return _read_versions(reads, "feed_versions_up_to", topic, number, count)[-count:]
 
 
-def after(reads: Statements | Driver, topic: TopicRow, number: int, count: int) -> list[FeedVersionRow]:
+def read_after(reads: Statements | Driver, topic: TopicRow, number: int, count: int) -> list[FeedVersionRow]:
     return _read_versions(reads, "feed_versions_after", topic, number, count)[:count]
 
 
-def last_where(reads: Driver, topic: TopicRow, matches: Callable[[FeedVersionRow], bool]) -> FeedVersionRow | None:
+def find_last(reads: Driver, topic: TopicRow, matches: Callable[[FeedVersionRow], bool]) -> FeedVersionRow | None:
     """The last version that passes a test, which all earlier ones must pass too. It searches back from the newest."""
-    recent_versions = up_to(reads, topic, MAX_OFFSET, _RECENT_VERSIONS)
+    recent_versions = read_up_to(reads, topic, MAX_OFFSET, _RECENT_VERSIONS)
     best_match = next(filter(matches, reversed(recent_versions)), None)
     if best_match is not None or len(recent_versions) < _RECENT_VERSIONS:
         return best_match
@@ -57,7 +57,7 @@ def last_where(reads: Driver, topic: TopicRow, matches: Callable[[FeedVersionRow
     while high - low > 1:
         step *= 4
         middle = max((low + high) // 2, high - step)
-        if (rows := up_to(reads, topic, middle)) and not matches(rows[0]):
+        if (rows := read_up_to(reads, topic, middle)) and not matches(rows[0]):
             high = rows[0].number
         else:
             low = middle
@@ -96,4 +96,4 @@ def maintain(driver: Driver) -> None:
 
 def _last_expired(reads: Driver, topic: TopicRow) -> FeedVersionRow | None:
     start_offsets = {row[1]: row[2] for row in reads.rows("partitions", topic_id=topic.id)}
-    return last_where(reads, topic, lambda row: is_within(row.ends, start_offsets))
+    return find_last(reads, topic, lambda row: is_within(row.ends, start_offsets))

@@ -18,7 +18,7 @@ def partition_key(topic_id: str, partition: int) -> str:
     return f"{TOPICS}/{topic_id}/{partition}"
 
 
-def names_of(uuid: str, kind: str) -> list[str]:
+def file_names(uuid: str, kind: str) -> list[str]:
     """Returns the names of all files of a segment."""
     return [uuid + suffix for suffix in {"arrows": (STREAM, INDEX), "arrow": (SEALED, JSON)}.get(kind, ())]
 
@@ -26,4 +26,4 @@ def names_of(uuid: str, kind: str) -> list[str]:
 def segment_keys(topic_id: str, partition: int, segments: Iterable[Segment]) -> list[str]:
     """Returns the keys to mark as garbage when these segments are dropped."""
     prefix = partition_key(topic_id, partition)
-    return [f"{prefix}/{name}" for segment in segments for name in names_of(segment.uuid, segment.kind)]
+    return [f"{prefix}/{name}" for segment in segments for name in file_names(segment.uuid, segment.kind)]

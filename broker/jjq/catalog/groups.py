@@ -177,7 +177,7 @@ class GroupCatalog:
         with self._scoped_driver(name).write(durable=True) as tx:
             check_unused(name, _parse_state(tx.row("group_state", name=name, now=now)))
             if not create and tx.row("group", name=name) is None:
-                raise not_found(name)
+                raise group_not_found(name)
             for topic_id, topic in {(offset.topic_id, offset.topic) for offset in offsets}:
                 check_current(tx, topic_id, topic)
             tx.run("add_group", name=name)
@@ -191,7 +191,7 @@ class GroupCatalog:
         now = self._driver.now_us()
         with self._scoped_driver(name).write(durable=True) as tx:
             if tx.row("group", name=name) is None:
-                raise not_found(name)
+                raise group_not_found(name)
             if topic in (state := _parse_state(tx.row("group_state", name=name, now=now))).topics:
                 check_unused(name, state)
             pending_count = tx.run("override_held_offsets", name=name, topic=topic, partition=-1)
@@ -234,7 +234,7 @@ class GroupCatalog:
         return self._driver.scoped(f"group {name}")
 
 
-def not_found(name: str) -> GroupNotFound:
+def group_not_found(name: str) -> GroupNotFound:
     return GroupNotFound(f"there is no Kafka consumer group {short_repr(name)}")
 
 

@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager
 
 from jjq.catalog.garbage import segment_keys
 from jjq.catalog.removal_times import record_removal
-from jjq.catalog.retention import Floor, Waits, floors
+from jjq.catalog.retention import RetentionFloor, Waits, floors
 from jjq.catalog.rows import Driver, Statements, add_garbage, segment_values, transaction
 from jjq.catalog.snapshot_rows import drop_snapshots
 from jjq.errors import StagedFileMissing
@@ -162,7 +162,7 @@ class HistoryCatalog:
             return True
         return False
 
-    def floors(self, waits: Mapping[str, Waits]) -> dict[tuple[str, int], Floor]:
+    def floors(self, waits: Mapping[str, Waits]) -> dict[tuple[str, int], RetentionFloor]:
         """See `retention.floors`. It includes pipes."""
         return floors(self._driver, waits, pipes=True)
 

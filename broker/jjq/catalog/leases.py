@@ -22,13 +22,13 @@ COUNTERS = ("delivered", "acked", "requeued", "timed_out", "returned", "dead", "
 _CRASH_REASONS = ("its consumer died", "its consumer closed", "timed out", "released")
 _EMPTY_UPDATE = {"fetch_offset": None, **dict.fromkeys(COUNTERS, 0)}
 
-Address = tuple[int, int]  # (partition, offset)
+RecordAddress = tuple[int, int]  # (partition, offset)
 
 
 class SizesNeeded(Exception):
     """Nothing was leased. The caller must measure these due records, in this order, and try again."""
 
-    def __init__(self, addresses: list[Address]) -> None:
+    def __init__(self, addresses: list[RecordAddress]) -> None:
         super().__init__()
         self.addresses = addresses
 
@@ -39,31 +39,31 @@ class ByteBudget:
     The catalog stores no record sizes, so `sizes` has those of due records that the caller has read.
     """
 
-    def __init__(self, max_bytes: int, sizes: Mapping[Address, int]) -> None:
+    def __init__(self, max_bytes: int, sizes: Mapping[RecordAddress, int]) -> None:
         self.remaining_bytes = max_bytes
         self._sizes = sizes
-        self.full = self._has_admitted = False
-        self.unmeasured: list[Address] = []
+        self.is_full = self._has_admitted = False
+        self.unmeasured_addresses: list[RecordAddress] = []
 
     def admit(self, size: int) -> bool:
-        self.full = self.full or (self._has_admitted and size > self.remaining_bytes)
-        if not self.full:
+        self.is_full = self.is_full or (self._has_admitted and size > self.remaining_bytes)
+        if not self.is_full:
             self.remaining_bytes -= size
             self._has_admitted = True
-        return not self.full
+        return not self.is_full
 
-    def admit_due(self, address: Address) -> bool:
+    def admit_due(self, address: RecordAddress) -> bool:
         """Calls `admit` for a due record.
 
         If the first size is unknown, the transaction becomes a dry run that fills `unmeasured_addresses`.
         """
-        if address in self._sizes and not self.unmeasured:
+        if address in self._sizes and not self.unmeasured_addresses:
             return self.admit(self._sizes[address])
         if self._has_admitted:
-            self.full = True
+            self.is_full = True
         else:
-            self.unmeasured.append(address)
-        return not self.full
+            self.unmeasured_addresses.append(address)
+        return not self.is_full
 
 
 @dataclass(slots=True)
@@ -74,32 +74,32 @@ class Lease:
     partition: int
     start: int
     end: int
-    done: int
-    pending: int
+    done_bits: int
+    pending_count: int
     attempts: int
     consumer: str | None
-    due: int
+    due_at: int
     key: int | None = None
     reason: str | None = None
     is_suspect: bool = False  # not stored; see `LeaseRequest.max_beside_suspect`
 
     def offsets(self) -> list[int]:
         """Returns the unfinished offsets."""
-        if not self.done:
+        if not self.done_bits:
             return list(range(self.start, self.end))
-        return [self.start + n for n in range(self.end - self.start) if not self.done >> n & 1]
+        return [self.start + n for n in range(self.end - self.start) if not self.done_bits >> n & 1]
 
     @property
-    def undone(self) -> int:
+    def pending_bits(self) -> int:
         """The bitmap of unfinished records."""
-        return ~self.done & ((1 << (self.end - self.start)) - 1)
+        return ~self.done_bits & ((1 << (self.end - self.start)) - 1)
 
 
 @dataclass(slots=True)
 class LeaseBitmap:
     """A subset of a delivered lease: bit n of `bits` is the record at offset `base_offset + n`."""
 
-    lease: int
+    lease_id: int
     attempts: int
     partition: int
     base_offset: int
@@ -108,10 +108,10 @@ class LeaseBitmap:
     def offsets(self) -> list[int]:
         return [self.base_offset + n for n in range(self.bits.bit_length()) if self.bits >> n & 1]
 
-    def within(self, lease: Lease) -> int:
+    def pending_bits_in(self, lease: Lease) -> int:
         """Returns the unfinished bits relative to the lease, whose start may have advanced since delivery."""
         shift = lease.start - self.base_offset
-        return (self.bits >> shift if shift >= 0 else self.bits << -shift) & lease.undone
+        return (self.bits >> shift if shift >= 0 else self.bits << -shift) & lease.pending_bits
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +122,7 @@ class Offer:
     start: int
     end: int
     lineage: int
-    deferred: Mapping[int, int]
+    due_times: Mapping[int, int]
     key: Callable[[int], int | None]
     size: Callable[[int], int]  # of the record at an offset
     max_bytes: int  # upper bound on the sum of all sizes
@@ -142,7 +142,7 @@ class LeaseState:
     ordered: bool
     is_registered: bool
     in_flight: int
-    ready: bool
+    has_due_lease: bool
     next_due: int
     positions: dict[int, LogPosition]
 
@@ -157,10 +157,10 @@ class Grant:
     """
 
     state: LeaseState
-    fresh: list[Lease] = field(default_factory=list)
-    redelivered: list[Lease] = field(default_factory=list)
-    dead: list[Lease] = field(default_factory=list)
-    again: bool = False
+    fresh_leases: list[Lease] = field(default_factory=list)
+    redelivered_leases: list[Lease] = field(default_factory=list)
+    dead_leases: list[Lease] = field(default_factory=list)
+    should_retry: bool = False
     must_drain: bool = False
 
 
@@ -177,7 +177,7 @@ class Leasing:
         deadline: int,
         grant: Grant,
         budget: ByteBudget | None,
-        suspect_beside: int | None = None,
+        max_beside_suspect: int | None = None,
     ) -> None:
         self._tx = tx
         self._changes = LeaseChanges(tx, channel_id)
@@ -190,19 +190,19 @@ class Leasing:
         self._ordered = grant.state.ordered
         self._grant = grant
         self._budget = budget
-        self._max_beside_suspect = suspect_beside
+        self._max_beside_suspect = max_beside_suspect
         self._leased_keys: set[int] = set()  # keys leased by this request
         self._is_key_busy: dict[int, bool] = {}  # by key: whether an earlier record has it, as far as looked up
         self._first_of_key: dict[int, Lease | None] = {}  # by key: the next waiting record, or None if it is held
         self._lookup_rows = min(MAX_SCAN, room)
         self._parking_room: int | None = None
 
-    def take(self, offers: Sequence[Offer]) -> LeaseChanges:
+    def lease_records(self, offers: Sequence[Offer]) -> LeaseChanges:
         """Leases due records, then offered ones, and returns the changes to flush.
 
         Raises SizesNeeded before any write.
         """
-        if self._grant.state.ready:
+        if self._grant.state.has_due_lease:
             self._lease_due_records()
         self._lease_offers(offers)
         return self._changes
@@ -212,7 +212,7 @@ class Leasing:
     def _lease_due_records(self) -> None:
         leased_ids: set[int] = set()
         rows = self._tx.rows("leases_due", channel_id=self._channel_id, now=self._now, most=self.room)
-        due_leases = list(map(lease_of, rows))
+        due_leases = list(map(parse_lease, rows))
         if self._ordered:
             self._find_first_of_keys(
                 {lease.key for lease in due_leases if lease.key is not None and not lease.attempts}
@@ -221,13 +221,13 @@ class Leasing:
             if lease.id in leased_ids:
                 continue
             if lease.consumer is not None:
-                self._changes.count(lease.partition, "timed_out", lease.pending)
+                self._changes.count(lease.partition, "timed_out", lease.pending_count)
                 lease.consumer = None
-                lease.due = self._now
+                lease.due_at = self._now
                 lease.reason = "timed out"
                 self._changes.save(lease)
             if self._max_attempts is not None and lease.attempts >= self._max_attempts:
-                self._grant.dead.append(lease)
+                self._grant.dead_leases.append(lease)
             elif self._is_full():
                 break
             elif self._is_suspect(lease) and self._grant.state.in_flight > (self._max_beside_suspect or 0):
@@ -242,17 +242,17 @@ class Leasing:
                 if next_lease is not None and not self._admit_records(next_lease):
                     break  # `lease` stays due, or nothing would wake its key
                 if next_lease is None or next_lease.id != lease.id:
-                    lease.due = NEVER
+                    lease.due_at = NEVER
                     self._changes.save(lease)
-                    self._grant.again = True
+                    self._grant.should_retry = True
                 if next_lease is not None:
                     leased_ids.add(next_lease.id)
-                    self._redeliver_lease(next_lease, next_lease.pending)
-        if self._budget is not None and self._budget.unmeasured:
-            raise SizesNeeded(self._budget.unmeasured)
+                    self._redeliver_lease(next_lease, next_lease.pending_count)
+        if self._budget is not None and self._budget.unmeasured_addresses:
+            raise SizesNeeded(self._budget.unmeasured_addresses)
 
     def _is_full(self) -> bool:
-        return not self.room or (self._budget is not None and self._budget.full)
+        return not self.room or (self._budget is not None and self._budget.is_full)
 
     def _is_suspect(self, lease: Lease) -> bool:
         is_last = lease.attempts > 0 and lease.attempts + 1 == self._max_attempts
@@ -261,7 +261,7 @@ class Leasing:
     def _admit_records(self, lease: Lease) -> int:
         """Returns how many leading records of a due lease fit, and charges them to the budget."""
         if self._budget is None:
-            return min(lease.pending, self.room)
+            return min(lease.pending_count, self.room)
         return sum(self._budget.admit_due((lease.partition, offset)) for offset in lease.offsets()[: self.room])
 
     def _next_of_key(self, lease: Lease) -> Lease | None:
@@ -287,7 +287,7 @@ class Leasing:
         first_rows = self._tx.row_each("first_of_key", parameters)
         for values, holder, row in zip(parameters, holders, first_rows, strict=True):
             if holder or row:
-                self._first_of_key[values["key_hash"]] = lease_of(row) if row and not holder else None
+                self._first_of_key[values["key_hash"]] = parse_lease(row) if row and not holder else None
 
     def _key_parameters(self, keys: Iterable[int]) -> list[dict[str, int]]:
         return [{"channel_id": self._channel_id, "key_hash": key, "now": self._now, "never": NEVER} for key in keys]
@@ -295,12 +295,12 @@ class Leasing:
     def _redeliver_lease(self, lease: Lease, count: int) -> None:
         if is_suspect := self._is_suspect(lease):
             self.room = count = 1  # it ends the request
-        if lease.pending > count:
+        if lease.pending_count > count:
             lease = self._split_lease(lease, count)
         lease.is_suspect = is_suspect
         lease.attempts += 1
         lease.consumer = self._consumer
-        lease.due = self._deadline
+        lease.due_at = self._deadline
         lease.reason = None
         if lease.id:
             self._changes.save(lease)
@@ -309,7 +309,7 @@ class Leasing:
         if lease.key is not None:
             self._leased_keys.add(lease.key)
         self._count_delivery(lease)
-        self._grant.redelivered.append(lease)
+        self._grant.redelivered_leases.append(lease)
 
     def _split_lease(self, lease: Lease, count: int) -> Lease:
         """Splits the first `count` records off into a new lease."""
@@ -319,21 +319,25 @@ class Leasing:
             lease.partition,
             lease.start,
             lease.start + cut,
-            lease.done & ((1 << cut) - 1),
+            lease.done_bits & ((1 << cut) - 1),
             count,
             lease.attempts,
             None,
-            lease.due,
+            lease.due_at,
         )
-        lease.start, lease.done, lease.pending = lease.start + cut, lease.done >> cut, lease.pending - count
+        lease.start, lease.done_bits, lease.pending_count = (
+            lease.start + cut,
+            lease.done_bits >> cut,
+            lease.pending_count - count,
+        )
         self._changes.save(lease)
         return head
 
     def _count_delivery(self, lease: Lease) -> None:
         state = self._grant.state
-        state.in_flight, state.next_due = state.in_flight + lease.pending, min(state.next_due, lease.due)
-        self.room -= lease.pending
-        self._changes.count(lease.partition, "delivered", lease.pending)
+        state.in_flight, state.next_due = state.in_flight + lease.pending_count, min(state.next_due, lease.due_at)
+        self.room -= lease.pending_count
+        self._changes.count(lease.partition, "delivered", lease.pending_count)
 
     # New records
 
@@ -352,16 +356,16 @@ class Leasing:
     def _lease_offer(self, offer: Offer, offers: Sequence[Offer], next_index: int) -> None:
         fetch_offset, lineage = self._grant.state.positions[offer.partition]
         if not offer.covers(self._grant.state.positions):
-            self._grant.again = True
+            self._grant.should_retry = True
             return
         limit = min(offer.end, fetch_offset + MAX_SCAN)
-        if not self._ordered and not offer.deferred and self._budget is None:
+        if not self._ordered and not offer.due_times and self._budget is None:
             end = min(limit, fetch_offset + self.room)
             self._lease_range(offer.partition, fetch_offset, end, 0, end - fetch_offset)
         else:
             end = self._lease_one_by_one(offer, fetch_offset, limit, offers[next_index:])
         if end > fetch_offset:
-            self._grant.again = True
+            self._grant.should_retry = True
             self._grant.state.positions[offer.partition] = LogPosition(end, lineage)
             self._changes.fetch_to(offer.partition, end)
 
@@ -369,7 +373,7 @@ class Leasing:
         lease = Lease(0, partition, start, end, done_bits, pending_count, 1, self._consumer, self._deadline)
         self._changes.add(lease)
         self._count_delivery(lease)
-        self._grant.fresh.append(lease)
+        self._grant.fresh_leases.append(lease)
 
     def _lease_one_by_one(self, offer: Offer, fetch_offset: int, limit: int, later_offers: Sequence[Offer]) -> int:
         """Leases, defers or parks records one at a time. Returns the new fetch offset."""
@@ -379,7 +383,7 @@ class Leasing:
         skip_bits = unkeyed_count = 0
         cursor = fetch_offset
         while cursor < limit and unkeyed_count + len(keyed_records) < self.room:
-            due = offer.deferred.get(cursor, 0)
+            due = offer.due_times.get(cursor, 0)
             key = offer.key(cursor) if self._ordered else None
             if due > self._now:
                 if waiting_ranges and waiting_ranges[-1][1:] == (cursor, due, None) and key is None:
@@ -409,7 +413,7 @@ class Leasing:
             self._changes.add(lease)
             self._leased_keys.add(key)
             self._count_delivery(lease)
-            self._grant.fresh.append(lease)
+            self._grant.fresh_leases.append(lease)
         if unkeyed_count:
             self._lease_range(offer.partition, fetch_offset, cursor, skip_bits, unkeyed_count)
         for start, end, due, key in waiting_ranges:
@@ -480,12 +484,12 @@ class LeaseChanges:
 
     def finish(self, lease: Lease, bitmap: LeaseBitmap, now: int) -> int:
         """Finishes records of a lease. Returns the bits of `bitmap` that were unfinished."""
-        bits = bitmap.within(lease)
+        bits = bitmap.pending_bits_in(lease)
         finished_bits = subset_of(bitmap, bits, lease.start - bitmap.base_offset).bits
-        lease.done |= bits
-        lease.pending -= bits.bit_count()
+        lease.done_bits |= bits
+        lease.pending_count -= bits.bit_count()
         self.save(lease)
-        if not lease.pending:
+        if not lease.pending_count:
             self.wake(lease.key, now)
         return finished_bits
 
@@ -495,9 +499,9 @@ class LeaseChanges:
 
     def save(self, lease: Lease) -> None:
         """Queues a changed lease, trimmed to its first unfinished record. It is deleted if all records are finished."""
-        if lease.pending and lease.done & 1:
-            shift = (lease.undone & -lease.undone).bit_length() - 1
-            lease.start, lease.done = lease.start + shift, lease.done >> shift
+        if lease.pending_count and lease.done_bits & 1:
+            shift = (lease.pending_bits & -lease.pending_bits).bit_length() - 1
+            lease.start, lease.done_bits = lease.start + shift, lease.done_bits >> shift
         self._changed_leases[lease.id] = lease
 
     def wake(self, key: int | None, now: int) -> None:
@@ -519,11 +523,13 @@ class LeaseChanges:
             "partition": lease.partition,
             "start_offset": lease.start,
             "end_offset": lease.end,
-            "done": lease.done.to_bytes((lease.done.bit_length() + 7) // 8, "little") if lease.done else None,
-            "pending": lease.pending,
+            "done": lease.done_bits.to_bytes((lease.done_bits.bit_length() + 7) // 8, "little")
+            if lease.done_bits
+            else None,
+            "pending": lease.pending_count,
             "attempts": lease.attempts,
             "consumer_id": lease.consumer,
-            "due_at": lease.due,
+            "due_at": lease.due_at,
             "key_hash": lease.key,
             "reason": lease.reason,
         }
@@ -536,7 +542,7 @@ def flush_all(tx: Statements, channels: Iterable[LeaseChanges], *, counters: boo
     for changes in channels:
         inserts += [(lease, changes._lease_values(lease)) for lease in changes._added_leases]
         for lease in changes._changed_leases.values():
-            if lease.pending:
+            if lease.pending_count:
                 writes["set_lease"].append(changes._lease_values(lease))
             else:
                 writes["drop_lease"].append({"id": lease.id})
@@ -555,7 +561,7 @@ def flush_all(tx: Statements, channels: Iterable[LeaseChanges], *, counters: boo
             tx.run_many(name, values)
 
 
-def runs(bits: int) -> Iterator[tuple[int, int]]:
+def bit_runs(bits: int) -> Iterator[tuple[int, int]]:
     """Yields (start, end) for each run of set bits."""
     start = 0
     while bits >> start:
@@ -570,10 +576,10 @@ def runs(bits: int) -> Iterator[tuple[int, int]]:
 def subset_of(bitmap: LeaseBitmap, bits: int, shift: int) -> LeaseBitmap:
     """Returns the subset of `bitmap` selected by `bits`, which are relative to its lease."""
     shifted_bits = bits << shift if shift >= 0 else bits >> -shift
-    return LeaseBitmap(bitmap.lease, bitmap.attempts, bitmap.partition, bitmap.base_offset, shifted_bits)
+    return LeaseBitmap(bitmap.lease_id, bitmap.attempts, bitmap.partition, bitmap.base_offset, shifted_bits)
 
 
-def lease_of(row: tuple[Any, ...]) -> Lease:
+def parse_lease(row: tuple[Any, ...]) -> Lease:
     id_, partition, start, end, done, pending, attempts, consumer, due, key, reason = row
     bits = int.from_bytes(done or b"", "little")
     if isinstance(reason, bytes):  # in a shared store

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from typing import NewType
 
-Key = NewType("Key", str)
+MetaKey = NewType("MetaKey", str)
 
 
 class Owner(enum.Enum):
@@ -36,7 +36,7 @@ class Meta(enum.Enum):
     VIEW = "view {}", STORE, KEEP, DERIVE, KEEP
     DISCARDED_DRAFTS = "discarded drafts", STORE, KEEP, KEEP, KEEP
     DELETED_NAMES = "deleted names", STORE, KEEP, KEEP, KEEP
-    KEEPS_OFFSETS = "keeps offsets {}", TABLE, KEEP, DERIVE, KEEP
+    STABLE_OFFSETS = "keeps offsets {}", TABLE, KEEP, DERIVE, KEEP
     FIRST_TABLE = "first table {}", WRITER, KEEP, KEEP, KEEP
     UNLISTED = "unlisted {}", WRITER, KEEP, KEEP, KEEP
     ACCEPTED = "accepted {}", WRITER, KEEP, DROP, KEEP
@@ -84,8 +84,8 @@ class Meta(enum.Enum):
         self.repair = repair
         self.correction = correction
 
-    def key(self, *ids: object) -> Key:
-        return Key(self.form.format(*ids))
+    def key(self, *ids: object) -> MetaKey:
+        return MetaKey(self.form.format(*ids))
 
 
 def _is_owned_sql(kind: Meta, ids: str) -> str:
@@ -121,6 +121,6 @@ def statements() -> dict[str, str]:
     }
 
 
-def owned_by(owner: Owner, owner_id: object) -> list[dict[str, Key]]:
+def keys_owned_by(owner: Owner, owner_id: object) -> list[dict[str, MetaKey]]:
     """The values for `drop_meta` when an owner is deleted. A topic needs `drop_topic_meta` instead."""
     return [{"key": kind.key(owner_id)} for kind in Meta if kind.owner is owner]

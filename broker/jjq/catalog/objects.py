@@ -101,7 +101,7 @@ class ObjectCatalog:
             tx.run("drop_passed_references")
             tx.run("drop_orphaned_references", before=now - margin, margin=margin)
 
-    def unreferenced(self) -> list[tuple[str, int]]:
+    def list_unreferenced(self) -> list[tuple[str, int]]:
         """Returns (hash, bytes) for every object without a reference."""
         return self._driver.rows("unreferenced_objects")
 

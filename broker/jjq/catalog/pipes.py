@@ -18,7 +18,7 @@ REBUILD = "#rebuild:"  # the hidden pipe that rebuilds NAME is called `#rebuild:
 _RUNNING_STATES = _REBUILDING, _MIRRORING, _PROTOBUF = "rebuilding", "mirroring", "protobuf"
 
 
-class Rebuild(NamedTuple):
+class PipeRebuild(NamedTuple):
     """The pipe that a hidden one rebuilds, and the draft of its dead letters."""
 
     pipe_id: str
@@ -49,8 +49,8 @@ class PipeRow(NamedTuple):
         return bool(json.loads(self.stored_settings)["key"])
 
     @property
-    def rebuild(self) -> Rebuild | None:
-        return Rebuild(*json.loads(self.stored_settings)["rebuild"]) if self.name.startswith(REBUILD) else None
+    def rebuild(self) -> PipeRebuild | None:
+        return PipeRebuild(*json.loads(self.stored_settings)["rebuild"]) if self.name.startswith(REBUILD) else None
 
     @property
     def notes(self) -> dict[str, Any]:
@@ -72,7 +72,7 @@ class PipeRow(NamedTuple):
         return f"pipe {self.id}"
 
 
-class Progress(NamedTuple):
+class PipeProgress(NamedTuple):
     """A pipe's state in one partition; see the table `pipe_positions`."""
 
     offset: int = 0
@@ -91,30 +91,30 @@ class PipeConflict(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Move:
+class PipeMove:
     """A change of progress in some partitions. With a `problem`, the pipe also stops."""
 
     pipe: PipeRow
-    before: Mapping[int, Progress]
-    after: Mapping[int, Progress]
+    before: Mapping[int, PipeProgress]
+    after: Mapping[int, PipeProgress]
     problem: str | None = None
     target_id: str | None = None
-    rescued: int = 0
+    rescued_rows: int = 0
     notes: Mapping[str, Any] | None = None  # if they change
 
     def apply(self, tx: Statements) -> None:
         """Saves the change in a transaction of the pipe's scope. Raises PipeConflict."""
         pipe = self.pipe
         progress = _read_progress(tx, pipe.id)
-        has_moved = any(progress.get(partition, Progress()) != self.before[partition] for partition in self.after)
+        has_moved = any(progress.get(partition, PipeProgress()) != self.before[partition] for partition in self.after)
         if has_moved:
             raise PipeConflict
         _check_revision(tx, pipe)
         _save_progress(tx, pipe.id, self.after)
         if self.notes is not None:
             tx.run("set_pipe_settings", id=pipe.id, settings=pipe.with_notes(self.notes).stored_settings)
-        if self.rescued:
-            tx.run("add_pipe_rescues", id=pipe.id, rows=self.rescued)
+        if self.rescued_rows:
+            tx.run("add_pipe_rescues", id=pipe.id, rows=self.rescued_rows)
         if self.target_id != pipe.target_id and self.target_id is not None:
             tx.run("set_pipe_target", id=pipe.id, target_id=self.target_id)
         if self.problem is not None:
@@ -132,23 +132,23 @@ class PipeCatalog:
         pipes = (PipeRow(*row) for row in self._driver.rows("pipes"))
         return [pipe._replace(state="running") if pipe.state in _RUNNING_STATES else pipe for pipe in pipes]
 
-    def rescued(self) -> dict[str, int]:
+    def rescued_counts(self) -> dict[str, int]:
         """Returns the number of rescued rows by pipe ID."""
         return {row[0]: row[1] for row in self._driver.rows("pipe_rescues")}
 
-    def left_at(self, source_id: str, target_id: str) -> dict[int, Progress]:
+    def deleted_pipe_positions(self, source_id: str, target_id: str) -> dict[int, PipeProgress]:
         """The positions of the last deleted pipe between two topics."""
         return _read_progress(self._driver, f"{source_id} {target_id}")
 
-    def inherited(self, source_id: str, target_id: str) -> dict[int, Progress]:
+    def inherited_positions(self, source_id: str, target_id: str) -> dict[int, PipeProgress]:
         """Like `deleted_pipe_positions`, for the topics that the target has replaced."""
         return _read_progress(self._driver, f"{source_id}>{target_id}")
 
-    def progress(self) -> dict[str, dict[int, Progress]]:
+    def progress(self) -> dict[str, dict[int, PipeProgress]]:
         """Returns the progress of all pipes, by pipe ID and partition."""
         return _group_by_pipe(self._driver.rows("all_pipe_positions"))
 
-    def earliest(self, source_id: str) -> dict[int, int]:
+    def start_offsets(self, source_id: str) -> dict[int, int]:
         """The first offset that each partition of a source still has."""
         return _read_start_offsets(self._driver, source_id)
 
@@ -157,9 +157,9 @@ class PipeCatalog:
         self,
         row: dict[str, Any],
         settings: PipeSettings,
-        start_positions: Mapping[int, Progress],
-        earliest: Mapping[int, int],
-        rebuild: Rebuild | None = None,
+        start_positions: Mapping[int, PipeProgress],
+        source_start_offsets: Mapping[int, int],
+        rebuild: PipeRebuild | None = None,
         notes: Mapping[str, Any] | None = None,
     ) -> bool:
         """Adds a pipe. Returns False, without changes, if the name is taken.
@@ -170,7 +170,7 @@ class PipeCatalog:
             check_current(tx, row["source_id"], settings.source)
             if row["target_id"]:
                 check_current(tx, row["target_id"], settings.target)
-            if _read_start_offsets(tx, row["source_id"]) != earliest:
+            if _read_start_offsets(tx, row["source_id"]) != source_start_offsets:
                 raise PipeConflict
             text = _encode_settings(settings, notes or {}, rebuild)
             if was_added := bool(tx.run("add_pipe", **row, settings=text, state=_running_state(settings, rebuild))):
@@ -211,7 +211,7 @@ class PipeCatalog:
             tx.run("overtake_pipes", target_id=target_id)
 
     @transaction
-    def move(self, move: Move) -> None:
+    def move(self, move: PipeMove) -> None:
         with self._driver.scoped(move.pipe.scope).write(durable=True) as tx:
             move.apply(tx)
 
@@ -225,38 +225,38 @@ class PipeCatalog:
             tx.run("drop_lost_routes")
 
 
-def _running_state(settings: PipeSettings, rebuild: Rebuild | None) -> str:
+def _running_state(settings: PipeSettings, rebuild: PipeRebuild | None) -> str:
     if settings.format == PROTOBUF:
         return _PROTOBUF
     return _MIRRORING if settings.is_mirror else _REBUILDING if rebuild else "running"
 
 
-def _encode_settings(settings: PipeSettings, notes: Mapping[str, Any], rebuild: Rebuild | None) -> str:
+def _encode_settings(settings: PipeSettings, notes: Mapping[str, Any], rebuild: PipeRebuild | None) -> str:
     return json.dumps(settings.to_dict() | {"notes": notes} | ({"rebuild": rebuild} if rebuild else {}))
 
 
-def check_reached(reads: Statements | Driver, hidden_pipe: PipeRow, ignored: Collection[int]) -> None:
+def check_caught_up(reads: Statements | Driver, hidden_pipe: PipeRow, ignored_partitions: Collection[int]) -> None:
     """Raises PipeConflict if a pipe is ahead of its rebuild in a partition outside `ignored_partitions`."""
     assert hidden_pipe.rebuild is not None
     live_progress, rebuild_progress = (
         _read_progress(reads, pipe_id) for pipe_id in (hidden_pipe.rebuild.pipe_id, hidden_pipe.id)
     )
     if any(
-        position.offset > rebuild_progress.get(p, Progress()).offset
+        position.offset > rebuild_progress.get(p, PipeProgress()).offset
         for p, position in live_progress.items()
-        if p not in ignored
+        if p not in ignored_partitions
     ):
         raise PipeConflict
 
 
-def _read_progress(reads: Statements | Driver, pipe_id: str) -> dict[int, Progress]:
+def _read_progress(reads: Statements | Driver, pipe_id: str) -> dict[int, PipeProgress]:
     return _group_by_pipe(reads.rows("pipe_positions", id=pipe_id)).get(pipe_id, {})
 
 
-def take_over(
+def adopt_rebuild(
     tx: Statements,
     hidden_pipe: PipeRow,
-    expected_progress: Mapping[int, Progress],
+    expected_progress: Mapping[int, PipeProgress],
     target_id: str | None,
     report: Mapping[str, Any],
 ) -> None:
@@ -296,7 +296,9 @@ def inherit_positions(tx: Statements, old_id: str, new_id: str) -> None:
     tx.run_many("inherit_pipe_positions", [{"old": separator + old_id, "new": f">{new_id}"} for separator in " >"])
 
 
-def copy_positions(tx: Statements, old_id: str, new_id: str, translate: Callable[[int, Progress], Progress]) -> None:
+def copy_positions(
+    tx: Statements, old_id: str, new_id: str, translate: Callable[[int, PipeProgress], PipeProgress]
+) -> None:
     """Lets deleted pipes continue from or into a copy of a topic. `translate` gives a partition's position in it."""
     for route, progress in _group_by_pipe(tx.rows("all_pipe_positions")).items():
         if old_id in route:
@@ -320,14 +322,14 @@ def _read_start_offsets(reads: Statements | Driver, topic_id: str) -> dict[int, 
     return {row[1]: row[2] for row in reads.rows("partitions", topic_id=topic_id)}
 
 
-def _save_progress(tx: Statements, pipe_id: str, progress: Mapping[int, Progress]) -> None:
+def _save_progress(tx: Statements, pipe_id: str, progress: Mapping[int, PipeProgress]) -> None:
     tx.run_many(
         "set_pipe_position", [{"id": pipe_id, "partition": p, **position._asdict()} for p, position in progress.items()]
     )
 
 
-def _group_by_pipe(rows: list[tuple[Any, ...]]) -> dict[str, dict[int, Progress]]:
-    progress_by_pipe: dict[str, dict[int, Progress]] = {}
+def _group_by_pipe(rows: list[tuple[Any, ...]]) -> dict[str, dict[int, PipeProgress]]:
+    progress_by_pipe: dict[str, dict[int, PipeProgress]] = {}
     for pipe_id, partition, *values in rows:
-        progress_by_pipe.setdefault(pipe_id, {})[partition] = Progress(*values)
+        progress_by_pipe.setdefault(pipe_id, {})[partition] = PipeProgress(*values)
     return progress_by_pipe

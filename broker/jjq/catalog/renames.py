@@ -82,7 +82,7 @@ def record_deletion(tx: Statements, topic: TopicRow, now: int) -> None:
     """Keeps the present and former names of a topic that is being deleted."""
     if is_hidden(topic.name) or topic.config.get("ephemeral"):
         return
-    last_version = versions.latest(tx, topic.table_id)
+    last_version = versions.find_latest(tx, topic.table_id)
     next_version = last_version.number + 1 if last_version else 0
     lineages = [bounds.lineage for bounds in versions.closed_offsets(tx, topic.id)]
     issued_s = last_epoch_s(topic.created_at, lineages)
@@ -97,7 +97,7 @@ def inherit_names(old_topic: TopicRow, new_topic: TopicRow) -> TopicRow:
     return replace(new_topic, config=new_topic.config | settings)
 
 
-def record(
+def record_rename(
     tx: Statements,
     old_topic: TopicRow,
     new_topic: TopicRow,

@@ -12,7 +12,7 @@ Waits = bool | Collection[str]  # all subscribers and channels, none, or the con
 
 
 @dataclass(frozen=True, slots=True)
-class Floor:
+class RetentionFloor:
     """The lowest unread offset, and the consumer that has yet to read it."""
 
     offset: int
@@ -40,7 +40,9 @@ def awaited_groups(reads: Statements | Driver, waits: Mapping[str, Waits]) -> li
     ]
 
 
-def floors(reads: Statements | Driver, waits: Mapping[str, Waits], pipes: bool = False) -> dict[tuple[str, int], Floor]:
+def floors(
+    reads: Statements | Driver, waits: Mapping[str, Waits], pipes: bool = False
+) -> dict[tuple[str, int], RetentionFloor]:
     """Returns the position of the slowest consumer that retention waits for, by topic ID and partition.
 
     With `pipes`, those count too, whatever a topic's `waits`. Names of consumers that do not exist are ignored.
@@ -55,7 +57,7 @@ def floors(reads: Statements | Driver, waits: Mapping[str, Waits], pipes: bool =
     if pipes and waits:
         only_topic = next(iter(waits)) if len(waits) == 1 else ""
         rows += reads.rows("first_unpiped", topic_id=only_topic)
-    floors_by_partition: dict[tuple[str, int], Floor] = {}
+    floors_by_partition: dict[tuple[str, int], RetentionFloor] = {}
     for topic_id, partition, kind, name, position, lease_start in rows:
         names = waits.get(topic_id)
         offset = position if lease_start is None else min(position, lease_start)
@@ -63,5 +65,5 @@ def floors(reads: Statements | Driver, waits: Mapping[str, Waits], pipes: bool =
         if is_awaited or (kind == "pipe" and topic_id in waits):
             floor = floors_by_partition.get((topic_id, partition))
             if floor is None or offset < floor.offset:
-                floors_by_partition[topic_id, partition] = Floor(offset, f"{kind} {name}")
+                floors_by_partition[topic_id, partition] = RetentionFloor(offset, f"{kind} {name}")
     return floors_by_partition

@@ -79,16 +79,16 @@ class _HasDriver(Protocol):
     def _driver(self) -> Driver: ...
 
 
-Owner = TypeVar("Owner", bound=_HasDriver)
+DriverOwner = TypeVar("DriverOwner", bound=_HasDriver)
 
 
 def transaction(
-    method: Callable[Concatenate[Owner, Arguments], Result],
-) -> Callable[Concatenate[Owner, Arguments], Result]:
+    method: Callable[Concatenate[DriverOwner, Arguments], Result],
+) -> Callable[Concatenate[DriverOwner, Arguments], Result]:
     """Marks a method that opens one transaction, and applies `Driver.retry` to it."""
 
     @functools.wraps(method)
-    def run_with_retry(owner: Owner, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
+    def run_with_retry(owner: DriverOwner, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
         return owner._driver.retry(lambda: method(owner, *args, **kwargs))
 
     return run_with_retry
@@ -221,12 +221,12 @@ def check_current(
     """Returns a topic's partition count. Raises TopicDeleted, also if it was replaced or no longer has this name."""
     row = reads.row("partition_count", topic_id=topic_id)
     if row is None:
-        raise deleted(topic_id, name or name_of(topic_id))
+        raise topic_deleted_error(topic_id, name or name_of(topic_id))
     check_named(topic_id, row[1], name)
     return int(row[0])
 
 
-def deleted(topic_id: str, name: str | None) -> TopicDeleted:
+def topic_deleted_error(topic_id: str, name: str | None) -> TopicDeleted:
     if name is None:
         return TopicDeleted(f"a topic (id {topic_id}) was deleted", topic_id=topic_id)
     is_draft = name.startswith(DRAFT)
@@ -240,7 +240,7 @@ def deleted(topic_id: str, name: str | None) -> TopicDeleted:
     return TopicDeleted(message, hint=hint, topic_id=topic_id, topic=name)
 
 
-def committed_before(uuid: str, path: str) -> InvalidArgument:
+def already_committed_error(uuid: str, path: str) -> InvalidArgument:
     return InvalidArgument(
         f"staged file {uuid} has been committed before, so nothing was changed; "
         f"pass a writer_id and a batch_id to make a commit safe to retry",

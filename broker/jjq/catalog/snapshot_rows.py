@@ -26,12 +26,12 @@ def add_snapshots(tx: Statements, snapshots: Sequence[TableSnapshot]) -> None:
 
 def drop_snapshots(tx: Statements, topic_id: str, due_at: int | None, now: int) -> None:
     """Drops the snapshots of a topic that is being emptied or, without `due_at`, deleted with its files."""
-    drop_for_good(tx, [snapshot for snapshot, _ in snapshot_rows(tx, topic_id)], due_at, now)
+    drop_with_references(tx, [snapshot for snapshot, _ in snapshot_rows(tx, topic_id)], due_at, now)
 
 
-def drop_for_good(tx: Statements, snapshots: Sequence[TableSnapshot], due_at: int | None, now: int) -> None:
+def drop_with_references(tx: Statements, snapshots: Sequence[TableSnapshot], due_at: int | None, now: int) -> None:
     """Drops snapshots that nothing replaces, and releases the large objects of the bases among them."""
-    drop_some(tx, snapshots, due_at, now)
+    drop_snapshot_rows(tx, snapshots, due_at, now)
     base_partitions = [
         {"topic_id": snapshot.topic_id, "partition": snapshot.partition, "kept": BASE_REFERENCE_FLAG}
         for snapshot in snapshots
@@ -41,7 +41,7 @@ def drop_for_good(tx: Statements, snapshots: Sequence[TableSnapshot], due_at: in
         tx.run_many("drop_kept_references", base_partitions)
 
 
-def drop_some(tx: Statements, snapshots: Sequence[TableSnapshot], due_at: int | None, now: int) -> None:
+def drop_snapshot_rows(tx: Statements, snapshots: Sequence[TableSnapshot], due_at: int | None, now: int) -> None:
     if snapshots:
         tx.run_many("retire_upload", [{"subject": snapshot.uuid, "now": now} for snapshot in snapshots])
         tx.run_many("drop_snapshot", [{"uuid": snapshot.uuid} for snapshot in snapshots])

@@ -11,7 +11,13 @@ from collections.abc import Callable, Sequence
 from jjq.catalog.history import expire_in
 from jjq.catalog.retention import Waits
 from jjq.catalog.rows import Driver, Statements, transaction
-from jjq.catalog.snapshot_rows import BASE_REFERENCE_FLAG, add_snapshots, drop_for_good, drop_some, snapshot_rows
+from jjq.catalog.snapshot_rows import (
+    BASE_REFERENCE_FLAG,
+    add_snapshots,
+    drop_snapshot_rows,
+    drop_with_references,
+    snapshot_rows,
+)
 from jjq.model import Segment, TableSnapshot
 
 
@@ -21,20 +27,20 @@ class SnapshotCatalog:
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
 
-    def current(self, topic_id: str | None, partitions: Sequence[int] = ()) -> list[TableSnapshot]:
+    def list_current(self, topic_id: str | None, partitions: Sequence[int] = ()) -> list[TableSnapshot]:
         """The bases and newest caches of all topics or one, and of at least `partitions`. A base comes first."""
         newest_snapshots = {
             (snapshot.topic_id, snapshot.partition, snapshot.is_base): snapshot
-            for snapshot in self.usable(topic_id, partitions)
+            for snapshot in self.list_usable(topic_id, partitions)
         }
         return list(newest_snapshots.values())
 
-    def usable(self, topic_id: str | None, partitions: Sequence[int] = ()) -> list[TableSnapshot]:
+    def list_usable(self, topic_id: str | None, partitions: Sequence[int] = ()) -> list[TableSnapshot]:
         """Like `list_current`, with the earlier caches too. A partition's snapshots are in order of end offset."""
         return [snapshot for snapshot, is_current in snapshot_rows(self._driver, topic_id, partitions) if is_current]
 
     def base_snapshots(self, topic_id: str | None = None) -> list[TableSnapshot]:
-        return [snapshot for snapshot in self.current(topic_id) if snapshot.is_base]
+        return [snapshot for snapshot in self.list_current(topic_id) if snapshot.is_base]
 
     def all(self) -> list[tuple[TableSnapshot, bool]]:
         """Every snapshot, and whether it is usable."""
@@ -111,7 +117,7 @@ class SnapshotCatalog:
                 else (not snapshot.is_base and snapshot.end >= successor.end)
             )
         ]
-        drop_some(tx, obsolete_snapshots, due_at, self._driver.now_us())
+        drop_snapshot_rows(tx, obsolete_snapshots, due_at, self._driver.now_us())
         add_snapshots(tx, snapshots)
 
     @transaction
@@ -120,7 +126,7 @@ class SnapshotCatalog:
         with self._write(snapshots[0].topic_id) as tx:
             # Another process may have replaced a base, and the new one still needs its large objects.
             stored_uuids = {snapshot.uuid for snapshot, _ in snapshot_rows(tx, snapshots[0].topic_id)}
-            drop_for_good(
+            drop_with_references(
                 tx, [snapshot for snapshot in snapshots if snapshot.uuid in stored_uuids], due_at, self._driver.now_us()
             )
 

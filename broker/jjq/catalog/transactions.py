@@ -106,10 +106,10 @@ def check_committable(tx: Statements, old_topic: TopicRow, new_topic: TopicRow |
             blocking_ids.append(row.id)
     if blocking_ids:
         change = "deleted or renamed" if new_topic is None else "replaced by one with other columns, keys or partitions"
-        raise in_use(old_topic.name, change, blocking_ids)
+        raise topic_in_use_error(old_topic.name, change, blocking_ids)
 
 
-def in_use(topic: str, change: str, ids: Sequence[str]) -> TopicInUse:
+def topic_in_use_error(topic: str, change: str, ids: Sequence[str]) -> TopicInUse:
     suffix = f" and {len(ids) - 1} more, which `jjq stats` lists" if ids[1:] else ""
     return TopicInUse(
         f"topic {topic!r} cannot be {change} while records for it are held by the Kafka transaction {ids[0]!r}{suffix}; "

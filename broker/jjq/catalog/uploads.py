@@ -66,13 +66,13 @@ class UploadCatalog:
     def set_evicted(self, subject: str, evicted: bool) -> None:
         self._run_update("set_upload_evicted", subject=subject, evicted=int(evicted))
 
-    def live(self, subject: str) -> str | None:
+    def live_key(self, subject: str) -> str | None:
         """Returns the key of a subject's live upload."""
         row = self._driver.row("live_upload", subject=subject)
         return None if row is None else str(row[0])
 
-    def dead(self, before: int, most: int) -> list[str]:
-        return [key for (key,) in self._driver.rows("dead_uploads", before=before, most=most)]
+    def dead_keys(self, before: int, max_keys: int) -> list[str]:
+        return [key for (key,) in self._driver.rows("dead_uploads", before=before, most=max_keys)]
 
     @transaction
     def drop(self, keys: Iterable[str]) -> None:
@@ -80,7 +80,7 @@ class UploadCatalog:
         with self._driver.scoped("dead uploads").write(durable=False) as tx:
             tx.run_many("drop_upload", [{"key": key} for key in keys])
 
-    def known(self) -> set[str]:
+    def all_keys(self) -> set[str]:
         """Returns the keys of all rows."""
         return {key for (key,) in self._driver.rows("upload_keys")}
 

@@ -75,15 +75,17 @@ def closed_offsets(tx: Statements, topic_id: str) -> list[PartitionOffsets]:
     return [PartitionOffsets(row[1], row[2], row[3], row[6]) for row in tx.rows("partitions", topic_id=topic_id)]
 
 
-def find(reads: Statements | Driver, table_id: str, count: int | None, newest: int | None = None) -> list[VersionRow]:
+def find(
+    reads: Statements | Driver, table_id: str, count: int | None, max_number: int | None = None
+) -> list[VersionRow]:
     """The last `count` versions up to a number, newest first."""
     rows = reads.rows(
-        "versions", origin=table_id, count=count or MAX_OFFSET, newest=MAX_OFFSET if newest is None else newest
+        "versions", origin=table_id, count=count or MAX_OFFSET, newest=MAX_OFFSET if max_number is None else max_number
     )
     return list(map(_version_row, rows))
 
 
-def latest(reads: Statements | Driver, table_id: str) -> VersionRow | None:
+def find_latest(reads: Statements | Driver, table_id: str) -> VersionRow | None:
     return next(iter(find(reads, table_id, 1)), None)
 
 
@@ -135,13 +137,17 @@ def record_swap(
     _record_version(tx, topic, before, after, summary, topic.named_at)
 
 
-def record_rename(tx: Statements, topic: TopicRow, before: VersionState, after: VersionState, lowest: int = 0) -> int:
+def record_rename(
+    tx: Statements, topic: TopicRow, before: VersionState, after: VersionState, min_number: int = 0
+) -> int:
     """Records the version of a rename and returns its number, which is at least `min_number`."""
-    last_version = latest(tx, topic.table_id)
-    return _add_version(tx, topic, last_version, before, after, VersionSummary("rename"), topic.named_at, lowest=lowest)
+    last_version = find_latest(tx, topic.table_id)
+    return _add_version(
+        tx, topic, last_version, before, after, VersionSummary("rename"), topic.named_at, min_number=min_number
+    )
 
 
-def record_found(
+def record_observed_state(
     tx: Statements,
     topic: TopicRow,
     last_version: VersionRow | None,
@@ -156,7 +162,7 @@ def record_found(
     A feed's versions leave the list early, or a polling reader would soon displace all others. `time` is for a
     state that is no longer the current one.
     """
-    newest_version = latest(tx, topic.table_id)
+    newest_version = find_latest(tx, topic.table_id)
     if (newest_version and newest_version.number) != (last_version and last_version.number):
         return False
     row = _catch_up_version(topic, last_version, state, now)
@@ -191,7 +197,7 @@ def save_alteration(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, up
 def _record_version(
     tx: Statements, topic: TopicRow, before: VersionState | None, after: VersionState, summary: VersionSummary, now: int
 ) -> None:
-    _add_version(tx, topic, latest(tx, topic.table_id), before, after, summary, now)
+    _add_version(tx, topic, find_latest(tx, topic.table_id), before, after, summary, now)
 
 
 def _add_version(
@@ -203,13 +209,13 @@ def _add_version(
     summary: VersionSummary,
     now: int,
     update: dict[str, Any] | None = None,
-    lowest: int = 0,
+    min_number: int = 0,
 ) -> int:
     rows = []
     if before is not None and (last_version is None or last_version.state != before):
         rows.append(last_version := _catch_up_version(topic, last_version, before, now - 1))
     number, min_time = (last_version.number + 1, last_version.recorded_at) if last_version else (0, 0)
-    number = max(number, lowest)
+    number = max(number, min_number)
     _save(tx, topic, [*rows, VersionRow(number, max(min_time, now), summary, after)], update)
     return number
 

@@ -64,7 +64,7 @@ def described_writers(reads: Statements | Driver) -> list[WriterInfo]:
 
 class WriterLookup(NamedTuple):
     last_batch: BatchRecord | None
-    last_of_copy: BatchRecord | None
+    last_batch_of_copy: BatchRecord | None
     target_version: int | None
 
 

@@ -13,7 +13,7 @@ from jjq.config import GRACE_US
 from jjq.directory import layout
 from jjq.directory.log.observers import AppendObserver
 from jjq.directory.log.partition import PartitionLog
-from jjq.directory.log.together import WideAppends, append_to_free, lock_and_run
+from jjq.directory.log.together import WideAppends, append_to_unlocked, lock_and_run
 from jjq.directory.outdated import WriteGuard
 from jjq.directory.space import Disk, DiskSpace
 from jjq.directory.syncer import Syncer
@@ -126,7 +126,7 @@ class DirectoryAppender:
         finished_writes: set[TopicAppend] = set()
         if len(writes) > 1:
             writes = self._admit_writes(writes)
-            finished_writes = append_to_free(writes, self.partitions)
+            finished_writes = append_to_unlocked(writes, self.partitions)
         for write in writes:
             if write not in finished_writes:
                 with write.keeping_error():

@@ -239,16 +239,16 @@ class LocalCoordinator:
         files.wake_watchers(self._root / "catalog.lock")
 
     def maintenance_lock(self) -> contextlib.AbstractContextManager[bool]:
-        return self._locked(self._root / "maintenance.lock", shared=False)
+        return self._lock_file(self._root / "maintenance.lock", shared=False)
 
     def claim(self, duty: Duty, names: Collection[str]) -> contextlib.AbstractContextManager[set[str]]:
         return contextlib.nullcontext(set(names))
 
     def objects_lock(self, *, shared: bool) -> contextlib.AbstractContextManager[bool]:
-        return self._locked(self._root / "objects.lock", shared=shared)
+        return self._lock_file(self._root / "objects.lock", shared=shared)
 
     @contextlib.contextmanager
-    def _locked(self, path: Path, *, shared: bool) -> Iterator[bool]:
+    def _lock_file(self, path: Path, *, shared: bool) -> Iterator[bool]:
         self._check_store()
         with contextlib.closing(FileLock(path)) as lock:
             with files.translated("lock", path):

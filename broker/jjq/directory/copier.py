@@ -87,7 +87,7 @@ class DirectoryCopier:
 
     def record_committed(self, copies: Sequence[ReusedFile]) -> None:
         """Gives each evicted copy the two sidecars of an archived segment."""
-        from jjq.directory.archive.archiver import bucket_sidecar, stamped  # slow to import
+        from jjq.directory.archive.archiver import bucket_sidecar, encode_with_time  # slow to import
 
         bucket_sidecars = {}
         for file in copies:
@@ -96,7 +96,7 @@ class DirectoryCopier:
                 path = self._path(file).with_suffix(layout.JSON)
                 with files.translated("write", path):
                     sidecars.write_sidecar(path, topic_id, partition, segment, [segment], [])
-                bucket_sidecars[file.key + cold.SIDECAR] = stamped(bucket_sidecar(self._catalog, *segment_row))
+                bucket_sidecars[file.key + cold.SIDECAR] = encode_with_time(bucket_sidecar(self._catalog, *segment_row))
         if bucket_sidecars:
             self._cold.objects().put_many(bucket_sidecars)
 

@@ -105,7 +105,7 @@ class DirectoryHousekeeping:
             if newer_definition(self._root, self._catalog, topic.id):
                 raise StoreError(f"the catalog is older than the files of topic {topic.name!r}; run `jjq repair`")
             # Changes to a topic hold all of its partition locks, so one lock excludes them.
-            with self._logs[topic.id, 0].exclusive():
+            with self._logs[topic.id, 0].exclusive_lock():
                 if row := self._catalog.topic_by_id(topic.id):
                     topic_file.write(self._root, self._catalog, row)
                     self._report.topic_files += 1
@@ -175,7 +175,7 @@ class DirectoryHousekeeping:
             unknown_paths += layout.entries(partition)
             with contextlib.suppress(OSError):
                 files.remove_dir(partition)
-        self._remove(*(path for path in sorted(directory.rglob("*")) if layout.is_presence(self._key(path))))
+        self._remove(*(path for path in sorted(directory.rglob("*")) if layout.is_presence_file(self._key(path))))
         with contextlib.suppress(OSError):
             files.remove_dir(directory / layout.HOLDERS)
         unknown_paths += [
@@ -202,7 +202,7 @@ class DirectoryHousekeeping:
                     self._remove_if_leftover(topic, partition, path)
                 elif path.suffix != layout.SEALED and self._is_old(path) and self._is_unused_stream(path):
                     # A writer creates a stream file and makes it active under this lock.
-                    with self._logs[topic.id, partition].exclusive():
+                    with self._logs[topic.id, partition].exclusive_lock():
                         if self._is_unused_stream(path):
                             self._remove(path.with_suffix(layout.STREAM), path.with_suffix(layout.INDEX))
                             self._report.leftovers += 1
@@ -236,7 +236,7 @@ class DirectoryHousekeeping:
         elif is_staged and self._is_abandoned(topic, path, body or {}):
             if body is None and self._lacks_files(topic, partition, path.parent):
                 return  # this may be a damaged sidecar, and the catalog outdated
-            with self._logs[topic.id, partition].exclusive():  # excludes a concurrent commit
+            with self._logs[topic.id, partition].exclusive_lock():  # excludes a concurrent commit
                 if self._catalog.segment(path.stem) is None:
                     self._remove(path.with_suffix(layout.SEALED), path)
                     self._report.staged_reaped += 1

@@ -68,7 +68,7 @@ class DirectoryInspection:
 
     def check_inventory(self) -> None:
         self._report.problems += newer_files(self._root, self._catalog)
-        if unlisted_paths := ObjectFiles(self._root).unlisted(self._catalog):
+        if unlisted_paths := ObjectFiles(self._root).unlisted_paths(self._catalog):
             message = f"the catalog lacks {counted(len(unlisted_paths), 'large object')}, such as {unlisted_paths[0]}"
             self._add_problem(Problem("catalog", message, RUN_REPAIR, path=str(unlisted_paths[0])))
         for key in self._catalog.garbage():

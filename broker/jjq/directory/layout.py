@@ -17,7 +17,7 @@ from jjq.catalog.garbage import SEALED as SEALED
 from jjq.catalog.garbage import STREAM as STREAM
 from jjq.catalog.garbage import SUFFIXES as SUFFIXES
 from jjq.catalog.garbage import TOPICS as TOPICS
-from jjq.catalog.garbage import names_of as names_of
+from jjq.catalog.garbage import file_names as file_names
 from jjq.catalog.garbage import partition_key as partition_key
 from jjq.catalog.garbage import topic_key as topic_key
 from jjq.format.metadata_json import from_json as from_json
@@ -85,7 +85,7 @@ def is_subscriber_lock(key: str) -> bool:
     return re.fullmatch(rf"subscribers/{_ID}\.lock", key) is not None
 
 
-def is_presence(key: str) -> bool:
+def is_presence_file(key: str) -> bool:
     """Whether a file holds the state of running consumers. Such files never contain records."""
     pattern = rf"pubsub/{_ID}\.(lock|json|new)|channels/\d+/(ring|{_ID}\.lock)|{_TOPIC}/(dropped|{HOLDERS}/{_ID})"
     return re.fullmatch(pattern, key) is not None
@@ -95,7 +95,7 @@ def is_store_file(key: str) -> bool:
     """Whether a file belongs to the store by its name alone, whatever the catalog contains."""
     names = _one_of(*_ROOT_FILES, REBUILT, BACKUP_MARKER, BACKUP_TEMPORARY)
     pattern = f"{_OBJECT}|({names}(-[^/]*)?|({MANIFESTS}|{WRITER_MANIFESTS}/{_ID})/{_ID}{_one_of(JSON)}?){_NEW}?"
-    return re.fullmatch(pattern, key) is not None or is_presence(key) or is_subscriber_lock(key)
+    return re.fullmatch(pattern, key) is not None or is_presence_file(key) or is_subscriber_lock(key)
 
 
 def data_name(segment: Segment) -> str:
@@ -165,12 +165,12 @@ def walk(directory: Path, prefix: str = "") -> Iterator[str]:
             yield from walk(path, f"{key}/")
 
 
-def misplaced(directory: Path, prefix: str = "") -> Iterator[Path]:
+def misplaced_entries(directory: Path, prefix: str = "") -> Iterator[Path]:
     """Yields store entries of the wrong type, such as a pipe or a directory where a regular file belongs."""
     for path in entries(directory):
         key = prefix + path.name
         if re.fullmatch(_DIRECTORY, key):
-            yield from misplaced(path, f"{key}/") if path.is_dir() else [path]
+            yield from misplaced_entries(path, f"{key}/") if path.is_dir() else [path]
         elif not path.is_file() and (
             key in _ROOT_FILES
             or any(re.fullmatch(pattern, key) for pattern in (SEGMENT_PATH, TOPIC_METADATA_PATH, _OBJECT))

@@ -123,7 +123,7 @@ class ManifestSweep:
         # each lock waits for it.
         for topic_id, partition in sorted({(file.topic_id, file.partition) for file in manifest.segments}):
             if self._catalog.topic_by_id(topic_id) is not None:
-                with self._logs[topic_id, partition].exclusive():
+                with self._logs[topic_id, partition].exclusive_lock():
                     pass
         return not self._has_files(manifest)
 

@@ -35,7 +35,7 @@ class ObjectFiles:
     def sidecars(self) -> list[dict[str, Any]]:
         return [body for path in self._directory.glob(f"*/*{layout.JSON}") if (body := layout.read_json(path))]
 
-    def unlisted(self, catalog: Catalog) -> list[Path]:
+    def unlisted_paths(self, catalog: Catalog) -> list[Path]:
         """The objects that the catalog lacks. It is then outdated, because a row is added first and removed last."""
         keys = filter(layout.OBJECT_PATH.fullmatch, layout.walk(self._directory, f"{layout.OBJECTS}/"))
         paths = (self._directory.parent / key for key in keys)

@@ -61,7 +61,9 @@ def _find_topic_problems(
 
 
 def _read_manifest_end_offsets(root: Path) -> dict[str, int]:
-    manifests = sorted((manifest for _, manifest in sidecars.manifests(root)), key=lambda manifest: manifest.at)
+    manifests = sorted(
+        (manifest for _, manifest in sidecars.manifests(root)), key=lambda manifest: manifest.committed_at
+    )
     return {file.segment.uuid: file.segment.end for manifest in manifests for file in manifest.segments}
 
 
@@ -155,12 +157,12 @@ def is_newer(root: Path, catalog: Catalog, path: Path, end_offsets: Callable[[],
         return False
     row = catalog.partition(path.parent.parent.name, int(path.parent.name))
     # An interrupted repair or recovery leaves a copy of the active file.
-    if end <= row.end_offset or replaces == [row.active] or end <= end_of(root, catalog, row):
+    if end <= row.end_offset or replaces == [row.active] or end <= read_end_offset(root, catalog, row):
         return False
     return not in_use(catalog, key) and not catalog.is_garbage(key) and path.exists()
 
 
-def end_of(root: Path, catalog: Catalog, row: PartitionRow, *, recover: bool = True) -> int:
+def read_end_offset(root: Path, catalog: Catalog, row: PartitionRow, *, recover: bool = True) -> int:
     """Returns a partition's end offset, ignoring a damaged active file.
 
     `recover` includes records that a reboot left unindexed.
@@ -181,7 +183,7 @@ def recovered_entries(root: Path, catalog: Catalog, row: PartitionRow) -> list[I
     file_survey = survey(directory, row, schema, bytes.fromhex(row.topic_id), row.partition)
     return (
         []
-        if file_survey.clean
+        if file_survey.is_clean
         else [file_survey.entries[0]._replace(max_ts=row.prefix_max_ts), *file_survey.entries[1:]]
     )
 

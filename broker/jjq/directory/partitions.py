@@ -57,7 +57,7 @@ class LockedPartitions:
         """Raises if a lock was lost. Call it just before changing the catalog."""
         self._locks.check()
 
-    def changed(self) -> None:
+    def notify_changed(self) -> None:
         """After a catalog change, drops the writers' cached state and wakes the readers."""
         for log in self._locked_logs.values():
             log.forget_active()

@@ -12,7 +12,7 @@ from jjq.base.names import is_hidden
 from jjq.catalog.base import Catalog
 from jjq.catalog.meta_keys import Meta
 from jjq.directory import layout
-from jjq.directory.outdated import end_of
+from jjq.directory.outdated import read_end_offset
 
 END_OFFSETS_KEY = Meta.BACKUP.key()  # the key in a copy's `meta` of the end offsets that were copied
 _EVENTS = Meta.PROVENANCE.key()
@@ -23,7 +23,7 @@ RESUMED = "resumed"
 LOST_TIMES = "lost times"
 
 
-class Event(NamedTuple):
+class ProvenanceEvent(NamedTuple):
     """A copy, rebuild or loss.
 
     `subject` is the key of the partition that LOST `[start, end)`, or the IDs of the topics in a REBUILT catalog.
@@ -33,19 +33,19 @@ class Event(NamedTuple):
     """
 
     kind: str
-    at: int
+    time_us: int
     subject: str = ""
     start: int = 0
     end: int = 0
 
 
-def events(catalog: Catalog) -> set[Event]:
+def events(catalog: Catalog) -> set[ProvenanceEvent]:
     with contextlib.suppress(ValueError, TypeError):  # SQLite has no checksums, and damage here must not stop a repair
-        return {Event(*fields) for fields in json.loads(catalog.meta(_EVENTS) or "[]")}
+        return {ProvenanceEvent(*fields) for fields in json.loads(catalog.meta(_EVENTS) or "[]")}
     return set()
 
 
-def record(catalog: Catalog, added_events: Iterable[Event]) -> None:
+def record(catalog: Catalog, added_events: Iterable[ProvenanceEvent]) -> None:
     """Adds events to a catalog. The caller must be the catalog's only user."""
     if new_events := set(added_events):
         catalog.set_meta(_EVENTS, json.dumps(sorted(events(catalog) | new_events)))
@@ -56,13 +56,13 @@ def record_copy(source: Path, catalog: Catalog) -> None:
     times = [catalog.driver.now_us()]
     if not events(catalog) and is_unwritten_copy(source, catalog):  # version 0.5.0 did not record when it made one
         times.append(max((topic.created_at for topic in catalog.topics()), default=0))
-    record(catalog, (Event(COPIED, time) for time in times))
+    record(catalog, (ProvenanceEvent(COPIED, time) for time in times))
 
 
 def record_rebuild(root: Path, catalog: Catalog, older_catalog: Catalog | None, *, is_current: bool) -> None:
     """Records a rebuild. Whatever `catalog` lacks counts as lost, unless `older_catalog` shows that it was deleted."""
     now = catalog.driver.now_us()
-    new_events = set[Event]()
+    new_events = set[ProvenanceEvent]()
     old_start_offsets = {}
     if older_catalog is not None:
         new_events = events(older_catalog)
@@ -71,7 +71,7 @@ def record_rebuild(root: Path, catalog: Catalog, older_catalog: Catalog | None, 
         }
     topic_ids = {topic.id for topic in catalog.topics()}
     if not is_current or any(topic_id not in topic_ids for topic_id, _ in old_start_offsets):
-        new_events.add(Event(REBUILT, now, " ".join(sorted(topic_ids))))
+        new_events.add(ProvenanceEvent(REBUILT, now, " ".join(sorted(topic_ids))))
     old_start_offsets |= {
         (snapshot.topic_id, snapshot.partition): snapshot.start
         for snapshot in (older_catalog.snapshots.base_snapshots() if older_catalog else ())
@@ -82,8 +82,12 @@ def record_rebuild(root: Path, catalog: Catalog, older_catalog: Catalog | None, 
     for _, row in catalog.partitions_by_topic():
         key = row.topic_id, row.partition
         if (start := old_start_offsets.get(key, 0)) < (end := base_starts.get(key, row.start_offset)):
-            new_events.add(Event(LOST, now, layout.partition_key(*key), start, end))
-        new_events.add(Event(RESUMED, now, layout.partition_key(*key), end_of(root, catalog, row, recover=False)))
+            new_events.add(ProvenanceEvent(LOST, now, layout.partition_key(*key), start, end))
+        new_events.add(
+            ProvenanceEvent(
+                RESUMED, now, layout.partition_key(*key), read_end_offset(root, catalog, row, recover=False)
+            )
+        )
     record(catalog, new_events)
 
 
@@ -102,7 +106,7 @@ def written_topic(root: Path, catalog: Catalog) -> str | None:
     end_offsets = copied_end_offsets(catalog)
     for name, row in catalog.partitions_by_topic():
         copied_end = end_offsets.get(layout.partition_key(row.topic_id, row.partition), 0)
-        if end_of(root, catalog, row, recover=False) > copied_end:
+        if read_end_offset(root, catalog, row, recover=False) > copied_end:
             return name
     return None
 

@@ -64,7 +64,7 @@ def directory_of(location: object) -> Path:
     return Path(reject_tilde(text)).absolute()  # absolute, so that a second call does not expand `./~x`
 
 
-def not_found(path: Path) -> StoreNotFound:
+def store_not_found(path: Path) -> StoreNotFound:
     if layout.is_unfinished_backup(path):
         return StoreNotFound(f"{path} {_UNFINISHED_BACKUP}")
     hint = Hint(
@@ -88,7 +88,7 @@ def prepare(path: Path, create: bool, read_only: bool | None) -> bool:
         raise StoreNotFound(f"{path} is a file; a store must be a directory")
     if not read_only:
         _refuse_network(path)
-    raise not_found(path)
+    raise store_not_found(path)
 
 
 def _create(path: Path) -> None:
@@ -116,21 +116,21 @@ def _create(path: Path) -> None:
         files.sync_dir(directory.parent)
 
 
-def users(path: Path) -> str:
+def describe_users(path: Path) -> str:
     """Describes the processes that have a store open."""
     processes = processes_using(path / layout.STORE_LOCK)
     descriptions = [f"{name} ({'this process' if pid == os.getpid() else pid})" for pid, name in processes.items()]
     return ", ".join(descriptions) or "other processes (or in this one)"
 
 
-def upgrade(path: Path, driver: SqliteDriver, lock_fd: int, alone: bool) -> None:
+def upgrade(path: Path, driver: SqliteDriver, lock_fd: int, is_exclusive: bool) -> None:
     """Migrates the catalog to the current schema.
 
     An existing catalog is migrated only while no other process has the store open, because older versions of jjq
     would not notice the change. The caller holds the store lock: exclusively if `is_exclusive`, otherwise shared.
     """
     latest_version = migrations()[-1][0]
-    if alone or not 0 < driver.version() < latest_version:
+    if is_exclusive or not 0 < driver.version() < latest_version:
         driver.migrate()
         return
     files.set_lock(lock_fd, files.FREE)  # otherwise concurrent upgraders would block each other
@@ -140,15 +140,15 @@ def upgrade(path: Path, driver: SqliteDriver, lock_fd: int, alone: bool) -> None
             break
         if time.monotonic() > deadline:
             raise StoreError(
-                f"{path} must be upgraded for this version of jjq, but is open in {users(path)}; "
+                f"{path} must be upgraded for this version of jjq, but is open in {describe_users(path)}; "
                 f"close it there, then open it again"
             )
         time.sleep(_UPGRADE_S / 100)
     driver.migrate()
-    share(path, lock_fd)
+    take_shared_lock(path, lock_fd)
 
 
-def share(path: Path, lock_fd: int) -> None:
+def take_shared_lock(path: Path, lock_fd: int) -> None:
     """Takes the shared store lock, which every process holds while it has the store open."""
     if not files.lock(lock_fd, shared=True, wait=False):
         raise StoreError(f"{path} is being repaired or upgraded by another process; try again later")

@@ -146,7 +146,7 @@ class Manifest(NamedTuple):
 
     transaction: str
     writer: tuple[str, int, str | None] | None
-    at: int
+    committed_at: int
     positions: dict[str, dict[int, tuple[int, int]]]
     segments: list[CommittedSegment]
     topic_ids: dict[str, str]

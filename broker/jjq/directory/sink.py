@@ -18,7 +18,7 @@ import pyarrow as pa
 
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
-from jjq.catalog.rows import PartitionRow, Positions, Statements, committed_before, staged_segment
+from jjq.catalog.rows import PartitionRow, Positions, Statements, already_committed_error, staged_segment
 from jjq.directory import layout, sidecars, topic_file
 from jjq.directory.commit_versions import CommitVersions
 from jjq.directory.log import linking
@@ -122,7 +122,7 @@ class DirectorySink:
             problem = "has changed since it was written"
         key = str(path.relative_to(self._root))
         if self._catalog.is_garbage(key):  # compaction has replaced it
-            raise committed_before(file.uuid, key)
+            raise already_committed_error(file.uuid, key)
         raise StagedFileMissing(f"{path}: the staged file {problem}; write the batch again", path=str(path))
 
     def are_committed(self, staged: Sequence[StagedFile]) -> bool:
@@ -203,7 +203,7 @@ class DirectorySink:
                     files.unlink(self._root / layout.MANIFESTS / f"{transaction}{layout.JSON}")
                     files.sync_dir(self._root / layout.MANIFESTS)
                 raise
-            locks.changed()
+            locks.notify_changed()
             if committed_positions is not None:
                 return CommitResult(committed_positions, None)
             self._save_topics(changes.topics)

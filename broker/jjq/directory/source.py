@@ -103,7 +103,7 @@ class DirectorySource:
         def read_rows() -> list[PartitionRow]:
             rows = self._catalog.driver.rows("partitions_and_topic", topic_id=self.topic_id, first=first, last=last)
             if len(rows) <= last - first:
-                raise self._catalog.deleted(self.topic_id)
+                raise self._catalog.deleted_error(self.topic_id)
             definitions.append(self._definitions.parse(rows[0][_PARTITION_COLUMNS:]))
             return [PartitionRow(*rows[partition - first][:_PARTITION_COLUMNS]) for partition in partitions]
 

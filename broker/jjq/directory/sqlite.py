@@ -133,7 +133,7 @@ def _execute(connection: sqlite3.Connection, name: str, values: dict[str, Any]) 
     return connection.execute(sql, [values[name] for name in names])
 
 
-class Transaction:
+class SqliteTransaction:
     """Runs named queries inside one transaction. Raises StoreError after the transaction has ended."""
 
     def __init__(self, driver: SqliteDriver, connection: sqlite3.Connection) -> None:
@@ -197,7 +197,7 @@ class SqliteDriver:
         self._connection: sqlite3.Connection | None = None
         self._lock_fd = -1
         self._is_full_sync: bool | None = None
-        self._transaction: Transaction | None = None  # the open transaction
+        self._transaction: SqliteTransaction | None = None  # the open transaction
         self._opened_file_id: tuple[int, int] | None = None  # device and inode of the opened file
         self._copy: tempfile.TemporaryDirectory[str] | None = None
         self._closed = False
@@ -220,7 +220,7 @@ class SqliteDriver:
 
     def rows(self, name: str, /, **values: Any) -> list[Row]:
         before_blocking()
-        with self._mutex, self._translated():
+        with self._mutex, self._translate_errors():
             return _execute(self._idle_connection(), name, values).fetchall()
 
     def row(self, name: str, /, **values: Any) -> Row | None:
@@ -228,12 +228,12 @@ class SqliteDriver:
         return rows[0] if rows else None
 
     @contextlib.contextmanager
-    def snapshot(self) -> Iterator[Transaction]:
+    def snapshot(self) -> Iterator[SqliteTransaction]:
         """A read transaction. Keep it short, because it blocks checkpoints."""
         before_blocking()
-        with self._mutex, self._translated():
+        with self._mutex, self._translate_errors():
             connection = self._idle_connection()
-            tx = Transaction(self, connection)
+            tx = SqliteTransaction(self, connection)
             try:  # covers BEGIN, so that an interrupt cannot leave the transaction open
                 self._transaction = tx
                 connection.execute("BEGIN")
@@ -246,16 +246,16 @@ class SqliteDriver:
     # Writing
 
     @contextlib.contextmanager
-    def write(self, *, durable: bool) -> Iterator[Transaction]:
+    def write(self, *, durable: bool) -> Iterator[SqliteTransaction]:
         """A write transaction, committed on exit and rolled back on an error.
 
         A `durable` transaction is on disk when it returns. Otherwise a power failure may undo it, together with all
         later non-durable transactions.
         """
         self._check_writable()
-        with self._mutex, self._translated():
+        with self._mutex, self._translate_errors():
             connection = self._idle_connection()
-            tx = Transaction(self, connection)
+            tx = SqliteTransaction(self, connection)
             try:  # covers the lock and BEGIN, as in `snapshot`
                 self._transaction = tx
                 self._lock_for_write(connection, durable)
@@ -275,7 +275,7 @@ class SqliteDriver:
     def run(self, name: str, /, *, durable: bool, **values: Any) -> int:
         """Runs one statement as a transaction, which is cheaper than `write`. Returns the number of rows changed."""
         self._check_writable()
-        with self._mutex, self._translated():
+        with self._mutex, self._translate_errors():
             connection = self._idle_connection()
             try:  # no context manager: after an interrupt, its traceback could keep the lock held
                 self._lock_for_write(connection, durable)
@@ -302,13 +302,13 @@ class SqliteDriver:
 
     def version(self) -> int:
         """Returns the number of the last applied migration."""
-        with self._mutex, self._translated():
+        with self._mutex, self._translate_errors():
             return int(self._idle_connection().execute("PRAGMA user_version").fetchone()[0])
 
     def migrate(self) -> None:
         """Applies pending migrations. Raises StoreFormat if a later version of jjq created the file."""
         steps = migrations()
-        with self._mutex, self._translated():
+        with self._mutex, self._translate_errors():
             connection = self._idle_connection()
             if self._check_version(connection) == steps[-1][0] and not _missing_additions(connection):
                 return
@@ -335,7 +335,7 @@ class SqliteDriver:
 
     def table(self, name: str) -> tuple[list[str], list[Row]]:
         """Returns a table's column names and rows. Both are empty if an older catalog lacks the table."""
-        with self._mutex, self._translated():
+        with self._mutex, self._translate_errors():
             connection = self._idle_connection()
             if not _has_table(connection, name):
                 return [], []
@@ -352,7 +352,7 @@ class SqliteDriver:
 
     def backup(self, target: Path) -> None:
         """Writes a consistent copy while others keep writing. It omits the rows of `NOT_BACKED_UP`."""
-        with self._mutex, self._translated(), contextlib.closing(sqlite3.connect(target)) as copy:
+        with self._mutex, self._translate_errors(), contextlib.closing(sqlite3.connect(target)) as copy:
             self._idle_connection().backup(copy)
             for name in NOT_BACKED_UP:
                 if _has_table(copy, name) and copy.execute(f"SELECT 1 FROM {name} LIMIT 1").fetchall():  # noqa: S608 - as above
@@ -360,14 +360,14 @@ class SqliteDriver:
 
     def problems(self) -> list[str]:
         """Returns the findings of SQLite's integrity check."""
-        with self._mutex, self._translated():
+        with self._mutex, self._translate_errors():
             findings = [str(row[0]) for row in self._idle_connection().execute("PRAGMA integrity_check(20)").fetchall()]
         return [] if findings == ["ok"] else findings
 
     def check_not_replaced(self) -> None:
         """Raises StoreError if the catalog or the store was removed or replaced, since writes would be lost."""
         if self._opened_file_id is None:  # a read-only store connects on first use
-            with self._mutex, self._translated():
+            with self._mutex, self._translate_errors():
                 self._open()
         file_id = self._file_id()
         if file_id == self._opened_file_id:
@@ -500,7 +500,7 @@ class SqliteDriver:
         return self._connect(target.as_uri())
 
     @contextlib.contextmanager
-    def _translated(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         try:
             yield
         except sqlite3.OperationalError as error:

@@ -89,7 +89,7 @@ class DirectoryStorage:
                 if lock_fd is None:
                     self._lock_fd = self._open_lock()
             if lock_fd is None and self._lock_fd >= 0:
-                root.share(self.path, self._lock_fd)
+                root.take_shared_lock(self.path, self._lock_fd)
             self.boot_id = boot_id()
             driver = SqliteDriver(self.path / layout.CATALOG, self.path / layout.CATALOG_LOCK, read_only=read_only)
             if not read_only:
@@ -100,7 +100,7 @@ class DirectoryStorage:
             with files.translated("open", self.path):
                 root.refuse_lost_catalog(self.path)
             if not read_only:
-                root.upgrade(self.path, driver, self._lock_fd, alone=lock_fd is not None)
+                root.upgrade(self.path, driver, self._lock_fd, is_exclusive=lock_fd is not None)
         except BaseException:
             if driver is not None:
                 driver.close()

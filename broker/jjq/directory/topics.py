@@ -94,7 +94,7 @@ class DirectoryTopics:
 
     def save_copy(self, topic_id: str) -> None:
         try:
-            with self._logs[topic_id, 0].exclusive():  # a change to the topic holds all of its partition locks
+            with self._logs[topic_id, 0].exclusive_lock():  # a change to the topic holds all of its partition locks
                 if (row := self._catalog.topic_by_id(topic_id)) and not is_hidden(row.name):
                     topic_file.write(self._root, self._catalog, row)
         except (JjqError, OSError) as error:
@@ -169,14 +169,14 @@ class _TopicLock:
         self._locks.check()
         if rows:
             linking.link(self._catalog, rows, segments, writer=None, positions={}, now=now_us())
-        self._locks.changed()
+        self._locks.notify_changed()
 
     def save(self, row: TopicRow, also: Callable[[Statements], None] | None = None) -> None:
         _add_partitions(self._root, self._catalog, row.id, range(self._row.partitions, row.partitions))
         self._catalog.alter_topic(row, self._boot_id, NO_TS, also)
         self._row = row
         topic_file.write(self._root, self._catalog, row)
-        self._locks.changed()
+        self._locks.notify_changed()
 
     @contextlib.contextmanager
     def renaming(self) -> Iterator[None]:
@@ -191,7 +191,7 @@ class _TopicLock:
             self._locks.check()
             yield
         finally:
-            self._locks.changed()
+            self._locks.notify_changed()
             try:
                 topic_file.write(self._root, self._catalog, self._catalog.topic_by_id(row.id) or row)
             except (JjqError, OSError) as error:  # the transaction has decided, and maintenance tries again
@@ -214,7 +214,7 @@ class _TopicLock:
             for path in stream_paths(self._root / layout.partition_key(topic_id, partition), active) if active else ():
                 with contextlib.suppress(OSError):
                     files.unlink(path)
-        self._locks.changed()
+        self._locks.notify_changed()
 
 
 def _add_partitions(root: Path, catalog: Catalog, topic_id: str, partitions: range) -> None:

@@ -42,8 +42,8 @@ class _File(NamedTuple):
 @dataclass
 class _Listing:
     modified_ns: int | None = None  # of the directory, or None if that might not show the next change
-    finished: dict[str, _File] = field(default_factory=dict)
-    growing: list[str] = field(default_factory=list)
+    finished_files: dict[str, _File] = field(default_factory=dict)
+    growing_names: list[str] = field(default_factory=list)
     directories: list[str] = field(default_factory=list)
 
 
@@ -85,8 +85,8 @@ class DiskUsage:
         except OSError:  # it was just removed, or belongs to another user
             return
         listings[key] = listing
-        files = listing.finished | {".": _File.of(status)}
-        for name in listing.growing:
+        files = listing.finished_files | {".": _File.of(status)}
+        for name in listing.growing_names:
             with contextlib.suppress(OSError):
                 files[name] = _File.of(os.lstat(f"{path}/{name}"))
         yield key, files
@@ -139,16 +139,16 @@ def _list_directory(path: str, key: str, modified_ns: int, old_listing: _Listing
         entries = {entry.name: entry for entry in scan}
     for name, entry in entries.items():
         child = f"{key}/{name}".removeprefix("/")
-        known_file = old_listing.finished.get(name)
+        known_file = old_listing.finished_files.get(name)
         with contextlib.suppress(OSError):  # it was just removed
             if known_file is not None and known_file.inode == entry.inode():
-                listing.finished[name] = known_file
+                listing.finished_files[name] = known_file
             elif entry.is_dir() and (not entry.is_symlink() or layout.may_be_linked(child)):
                 listing.directories.append(child)
             elif _is_finished(child, entry, entries):
-                listing.finished[name] = _File.of(entry.stat(follow_symlinks=False))
+                listing.finished_files[name] = _File.of(entry.stat(follow_symlinks=False))
             else:
-                listing.growing.append(name)
+                listing.growing_names.append(name)
     return listing
 
 

@@ -49,11 +49,11 @@ class _WatchedPartition:
         self.directory = source.directory / str(cache.key[1])
         self.lock = FileWatch(self._on_lock_written)
         self.index = FileWatch(self._on_index_written)
-        self.listed: tuple[object, ...] | None = None  # the catalog's last answer
+        self.catalog_columns: tuple[object, ...] | None = None  # the catalog's last answer
         self.row: PartitionRow | None = None
         self.name = ""
         self.partitions = 0
-        self.listed_at = self.read_at = float("-inf")
+        self.row_read_at = self.index_read_at = float("-inf")
         self._own_size = 0  # of the index after this process's last write, or 0
 
     def _on_lock_written(self) -> None:
@@ -67,21 +67,21 @@ class _WatchedPartition:
             with contextlib.suppress(OSError):
                 if os.stat(self.index.path).st_size <= self._own_size:
                     return
-        self.missed()
+        self.on_missed_append()
 
-    def missed(self) -> None:
+    def on_missed_append(self) -> None:
         self._own_size = 0
         self.cache.notify(is_append=True)
 
-    def expect(self, uuid: str, end: int, index_size: int) -> bool:
+    def expect_append(self, uuid: str, end: int, index_size: int) -> bool:
         tail = self.cache.tail
         is_current = tail is not None and tail.offsets.end == end and tail.tag == (uuid, tail.name)
         self._own_size = index_size if is_current else 0
         return is_current
 
-    def appended(self, uuid: str, entries: bytes, data: bytes) -> None:
+    def on_append(self, uuid: str, entries: bytes, data: bytes) -> None:
         if (row := self.row) is None or row.active != uuid:
-            return self.missed()
+            return self.on_missed_append()
         batches = []
         position = 0
         version = row.active_schema
@@ -121,7 +121,7 @@ class DirectoryWatch:
         self._read_only = read_only
         self._partitions: dict[TailCache, _WatchedPartition] = {}
         self._unwatched: set[TailCache] = set()
-        self._polled: set[TailCache] = set()  # their files could not be watched
+        self._polled_caches: set[TailCache] = set()  # their files could not be watched
         observers.clear()
 
     @property
@@ -135,7 +135,7 @@ class DirectoryWatch:
         return list(self._unwatched)
 
     def notifies(self, caches: set[TailCache]) -> bool:
-        return not self._read_only and self._polled.isdisjoint(caches)
+        return not self._read_only and self._polled_caches.isdisjoint(caches)
 
     def check(self, caches: Sequence[TailCache], *, with_starts: bool) -> list[Tail | None]:
         if self._read_only:  # another machine may be writing
@@ -145,8 +145,8 @@ class DirectoryWatch:
         try:
             if with_starts or not all(self._has_fresh_row(partition, now) for partition in partitions):
                 self._unwatched.difference_update(caches)
-                self._list(partitions, now)
-            return [self._tail(partition, now) for partition in partitions]
+                self._refresh_rows(partitions, now)
+            return [self._read_tail(partition, now) for partition in partitions]
         except BaseException:
             self._unwatched.update(caches)
             raise
@@ -155,7 +155,7 @@ class DirectoryWatch:
 
     def _has_fresh_row(self, partition: _WatchedPartition, now: float) -> bool:
         tail = partition.cache.tail
-        is_recent = now < partition.listed_at + _CATALOG_S
+        is_recent = now < partition.row_read_at + _CATALOG_S
         return (
             is_recent
             and tail is not None
@@ -177,7 +177,7 @@ class DirectoryWatch:
             partition.lock.move(lock)
         return partition
 
-    def _list(self, partitions: Sequence[_WatchedPartition], now: float) -> None:
+    def _refresh_rows(self, partitions: Sequence[_WatchedPartition], now: float) -> None:
         """Reads the partitions' rows, and watches their active files."""
         keys = [partition.cache.key for partition in partitions]
         ids, numbers = (sorted(set(column)) for column in zip(*keys, strict=True))
@@ -186,31 +186,35 @@ class DirectoryWatch:
         rows = {row[2:4]: row for row in catalog_rows}
         for partition in partitions:
             cache = partition.cache
-            partition.listed_at = now
-            if (columns := rows.get(cache.key)) == partition.listed and cache not in self._polled:
+            partition.row_read_at = now
+            if (columns := rows.get(cache.key)) == partition.catalog_columns and cache not in self._polled_caches:
                 continue
             self._stop_observing(partition)
             row = partition.row = PartitionRow(*columns[2:]) if columns else None
             partition.name, partition.partitions = columns[:2] if columns else ("", 0)
             index = partition.directory / f"{row.active}{layout.INDEX}" if row and row.active else None
             if partition.watch_index(index) and partition.lock.path:
-                self._polled.discard(cache)
+                self._polled_caches.discard(cache)
                 if row is not None and row.active is not None:
                     self._observers[row.active] = partition
             else:
-                self._polled.add(cache)
-            partition.read_at = float("-inf")
-            partition.listed = columns
+                self._polled_caches.add(cache)
+            partition.index_read_at = float("-inf")
+            partition.catalog_columns = columns
 
-    def _tail(self, partition: _WatchedPartition, now: float) -> Tail | None:
+    def _read_tail(self, partition: _WatchedPartition, now: float) -> Tail | None:
         cache = partition.cache
         row = partition.row
-        if row is None or cache in self._polled or (row.active is not None and row.boot_id != self._boot_id):
+        if row is None or cache in self._polled_caches or (row.active is not None and row.boot_id != self._boot_id):
             return None
-        if cache.tail is not None and cache.notice == cache.checked_notice and now < partition.read_at + self.poll_s:
+        if (
+            cache.tail is not None
+            and cache.notice == cache.checked_notice
+            and now < partition.index_read_at + self.poll_s
+        ):
             return cache.tail
         active = None
-        partition.read_at = now
+        partition.index_read_at = now
         if row.active is not None:
             try:
                 with partition.files.reader(row) as reader:
@@ -271,7 +275,7 @@ class DirectoryWatch:
                 partition.index.move(None)
                 partition.files.release_files(cache.key[1])
                 self._unwatched.discard(cache)
-                self._polled.discard(cache)
+                self._polled_caches.discard(cache)
 
     def _stop_observing(self, partition: _WatchedPartition) -> None:
         if (row := partition.row) and row.active and self._observers.get(row.active) is partition:

@@ -25,7 +25,7 @@ class _PartitionWatch:
         for topic_id, partition in partitions:
             check_named(topic_id, self.topics[topic_id].row.name)
             if not 0 <= partition < self.topics[topic_id].row.partitions:
-                raise context.catalog.deleted(topic_id)
+                raise context.catalog.deleted_error(topic_id)
         self.listener = context.listen_to(lambda: partitions)
 
     def has_moved(self, reads: Sequence[PartitionRead]) -> bool:

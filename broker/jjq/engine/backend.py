@@ -101,7 +101,7 @@ class Engine(Backend):
 
     def topic_by_id(self, topic_id: str, name: str | None = None) -> Topic:
         if name is not None:
-            self.context.catalog.remember(topic_id, name)  # for the message, if it was deleted
+            self.context.catalog.cache_name(topic_id, name)  # for the message, if it was deleted
         self.context.release_deleted()
         return open_topic(self.context, self.context.topic_row(topic_id))
 
@@ -382,7 +382,7 @@ class Engine(Backend):
 
     def topic_ids(self) -> dict[str, str]:
         """The name of each topic, by ID."""
-        return self.context.catalog.topic_ids()
+        return self.context.catalog.topic_names_by_id()
 
     def topics_named(self, names: Collection[str]) -> list[Topic]:
         """Returns the named topics that exist, in one query."""

@@ -20,7 +20,7 @@ from jjq.access.stage import CommitRequest
 from jjq.base.background import overlapped
 from jjq.base.checks import short_repr
 from jjq.catalog.objects import copy_references
-from jjq.catalog.rows import MAX_OFFSET, Positions, Statements, committed_before
+from jjq.catalog.rows import MAX_OFFSET, Positions, Statements, already_committed_error
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
 from jjq.engine.swaps import overwrites
@@ -65,7 +65,7 @@ def commit(context: Context, request: CommitRequest) -> Commit:
         if (earlier_commit := repeats.find_repeat(context, request)) is not None:
             return earlier_commit
         if request.staged and context.sink.are_committed(request.staged):
-            raise committed_before(request.staged[0].uuid, request.staged[0].uuid) from None
+            raise already_committed_error(request.staged[0].uuid, request.staged[0].uuid) from None
         if "spans" not in error.details:  # otherwise the writer compares those, and may commit the files again
             context.sink.discard(request.staged)
         raise

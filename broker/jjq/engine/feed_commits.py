@@ -56,12 +56,12 @@ class FeedCommits:
                 self._context, topic, for_feed=True, end_offsets=None if isinstance(after, int) else after
             )
         if isinstance(after, int):
-            start_row = next(iter(feed_versions.up_to(driver, topic, after)), None)
+            start_row = next(iter(feed_versions.read_up_to(driver, topic, after)), None)
         else:
-            start_row = feed_versions.last_where(
+            start_row = feed_versions.find_last(
                 driver, topic, lambda row: feed_versions.is_within(self._valid_end_offsets(row), after)
             )
-        rows = feed_versions.after(driver, topic, start_row.number if start_row else -1, count) if count else []
+        rows = feed_versions.read_after(driver, topic, start_row.number if start_row else -1, count) if count else []
         times = []
         thinned_until = -1
         if with_times and rows and commit_times.has_commit_times(topic.config):
@@ -138,18 +138,18 @@ class FeedCommits:
         """
         driver = self._driver
         topic = self._topic
-        last_row = feed_versions.last_where(driver, topic, lambda row: row.recorded_at < ts)
+        last_row = feed_versions.find_last(driver, topic, lambda row: row.recorded_at < ts)
         min_offsets = self._valid_end_offsets(last_row) if last_row else [0] * topic.partitions
         unchanged_until = last_row.current_until if last_row else min(topic.created_at, topic.named_at)
         if ts <= unchanged_until:
             return min_offsets, min_offsets, True
         number = last_row.number if last_row else -1
-        next_rows = feed_versions.after(driver, topic, number, 1)
+        next_rows = feed_versions.read_after(driver, topic, number, 1)
         is_open = not next_rows
         if is_open:
             # The catalog must show that all later records came after this time, whatever their timestamps.
             is_recorded = record_current_version(self._context, topic, for_feed=True)
-            next_rows = feed_versions.after(driver, topic, number, 1)
+            next_rows = feed_versions.read_after(driver, topic, number, 1)
             if not next_rows:
                 if not is_recorded:
                     return min_offsets, [MAX_OFFSET] * len(min_offsets), False

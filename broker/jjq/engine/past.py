@@ -123,7 +123,7 @@ def _try_record_version(context: Context, topic: TopicRow, for_feed: bool, end_o
     """Gives a version to the pushes and trims since the last one. Returns False if another version came first."""
     context.check_open(write=True)
     catalog = context.catalog
-    last_version = versions.latest(catalog.driver, topic.table_id)
+    last_version = versions.find_latest(catalog.driver, topic.table_id)
     row = catalog.topic(visible_name(topic.name))
     if row is None or row.table_id != topic.table_id:
         return True
@@ -151,7 +151,9 @@ def _try_record_version(context: Context, topic: TopicRow, for_feed: bool, end_o
 
     def record() -> bool:
         with context.storage.topics.lock_versions(row.id), catalog.driver.write(durable=True) as tx:
-            return versions.record_found(tx, row, last_version, state, context.now_us(), for_feed=for_feed, time=time)
+            return versions.record_observed_state(
+                tx, row, last_version, state, context.now_us(), for_feed=for_feed, time=time
+            )
 
     return catalog.retry(record)
 

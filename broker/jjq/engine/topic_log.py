@@ -246,7 +246,7 @@ class EngineTopicLog(TopicLog):
         return self.reader.plan_intact(OffsetRange(partition, *bounds) for partition, bounds in ranges.items())
 
     def snapshots(self) -> list[TableSnapshot]:
-        return self._context.catalog.snapshots.current(self._id)
+        return self._context.catalog.snapshots.list_current(self._id)
 
     def sized_snapshots(self) -> list[tuple[TableSnapshot, int]]:
         sized_snapshots = []

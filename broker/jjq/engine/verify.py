@@ -125,11 +125,11 @@ class Verifier:
             requests = (
                 (digest, key, size)
                 for digest, size, *_ in self._catalog.objects.all()
-                if (key := uploads.live(digest)) and self._is_sampled()
+                if (key := uploads.live_key(digest)) and self._is_sampled()
             )
             check = functools.partial(_check_large_object, cold.objects())
             for digest, key, damage in ObjectStore.map(check, requests, lambda request: request[2]):
-                if damage is not None and uploads.live(digest) == key:
+                if damage is not None and uploads.live_key(digest) == key:
                     self._add_problem("damaged", damage.message, "Then run `jjq maintain`", path=damage.path)
         except ObjectStoreUnavailable as error:
             self._report_outage(error)

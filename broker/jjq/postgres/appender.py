@@ -25,7 +25,7 @@ from jjq.format.codec import NO_PRODUCER, EncodedMessage, crc32c
 from jjq.format.requests import Append, MorePartitions, Request, TopicAppend, batch_for, encode_all, one_request
 from jjq.format.sequences import OutOfSequence, StaleEpoch, UnknownProducer
 from jjq.model import StagedFile, TopicRow, is_replaced
-from jjq.postgres.definitions import Backlog, Definition, Definitions
+from jjq.postgres.definitions import Backlog, DefinitionCache, TopicDefinition
 from jjq.postgres.driver import PostgresDriver
 from jjq.postgres.notifications import Notifications
 from jjq.postgres.shared_appends import SharedAppends
@@ -48,7 +48,7 @@ def receipt_id(topic_id: str, partition: int, producer: bytes, sequence: int) ->
 
 
 @dataclass(eq=False, slots=True)
-class _Push:
+class _InlinePush:
     """The small requests of one call, with their partitions. `offset` becomes 0 once all are written."""
 
     requests: Sequence[tuple[int, Request]]
@@ -59,7 +59,7 @@ class _Push:
 
 
 @dataclass(slots=True)
-class _Batch:
+class _InlineBatch:
     """Adjacent requests for one partition, encoded as one message."""
 
     partition: int
@@ -75,7 +75,7 @@ class PostgresAppender:
         self,
         driver: PostgresDriver,
         tails: Tails,
-        definitions: Definitions,
+        definitions: DefinitionCache,
         backlog: Backlog,
         metadata: TopicCache,
         sink: SegmentSink,
@@ -96,8 +96,8 @@ class PostgresAppender:
         self.after_fork()
 
     def after_fork(self) -> None:
-        self._groups: dict[str, tuple[threading.Lock, GroupCommit[_Push]]] = {}  # by topic ID
-        self._statements = SharedAppends(self._driver)
+        self._groups: dict[str, tuple[threading.Lock, GroupCommit[_InlinePush]]] = {}  # by topic ID
+        self._shared_appends = SharedAppends(self._driver)
 
     def close(self) -> None:
         for mutex, _ in self._groups.copy().values():
@@ -131,7 +131,9 @@ class PostgresAppender:
                 if small_requests:
                     self._submit(
                         topic_id,
-                        _Push(small_requests, partition_count, sum(request.size for _, request in small_requests)),
+                        _InlinePush(
+                            small_requests, partition_count, sum(request.size for _, request in small_requests)
+                        ),
                     )
                     attempted_requests = large_requests
                     partition_count = 0
@@ -176,13 +178,13 @@ class PostgresAppender:
 
     # Inline appends
 
-    def _submit(self, topic_id: str, push: _Push) -> None:
+    def _submit(self, topic_id: str, push: _InlinePush) -> None:
         if (mutex_and_group := self._groups.get(topic_id)) is None:
             mutex = threading.Lock()
             mutex_and_group = self._groups.setdefault(topic_id, (mutex, GroupCommit(mutex)))
         mutex_and_group[1].submit(push, lambda pushes: self._write(topic_id, pushes))
 
-    def _write(self, topic_id: str, pushes: list[_Push]) -> None:
+    def _write(self, topic_id: str, pushes: list[_InlinePush]) -> None:
         """Writes the pushes and sets the result of each. The caller holds the topic's mutex."""
         may_roll = False
         try:
@@ -201,7 +203,7 @@ class PostgresAppender:
             for push in pushes:  # this thread's own push was written by an earlier statement
                 push.error = push.error or error
 
-    def _writable_definition(self, topic_id: str) -> Definition:
+    def _writable_definition(self, topic_id: str) -> TopicDefinition:
         """Returns a topic's definition. Raises TopicDeleted if the topic was replaced or renamed."""
         definition = self._definitions.of(topic_id)
         metadata = self._metadata.of(topic_id)
@@ -211,7 +213,7 @@ class PostgresAppender:
             metadata.check_writable(definition.row)
         return definition
 
-    def _check_routing(self, push: _Push, topic: TopicRow) -> bool:
+    def _check_routing(self, push: _InlinePush, topic: TopicRow) -> bool:
         """Returns False, after setting its error, if partitions were added before any of the push was written."""
         if not 0 < push.partition_count < topic.partitions:
             return True
@@ -228,7 +230,7 @@ class PostgresAppender:
             push.error = MorePartitions()
         return push.error is None
 
-    def _send(self, definition: Definition, pushes: list[_Push], may_roll: bool) -> None:
+    def _send(self, definition: TopicDefinition, pushes: list[_InlinePush], may_roll: bool) -> None:
         """Appends in one statement. Requests stay unwritten if the definition is stale or a segment has filled up."""
         topic = definition.row
         requests_by_partition = dict[int, list[Request]]()
@@ -236,14 +238,14 @@ class PostgresAppender:
             for partition, request in push.requests:
                 if request.offset < 0:
                     requests_by_partition.setdefault(partition, []).append(request)
-        batches = list[_Batch]()
+        batches = list[_InlineBatch]()
         bodies = bytearray()
         for partition, requests in sorted(requests_by_partition.items()):
             encoding = encode_all(requests, self._metadata.of(topic.id), topic.schema_version)
             for group, message in zip(*encoding, strict=True):
                 producer = b"" if group[0].sequenced else message.producer
                 receipt = receipt_id(topic.id, partition, producer, message.sequence)
-                batches.append(_Batch(partition, group, message, receipt))
+                batches.append(_InlineBatch(partition, group, message, receipt))
         if not batches:
             return
         fields = {
@@ -256,7 +258,7 @@ class PostgresAppender:
         sent_at = time.monotonic()
         appended_partitions = set()
         uncached_partitions = set()
-        response = self._statements.send(fields, bodies)
+        response = self._shared_appends.send(fields, bodies)
         reply = response["reply"]
         new_receipts = set(response["new"])
         for batch, result in zip(batches, reply["results"], strict=True):
@@ -266,7 +268,7 @@ class PostgresAppender:
                 _acknowledge_batch(batch, result[0], result[1])
                 appended_partitions.add(batch.partition)
                 # For a resend, the log holds an earlier copy, which may differ.
-                if not (is_new and self._hand_over(definition, batch, sent_at)):
+                if not (is_new and self._add_to_tail_cache(definition, batch, sent_at)):
                     uncached_partitions.add(batch.partition)
         self._backlog.may_have_grown |= reply["rolled"] and not definition.is_ephemeral
         if not reply["current"]:
@@ -275,7 +277,7 @@ class PostgresAppender:
             self._notifications.on_change(topic.id, uncached_partitions)
             self._notifications.announce_to_others(topic.id, appended_partitions)
 
-    def _hand_over(self, definition: Definition, batch: _Batch, sent_at: float) -> bool:
+    def _add_to_tail_cache(self, definition: TopicDefinition, batch: _InlineBatch, sent_at: float) -> bool:
         """Adds a committed batch to its partition's tail cache. Returns False if readers must get it from the store."""
         topic = definition.row
         request = batch.requests[0]
@@ -355,7 +357,7 @@ class PostgresAppender:
         )
 
 
-def _describe_batch(batch: _Batch, bodies: bytearray) -> dict[str, object]:
+def _describe_batch(batch: _InlineBatch, bodies: bytearray) -> dict[str, object]:
     """Adds a batch's message to `bodies`, and returns its entry for the SQL function `append_batches`."""
     message = batch.message
     first_request = batch.requests[0]
@@ -375,7 +377,7 @@ def _describe_batch(batch: _Batch, bodies: bytearray) -> dict[str, object]:
     }
 
 
-def _acknowledge_batch(batch: _Batch, offset: int, timestamp: int) -> None:
+def _acknowledge_batch(batch: _InlineBatch, offset: int, timestamp: int) -> None:
     for request in batch.requests:
         request.timestamp = timestamp if request is batch.requests[0] or request.stamps is None else request.stamps[0]
         request.offset = offset
@@ -399,10 +401,10 @@ class _PartitionAppender:
     def __init__(self, appender: PostgresAppender, topic_id: str, partition: int) -> None:
         self._appender = appender
         self._topic_id = topic_id
-        self._open_partition = partition
+        self._partition = partition
 
     def append(self, request: Request) -> None:
-        self._appender.append(self._topic_id, ((self._open_partition, request),), request.partition_count)
+        self._appender.append(self._topic_id, ((self._partition, request),), request.partition_count)
 
     def append_value(
         self,

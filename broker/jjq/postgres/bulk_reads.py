@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from jjq.model import Segment
 from jjq.postgres.driver import PostgresDriver, Row
 from jjq.postgres.inline import InlineReader
-from jjq.postgres.tails import End, Tails, array
+from jjq.postgres.tails import PartitionEnd, Tails, array_literal
 from jjq.storage.contracts import Coverage, OffsetRange, StreamRange
 from jjq.storage.topic_cache import TopicCache
 from jjq.storage.upkeep import Batches
@@ -31,7 +31,9 @@ class PostgresBulkReads:
 
     def scan(self, ranges: Sequence[tuple[str, StreamRange]]) -> list[Batches]:
         segments, start_offsets, end_offsets = zip(*(stream_range for _, stream_range in ranges), strict=True)
-        rows_by_range = self._fetch("batches_in_ranges", segments, starts=array(start_offsets), ends=array(end_offsets))
+        rows_by_range = self._fetch(
+            "batches_in_ranges", segments, starts=array_literal(start_offsets), ends=array_literal(end_offsets)
+        )
 
         def decode(topic_range: tuple[str, StreamRange], rows: list[Row]) -> Batches:
             yield from self.reader(topic_range[0], topic_range[1].segment).decode(rows, topic_range[1].start)
@@ -55,7 +57,7 @@ class PostgresBulkReads:
         return [sorted(rows) for rows in rows_by_segment]
 
 
-def coverage(offset_range: OffsetRange, end: End, closed_segments: list[Segment]) -> Coverage:
+def coverage(offset_range: OffsetRange, end: PartitionEnd, closed_segments: list[Segment]) -> Coverage:
     if end.active is not None and max(offset_range.start, end.active.base) < min(offset_range.end, end.active.end):
         return Coverage(end.offsets, [*closed_segments, end.active])
     return Coverage(end.offsets, closed_segments)

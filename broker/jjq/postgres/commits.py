@@ -11,13 +11,13 @@ import pyarrow as pa
 
 from jjq.catalog.base import Catalog
 from jjq.catalog.garbage import SEALED, partition_key
-from jjq.catalog.rows import committed_before, unpack_positions
+from jjq.catalog.rows import already_committed_error, unpack_positions
 from jjq.catalog.writers import REMEMBERED_BATCHES
 from jjq.columns.evolution import as_version
 from jjq.errors import JjqError, StagedFileMissing
 from jjq.format.codec import crc32c, encode
 from jjq.model import StagedFile, StagedRows, TopicRow
-from jjq.postgres.definitions import Backlog, Definition, Definitions
+from jjq.postgres.definitions import Backlog, DefinitionCache, TopicDefinition
 from jjq.postgres.driver import PostgresDriver
 from jjq.storage.bucket.cold import staged_key
 from jjq.storage.contracts import CommitBatch, CommitResult
@@ -35,7 +35,7 @@ class Commits:
         driver: PostgresDriver,
         catalog: Catalog,
         metadata: TopicCache,
-        definitions: Definitions,
+        definitions: DefinitionCache,
         backlog: Backlog,
         notify: Callable[[str], None],
     ) -> None:
@@ -51,7 +51,7 @@ class Commits:
         seen_ids: set[str] = set()
         for file in batch.staged:
             if file.uuid in seen_ids:
-                raise committed_before(file.uuid, _garbage_key(file))
+                raise already_committed_error(file.uuid, _garbage_key(file))
             seen_ids.add(file.uuid)
         inline_topics = {file.topic_id for file in batch.staged if isinstance(file, StagedRows)}
         if not all(self._definitions.of(topic_id).is_ephemeral for topic_id in inline_topics):
@@ -126,7 +126,7 @@ class Commits:
                 return CommitResult(positions, None)  # otherwise the writer has just been reset
 
     def _describe_file(
-        self, file: StagedFile, definitions: dict[str, Definition], bodies: bytearray
+        self, file: StagedFile, definitions: dict[str, TopicDefinition], bodies: bytearray
     ) -> dict[str, object]:
         """A file's entry for the SQL function `commit_files`. Rows are added to `bodies`, in the current schema."""
         entry: dict[str, object] = {name: getattr(file, name) for name in _FIELDS} | {"path": _garbage_key(file)}
@@ -148,9 +148,9 @@ class Commits:
 
     def _refusal_error(self, reason: str, file: StagedFile) -> JjqError:
         if reason == "deleted":
-            return self._catalog.deleted(file.topic_id)
+            return self._catalog.deleted_error(file.topic_id)
         if reason == "committed":
-            return committed_before(file.uuid, _garbage_key(file))
+            return already_committed_error(file.uuid, _garbage_key(file))
         key = staged_key(file)
         return StagedFileMissing(f"the upload {key} was aborted or has expired; write it again", path=key)
 

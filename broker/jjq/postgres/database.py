@@ -227,7 +227,7 @@ class Database:
         self,
         work: Callable[[Connection], Result],
         *,
-        keep: bool = False,
+        keep_connection: bool = False,
         writes: bool = False,
         retry: bool = True,
         reserved: bool = False,
@@ -250,7 +250,7 @@ class Database:
             try:
                 connection = self._acquire(reserved, loan)
                 result = work(connection)
-                caller_releases = keep
+                caller_releases = keep_connection
                 return result
             except psycopg.Error as error:
                 if backoff is None:
@@ -304,7 +304,7 @@ class Database:
             return StoreError(f"{message}; check the URL and the password", path=location, errno=errno.EACCES)
         return StoreError(message, path=location)
 
-    def rolled_back(self, error: psycopg.Error) -> JjqError:
+    def rollback_error(self, error: psycopg.Error) -> JjqError:
         """The error for a transaction that failed part-way, marked if starting it again may help."""
         store_error = self.translate(error)
         self._distrust_connections(error)

@@ -18,7 +18,7 @@ from jjq.storage.upkeep import URGENT_BACKLOG
 MAX_ACTIVE_BYTES = 8 << 20  # bounds the database's size, and the result of one read
 
 
-class Definition(NamedTuple):
+class TopicDefinition(NamedTuple):
     """A topic's row. `fields` are for the SQL functions, which write nothing if their tag is out of date."""
 
     row: TopicRow
@@ -29,22 +29,22 @@ class Definition(NamedTuple):
         return bool(self.row.config.get("ephemeral"))
 
 
-class Definitions:
+class DefinitionCache:
     """Caches definitions until a write finds one stale."""
 
     def __init__(self, driver: PostgresDriver, catalog: Catalog, tails: Tails) -> None:
         self._driver = driver
         self._catalog = catalog
         self._tails = tails
-        self._cache: dict[str, Definition] = {}
+        self._cache: dict[str, TopicDefinition] = {}
 
-    def of(self, topic_id: str) -> Definition:
+    def of(self, topic_id: str) -> TopicDefinition:
         """Returns a topic's definition. Raises TopicDeleted."""
         if (definition := self._cache.get(topic_id)) is not None:
             return definition
         columns = self._driver.row("definition", topic_id=topic_id)
         if columns is None:
-            raise self._catalog.deleted(topic_id)
+            raise self._catalog.deleted_error(topic_id)
         row = topic_row(columns)
         (lineage, tag) = columns[-2:]
         self._tails.record_lineage(lineage)
@@ -57,7 +57,7 @@ class Definitions:
             "max_rows": min(config.segment_rows or MAX_OFFSET, MAX_OFFSET),
             "max_age": min(config.roll_age_us, MAX_OFFSET),
         }
-        definition = self._cache[topic_id] = Definition(row, fields)
+        definition = self._cache[topic_id] = TopicDefinition(row, fields)
         return definition
 
     def forget(self, topic_id: str) -> None:

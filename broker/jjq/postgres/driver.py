@@ -61,7 +61,7 @@ def _lock_key(scope: str) -> int:
     return zlib.crc32(scope.encode()) >> 1 or 1
 
 
-class Transaction:
+class PostgresTransaction:
     """Implements `Statements`.
 
     Values are bound on the client, so that each request is one message. The server's idle timeout does not run between
@@ -80,7 +80,7 @@ class Transaction:
         try:
             return self.connection.execute(";".join(binder.mogrify(text, parameters) for parameters in values))
         except psycopg.Error as error:
-            raise self._database.rolled_back(error) from None
+            raise self._database.rollback_error(error) from None
 
     def _execute(self, name: str, values: dict[str, Any]) -> psycopg.Cursor[Row]:
         cursor = self.send(sql.query(self._database.url.schema, name), _encode_parameters(values))
@@ -134,7 +134,7 @@ class Transaction:
 
 
 class _EnclosingTransaction(threading.local):
-    transaction: Transaction | None = None
+    transaction: PostgresTransaction | None = None
 
 
 class PostgresDriver:
@@ -149,7 +149,7 @@ class PostgresDriver:
         self._scope = 0
         self._is_channel = False
         self._enclosing = _EnclosingTransaction()
-        self._additions = set(sql.ADDITIONS)  # those that the store may lack; shared with scoped drivers
+        self._missing_additions = set(sql.ADDITIONS)  # those that the store may lack; shared with scoped drivers
 
     def now_us(self) -> int:
         return self.database.now_us()
@@ -185,7 +185,7 @@ class PostgresDriver:
                 f"{self._location} has format {row[1]}, but this jjq supports up to {sql.FORMAT}; upgrade jjq"
             )
         self.store_id = row[0]
-        self._additions -= set(row[2])
+        self._missing_additions -= set(row[2])
         return True
 
     def create(self, store_id: str) -> None:
@@ -215,7 +215,7 @@ class PostgresDriver:
                 tx.connection.reply_s = max(tx.connection.reply_s, BULK_REPLY_S)
                 self._run_additions(tx.connection)
 
-        if self._additions:
+        if self._missing_additions:
             try:
                 self.retry(transaction)
             except StoreError as error:
@@ -226,7 +226,7 @@ class PostgresDriver:
                     f"it once as the role that owns the schema {self.schema}, for example with `jjq maintain`",
                     **error.details,
                 ) from error
-            self._additions.clear()
+            self._missing_additions.clear()
 
     def _run_additions(self, connection: Connection) -> None:
         record = sql.qualify(self.schema, "INSERT INTO meta VALUES (%s, '') ON CONFLICT DO NOTHING")
@@ -251,7 +251,7 @@ class PostgresDriver:
         return rows
 
     def _lacks_table_of(self, query: str) -> bool:
-        return any(sql.reads_addition(query, addition) for addition in tuple(self._additions))
+        return any(sql.reads_addition(query, addition) for addition in tuple(self._missing_additions))
 
     def urgent_rows(self, name: str, /, **values: Any) -> list[Row]:
         """Like `rows`, on a connection that other calls cannot occupy. It never joins a transaction."""
@@ -260,7 +260,7 @@ class PostgresDriver:
     def _fetch(self, name: str, values: dict[str, Any], *, confirm: bool = False, reserved: bool = False) -> list[Row]:
         text = sql.query(self.schema, name)
         if confirm := confirm and not self.read_only:
-            text = replication.confirmed(self.schema, text)
+            text = replication.with_confirmation(self.schema, text)
 
         def work(connection: Connection) -> list[Row]:
             cursor = connection.execute(text, values, binary=name in _BINARY_QUERIES)
@@ -294,7 +294,7 @@ class PostgresDriver:
 
         def work(connection: Connection) -> dict[str, Any]:
             attempt = next(attempts)
-            return dict(self._checked(connection, text, values).fetchall()[0][2], attempts=attempt)
+            return dict(self._execute_checked(connection, text, values).fetchall()[0][2], attempts=attempt)
 
         return self.database.call(work, writes=True)
 
@@ -302,7 +302,9 @@ class PostgresDriver:
         if self.read_only:
             raise StoreReadOnly(f"the store at {self._location} is read-only; nothing was changed")
 
-    def _checked(self, connection: Connection, text: str, values: dict[str, Any] | None = None) -> psycopg.Cursor[Row]:
+    def _execute_checked(
+        self, connection: Connection, text: str, values: dict[str, Any] | None = None
+    ) -> psycopg.Cursor[Row]:
         """Runs a statement that calls `check_store`, after starting new lineages if the server has changed."""
         try:
             return connection.execute(text, values)
@@ -332,7 +334,7 @@ class PostgresDriver:
     # Transactions
 
     @contextlib.contextmanager
-    def snapshot(self) -> Iterator[Transaction]:
+    def snapshot(self) -> Iterator[PostgresTransaction]:
         if (tx := self._enclosing.transaction) is not None:
             yield tx
             return
@@ -342,8 +344,8 @@ class PostgresDriver:
             connection.execute(begin)
             return connection
 
-        connection = self.database.call(work, keep=True)
-        tx = Transaction(self.database, connection)
+        connection = self.database.call(work, keep_connection=True)
+        tx = PostgresTransaction(self.database, connection)
         try:
             yield tx
         finally:
@@ -353,18 +355,20 @@ class PostgresDriver:
             raise StoreError(message, path=self._location, interrupted=True)
 
     @contextlib.contextmanager
-    def write(self, *, durable: bool = True) -> Iterator[Transaction]:
+    def write(self, *, durable: bool = True) -> Iterator[PostgresTransaction]:
         self._check_writable()
         if (tx := self._enclosing.transaction) is not None:
             yield tx
             return
         receipt = uuid.uuid4().hex
         is_committing = False
-        begin = functools.partial(self.database.call, functools.partial(self._begin_write, receipt), keep=True)
+        begin = functools.partial(
+            self.database.call, functools.partial(self._begin_write, receipt), keep_connection=True
+        )
         # A channel has many more consumers than the pool has connections.
         connection = queue_for((self.database, self._scope)).wait(begin) if self._is_channel else begin()
         try:
-            yield Transaction(self.database, connection)
+            yield PostgresTransaction(self.database, connection)
             is_committing = True
             connection.reply_s = self.database.reply_s
             if connection.execute("COMMIT").statusmessage == "COMMIT":
@@ -379,7 +383,7 @@ class PostgresDriver:
                 return
         except JjqError:
             raise self.database.translate(failure, unknown=True) from None
-        raise self.database.rolled_back(failure)
+        raise self.database.rollback_error(failure)
 
     def _begin_write(self, receipt: str, connection: Connection) -> Connection:
         arguments = f"'{self.store_id}', {sql.FORMAT}, {self._scope}, '{receipt}'"
@@ -392,7 +396,7 @@ class PostgresDriver:
         deadline = time.monotonic() + _LOCK_REPLIES * self.database.reply_s
         while True:
             try:
-                self._checked(connection, text)
+                self._execute_checked(connection, text)
                 return connection
             except psycopg.errors.LockNotAvailable:
                 if time.monotonic() >= deadline:
@@ -400,7 +404,7 @@ class PostgresDriver:
                 text = f"ROLLBACK; {text.removeprefix('ROLLBACK; ')}"
 
     @contextlib.contextmanager
-    def enclose(self) -> Iterator[Transaction]:
+    def enclose(self) -> Iterator[PostgresTransaction]:
         """A write transaction that this thread's other catalog calls join."""
         if (outer_transaction := self._enclosing.transaction) is None:
             self.upgrade()
@@ -423,7 +427,7 @@ class PostgresDriver:
 
     # Administration
 
-    def server(self, *, retry: bool = True) -> str:
+    def server_identity(self, *, retry: bool = True) -> str:
         """The result of the SQL function `server_identity`. Raises StoreError if the store was removed or replaced.
 
         Without `retry` it is a health check, which also fails while the server refuses this store's writes.
@@ -450,7 +454,7 @@ class PostgresDriver:
 
     def check_not_replaced(self) -> None:
         if self._enclosing.transaction is None:  # a write has already checked it
-            self.server()
+            self.server_identity()
 
     def problems(self) -> list[str]:
         """PostgreSQL reports damaged pages when they are read, so there is no separate check."""

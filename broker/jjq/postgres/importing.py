@@ -12,7 +12,7 @@ from jjq.catalog.statements import QUERIES
 from jjq.errors import InvalidArgument
 from jjq.postgres import sql
 from jjq.postgres.database import Database
-from jjq.postgres.driver import BULK_REPLY_S, PostgresDriver, Transaction
+from jjq.postgres.driver import BULK_REPLY_S, PostgresDriver, PostgresTransaction
 from jjq.postgres.ownership import CloneDetector
 from jjq.postgres.storage import IMPORTING
 from jjq.postgres.url import DatabaseUrl
@@ -31,7 +31,7 @@ AND NOT EXISTS (SELECT FROM objects o WHERE o.hash = u.subject)
 """
 
 
-class Import:
+class StoreImport:
     def __init__(self, url: str) -> None:
         self._driver = PostgresDriver(Database(DatabaseUrl.parse(url)), read_only=False)
         self._driver.database.reply_s = max(self._driver.database.reply_s, BULK_REPLY_S)
@@ -51,7 +51,7 @@ class Import:
         store_id = hashlib.sha256(source_id.encode()).hexdigest()[:32]
         self._driver.create(store_id)
         self._driver.database.retries = True
-        cold = ColdStore(self._catalog, store_id, self._driver.server, CloneDetector(self._driver))
+        cold = ColdStore(self._catalog, store_id, self._driver.server_identity, CloneDetector(self._driver))
         with self._driver.enclose():
             if self._driver.store_id == store_id and cold.settings() is None:
                 self._catalog.set_meta(IMPORTING, source_id)
@@ -63,11 +63,11 @@ class Import:
     def _occupied_error(self) -> InvalidArgument:
         return InvalidArgument(f"{self.location} already has a store; use another database, or add ?schema=NAME")
 
-    def _execute(self, tx: Transaction, statement: str, *values: object) -> list[str]:
+    def _execute(self, tx: PostgresTransaction, statement: str, *values: object) -> list[str]:
         cursor = tx.connection.execute(sql.qualify(self._driver.schema, statement), values or None)
         return [first_column for first_column, *_ in cursor] if cursor.description else []
 
-    def uploaded(self) -> set[str]:
+    def uploaded_subjects(self) -> set[str]:
         """The subjects of the completed uploads."""
         with self._driver.write() as tx:
             return set(self._execute(tx, "SELECT subject FROM uploads WHERE state = 'live'"))
@@ -102,7 +102,7 @@ class Import:
             self._catalog.set_meta(_RECEIPT, receipt)
         return receipt
 
-    def _copy_table(self, tx: Transaction, source: sqlite3.Connection, name: str) -> None:
+    def _copy_table(self, tx: PostgresTransaction, source: sqlite3.Connection, name: str) -> None:
         table = f'"{self._driver.schema}".{name}'
         rows = source.execute(f"SELECT * FROM {name}")  # noqa: S608 - one of our own tables
         names = [column[0] for column in rows.description]

@@ -72,7 +72,7 @@ class InlineReader:
                 yield first_offset, batch
                 first_offset += batch.num_rows
         if lost_range is not None:
-            raise damaged(location(self._driver, self._uuid), *lost_range)
+            raise damaged_rows_error(location(self._driver, self._uuid), *lost_range)
 
     def seek_time(self, ts: int) -> int:
         """The first offset with a timestamp of at least `ts`. The catalog has shown that there is one."""
@@ -90,7 +90,7 @@ class InlineReader:
         return FileNotFoundError(errno.ENOENT, "the rows are missing", location(self._driver, self._uuid))
 
 
-def damaged(path: str, start: int, end: int) -> DamagedSegment:
+def damaged_rows_error(path: str, start: int, end: int) -> DamagedSegment:
     return DamagedSegment(
         f"{path}: offsets {start} to {end - 1} are missing or damaged; "
         "restore them from a backup, or run `jjq repair` to give them up",

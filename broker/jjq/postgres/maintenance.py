@@ -14,7 +14,7 @@ from jjq.format.sequences import LIFETIME_US
 from jjq.model import ChannelRow, Segment, TopicRow
 from jjq.postgres.definitions import Backlog
 from jjq.postgres.driver import PostgresDriver, Row
-from jjq.postgres.statistics import survey
+from jjq.postgres.statistics import run_survey
 from jjq.postgres.unpacking import Unpacker
 from jjq.reports import VerifyReport
 from jjq.storage.bucket.cold import ColdStore
@@ -43,7 +43,7 @@ class PostgresHousekeeping:
 
     def _run_survey(self, query: str, **values: object) -> list[Row]:
         self._driver.upgrade()
-        return self._driver.retry(lambda: survey(self._driver, {query: values})[query])
+        return self._driver.retry(lambda: run_survey(self._driver, {query: values})[query])
 
     def backlog(self) -> float:
         backlog = Backlog(self._driver)
@@ -148,7 +148,7 @@ class PostgresHousekeeping:
 
 
 def failover_warning(driver: PostgresDriver) -> str | None:
-    if " " in driver.server():
+    if " " in driver.server_identity():
         return None
     return (
         "failover detection is off, because the server withholds pg_control_system, pg_current_wal_lsn or "

@@ -33,7 +33,7 @@ class PostgresObjects:
         self._bucket = bucket
 
     def location(self, digest: str) -> str:
-        return self._bucket.objects().location(self._uploads.live(digest) or object_key(digest, ""))
+        return self._bucket.objects().location(self._uploads.live_key(digest) or object_key(digest, ""))
 
     @contextlib.contextmanager
     def upload(self) -> Iterator[ObjectUpload]:
@@ -44,9 +44,9 @@ class PostgresObjects:
         return open_verified(digest, self.location(digest), lambda: self._open_unverified(digest))
 
     def _open_unverified(self, digest: str) -> io.BufferedReader:
-        if (key := self._uploads.live(digest)) is None:
+        if (key := self._uploads.live_key(digest)) is None:
             raise FileNotFoundError
-        with self._bucket.downloaded(key, digest) as path:
+        with self._bucket.temporary_copy(key, digest) as path:
             return path.open("rb")
 
     def _store_object(self, upload: ObjectUpload) -> None:

@@ -56,7 +56,7 @@ def _repair_partition(
             except (DamagedSegment, FileNotFoundError):
                 _replace_segment(storage, files, segment, prefix_max_ts, report)
         prefix_max_ts = segment.prefix_max_ts
-    snapshots = catalog.snapshots.current(key[0], [key[1]])
+    snapshots = catalog.snapshots.list_current(key[0], [key[1]])
     base_snapshot = next((snapshot for snapshot in snapshots if snapshot.is_base), None)
     if base_snapshot is not None:
         _repair_base_snapshot(storage, files, base_snapshot, report)
@@ -131,7 +131,7 @@ def _quarantine(storage: PostgresStorage, segment: Segment) -> str:
     objects = storage.cold.objects()
     key = f"quarantine/{segment.uuid}.{segment.kind}"
     if segment.key is not None:
-        with storage.bucket.downloaded(segment.key, segment.uuid) as path:
+        with storage.bucket.temporary_copy(segment.key, segment.uuid) as path:
             objects.put_file(key, path)
     else:
         rows = storage.driver.rows("batches_in", segment=segment.uuid, start_offset=0, end_offset=segment.end)

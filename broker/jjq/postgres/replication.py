@@ -17,7 +17,7 @@ SHOW_WARNINGS = "set_config('client_min_messages', 'warning', true)"
 _DURABLE = "set_config('synchronous_commit', replace(current_setting('synchronous_commit'), 'off', 'on'), true)"
 
 
-def confirmed(schema: str, statement: str) -> str:
+def with_confirmation(schema: str, statement: str) -> str:
     """Adds a write to a statement, which must not start with WITH. The row expires like any other receipt."""
     return (
         f'WITH confirmation AS (INSERT INTO "{schema}".receipts (id, created_at) '  # noqa: S608 - a validated name

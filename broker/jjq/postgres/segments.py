@@ -59,7 +59,7 @@ class PostgresSegments:
             yield base_offset, batch
             start = base_offset + batch.num_rows
         if start < end:
-            raise inline.damaged(self.location(segment), start, end)
+            raise inline.damaged_rows_error(self.location(segment), start, end)
 
     def opener(self, segment: Segment) -> Callable[[], SealedReader] | None:
         if segment.key is None:

@@ -108,7 +108,7 @@ class Bucket:
             self._driver.scoped(min(keys)).run("abort_uploads", durable=True, keys=list(keys.values()))
 
     @contextlib.contextmanager
-    def downloaded(self, key: str, name: str) -> Iterator[Path]:
+    def temporary_copy(self, key: str, name: str) -> Iterator[Path]:
         """Yields a temporary copy of an object. Raises FileNotFoundError or StoreError."""
         with scratch.Scratch() as directory:
             path = Path(directory, name)
@@ -162,7 +162,7 @@ class PostgresSink:
         return [members.get(file.uuid, file) for file in staged]
 
     def local_copy(self, file: StagedFile) -> contextlib.AbstractContextManager[Path]:
-        return self._bucket.downloaded(_keys_by_id([file])[file.uuid], self._bucket.scratch(file.uuid).name)
+        return self._bucket.temporary_copy(_keys_by_id([file])[file.uuid], self._bucket.scratch(file.uuid).name)
 
     def commit(self, batch: CommitBatch) -> CommitResult:
         if not batch.is_checked:

@@ -178,7 +178,7 @@ class PostgresSource:
         return SegmentLocation(path, segment.kind == "arrows", path if segment.key else None)
 
     def missing_error(self, partition: int, segment: Segment, start: int, end: int) -> DamagedSegment:
-        return inline.damaged(self.location(segment), start, end)
+        return inline.damaged_rows_error(self.location(segment), start, end)
 
     def close(self) -> None:
         """No connection is held between calls."""

@@ -12,7 +12,7 @@ from jjq.postgres.driver import PostgresDriver, Row
 from jjq.storage.statistics import RATE_S, ChannelFigures, StoreFigures, TopicFigures
 
 
-def survey(driver: PostgresDriver, queries: Mapping[str, Mapping[str, object]]) -> dict[str, list[Row]]:
+def run_survey(driver: PostgresDriver, queries: Mapping[str, Mapping[str, object]]) -> dict[str, list[Row]]:
     """Runs statements that visit many partitions, in one snapshot.
 
     The JIT compiler is off, because compiling them would take longer than running them.
@@ -32,7 +32,7 @@ def figures(driver: PostgresDriver, topic_id: str | None) -> StoreFigures | None
     now = driver.now_us()
     values = {"topic_id": topic_id or "", "now": now, "since": now - RATE_S * 1_000_000, "never": NEVER}
     queries = dict.fromkeys(("topic_figures", "consumer_lags", "live_consumers", "channel_figures"), values)
-    topics, lag_rows, members, channels = driver.retry(lambda: survey(driver, queries)).values()
+    topics, lag_rows, members, channels = driver.retry(lambda: run_survey(driver, queries)).values()
     lags: dict[str, dict[str, list[PartitionLag]]] = {"subscriber": defaultdict(list), "channel": defaultdict(list)}
     for row in lag_rows:
         lags[row[0]][row[1]].append(_parse_lag(row[2:], now))

@@ -21,7 +21,7 @@ from jjq.postgres.commits import Commits
 from jjq.postgres.coordinator import PostgresCoordinator
 from jjq.postgres.copier import PostgresCopier
 from jjq.postgres.database import Database
-from jjq.postgres.definitions import Backlog, Definitions
+from jjq.postgres.definitions import Backlog, DefinitionCache
 from jjq.postgres.driver import PostgresDriver
 from jjq.postgres.maintenance import PostgresHousekeeping, PostgresInspection
 from jjq.postgres.objects import PostgresObjects
@@ -78,7 +78,7 @@ class PostgresStorage:
         self.tail_caches = TailCaches(
             lambda tail_caches: PostgresWatch(tail_caches, self._tails, self._bulk, metadata, notifications)
         )
-        definitions = Definitions(driver, catalog, self._tails)
+        definitions = DefinitionCache(driver, catalog, self._tails)
         commits = Commits(driver, catalog, metadata, definitions, self._backlog, notify)
         self.cluster = Cluster(self.coordinator.heartbeats, commits)
         self.bucket = Bucket(driver, self.cold)
@@ -114,7 +114,7 @@ class PostgresStorage:
             raise StoreNotFound(f"the migration to {location} is unfinished; run `jjq migrate` again to resume it")
         with contextlib.suppress(StoreError, StoreReadOnly):  # reads need no upgrade, and the first write tries again
             self.driver.upgrade()
-        self.cold = ColdStore(self.catalog, self.id, self.driver.server, CloneDetector(self.driver))
+        self.cold = ColdStore(self.catalog, self.id, self.driver.server_identity, CloneDetector(self.driver))
         if (settings := self.cold.settings()) is None:  # the store exists once its bucket has proved usable
             if not data_url:
                 raise missing_error
@@ -192,4 +192,4 @@ class PostgresStorage:
 
     def probe(self) -> None:
         self.lifecycle.check_open()
-        self.driver.server(retry=False)
+        self.driver.server_identity(retry=False)

@@ -60,7 +60,7 @@ class PostgresTopics:
         offsets_by_name = {}
         for (topic_id, name), group in itertools.groupby(rows, key=lambda row: row[:2]):
             if matching is None or matching(name):
-                self._catalog.remember(topic_id, name)
+                self._catalog.cache_name(topic_id, name)
                 offsets_by_name[name] = TopicOffsets(topic_id, name, tuple(PartitionOffsets(*row[2:]) for row in group))
         return offsets_by_name
 

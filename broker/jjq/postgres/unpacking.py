@@ -23,7 +23,7 @@ WAIT_US = 3_600_000_000  # by then, compaction has usually replaced a member any
 _MOVES_AT_ONCE = 16  # members in memory
 
 
-class _Move(NamedTuple):
+class _MemberMove(NamedTuple):
     topic_id: str
     partition: int
     member: Segment
@@ -59,13 +59,13 @@ class Unpacker:
             member = Segment(*row)
             name = uuid.uuid4().hex
             copy = replace(member, uuid=name, key=segment_key(topic_id, partition, name))
-            moves.append(_Move(topic_id, partition, member, copy))
+            moves.append(_MemberMove(topic_id, partition, member, copy))
         for start in range(0, len(moves), _MOVES_AT_ONCE):
             if self._run.stop and self._run.stop.is_set():
                 return
             self._move_members(self._cold.objects(), moves[start : start + _MOVES_AT_ONCE])
 
-    def _move_members(self, objects: ObjectStore, moves: Sequence[_Move]) -> None:
+    def _move_members(self, objects: ObjectStore, moves: Sequence[_MemberMove]) -> None:
         bytes_by_key = objects.get_many(str(move.member.key) for move in moves)
         contents = {}
         for move in moves:

@@ -15,7 +15,7 @@ from typing import Protocol, TypeVar
 import pyarrow as pa
 
 from jjq.base.background import overlapped
-from jjq.catalog.commit_times import pending_at
+from jjq.catalog.commit_times import uncommitted_offsets_at
 from jjq.errors import DamagedSegment, DataLoss, InvalidArgument
 from jjq.filters.probe import Probe
 from jjq.filters.pruning import decide
@@ -157,7 +157,9 @@ class LogReader:
         """
         offsets = self._seek_stamps(partitions, ts, closed)
         # Asked last, so that the answer has every commit that the search saw.
-        if by_commit and (commit_starts := pending_at(self._catalog.driver, self.topic_id, ts, as_of=as_of)):
+        if by_commit and (
+            commit_starts := uncommitted_offsets_at(self._catalog.driver, self.topic_id, ts, as_of=as_of)
+        ):
             for i, bounds in enumerate(self.source.offsets(partitions)):
                 commit_start = commit_starts.get(bounds.partition)
                 stamp_offset = offsets[i]

@@ -62,7 +62,7 @@ class TopicMetadata:
     def row(self) -> TopicRow:
         row = self._catalog.topic_by_id(self._topic_id)
         if row is None:
-            raise self._catalog.deleted(self._topic_id)
+            raise self._catalog.deleted_error(self._topic_id)
         return row
 
     def now_us(self) -> int:
@@ -104,7 +104,7 @@ class TopicMetadata:
         elif schema is None:
             schemas = self._catalog.schemas(self._topic_id)
             if version not in schemas:
-                raise self._catalog.deleted(self._topic_id)
+                raise self._catalog.deleted_error(self._topic_id)
             schema = self._physical_schemas[version] = physical(schemas[version])
         return schema
 

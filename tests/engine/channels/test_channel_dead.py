@@ -7,7 +7,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.catalog.leases import lease_of
+from jjq.catalog.leases import parse_lease
 from jjq.engine.channels import dead_letters
 from tests.support.channels import SECOND, Clock, die, values
 from tests.support.stores import assert_intact
@@ -123,7 +123,7 @@ def test_concurrent_consumers_dead_letter_a_record_once(consumer: Consumer, stor
     work.requeue_many(work.receive(2), delay=5)
     rows = store.context.catalog.driver.rows("leases_due", channel_id=work.id, now=clock() + 5 * SECOND, most=10)
     for _ in range(2):
-        leases = [lease_of(row) for row in rows]
+        leases = [parse_lease(row) for row in rows]
         dead_letters.bury(store.context, work.topic, work.row, work._state, leases, clock())
     assert [each.value for each in dead(store)] == [b"a", b"b"]
     assert work.counts().dead == 2

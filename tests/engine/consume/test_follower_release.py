@@ -44,7 +44,7 @@ def test_the_last_reader_frees_the_files_of_all_partitions(listener):
     assert resources() - before == set()
 
 
-@pytest.mark.parametrize("step", ["_list", "_tail"])
+@pytest.mark.parametrize("step", ["_refresh_rows", "_read_tail"])
 def test_a_reader_that_leaves_during_a_check_leaves_nothing_open(listener, monkeypatch, step):
     original, before = getattr(DirectoryWatch, step), resources()
     monkeypatch.setattr(DirectoryWatch, step, lambda *arguments: listener.close() or original(*arguments))

@@ -94,12 +94,12 @@ def test_earlier_snapshots_go_even_while_another_process_maintains(store, limit)
     for seed in range(2):
         commit(store, "table", id=range(4096), data=noise(4096, 50, seed))
         store.maintain()
-    _, newest = store.context.catalog.snapshots.usable(table.id)
+    _, newest = store.context.catalog.snapshots.list_usable(table.id)
     topic = store.create_topic("t")
     limit(100_000)
     with Maintenance(store.context):
         topic.push(CHUNK)
-    assert store.context.catalog.snapshots.usable(table.id) == [newest]
+    assert store.context.catalog.snapshots.list_usable(table.id) == [newest]
     assert table.table(end={0: 4096})["data"].to_pylist() == noise(4096, 50, 0)
 
 

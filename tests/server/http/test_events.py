@@ -131,7 +131,7 @@ def test_many_posts_at_once_share_a_sync(front: RunningServer, monkeypatch: pyte
         posted = [posters.submit(front.event, "t", b"%d" % i) for i in range(50)]
         assert first.wait(60)
         waiting = threading.Event()
-        while batcher.pending < 50:
+        while batcher.pending_count < 50:
             waiting.wait(0.005)
         go_on.set()
         ids = [each.result() for each in posted]

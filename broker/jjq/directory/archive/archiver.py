@@ -55,7 +55,7 @@ class _Upload(NamedTuple):
     sidecar: dict[str, Any]
     record_key: Callable[[], None]  # records the key locally
     check: Callable[[], None] = lambda: None  # verifies the file, if that is still to do
-    duplicate: str | None = None  # the key of an object that the bucket can copy instead
+    duplicate_key: str | None = None  # the key of an object that the bucket can copy instead
 
 
 class _ArchiveJob(NamedTuple):
@@ -71,7 +71,7 @@ class _EvictionJob(NamedTuple):
     path: Path
     check: Callable[[], None]  # reads the object back in another thread, so it must not use the catalog
     record_key: Callable[[], None]
-    after: Callable[[], object]
+    on_evicted: Callable[[], object]
 
 
 Job = TypeVar("Job", _ArchiveJob, _EvictionJob)
@@ -124,15 +124,15 @@ class Archiver:
         self._run_phase("archive", [self._plan_base_uploads()], self._archive)
         topics = [topic for topic, _ in self._load_topics().values()]
         topic_files = TopicFiles(self._root, self._catalog, settings, topics)
-        self._archived_topic_ids = set(topic_files.saved)
-        is_complete = self._archive_swapped_topics([topic for topic in topics if topic.id in topic_files.incoming])
+        self._archived_topic_ids = set(topic_files.saved_crcs)
+        is_complete = self._archive_swapped_topics([topic for topic in topics if topic.id in topic_files.incoming_ids])
         topic_files.save(thorough=thorough, with_swaps=is_complete)
         if not is_complete or self._plan_base_uploads():
             dead_before = 0
         self._run_phase("archive", uploads, self._archive)
         self._run_phase("evict", [list(self._plan_evictions(now))], self._evict)
         # Until a merged segment is uploaded, a restore needs its inputs, which died after its last append.
-        for topic_id in self._load_topics() if self._uploads.dead(dead_before, 1) else ():
+        for topic_id in self._load_topics() if self._uploads.dead_keys(dead_before, 1) else ():
             if (appended_at := self._uploads.oldest_unarchived_merge(topic_id)) is not None:
                 dead_before = min(dead_before, appended_at - 1)
         started_at = time.monotonic()
@@ -173,10 +173,10 @@ class Archiver:
                 if owner is topic and segment.kind == "arrow"
             ]
             self._run_phase("archive", [self._segment_jobs(topic, sealed_segments, may_copy=True)], self._archive)
-        if not all(self._uploads.live(segment.uuid) for _, _, segment in segments):
+        if not all(self._uploads.live_key(segment.uuid) for _, _, segment in segments):
             return False
         for file in objects:
-            if not self._uploads.live(file.digest) or file.topic_id not in self._read_sidecar_topics(file):
+            if not self._uploads.live_key(file.digest) or file.topic_id not in self._read_sidecar_topics(file):
                 return False
         if any(
             snapshot.key is None and snapshot.topic_id in topic_ids
@@ -233,7 +233,7 @@ class Archiver:
             due_segments = [
                 (partition, segment)
                 for partition in range(topic.partitions)
-                for segment in policy.to_upload(
+                for segment in policy.select_uploads(
                     self._uploads.local_segments(topic.id, partition), config, settled_before
                 )
             ]
@@ -283,9 +283,9 @@ class Archiver:
         for topic, config in self._load_topics().values():
             if not policy.evicts(config):
                 continue
-            evictable_objects.update(policy.to_evict(objects_by_topic.get(topic.id, []), config, now))
+            evictable_objects.update(policy.select_evictions(objects_by_topic.get(topic.id, []), config, now))
             for partition in range(topic.partitions):
-                for segment in policy.to_evict(self._uploads.local_segments(topic.id, partition), config, now):
+                for segment in policy.select_evictions(self._uploads.local_segments(topic.id, partition), config, now):
                     lengths.save_before_eviction(topic.id, partition, segment)
                     yield self._segment_eviction(topic, partition, segment)
         retained_digests = {file.digest for file in local_objects if file not in evictable_objects}  # by any topic
@@ -317,7 +317,7 @@ class Archiver:
         path = self._large_objects.sidecar(file.digest)
         body = self._object_sidecar(file)
         if layout.read_json(path) != body:
-            self._objects.put(f"{file.key}{cold.SIDECAR}", stamped(body))
+            self._objects.put(f"{file.key}{cold.SIDECAR}", encode_with_time(body))
             layout.write_json(path, body)
 
     # Upload
@@ -328,7 +328,7 @@ class Archiver:
     def _prepare_segment(
         self, topic_id: str, partition: int, segment: Segment, duplicates: Sequence[str]
     ) -> _Upload | None:
-        if self._uploads.live(segment.uuid):  # it went first, as part of a swap
+        if self._uploads.live_key(segment.uuid):  # it went first, as part of a swap
             return None
         path = self._segment_path(topic_id, partition, segment)
         key = cold.segment_key(topic_id, partition, uuid.uuid4().hex)
@@ -338,7 +338,7 @@ class Archiver:
             key, segment.uuid, path, sidecar, partial(self._update_segment_sidecar, topic_id, partition, segment)
         )
         if duplicates:
-            return upload._replace(check=partial(_check_file, path, segment), duplicate=duplicates[0])
+            return upload._replace(check=partial(_check_file, path, segment), duplicate_key=duplicates[0])
         _check_file(path, segment)
         return upload
 
@@ -358,7 +358,7 @@ class Archiver:
         )
 
     def _prepare_object(self, file: LocalObject) -> _Upload | None:
-        if self._uploads.live(file.digest):
+        if self._uploads.live_key(file.digest):
             return None
         objects = self._large_objects
         key = cold.object_key(file.digest, uuid.uuid4().hex)
@@ -376,7 +376,9 @@ class Archiver:
                     uploads.append((job, upload))
         with self._report_errors("archive"):
             uploads = self._transfer(uploads)
-            self._objects.put_many({upload.key + cold.SIDECAR: stamped(upload.sidecar) for _, upload in uploads})
+            self._objects.put_many(
+                {upload.key + cold.SIDECAR: encode_with_time(upload.sidecar) for _, upload in uploads}
+            )
             for job, upload in uploads:
                 with self._report_errors(job.label):
                     if self._uploads.finish(upload.key):  # otherwise it was dropped, and the next run aborts the upload
@@ -386,7 +388,7 @@ class Archiver:
 
     def _transfer(self, uploads: list[tuple[_ArchiveJob, _Upload]]) -> list[tuple[_ArchiveJob, _Upload]]:
         """Copies objects on the server where possible, and uploads the other files. Returns those that arrived."""
-        sources = {upload.key: upload.duplicate for _, upload in uploads if upload.duplicate}
+        sources = {upload.key: upload.duplicate_key for _, upload in uploads if upload.duplicate_key}
         copied_sizes = self._objects.sizes(sources.keys() - copy_objects(self._objects, sources)) if sources else {}
         finished_uploads = []
         paths = {}
@@ -409,7 +411,7 @@ class Archiver:
             self._segment_path(topic.id, partition, segment),
             check=partial(check_object, self._objects, segment),
             record_key=partial(self._update_segment_sidecar, topic.id, partition, segment),
-            after=partial(self._release_files, segment.uuid),  # a mapping would keep the disk space in use
+            on_evicted=partial(self._release_files, segment.uuid),  # a mapping would keep the disk space in use
         )
 
     def _object_eviction(self, file: LocalObject) -> _EvictionJob:
@@ -442,7 +444,7 @@ class Archiver:
                     self._uploads.set_evicted(job.subject, True)
                     self._report.evicted += 1
                     self._report.evicted_bytes += job.size
-                    job.after()
+                    job.on_evicted()
                 elif job.path.exists():
                     self._uploads.retire(job.subject)
                     self._report.errors.append(
@@ -471,5 +473,5 @@ def bucket_sidecar(catalog: Catalog, topic_id: str, partition: int, segment: Seg
     return {"topic": topic_id, "partition": partition, "lineage": lineage, "segment": segment_to_json(segment)}
 
 
-def stamped(sidecar: dict[str, Any]) -> bytes:
+def encode_with_time(sidecar: dict[str, Any]) -> bytes:
     return layout.to_json(sidecar | {"at": now_us()})

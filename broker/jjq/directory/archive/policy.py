@@ -16,7 +16,7 @@ _BATCH_FILES = 64
 _BATCH_BYTES = 256 << 20
 
 
-def to_upload(segments: Sequence[Segment], config: TopicConfig, settled_before: int | None) -> list[Segment]:
+def select_uploads(segments: Sequence[Segment], config: TopicConfig, settled_before: int | None) -> list[Segment]:
     """Returns the sealed segments of a partition that have no object.
 
     With `settled_before`, newer small segments at the end wait, because compaction is likely to merge them.
@@ -36,7 +36,7 @@ def evicts(config: TopicConfig) -> bool:
     return config.local_retention_us is not None or config.local_retention_bytes is not None
 
 
-def to_evict(local_files: Sequence[File], config: TopicConfig, now: int) -> list[File]:
+def select_evictions(local_files: Sequence[File], config: TopicConfig, now: int) -> list[File]:
     """Returns the archived files beyond the local retention. `local_files` has the files on disk, oldest first."""
     max_age_us = config.local_retention_us
     max_bytes = config.local_retention_bytes

@@ -32,13 +32,13 @@ class TopicFiles:
         self._objects = settings.objects()
         self._seed = crc32c(f"{settings.url} {settings.token}".encode())  # a new bucket or owner saves all topics again
         self._topics = {topic.id: topic for topic in topics}
-        self.saved: dict[str, int | None] = json.loads(catalog.meta(SAVED_TOPICS) or "{}")
+        self.saved_crcs: dict[str, int | None] = json.loads(catalog.meta(SAVED_TOPICS) or "{}")
         self._saved_names: dict[str, str] = json.loads(catalog.meta(_SAVED_NAMES) or "{}")
         self._renamed_ids = {
             topic.id for topic in topics if topic.swap.at and self._saved_names.get(topic.id) != topic.name
         }
         # A replaced topic that was never archived under its name counts too, because a revert can bring it back.
-        self.incoming = {
+        self.incoming_ids = {
             topic_id
             for topic_id in self._renamed_ids
             if not is_hidden(self._topics[topic_id].name) or self._saved_names.get(topic_id, DRAFT).startswith(DRAFT)
@@ -47,7 +47,7 @@ class TopicFiles:
     def save(self, *, thorough: bool, with_swaps: bool) -> None:
         """Uploads the files that have changed or are missing, and deletes those of deleted topics."""
         topics = self._topics
-        saved_crcs = dict(self.saved)
+        saved_crcs = dict(self.saved_crcs)
         extra_fields = safeguards.describe(self._root, self._catalog, topics.values())
         if grace_us := self._catalog.meta(cold.GRACE):
             extra_fields = {topic_id: fields | {cold.GRACE: int(grace_us)} for topic_id, fields in extra_fields.items()}
@@ -75,7 +75,7 @@ class TopicFiles:
             self._catalog.set_meta(SAVED_TOPICS, json.dumps(saved_crcs | dict.fromkeys(changed_ids)))
             # A name's new holder goes first, so that an interruption never leaves the name without a topic.
             new_holder_ids = {
-                topic_id for topic_id in changed_ids & self.incoming if not is_hidden(topics[topic_id].name)
+                topic_id for topic_id in changed_ids & self.incoming_ids if not is_hidden(topics[topic_id].name)
             }
             for topic_ids in (new_holder_ids, changed_ids & texts.keys() - new_holder_ids):
                 list(

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow, start_lineage, update_partition
-from jjq.catalog.snapshot_rows import drop_some
+from jjq.catalog.snapshot_rows import drop_snapshot_rows
 from jjq.catalog.transactions import cancel_undecided
 from jjq.directory import layout, sidecars
 from jjq.directory.log.recovery import lacks_entries
@@ -40,7 +40,7 @@ class DataFile(NamedTuple):
 
 
 @contextlib.contextmanager
-def locked(path: Path) -> Iterator[None]:
+def shared_lock(path: Path) -> Iterator[None]:
     """Excludes the users of one of a store's locks. A shared lock needs no write permission, even on NFS."""
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(FileNotFoundError):  # no process has ever taken it
@@ -60,7 +60,7 @@ def capture(root: Path, copy: Path) -> dict[str, int]:
     with contextlib.ExitStack() as stack:
         driver = SqliteDriver(root / layout.CATALOG, root / layout.CATALOG_LOCK, read_only=True)
         stack.callback(driver.close)
-        with locked(root / layout.CATALOG_LOCK):
+        with shared_lock(root / layout.CATALOG_LOCK):
             tx = stack.enter_context(driver.snapshot())
             rows = [PartitionRow(*columns[1:]) for columns in tx.rows("partitions_by_topic")]
             indexes = {row.active: root / _file_key(row, row.active, layout.INDEX) for row in rows if row.active}
@@ -98,7 +98,7 @@ def _file_key(row: PartitionRow, name: str, suffix: str) -> str:
     return f"{layout.partition_key(row.topic_id, row.partition)}/{name}{suffix}"
 
 
-class Contents:
+class BackupContents:
     """The files of a backup, by key. Adapts the captured `catalog` to them.
 
     No data file of the previous backup may change, so a stream file that has grown gets a new ID. Raises
@@ -106,18 +106,18 @@ class Contents:
     """
 
     def __init__(
-        self, root: Path, catalog: Catalog, index_sizes: dict[str, int], target: Path, previous: Catalog | None
+        self, root: Path, catalog: Catalog, index_sizes: dict[str, int], target: Path, previous_catalog: Catalog | None
     ) -> None:
         self._root = root
         self._catalog = catalog
         self._target = target
-        self._previous_catalog = previous
-        previous_rows = previous.partitions_by_topic() if previous else []
+        self._previous_catalog = previous_catalog
+        previous_rows = previous_catalog.partitions_by_topic() if previous_catalog else []
         self._previous_active_ids = {(row.topic_id, row.partition): row.active for _, row in previous_rows}
-        self.data: dict[str, DataFile] = {}
+        self.data_files: dict[str, DataFile] = {}
         self.metadata: dict[str, bytes] = {}  # only repair reads these
         self.end_offsets: dict[str, int] = {}  # by partition key
-        self.evicted = 0
+        self.evicted_count = 0
         base_files = self._drop_caches()
         rows = catalog.partitions_by_topic()
         for name, row in rows:
@@ -140,7 +140,7 @@ class Contents:
         base_snapshots = set(self._catalog.snapshots.base_snapshots())
         if caches := [snapshot for snapshot, _ in self._catalog.snapshots.all() if snapshot not in base_snapshots]:
             with self._catalog.driver.write(durable=False) as tx:
-                drop_some(tx, caches, None, self._catalog.driver.now_us())
+                drop_snapshot_rows(tx, caches, None, self._catalog.driver.now_us())
         return {(snapshot.topic_id, snapshot.partition): [snapshot.file] for snapshot in base_snapshots}
 
     def _add_metadata(self, path: Path) -> None:
@@ -149,10 +149,10 @@ class Contents:
 
     def _add_unless_evicted(self, path: Path, length: int, checksum: int | str, label: str) -> None:
         self._add_metadata(path.with_suffix(layout.JSON))
-        if path.exists() or not self._catalog.uploads.live(path.stem):
-            self.data[str(path.relative_to(self._root))] = DataFile(path, length, checksum, label)
+        if path.exists() or not self._catalog.uploads.live_key(path.stem):
+            self.data_files[str(path.relative_to(self._root))] = DataFile(path, length, checksum, label)
         else:
-            self.evicted += 1
+            self.evicted_count += 1
 
     def _add_segment(self, label: str, row: PartitionRow, segment: Segment) -> None:
         path = self._root / _file_key(row, segment.uuid, f".{segment.kind}")
@@ -167,10 +167,10 @@ class Contents:
             if name == previous_active_id or (previous_row and previous_row[2] != segment):
                 name = uuid.uuid4().hex
                 replace_segment(self._catalog, row.topic_id, row.partition, segment, [replace(segment, uuid=name)])
-            self.data[_file_key(row, name, layout.STREAM)] = DataFile(path, segment.length, segment.crc, label)
-            self.data[_file_key(row, name, layout.INDEX)] = DataFile(index, _size(index), None, label)
+            self.data_files[_file_key(row, name, layout.STREAM)] = DataFile(path, segment.length, segment.crc, label)
+            self.data_files[_file_key(row, name, layout.INDEX)] = DataFile(index, _size(index), None, label)
             if last_entry(index).end != segment.end:
-                raise damaged_source(index)
+                raise damaged_source_error(index)
 
     def _add_active_file(self, label: str, row: PartitionRow, index_sizes: dict[str, int]) -> tuple[PartitionRow, int]:
         """Returns the partition's row in the backup, and its end offset."""
@@ -186,10 +186,10 @@ class Contents:
             stream_path = path.with_suffix(layout.STREAM)
             has_more = final_entry.kind != CLOSE and lacks_entries(stream_path, final_entry.end_position)
             if has_more and _size(path) == index.length:  # otherwise they were appended after the capture
-                raise damaged_source(path)
+                raise damaged_source_error(path)
         name = self._find_unchanged_copy(row, final_entry) or uuid.uuid4().hex
         stream = DataFile(path.with_suffix(layout.STREAM), final_entry.end_position, final_entry.file_crc, label)
-        self.data |= {_file_key(row, name, layout.STREAM): stream, _file_key(row, name, layout.INDEX): index}
+        self.data_files |= {_file_key(row, name, layout.STREAM): stream, _file_key(row, name, layout.INDEX): index}
         return replace(row, active=name), final_entry.end
 
     def _find_unchanged_copy(self, row: PartitionRow, final_entry: IndexEntry) -> str | None:
@@ -220,7 +220,7 @@ class Contents:
                 self._add_unless_evicted(path, size, digest, "large objects")
 
 
-def damaged_source(path: object) -> DamagedSegment:
+def damaged_source_error(path: object) -> DamagedSegment:
     return DamagedSegment(
         f"{path} is missing or damaged, so the previous backup, if any, was kept; follow the advice of `jjq verify`",
         path=str(path),

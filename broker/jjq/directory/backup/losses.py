@@ -12,7 +12,7 @@ from jjq.catalog.rows import PartitionRow
 from jjq.catalog.snapshot_rows import BASE_REFERENCE_FLAG
 from jjq.directory import layout, provenance
 from jjq.directory.outdated import last_entry
-from jjq.directory.provenance import COPIED, REBUILT, RESUMED, Event
+from jjq.directory.provenance import COPIED, REBUILT, RESUMED, ProvenanceEvent
 from jjq.errors import DataLoss, Hint
 from jjq.format.codec import NO_TS
 from jjq.model import TopicRow
@@ -129,17 +129,17 @@ def _records_without_objects(backup: Catalog, catalog: Catalog) -> Iterator[tupl
                     yield layout.partition_key(topic_id, partition), offset % BASE_REFERENCE_FLAG
 
 
-def _is_forgotten(topic: TopicRow, backup_events: set[Event], events: set[Event]) -> bool:
+def _is_forgotten(topic: TopicRow, backup_events: set[ProvenanceEvent], events: set[ProvenanceEvent]) -> bool:
     """Whether the store lost a topic with its catalog, or was restored from a copy that is older than the topic."""
     if any(event.kind == REBUILT and topic.id not in event.subject for event in events - backup_events):
         return True
     # The two histories diverge at the first copy that only one of them has.
     created_at = max(topic.created_at, topic.swap.history_from)  # a corrected topic can have an earlier one's time
-    is_later = any(event.kind == COPIED and event.at < created_at for event in events ^ backup_events)
+    is_later = any(event.kind == COPIED and event.time_us < created_at for event in events ^ backup_events)
     return is_later and _was_restored(events - backup_events)
 
 
-def _was_restored(new_events: set[Event]) -> bool:
+def _was_restored(new_events: set[ProvenanceEvent]) -> bool:
     return sum(event.kind == COPIED for event in new_events) > 1  # one of them is the backup in progress
 
 

@@ -16,7 +16,7 @@ def current_until(source: Path, catalog: Catalog, *, is_restore: bool) -> int | 
 
     `catalog` has just been captured from `source`.
     """
-    copy_times = [event.at for event in provenance.events(catalog) if event.kind == provenance.COPIED]
+    copy_times = [event.time_us for event in provenance.events(catalog) if event.kind == provenance.COPIED]
     if copy_times and provenance.is_unwritten_copy(source, catalog) and not provenance.added_topic(catalog):
         return max(copy_times)
     if is_restore:  # a snapshot of a file system does not say when it was taken
@@ -40,7 +40,7 @@ def _last_write_time(source: Path, catalog: Catalog) -> int:
 
 def record(catalog: Catalog, backed_up_at: int) -> None:
     """Gives every topic the period from a backup until the copy that `provenance.record_copy` has just recorded."""
-    restored_at = max(event.at for event in provenance.events(catalog) if event.kind == provenance.COPIED)
+    restored_at = max(event.time_us for event in provenance.events(catalog) if event.kind == provenance.COPIED)
     topics = catalog.topics()
     with catalog.driver.write(durable=False) as tx:
         for topic in topics:

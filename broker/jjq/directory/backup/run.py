@@ -10,16 +10,16 @@ from pathlib import Path
 from jjq.catalog.rows import MAX_OFFSET
 from jjq.directory import layout, provenance
 from jjq.directory.backup import rollback
-from jjq.directory.backup.contents import Contents, capture, damaged_source, locked
+from jjq.directory.backup.contents import BackupContents, capture, damaged_source_error, shared_lock
 from jjq.directory.backup.losses import refuse_losses
-from jjq.directory.backup.target import NEXT_CATALOG, Target, fingerprints, mark_unused
+from jjq.directory.backup.target import NEXT_CATALOG, BackupTarget, fingerprints, mark_unused
 from jjq.directory.outdated import newer_files
 from jjq.directory.storage import DirectoryStorage
 from jjq.errors import DamagedSegment, InvalidArgument, StoreFormat
 from jjq.model import is_replaced
 from jjq.reports import BackupReport, Progress, ProgressMeter
 
-_PreparedBackup = tuple[Contents, list[str]]  # the new backup's contents, and the keys of the obsolete files
+_PreparedBackup = tuple[BackupContents, list[str]]  # the new backup's contents, and the keys of the obsolete files
 
 
 def restore(backup: Path, path: Path, progress: Progress | None) -> BackupReport:
@@ -49,9 +49,9 @@ def back_up(
     accept_loss: bool = False,
     is_restore: bool = False,
 ) -> BackupReport:
-    target = Target(path, root, check=check)
+    target = BackupTarget(path, root, check=check)
     report = BackupReport(str(path))
-    with DirectoryStorage(root, create=False, read_only=True) as source, target.claimed(source.id):
+    with DirectoryStorage(root, create=False, read_only=True) as source, target.claim(source.id):
         for problem in [*source.catalog.problems(), *(file.message for file in newer_files(root, source.catalog))]:
             raise StoreFormat(f"{root} was not copied: {problem}; run `jjq repair`", path=str(root / layout.CATALOG))
         contents, obsolete_keys = _copy_with_retries(
@@ -59,7 +59,7 @@ def back_up(
         )
         target.commit()
         target.finish(contents, obsolete_keys)
-    report.removed, report.replaced = len(obsolete_keys), len(target.damaged)
+    report.removed, report.replaced = len(obsolete_keys), len(target.damaged_keys)
     return report
 
 
@@ -70,18 +70,18 @@ def _copy_with_retries(root: Path, copy: Callable[[], _PreparedBackup]) -> _Prep
     """
     with contextlib.suppress(FileNotFoundError):
         return copy()
-    with locked(root / layout.MAINTENANCE_LOCK):
+    with shared_lock(root / layout.MAINTENANCE_LOCK):
         with contextlib.suppress(FileNotFoundError):  # deleting a topic can remove files too
             return copy()
         try:
             return copy()
         except FileNotFoundError as error:
-            raise damaged_source(error.filename) from error
+            raise damaged_source_error(error.filename) from error
 
 
 def _copy_store(
     source: DirectoryStorage,
-    target: Target,
+    target: BackupTarget,
     report: BackupReport,
     progress: Progress | None,
     accept_loss: bool,
@@ -89,7 +89,7 @@ def _copy_store(
 ) -> _PreparedBackup:
     root = source.path
     target.remove_temporary_files()
-    with target.previous() as previous_catalog, contextlib.ExitStack() as stack:
+    with target.open_previous() as previous_catalog, contextlib.ExitStack() as stack:
         target.remove_leftovers(previous_catalog, source.catalog)
         index_sizes = capture(root, target.path / NEXT_CATALOG)
         catalog = stack.enter_context(target.catalog(NEXT_CATALOG))
@@ -100,11 +100,13 @@ def _copy_store(
         for topic_id, _ in catalog.driver.rows("retired_topics", count=MAX_OFFSET):  # only running reads need them
             if (topic := catalog.topic_by_id(topic_id)) is not None and is_replaced(topic.name):
                 catalog.drop_topic(topic_id, [], 0)
-        contents = Contents(root, catalog, index_sizes, target.path, previous_catalog)
+        contents = BackupContents(root, catalog, index_sizes, target.path, previous_catalog)
         topics = catalog.topics()
         if previous_catalog is not None and not accept_loss:
             refuse_losses(target.path, previous_catalog, catalog, contents.end_offsets)
-        missing_sizes = {key: file.length for key, file in contents.data.items() if not target.has(key, file)}
+        missing_sizes = {
+            key: file.length for key, file in contents.data_files.items() if not target.has_file(key, file)
+        }
         if previous_catalog is not None:
             mark_unused(previous_catalog, missing_sizes, [topic.id for topic in topics])
         meter = ProgressMeter(
@@ -117,20 +119,20 @@ def _copy_store(
             if key not in missing_sizes and (target.path / key).exists()
         }
         for key, length in missing_sizes.items():
-            meter.label = contents.data[key].label
+            meter.label = contents.data_files[key].label
             fingerprint = fingerprint_by_key.get(key, ())
             duplicate_key = key_by_fingerprint.get(fingerprint)
-            if duplicate_key is not None and target.link(key, contents.data[key], duplicate_key):
+            if duplicate_key is not None and target.link(key, contents.data_files[key], duplicate_key):
                 meter.advance(length)
                 continue
-            target.copy(key, contents.data[key], meter.advance)
+            target.copy(key, contents.data_files[key], meter.advance)
             if fingerprint:
                 key_by_fingerprint[fingerprint] = key
             report.copied += 1
             report.copied_bytes += length
         report.topics = len(topics)
-        report.evicted = contents.evicted
+        report.evicted = contents.evicted_count
         report.bytes = sum(
-            {fingerprint_by_key.get(key, key): file.length for key, file in contents.data.items()}.values()
+            {fingerprint_by_key.get(key, key): file.length for key, file in contents.data_files.items()}.values()
         )
         return contents, target.prepare(contents, catalog, previous_catalog)

@@ -19,7 +19,7 @@ from pathlib import Path
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import add_garbage
 from jjq.directory import layout, provenance, root, topic_file
-from jjq.directory.backup.contents import Contents, DataFile, damaged_source
+from jjq.directory.backup.contents import BackupContents, DataFile, damaged_source_error
 from jjq.directory.inventory import in_use
 from jjq.directory.objects import ObjectFiles
 from jjq.directory.outdated import newer_files
@@ -35,15 +35,15 @@ _CHUNK_BYTES = ENTRY_SIZE << 14
 _ADVICE = "nothing was changed. Use a new or empty directory"
 
 
-class Target:
+class BackupTarget:
     def __init__(self, path: Path, source: Path, *, check: bool = False) -> None:
         self.path = path
         self._source = source
         self._verifies_files = check
-        self.damaged: set[str] = set()  # the keys of the files that have to be replaced
+        self.damaged_keys: set[str] = set()  # the keys of the files that have to be replaced
 
     @contextlib.contextmanager
-    def claimed(self, store_id: str) -> Iterator[None]:
+    def claim(self, store_id: str) -> Iterator[None]:
         """Locks the directory, which must be new, empty or a backup of this store."""
         marker = self.path / layout.BACKUP_MARKER
         for ancestor in self.path.resolve().parents:
@@ -60,7 +60,9 @@ class Target:
         fd = files.open_lock(self.path / layout.STORE_LOCK)
         try:
             if not files.lock(fd, wait=False):
-                raise StoreError(f"the backup {self.path} is open in {root.users(self.path)}; close it and try again")
+                raise StoreError(
+                    f"the backup {self.path} is open in {root.describe_users(self.path)}; close it and try again"
+                )
             try:
                 yield
             finally:
@@ -81,7 +83,7 @@ class Target:
             yield Catalog(driver)
 
     @contextlib.contextmanager
-    def previous(self) -> Iterator[Catalog | None]:
+    def open_previous(self) -> Iterator[Catalog | None]:
         """Opens the last complete backup. Raises InvalidArgument if it has since been used as a store."""
         if layout.is_unfinished_backup(self.path):
             yield None
@@ -123,7 +125,7 @@ class Target:
         with self.catalog(layout.BACKUP) as spare_catalog:
             self._refuse_own_records(spare_catalog)
         self._replace_catalog(layout.BACKUP)
-        self.damaged.add(layout.CATALOG)
+        self.damaged_keys.add(layout.CATALOG)
 
     def remove_leftovers(self, previous_catalog: Catalog | None, source: Catalog) -> None:
         """Frees the space of files that a failed run left, unless this run would have to copy them again."""
@@ -134,7 +136,7 @@ class Target:
                 files.unlink(self.path / key)
         objects = ObjectFiles(self.path)
         unused_digests = (
-            [digest for digest, _ in previous_catalog.objects.unreferenced()]
+            [digest for digest, _ in previous_catalog.objects.list_unreferenced()]
             if previous_catalog
             else [path.stem for path in self.path.glob(f"{layout.OBJECTS}/*/*")]
         )
@@ -142,7 +144,7 @@ class Target:
             if not source.objects.count_begun(digest) and objects.location(digest).exists():
                 objects.remove(digest)
 
-    def has(self, key: str, file: DataFile) -> bool:
+    def has_file(self, key: str, file: DataFile) -> bool:
         """Returns whether the backup has an intact copy of a file.
 
         A file gets its name only when it is complete and verified, so it is read only if a check was asked for.
@@ -155,16 +157,16 @@ class Target:
                 for _ in _verified_chunks(file._replace(source=path)) if self._verifies_files else ():
                     pass
                 return True
-        self.damaged.add(key)
+        self.damaged_keys.add(key)
         return False
 
-    def link(self, key: str, file: DataFile, duplicate: str) -> bool:
+    def link(self, key: str, file: DataFile, duplicate_key: str) -> bool:
         """Shares a file of the backup that has the same contents. Returns False if the caller must copy it."""
-        if not self.has(duplicate, file):
+        if not self.has_file(duplicate_key, file):
             return False
         temporary_path = self.path / layout.BACKUP_TEMPORARY
         try:
-            files.link(self.path / duplicate, temporary_path)
+            files.link(self.path / duplicate_key, temporary_path)
         except OSError:  # some file systems have no hard links
             return False
         files.make_dirs((self.path / key).parent)
@@ -186,9 +188,9 @@ class Target:
         files.make_dirs((self.path / key).parent)
         files.replace(temporary_path, self.path / key)
 
-    def prepare(self, contents: Contents, catalog: Catalog, previous_catalog: Catalog | None) -> list[str]:
+    def prepare(self, contents: BackupContents, catalog: Catalog, previous_catalog: Catalog | None) -> list[str]:
         """Completes and syncs all that the new catalog needs. Returns the keys of the files that it makes obsolete."""
-        keys = [*contents.data, *contents.metadata]
+        keys = [*contents.data_files, *contents.metadata]
         leaves = {*map(Path, (*layout.DIRECTORIES, *contents.end_offsets)), *(Path(key).parent for key in keys)}
         for directory in sorted({path for leaf in leaves for path in (leaf, *leaf.parents)}, reverse=True):
             files.make_dirs(self.path / directory)
@@ -228,7 +230,7 @@ class Target:
         if (self.path / f"{name}-wal").exists():  # closing ignores a failed checkpoint
             raise StoreError(f"cannot write the catalog to {self.path}{files.FULL}", path=str(self.path))
 
-    def finish(self, contents: Contents, obsolete_keys: list[str]) -> None:
+    def finish(self, contents: BackupContents, obsolete_keys: list[str]) -> None:
         """Updates the files that repair relies on, and removes the obsolete ones."""
         with self.catalog() as catalog:
             for key, data in contents.metadata.items():
@@ -238,7 +240,7 @@ class Target:
                     topic_file.write(self.path, catalog, topic)
             for key in obsolete_keys:
                 files.unlink(self.path / key)
-            for digest, _ in catalog.objects.unreferenced():
+            for digest, _ in catalog.objects.list_unreferenced():
                 catalog.objects.drop_if_unreferenced(digest, ObjectFiles(self.path).remove)
             for directory in layout.topic_directories(self.path):
                 if catalog.topic_by_id(directory.name) is None:
@@ -311,11 +313,11 @@ def _verified_chunks(file: DataFile) -> Iterator[bytes]:
         for position in range(0, file.length, _CHUNK_BYTES):
             chunk = stream.read(length := min(_CHUNK_BYTES, file.length - position))
             if len(chunk) < length or (file.checksum is None and not entries_valid(chunk)):
-                raise damaged_source(file.source)
+                raise damaged_source_error(file.source)
             if isinstance(file.checksum, str):
                 digest.update(chunk)
             else:
                 crc = crc32c(chunk, crc)
             yield chunk
     if file.checksum not in (None, crc, digest.hexdigest()):
-        raise damaged_source(file.source)
+        raise damaged_source_error(file.source)

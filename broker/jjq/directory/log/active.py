@@ -85,7 +85,7 @@ class ActiveFile:
         self.synced_offset = 0  # the end of the durable records
         self.synced_position = 0
         self.opened_at = 0
-        self.failed = False  # a sync failed, so the unsynced records must be discarded
+        self.sync_failed = False  # a sync failed, so the unsynced records must be discarded
         self._is_settled = False  # this process has closed and synced it
         self._observers: Mapping[str, AppendObserver] = {}
 
@@ -163,7 +163,7 @@ class ActiveFile:
 
     def record_last_write(self) -> None:
         """Leave evidence of the last message's index entry, unless another process has written since. Needs no lock."""
-        if self.rows and not self.closed and not self.failed:
+        if self.rows and not self.closed and not self.sync_failed:
             with contextlib.suppress(OSError):
                 if self.index_path.stat().st_size <= self._entry_count * ENTRY_SIZE:
                     last_write.save(self.path, self.length, self.appended_at)
@@ -178,7 +178,7 @@ class ActiveFile:
         return max(self.floor_ts, self.run_max_ts)
 
     @property
-    def synced(self) -> bool:
+    def is_synced(self) -> bool:
         """Whether all visible records are known to be durable."""
         return self.synced_position == self.length
 
@@ -216,7 +216,7 @@ class ActiveFile:
             and not self.closed
             and files.pread(self._index_fd, 1, entry_count * ENTRY_SIZE) == _FAILURE_MARKER
         ):
-            self.failed = True
+            self.sync_failed = True
 
     def _apply_packed_entries(self, entries: bytes) -> None:
         """Apply the entries that follow the known ones."""
@@ -252,11 +252,11 @@ class ActiveFile:
             if entry.flags & SYNCED:
                 self.synced_offset, self.synced_position = entry.end, entry.end_position
 
-    def has(self, entry: bytes, position: int) -> bool:
+    def has_entry(self, entry: bytes, position: int) -> bool:
         """Whether the index has this entry at a byte position. Needs no lock."""
         return files.pread(self._index_fd, len(entry), position) == entry
 
-    def ready_locked(self) -> bool:
+    def catch_up_locked(self) -> bool:
         """Catch up with other processes and return whether the file accepts records.
 
         This handles only the common case. After False, call `refresh_locked` to find the cause.
@@ -269,7 +269,7 @@ class ActiveFile:
                 return False
             self._apply_packed_entries(entries)
             self._entry_count = size // ENTRY_SIZE
-        return size > 0 and not self.closed and not self.failed and self._has_clean_end_locked()
+        return size > 0 and not self.closed and not self.sync_failed and self._has_clean_end_locked()
 
     def _has_clean_end_locked(self) -> bool:
         """Whether only preallocated zeros follow the last message. A torn message starts with other bytes."""
@@ -277,7 +277,7 @@ class ActiveFile:
             self._size = files.size(self._fd)
         return self._size == self.length or files.pread(self._fd, len(NOTHING), self.length) == NOTHING
 
-    def named(self, *, force_stat: bool) -> bool:
+    def is_at_path(self, *, force_stat: bool) -> bool:
         """Whether both files are still at their paths.
 
         `force_stat` forces a stat, which also detects a changed symbolic link in the path.
@@ -291,7 +291,7 @@ class ActiveFile:
             self._resolved_paths = resolved_paths
         return True
 
-    def torn_locked(self) -> bool:
+    def is_torn_locked(self) -> bool:
         """Whether a writer failed or died between writing data and completing its index entry."""
         return not self._has_clean_end_locked() or self._index_size % ENTRY_SIZE != 0
 
@@ -442,14 +442,14 @@ class ActiveFile:
             files.pwrite(self._index_fd, entries, position)
             return
         try:
-            is_expected = messages is not None and observer.expect(self.uuid, self.end, position + len(entries))
+            is_expected = messages is not None and observer.expect_append(self.uuid, self.end, position + len(entries))
             files.pwrite(self._index_fd, entries, position)
             if not is_expected:
-                observer.missed()
+                observer.on_missed_append()
             elif messages:
-                observer.appended(self.uuid, entries, b"".join(messages))
+                observer.on_append(self.uuid, entries, b"".join(messages))
         except BaseException:
-            observer.missed()
+            observer.on_missed_append()
             raise
 
     def sync_locked(self) -> None:
@@ -457,9 +457,9 @@ class ActiveFile:
 
     def sync_steps(self) -> Steps[None]:
         """Sync the visible records and record that in the index."""
-        if self.synced or self.closed:
+        if self.is_synced or self.closed:
             return
-        if self.failed:
+        if self.sync_failed:
             yield from self.close_steps("failed")
             return
         yield from self._sync_data_steps()
@@ -491,7 +491,7 @@ class ActiveFile:
 
     def _fail_locked(self) -> None:
         """Close the file after a failed sync, because the page cache may show bytes that will never reach the disk."""
-        self.failed = True
+        self.sync_failed = True
         with contextlib.suppress(OSError):
             self._write_close_locked("failed", self.synced_offset)
 
@@ -515,11 +515,11 @@ class ActiveFile:
         if self.closed:
             return
         before_blocking()
-        if not self.failed and not self.synced:
+        if not self.sync_failed and not self.is_synced:
             yield from self._sync_data_steps()
-        self._write_close_locked(reason, self.synced_offset if self.failed else self.end)
+        self._write_close_locked(reason, self.synced_offset if self.sync_failed else self.end)
         yield from self._sync_index_steps()
-        self._is_settled = not self.failed
+        self._is_settled = not self.sync_failed
 
     def _sync_index_steps(self, *other_fds: int) -> Steps[None]:
         """Sync the index, together with the descriptors in `other_fds`.
@@ -539,7 +539,7 @@ class ActiveFile:
         try:
             self._add_entry(self._build_close_entry(reason, end))
         except OSError:
-            if self.failed:  # the partial entry may have overwritten an earlier marker
+            if self.sync_failed:  # the partial entry may have overwritten an earlier marker
                 with contextlib.suppress(OSError):
                     self._mark_failed_locked()
             raise

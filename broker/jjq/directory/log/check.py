@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from jjq.catalog.rows import PartitionRow
 from jjq.directory import layout
-from jjq.directory.log.recovery import lacks_entries, message_at, survey, truncated_index
+from jjq.directory.log.recovery import lacks_entries, message_at, survey, truncated_index_error
 from jjq.errors import DamagedSegment
 from jjq.format import codec as fmt
 from jjq.format import flatbuffers
@@ -91,7 +91,7 @@ def check_active(
     if row.boot_id != boot_id:
         # After a reboot, the index may lag behind the data until the first writer recovers it.
         file_survey = survey(directory, row, schema, topic, row.partition)
-        entries = None if file_survey.clean else file_survey.entries
+        entries = None if file_survey.is_clean else file_survey.entries
     with StreamReader(directory, row.active, schema, metadata.template(row.active_schema), entries) as reader:
         count = reader.count()
         if not count:
@@ -107,7 +107,7 @@ def check_active(
         last_entry = reader.entries(count - 1, count)[0]
         is_truncated = last_entry.kind != CLOSE and entries is None and lacks_entries(reader.path, totals.position)
         if is_truncated and reader.count() == count:  # otherwise they were appended during the check
-            raise truncated_index(reader.index_path, totals.end)
+            raise truncated_index_error(reader.index_path, totals.end)
     return ActiveEnd(totals.end, totals.position, last_entry.kind == CLOSE, entries is not None)
 
 

@@ -15,7 +15,7 @@ from jjq.catalog.rows import (
     Statements,
     add_garbage,
     add_segments,
-    committed_before,
+    already_committed_error,
     start_lineage,
     update_partition,
 )
@@ -129,4 +129,4 @@ def _check_not_committed(tx: Statements, topic_id: str, partition: int, segment:
     """Rejects a staged file that is already committed, even if compaction has since replaced it."""
     path = f"topics/{topic_id}/{partition}/{segment.uuid}.{segment.kind}"
     if segment.kind == "arrow" and (tx.row("segment_by_uuid", uuid=segment.uuid) or tx.row("garbage_row", path=path)):
-        raise committed_before(segment.uuid, path)
+        raise already_committed_error(segment.uuid, path)

@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from jjq.catalog.rows import PartitionRow
 from jjq.columns.schema import SYSTEM_COLUMNS
-from jjq.directory.log.recovery import lacks_entries, truncated_index
+from jjq.directory.log.recovery import lacks_entries, truncated_index_error
 from jjq.errors import JjqError
 from jjq.format.codec import CLOSE, IndexEntry
 from jjq.format.projection import output_schema, project
@@ -71,7 +71,7 @@ class LiveFiles:
                 with files.reading(reader.path):
                     has_later_writes = lacks_entries(reader.path, entry.end_position)
                 if has_later_writes and reader.last() == entry:  # otherwise they were appended during the check
-                    raise truncated_index(reader.index_path, entry.end)
+                    raise truncated_index_error(reader.index_path, entry.end)
                 if not has_later_writes:
                     self._checked_entries[row.partition] = entry
             return entry

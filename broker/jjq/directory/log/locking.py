@@ -21,11 +21,11 @@ class PartitionLocks(contextlib.ExitStack):
     def acquire(self, log: Partition) -> None:
         self._count += 1
         if self._count <= _MAX_OPEN_PARTITIONS:
-            self.enter_context(log.exclusive())
+            self.enter_context(log.exclusive_lock())
             return
         if self._overflow is None:
             self._overflow = self.enter_context(contextlib.closing(LockSet()))
-        self.enter_context(log.exclusive_in(self._overflow))
+        self.enter_context(log.exclusive_lock_in(self._overflow))
 
     def check(self) -> None:
         """Raise StoreError unless all locks are still held. Call this before committing."""

@@ -16,7 +16,7 @@ from jjq.base.blocking import WouldBlock, before_blocking, without_blocking
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.directory.log.active import ActiveFile, EntriesCallback
-from jjq.directory.log.peer_sync import END_ROUND, Answer, PeerRequest, PeerSync
+from jjq.directory.log.peer_sync import END_ROUND, PeerAnswer, PeerRequest, PeerSync
 from jjq.directory.log.rolling import Partition
 from jjq.directory.log.rounds import Steps, run
 from jjq.directory.space import Disk
@@ -35,11 +35,11 @@ _MAX_ROUNDS = 3  # after this many rounds without an answer, the lock holders ar
 Result = TypeVar("Result")
 
 
-class Encoding(NamedTuple):
+class EncodedRequests(NamedTuple):
     """The messages of some requests in a schema version, and the requests of each message."""
 
     version: int
-    requests: int
+    request_count: int
     groups: list[list[Request]]
     messages: list[EncodedMessage]
 
@@ -73,14 +73,16 @@ class PartitionLog(Partition):
         catalog: Catalog,
         metadata: TopicMetadataSource,
         boot_id: str,
-        sidecar: Callable[[str], str],
+        relative_path: Callable[[str], str],
         grace_us: int,
         check_catalog: Callable[[], None],
-        unsynced: Callable[[PartitionLog, float], None],
+        request_sync: Callable[[PartitionLog, float], None],
         disk: Disk,
     ) -> None:
-        super().__init__(directory, topic_id, partition, catalog, metadata, boot_id, sidecar, grace_us, check_catalog)
-        self._unsynced = unsynced  # schedules a sync within the given number of seconds
+        super().__init__(
+            directory, topic_id, partition, catalog, metadata, boot_id, relative_path, grace_us, check_catalog
+        )
+        self._request_sync = request_sync  # schedules a sync within the given number of seconds
         self.disk = disk
         self._groups: GroupCommit[Request] = GroupCommit(self._mutex)
 
@@ -141,8 +143,8 @@ class PartitionLog(Partition):
             return False
         locks.callback(self._run_write, lambda: None)  # unlocks the file
         try:
-            if (is_locked := files.try_fair_lock(self._lock_fd)) and self._waiting is not None:
-                self._waiting.begin_round_locked()
+            if (is_locked := files.try_fair_lock(self._lock_fd)) and self._peer_sync is not None:
+                self._peer_sync.begin_round_locked()
         except OSError:  # an ordinary append reports it
             return False
         return is_locked
@@ -162,7 +164,7 @@ class PartitionLog(Partition):
         """Write a request without forming a group. Returns False, without writing, if the topic has changed."""
         self._lock()
         now = now_us()
-        active = self._ready_locked(now)
+        active = self._writable_file_locked(now)
         settings = self._settings
         assert settings is not None
         if (
@@ -218,18 +220,18 @@ class PartitionLog(Partition):
                 if self._lock_fd >= 0:
                     files.set_lock(self._lock_fd, files.FREE)
             finally:
-                if self._waiting is not None:
+                if self._peer_sync is not None:
                     try:
-                        fcntl.fcntl(self._waiting.fd, platform.LOCK_TRY, END_ROUND)
+                        fcntl.fcntl(self._peer_sync.fd, platform.LOCK_TRY, END_ROUND)
                     finally:
-                        self._waiting.leave()
+                        self._peer_sync.leave()
         self.schedule_sync()
         return result
 
     def schedule_sync(self) -> None:
         settings = self._settings
         if settings is not None and settings.sync == "interval":
-            self._unsynced(self, settings.sync_interval_ms / 1000)
+            self._request_sync(self, settings.sync_interval_ms / 1000)
 
     def _write_value(
         self, value: bytes, partition_count: int, key: bytes | None, push_id: tuple[bytes, int]
@@ -240,7 +242,7 @@ class PartitionLog(Partition):
         elif (answer := self._lock_or_ask(value, partition_count, key, push_id)) is not None:
             return answer.offset, answer.ts
         now = now_us()
-        active = self._ready_locked(now)
+        active = self._writable_file_locked(now)
         settings = self._settings
         assert settings is not None
         if 0 < partition_count < settings.partitions:
@@ -256,13 +258,13 @@ class PartitionLog(Partition):
             settings.template, self._topic_bytes, self.partition, value, now, sync, key, push_id
         )
 
-    def encode(self, requests: list[Request]) -> Encoding:
+    def encode(self, requests: list[Request]) -> EncodedRequests:
         """Encode requests as messages.
 
         Encoding needs only the schema, so it happens before locking. Timestamps are assigned under the lock.
         """
         version = (self._settings or self._metadata.settings()).schema_version
-        return Encoding(version, len(requests), *encode_all(requests, self._metadata, version))
+        return EncodedRequests(version, len(requests), *encode_all(requests, self._metadata, version))
 
     def _write_group(self, requests: list[Request], wait: bool) -> None:
         encoding = self.encode(requests)
@@ -271,13 +273,15 @@ class PartitionLog(Partition):
         elif not files.lock(self._lock_fd, wait=False):
             raise WouldBlock
         now = now_us()
-        run(self.append_steps(requests, encoding, self._ready_locked(now), now))
+        run(self.append_steps(requests, encoding, self._writable_file_locked(now), now))
 
     def has_more_partitions_locked(self, partition_count: int) -> bool:
         assert self._settings is not None
         return 0 < partition_count < self._settings.partitions
 
-    def append_steps(self, requests: list[Request], encoding: Encoding, active: ActiveFile, now: int) -> Steps[None]:
+    def append_steps(
+        self, requests: list[Request], encoding: EncodedRequests, active: ActiveFile, now: int
+    ) -> Steps[None]:
         """Append to a ready file, and set the result of each request. `encoding` is of these requests, or of more."""
         settings = self._settings
         assert settings is not None
@@ -290,7 +294,7 @@ class PartitionLog(Partition):
         screening = None
         if any(request.sequenced for request in valid_requests):
             screening = yield from self._producers.screen_steps(active, valid_requests, now)
-            valid_requests = screening.new
+            valid_requests = screening.new_requests
         acknowledgement: tuple[list[Request], int, int] = [], active.end, now
         if valid_requests:
             version, count, groups, messages = encoding
@@ -308,23 +312,23 @@ class PartitionLog(Partition):
 
     def _lock_or_ask(
         self, value: bytes, partition_count: int, key: bytes | None, push_id: tuple[bytes, int]
-    ) -> Answer | None:
+    ) -> PeerAnswer | None:
         """Take the lock and return None, or have its holder write the value. The caller unlocks."""
         fd = self._lock_fd
-        peer_sync = self._waiting
+        peer_sync = self._peer_sync
         if not files.try_fair_lock(fd):
             if peer_sync is None or push_id is not NO_PRODUCER or not peer_sync.ask(value, partition_count, key):
                 files.lock_fairly(fd)
-                self._open_waiting()
-                if self._waiting is not None:
-                    self._waiting.claim_slot_locked()
+                self._open_peer_sync()
+                if self._peer_sync is not None:
+                    self._peer_sync.claim_slot_locked()
             elif (answer := self._await_answer(peer_sync)) is not None:
                 return answer
-        if self._waiting is not None:
-            self._waiting.begin_round_locked()
+        if self._peer_sync is not None:
+            self._peer_sync.begin_round_locked()
         return None
 
-    def _await_answer(self, peer_sync: PeerSync) -> Answer | None:
+    def _await_answer(self, peer_sync: PeerSync) -> PeerAnswer | None:
         """Wait for the answer to this process's request, or return None with the lock held."""
         fd = self._lock_fd
         seen_rounds = set()
@@ -344,7 +348,7 @@ class PartitionLog(Partition):
             peer_sync.withdraw()
         return answer
 
-    def _confirmed_answer(self, peer_sync: PeerSync) -> Answer | None:
+    def _confirmed_answer(self, peer_sync: PeerSync) -> PeerAnswer | None:
         """Return the answer to this process's request if the index confirms it.
 
         Under the lock, None is final. Raises StoreError if the outcome cannot be read.
@@ -355,8 +359,8 @@ class PartitionLog(Partition):
             if answer is None:
                 return None
             if active is not None and active.uuid == answer.uuid.hex():
-                return answer if active.has(answer.entry, answer.position) else None
-            return answer if peer_sync.counts(answer) else None
+                return answer if active.has_entry(answer.entry, answer.position) else None
+            return answer if peer_sync.is_committed(answer) else None
         except OSError as error:
             raise StoreError(
                 f"cannot tell whether another process wrote this push to {self.directory}: "
@@ -369,10 +373,12 @@ class PartitionLog(Partition):
 
     def _peer_requests_locked(self, settings: LogSettings) -> list[PeerRequest]:
         """The requests of other processes that are valid under the current settings."""
-        if self._waiting is None or not _writes_for_peers(settings):
+        if self._peer_sync is None or not _writes_for_peers(settings):
             return []
         partitions = settings.partitions
-        return [request for request in self._waiting.requests_locked() if not 0 < request.partition_count < partitions]
+        return [
+            request for request in self._peer_sync.requests_locked() if not 0 < request.partition_count < partitions
+        ]
 
     def _build_reply(
         self, peers: list[PeerRequest], active: ActiveFile, offset: int, timestamp: int
@@ -380,9 +386,9 @@ class PartitionLog(Partition):
         """Build the callback that answers requests whose records end the last message, starting at `offset`."""
 
         def reply(position: int, entries: list[bytes]) -> None:
-            assert self._waiting is not None
+            assert self._peer_sync is not None
             position += (len(entries) - 1) * ENTRY_SIZE
-            self._waiting.reply_locked(peers, active.uuid, position, offset, timestamp, entries[-1])
+            self._peer_sync.reply_locked(peers, active.uuid, position, offset, timestamp, entries[-1])
 
         return reply
 

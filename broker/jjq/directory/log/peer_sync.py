@@ -46,7 +46,7 @@ _KEY_AT = REQUEST_AT + REQUEST.size
 MAX_REQUEST_BYTES = SLOT_BYTES - _KEY_AT  # of a key and a value
 
 
-class Answer(NamedTuple):
+class PeerAnswer(NamedTuple):
     """The index entry that will commit a value, its location, and the value's offset and timestamp."""
 
     number: int
@@ -162,16 +162,16 @@ class PeerSync:
         except OSError:
             return b""
 
-    def answer(self) -> Answer | None:
+    def answer(self) -> PeerAnswer | None:
         """The unconfirmed answer to this process's request, if any. Raises OSError."""
         answer_bytes = files.peek(self.fd, ANSWER.size + 4, _slot_position(self._slot))
         stored_crc = int.from_bytes(answer_bytes[-4:], "little")
         if len(answer_bytes) < ANSWER.size + 4 or crc32c(answer_bytes[:-4]) != stored_crc:
             return None
-        answer = Answer._make(ANSWER.unpack_from(answer_bytes))
+        answer = PeerAnswer._make(ANSWER.unpack_from(answer_bytes))
         return answer if self._has_pending_request and answer.number == self._request_number else None
 
-    def counts(self, answer: Answer) -> bool:
+    def is_committed(self, answer: PeerAnswer) -> bool:
         """Whether the entry of an answer is in the index."""
         fd = files.open_ro(stream_paths(self._directory, answer.uuid.hex())[1])
         try:

@@ -34,25 +34,25 @@ from jjq.format.sequences import (
 from jjq.format.stream import StreamReader
 from jjq.model import SWAP
 
-Recent = dict[int, list[ProducerBatch]]  # by producer
+BatchesByProducer = dict[int, list[ProducerBatch]]  # by producer
 
 
 class Screening(NamedTuple):
     """The requests to append, the resent ones with their originals, and the producers' batches after the append."""
 
-    new: list[Request]
-    resent: list[tuple[Append, ProducerBatch]]
-    changed: Recent
-    start: int
+    new_requests: list[Request]
+    resent_requests: list[tuple[Append, ProducerBatch]]
+    updated_batches: BatchesByProducer
+    start_offset: int
 
 
-class Producers:
+class PartitionProducers:
     def __init__(self, catalog: Catalog, topic_id: str, partition: int) -> None:
         self._catalog = catalog
         self._topic_id = topic_id
         self._partition = partition
         self._key = {"topic_id": topic_id, "partition": partition}
-        self._recent_batches: Recent = {}  # of the producers that have a batch in `_file_id`
+        self._recent_batches: BatchesByProducer = {}  # of the producers that have a batch in `_file_id`
         self._unsaved_producers: set[int] = set()
         self._file_id = ""
         self._lineage = -1
@@ -67,7 +67,7 @@ class Producers:
         self._catch_up(active)
         new_requests: list[Request] = []
         resent_requests = []
-        updated_batches = Recent()
+        updated_batches = BatchesByProducer()
         offset = active.end
         for request in requests:
             if isinstance(request, Append) and (sequenced := request.sequenced) is not None:
@@ -89,16 +89,16 @@ class Producers:
 
     def settle(self, screening: Screening, written_requests: Sequence[Request]) -> None:
         """Answer the resent requests after an append. If that was partial, the next check reads the file."""
-        failed_requests = screening.new[len(written_requests) :]
-        end = screening.start + sum(request.rows for request in written_requests)
-        for request, original_batch in screening.resent:
+        failed_requests = screening.new_requests[len(written_requests) :]
+        end = screening.start_offset + sum(request.rows for request in written_requests)
+        for request, original_batch in screening.resent_requests:
             if failed_requests and original_batch.base >= end:
                 request.error = failed_requests[0].error
             else:
                 request.timestamp, request.offset = original_batch.timestamp, original_batch.base
         if not failed_requests:
-            self._recent_batches |= screening.changed
-            self._unsaved_producers.update(screening.changed)
+            self._recent_batches |= screening.updated_batches
+            self._unsaved_producers.update(screening.updated_batches)
             self._scanned_to = end
 
     def save_steps(self, closed_file: ActiveFile) -> Steps[None]:

@@ -31,8 +31,8 @@ class FileSurvey:
     entries: list[fmt.IndexEntry]
     end: int
     index_end: int
-    clean: bool
-    closed: bool
+    is_clean: bool
+    is_closed: bool
 
 
 def survey(directory: Path, row: PartitionRow, schema: pa.Schema, topic: bytes, partition: int) -> FileSurvey:
@@ -111,7 +111,7 @@ def copy_intact(
             message = fmt.reuse(*message_at(stream, entry.position), entry)
             copy.append_locked(topic, partition, [message], entry.appended_at, sync=False)
         copy.sync_locked()
-        if file_survey.closed:
+        if file_survey.is_closed:
             copy.close_locked("recovered")
     except BaseException:
         copy.close_descriptors()
@@ -238,7 +238,7 @@ def _messages_from(path: Path, position: int) -> Iterator[tuple[ActiveField, int
         yield field, position
 
 
-def truncated_index(path: Path, end: int) -> DamagedSegment:
+def truncated_index_error(path: Path, end: int) -> DamagedSegment:
     """The error for an index that was truncated at offset `end`."""
     position = path.stat().st_size
     return DamagedSegment(

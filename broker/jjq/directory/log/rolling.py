@@ -23,8 +23,8 @@ from jjq.directory.log import linking
 from jjq.directory.log.active import LARGE_BYTES, ActiveFile
 from jjq.directory.log.observers import AppendObserver
 from jjq.directory.log.peer_sync import END_ROUND, PeerSync
-from jjq.directory.log.producers import Producers
-from jjq.directory.log.recovery import copy_intact, lacks_entries, survey, truncated_index, unindexed_write
+from jjq.directory.log.producers import PartitionProducers
+from jjq.directory.log.recovery import copy_intact, lacks_entries, survey, truncated_index_error, unindexed_write
 from jjq.directory.log.rounds import CatalogWrite, Steps, run
 from jjq.errors import DamagedSegment, JjqError, StoreError
 from jjq.format.contracts import LogSettings, TopicMetadataSource
@@ -69,7 +69,7 @@ class Partition:
         self._catalog_checked = False
         self._mutex = threading.Lock()
         self._lock_fd = -1
-        self._waiting: PeerSync | None = None  # opened on first contention with another process
+        self._peer_sync: PeerSync | None = None  # opened on first contention with another process
         self._active: ActiveFile | None = None
         self._path_checked_at = 0  # when the active file's path was last checked
         # Unsynced appends skip the path and roll checks until this time and file length.
@@ -80,9 +80,9 @@ class Partition:
         self._was_suspended = False
         self._cursors_checked = False
         self.observers: Mapping[str, AppendObserver] = {}  # by active file
-        self._producers = Producers(catalog, topic_id, partition)
+        self._producers = PartitionProducers(catalog, topic_id, partition)
 
-    def _row(self) -> PartitionRow:
+    def _read_row(self) -> PartitionRow:
         return self._catalog.partition(self.topic_id, self.partition)
 
     def _lock(self) -> None:
@@ -99,15 +99,15 @@ class Partition:
         if not files.try_fair_lock(self._lock_fd):
             files.lock_fairly(self._lock_fd)
             if settings is not None:
-                self._open_waiting()
-        if self._waiting is not None:
-            self._waiting.begin_round_locked()
+                self._open_peer_sync()
+        if self._peer_sync is not None:
+            self._peer_sync.begin_round_locked()
 
-    def _open_waiting(self) -> None:
+    def _open_peer_sync(self) -> None:
         """Start sharing syncs with other processes."""
-        if self._waiting is None and platform.BYTE_LOCKS:
+        if self._peer_sync is None and platform.BYTE_LOCKS:
             with contextlib.suppress(OSError):  # without it, each process takes the lock itself
-                self._waiting = PeerSync(self.directory)
+                self._peer_sync = PeerSync(self.directory)
 
     def _open_lock(self) -> None:
         WRITERS.add(self)
@@ -124,11 +124,11 @@ class Partition:
                 yield self.directory / "lock"
             except FileNotFoundError as error:
                 self._catalog.check_not_replaced()
-                self._row()  # raises TopicDeleted if deletion is the cause
+                self._read_row()  # raises TopicDeleted if deletion is the cause
                 raise missing_directory(self.directory) from error
 
     @contextlib.contextmanager
-    def exclusive(self) -> Iterator[None]:
+    def exclusive_lock(self) -> Iterator[None]:
         """Lock the partition against other threads and processes."""
         with self._mutex, files.translated("lock", self.directory):
             # One generator holds both locks. After an interrupt it may be finalised at any later time, and must not
@@ -141,12 +141,12 @@ class Partition:
                     try:
                         files.set_lock(self._lock_fd, files.FREE)
                     finally:
-                        if self._waiting is not None:
-                            fcntl.fcntl(self._waiting.fd, platform.LOCK_TRY, END_ROUND)
+                        if self._peer_sync is not None:
+                            fcntl.fcntl(self._peer_sync.fd, platform.LOCK_TRY, END_ROUND)
 
     def run_with_locks(
         self,
-        others: Sequence[Partition],
+        later_partitions: Sequence[Partition],
         failures: dict[Partition, JjqError],
         action: Callable[[dict[Partition, JjqError]], None],
     ) -> None:
@@ -161,8 +161,8 @@ class Partition:
                         self._lock()
                 except JjqError as error:
                     failures[self] = error
-                if others:
-                    others[0].run_with_locks(others[1:], failures, action)
+                if later_partitions:
+                    later_partitions[0].run_with_locks(later_partitions[1:], failures, action)
                 else:
                     action(failures)
             finally:
@@ -170,11 +170,11 @@ class Partition:
                     try:
                         files.set_lock(self._lock_fd, files.FREE)
                     finally:
-                        if self._waiting is not None:
-                            fcntl.fcntl(self._waiting.fd, platform.LOCK_TRY, END_ROUND)
+                        if self._peer_sync is not None:
+                            fcntl.fcntl(self._peer_sync.fd, platform.LOCK_TRY, END_ROUND)
 
     @contextlib.contextmanager
-    def exclusive_in(self, locks: LockSet) -> Iterator[None]:
+    def exclusive_lock_in(self, locks: LockSet) -> Iterator[None]:
         """Like `exclusive_lock`, but `locks` holds the file lock and this object keeps no descriptor for it."""
         with self._mutex:
             self._suspend()
@@ -224,8 +224,8 @@ class Partition:
 
     def _close_lock(self) -> None:
         WRITERS.remove(self)
-        peer_sync = self._waiting
-        self._waiting = None
+        peer_sync = self._peer_sync
+        self._peer_sync = None
         if peer_sync is not None:
             with contextlib.suppress(OSError):
                 peer_sync.close()
@@ -234,35 +234,35 @@ class Partition:
         if fd >= 0:
             files.close(fd)
 
-    def _ready_locked(self, now: int) -> ActiveFile:
+    def _writable_file_locked(self, now: int) -> ActiveFile:
         """`writable_file_steps`, with a shortcut for unsynced appends."""
         active = self._active
         if (
             active is not None
             and self._path_checked_at <= now < self._unchecked_until
-            and active.ready_locked()
+            and active.catch_up_locked()
             and active.length < self._unchecked_length
         ):
             return active
-        return run(self.ready_steps(now))
+        return run(self.writable_file_steps(now))
 
-    def ready_steps(self, now: int) -> Steps[ActiveFile]:
+    def writable_file_steps(self, now: int) -> Steps[ActiveFile]:
         """Return an active file that accepts records, first completing any unfinished roll or recovery."""
         self._check_catalog_once()
         while True:
             active = self._active
             if active is None:
                 active = yield from self._load_active_steps(now)
-            if not active.ready_locked():
+            if not active.catch_up_locked():
                 try:
                     active.refresh_locked()
                 except DamagedSegment:
-                    self._row()  # raises TopicDeleted if deletion is the cause
+                    self._read_row()  # raises TopicDeleted if deletion is the cause
                     raise
                 if active.closed:
                     yield from self._finish_roll_steps(active, now)
                     continue
-                if active.failed or active.torn_locked():
+                if active.sync_failed or active.is_torn_locked():
                     yield from self._close_steps(active, "torn")
                     continue
             settings = self._settings
@@ -270,8 +270,8 @@ class Partition:
             # Do not acknowledge writes to a removed file. Unsynced pushes check only periodically, to stay cheap.
             is_check_due = abs(now - self._path_checked_at) > _PATH_CHECK_US
             if is_check_due or settings.sync == "always":
-                if not active.named(force_stat=is_check_due):
-                    self._check_lock_named()
+                if not active.is_at_path(force_stat=is_check_due):
+                    self._check_lock_at_path()
                     self.forget_active()  # reopening by path reports what is missing
                     continue
                 if is_check_due:
@@ -316,7 +316,7 @@ class Partition:
         """Whether readers may have seen offsets past the end of a closed file."""
         return closed_file.highest_visible_locked() > closed_file.end or self._has_cursor_beyond_locked(closed_file)
 
-    def _check_lock_named(self) -> None:
+    def _check_lock_at_path(self) -> None:
         """Raise StoreError if the directory was replaced, since other processes would lock a different file."""
         path = self.directory / "lock"
         if self._lock_fd >= 0 and path.exists() and not files.is_named(files.identity(self._lock_fd), path):
@@ -328,8 +328,8 @@ class Partition:
             )
 
     def _load_active_steps(self, now: int) -> Steps[ActiveFile]:
-        self._check_lock_named()
-        row = self._row()
+        self._check_lock_at_path()
+        row = self._read_row()
         settings = self._metadata.settings(appending=True)
         if row.boot_id != self._boot_id:
             row = self.recover_locked(row, settings)
@@ -389,7 +389,7 @@ class Partition:
 
     def _finish_roll_steps(self, closed_file: ActiveFile, now: int) -> Steps[None]:
         """Record a closed file in the catalog and start a new one, unless another process already has."""
-        row = self._row()
+        row = self._read_row()
         if row.active != closed_file.uuid:
             self.forget_active()
             return
@@ -408,7 +408,7 @@ class Partition:
         """
         if reason != "deleted":
             self._check_catalog_once()
-        row = self._row()
+        row = self._read_row()
         if row.boot_id != self._boot_id:
             row = self.recover_locked(row, self._metadata.settings())
         if row.active is None:
@@ -429,12 +429,12 @@ class Partition:
 
     def _close_steps(self, active: ActiveFile, reason: str) -> Steps[None]:
         """Close a possibly torn or failed file. Raises DamagedSegment if a truncated index would lose records."""
-        if active.failed:
+        if active.sync_failed:
             reason = "failed"
-        elif reason not in _DISCARDING_REASONS and active.torn_locked():
+        elif reason not in _DISCARDING_REASONS and active.is_torn_locked():
             before_blocking()  # so that only the attempt that closes the file logs a warning
             if lacks_entries(active.path, active.length):
-                raise truncated_index(active.index_path, active.end)
+                raise truncated_index_error(active.index_path, active.end)
             discarded_write = unindexed_write(active.path, active.length)
             if discarded_write is not None:
                 _log.warning("discarding a write, whose offsets will be used again: %s", discarded_write)
@@ -444,8 +444,8 @@ class Partition:
         """Open and refresh the active file listed in a catalog row."""
         self._resume()
         active = self._active
-        if active is None or active.uuid != row.active or not active.named(force_stat=True):
-            self._check_lock_named()
+        if active is None or active.uuid != row.active or not active.is_at_path(force_stat=True):
+            self._check_lock_at_path()
             self.forget_active()
             settings = self._metadata.settings()
             active = self._open_active(row)
@@ -460,19 +460,19 @@ class Partition:
             files.wait_written(active.path)
 
     def sync(self) -> None:
-        with self.exclusive(), files.translated("sync", self.directory):
+        with self.exclusive_lock(), files.translated("sync", self.directory):
             run(self.sync_steps())
 
     def sync_steps(self) -> Steps[None]:
         """Make the appends of all processes durable."""
-        row = self._row()
+        row = self._read_row()
         if row.active is not None and row.boot_id == self._boot_id:
             yield from self._listed_file_locked(row).sync_steps()
 
     def roll_if_old_steps(self, now: int) -> Steps[bool]:
         """Roll an idle active file that has reached its maximum age. Returns whether it did."""
-        old_file_id = self._row().active
-        return old_file_id is not None and (yield from self.ready_steps(now)).uuid != old_file_id
+        old_file_id = self._read_row().active
+        return old_file_id is not None and (yield from self.writable_file_steps(now)).uuid != old_file_id
 
     def notify_locked(self) -> None:
         """Notify readers of a change other than an append."""
@@ -494,8 +494,8 @@ class Partition:
 
     def recover(self) -> None:
         """Recover the active file on its first use after a reboot."""
-        with self.exclusive():
-            row = self._row()
+        with self.exclusive_lock():
+            row = self._read_row()
             if row.boot_id != self._boot_id:
                 self.recover_locked(row, self._metadata.settings())
 
@@ -516,9 +516,9 @@ class Partition:
         )
         active_id = row.active
         garbage = []
-        if file_survey.clean and not file_survey.closed:
+        if file_survey.is_clean and not file_survey.is_closed:
             self._mark_synced_locked(row)
-        if not file_survey.clean:
+        if not file_survey.is_clean:
             copy = copy_intact(self.directory, row, schema, self._topic_bytes, self.partition, file_survey)
             active_id = copy.uuid
             copy.close_descriptors()
@@ -557,7 +557,7 @@ class Partition:
     def after_fork(self) -> None:
         """Close inherited descriptors without unlocking them, which would release the parent's locks."""
         self._mutex = threading.Lock()
-        self._producers = Producers(self._catalog, self.topic_id, self.partition)
+        self._producers = PartitionProducers(self._catalog, self.topic_id, self.partition)
         self.forget_active()
         with contextlib.suppress(OSError):
             self._close_lock()

@@ -137,7 +137,7 @@ class DamagedFile:
             raise_if_shortage(error)
             return False
 
-    def fits(self, schema: pa.Schema) -> bool:
+    def fits_stream(self, schema: pa.Schema) -> bool:
         """Whether the first intact message has the number of buffers that this physical schema needs."""
         buffer_count = fmt.first_buffers(schema)[-1]
         for position in self._candidate_positions():
@@ -154,7 +154,7 @@ class DamagedFile:
         return False
 
 
-def runs(messages: Sequence[IntactMessage]) -> Iterator[list[IntactMessage]]:
+def consecutive_runs(messages: Sequence[IntactMessage]) -> Iterator[list[IntactMessage]]:
     """Group messages with consecutive offsets."""
     run: list[IntactMessage] = []
     for message in messages:
@@ -167,41 +167,41 @@ def runs(messages: Sequence[IntactMessage]) -> Iterator[list[IntactMessage]]:
 
 
 @dataclass(frozen=True, slots=True)
-class Index:
+class SalvagedIndex:
     """The valid entries of an index. `prefix` holds those before the first damaged entry."""
 
     prefix: list[IndexEntry]
     entries: list[IndexEntry]
 
     @property
-    def closing(self) -> IndexEntry | None:
+    def close_entry(self) -> IndexEntry | None:
         return next((entry for entry in self.entries if entry.kind == CLOSE), None)
 
     @property
-    def whole(self) -> bool:
+    def is_intact(self) -> bool:
         return bool(self.entries) and len(self.prefix) == len(self.entries)
 
     @property
     def end(self) -> int:
         """The end offset according to the valid entries, or -1 if there are none."""
-        close_entry = self.closing
+        close_entry = self.close_entry
         if close_entry is not None:
             return close_entry.base_offset
         return max((entry.end for entry in self.entries), default=-1)
 
 
-def read_index(path: Path) -> Index:
+def read_index(path: Path) -> SalvagedIndex:
     """Read all valid entries, including those after a damaged one."""
     try:
         index_bytes = files.read(path)
     except FileNotFoundError:
-        return Index([], [])
+        return SalvagedIndex([], [])
     prefix = fmt.valid_prefix(index_bytes)
     if len(prefix) * ENTRY_SIZE == len(index_bytes):
-        return Index(prefix, prefix)
+        return SalvagedIndex(prefix, prefix)
     valid_entries = list(prefix)
     for position in range(len(prefix) * ENTRY_SIZE, len(index_bytes) - ENTRY_SIZE + 1, ENTRY_SIZE):
         entry = index_bytes[position : position + ENTRY_SIZE]
         if fmt.entries_valid(entry):
             valid_entries.extend(fmt.unpack_entries(entry))
-    return Index(prefix, valid_entries)
+    return SalvagedIndex(prefix, valid_entries)

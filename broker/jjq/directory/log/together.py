@@ -12,7 +12,7 @@ from typing import TypeVar
 from jjq.base.clock import now_us
 from jjq.directory.log import rounds
 from jjq.directory.log.active import ActiveFile
-from jjq.directory.log.partition import Encoding, PartitionLog
+from jjq.directory.log.partition import EncodedRequests, PartitionLog
 from jjq.directory.log.rolling import Partition
 from jjq.errors import JjqError
 from jjq.format.requests import MorePartitions, Request, TopicAppend
@@ -60,7 +60,7 @@ def lock_and_run(
 
 
 @dataclass(eq=False, slots=True)
-class _Push:
+class _WidePush:
     """One caller's requests by partition. It has the fields that `GroupCommit` needs."""
 
     requests_by_log: Mapping[PartitionLog, list[Request]]
@@ -86,14 +86,14 @@ class WideAppends:
     """Appends to several partitions of one topic. Threads that push at the same time share one write."""
 
     def __init__(self) -> None:
-        self._groups: GroupCommit[_Push] = GroupCommit(threading.Lock())
+        self._groups: GroupCommit[_WidePush] = GroupCommit(threading.Lock())
 
     def append(self, requests_by_log: Mapping[PartitionLog, list[Request]], partition_count: int) -> None:
         """See `Appender.append`."""
         requests = [request for log_requests in requests_by_log.values() for request in log_requests]
         for request in requests:
             request.partition_count = 0  # it is checked once for the push
-        push = _Push(requests_by_log, partition_count, sum(request.size for request in requests))
+        push = _WidePush(requests_by_log, partition_count, sum(request.size for request in requests))
         try:
             self._groups.submit(push, _write)
         except JjqError as error:
@@ -103,7 +103,7 @@ class WideAppends:
             raise
 
 
-def _write(pushes: list[_Push]) -> None:
+def _write(pushes: list[_WidePush]) -> None:
     logs = sorted({log for push in pushes for log in push.requests_by_log}, key=lambda log: log.partition)
     descriptors.in_groups(logs, lambda group: _GroupWrite(pushes, group).lock_and_write())
     for push in pushes:
@@ -111,7 +111,7 @@ def _write(pushes: list[_Push]) -> None:
             push.offset = 0
 
 
-def append_to_free(
+def append_to_unlocked(
     writes: Sequence[TopicAppend], open_logs: Mapping[tuple[str, int], PartitionLog]
 ) -> set[TopicAppend]:
     """Append with one round of syncs to the synced topics whose partitions are free. Returns those writes.
@@ -119,7 +119,7 @@ def append_to_free(
     It waits for no lock, so a busy topic never blocks the writers of another. An interrupt could leak a lock, so only
     producers' and brokers' threads may call it.
     """
-    pushes = dict[TopicAppend, _Push]()
+    pushes = dict[TopicAppend, _WidePush]()
     finished_writes = set[TopicAppend]()
     for write in writes:
         requests_by_log: dict[PartitionLog, list[Request]] = {}
@@ -128,7 +128,7 @@ def append_to_free(
                 break
             requests_by_log.setdefault(log, []).append(request)
         else:
-            pushes[write] = _Push(requests_by_log, write.partition_count, 0)
+            pushes[write] = _WidePush(requests_by_log, write.partition_count, 0)
 
     def write_group(logs: Sequence[PartitionLog]) -> None:
         locked_pushes = {}
@@ -155,10 +155,10 @@ def append_to_free(
 class _GroupWrite:
     """A write to partitions that can be open at once. A push begins no further partition once one has failed."""
 
-    def __init__(self, pushes: Sequence[_Push], logs: Sequence[PartitionLog]) -> None:
+    def __init__(self, pushes: Sequence[_WidePush], logs: Sequence[PartitionLog]) -> None:
         self._pushes = [push for push in pushes if push.error is None]
         self._logs = logs
-        self._encodings: dict[PartitionLog, Encoding] = {}
+        self._encodings: dict[PartitionLog, EncodedRequests] = {}
         self._failures: dict[Partition, JjqError] = {}
         for log in logs:
             if requests := [request for push in self._pushes for request in push.requests_by_log.get(log, ())]:
@@ -175,7 +175,7 @@ class _GroupWrite:
 
     def write_locked(self) -> None:
         now = now_us()
-        steps = {log: log.ready_steps(now) for log in self._encodings if log not in self._failures}
+        steps = {log: log.writable_file_steps(now) for log in self._encodings if log not in self._failures}
         active_files, failures = run_locked(steps, "append to")
         self._failures.update(failures.items())
         _, errors = run_locked(

@@ -16,7 +16,7 @@ import pyarrow as pa
 from jjq.base.shortages import raise_if_shortage
 from jjq.columns.schema import SYSTEM_COLUMNS, SYSTEM_FIELDS, physical
 from jjq.directory import layout
-from jjq.directory.log.salvage import DamagedFile, read_index, runs
+from jjq.directory.log.salvage import DamagedFile, consecutive_runs, read_index
 from jjq.format.codec import BATCH, NO_TS, OPEN, stream_head
 from jjq.format.sealed import MAGIC
 from jjq.format.stream import stream_paths
@@ -34,9 +34,9 @@ class Candidate:
 
     segment: Segment
     source: str
-    clean: bool
-    open: bool = False
-    floor: int = NO_TS
+    is_clean: bool
+    is_open: bool = False
+    floor_ts: int = NO_TS
     replaces: tuple[str, ...] = ()
 
 
@@ -48,7 +48,7 @@ class RecoveredTopic:
     schemas: dict[int, pa.Schema | None]
     offset_ranges: dict[int, tuple[int, int]] = field(default_factory=dict)
     lineages: dict[int, list[tuple[int, int]]] = field(default_factory=dict)
-    learned: bool = False  # they come from data files, so their version numbers are new
+    has_inferred_schemas: bool = False  # they come from data files, so their version numbers are new
     has_stable_offsets: bool = False  # see `continuations.stable_offsets_key`
 
 
@@ -79,10 +79,10 @@ def build_chain(candidates: Sequence[Candidate], start: int, exists: Callable[[C
 def _rank(candidate: Candidate, file_exists: bool) -> tuple[int, int]:
     """Ranks an intact compaction output first, then its inputs, then a damaged output, then a missing file."""
     if candidate.source == "sidecar":
-        quality = 3 if candidate.clean else 1 if file_exists else 0
+        quality = 3 if candidate.is_clean else 1 if file_exists else 0
     else:
         quality = 2 if file_exists else 0
-    return (2 * quality + candidate.clean, candidate.segment.end)
+    return (2 * quality + candidate.is_clean, candidate.segment.end)
 
 
 def lost_candidate(start: int, end: int) -> Candidate:
@@ -105,8 +105,8 @@ def stream_candidate(directory: Path, uuid: str, topic: RecoveredTopic, partitio
     batches = [entry for entry in index.entries if entry.kind == BATCH and entry.end <= index.end]
     open_entry = next((entry for entry in index.entries if entry.kind == OPEN), None)
     floor_ts = open_entry.max_ts if open_entry is not None else NO_TS
-    close_entry = index.closing
-    if index.whole and open_entry is not None and close_entry is not None:
+    close_entry = index.close_entry
+    if index.is_intact and open_entry is not None and close_entry is not None:
         if index.end <= open_entry.base_offset:
             return None
         min_ts = min(entry.min_ts for entry in batches)
@@ -124,7 +124,7 @@ def stream_candidate(directory: Path, uuid: str, topic: RecoveredTopic, partitio
             max(floor_ts, close_entry.run_max_ts),
             close_entry.appended_at,
         )
-        return Candidate(segment, "stream", len(file) >= segment.length, floor=floor_ts)
+        return Candidate(segment, "stream", len(file) >= segment.length, floor_ts=floor_ts)
     messages = file.stream_messages(physical(topic.schemas[version]), bytes.fromhex(topic.row.id), partition)
     base_offsets = [open_entry.base_offset] if open_entry is not None else []
     base_offsets += [entry.base_offset for entry in batches] + [message.base_offset for message in messages]
@@ -151,11 +151,11 @@ def stream_candidate(directory: Path, uuid: str, topic: RecoveredTopic, partitio
         appended_at,
     )
     # A file that is intact to its end can become active again. Otherwise its intact parts are salvaged.
-    first_run = next(runs(messages), [])
+    first_run = next(consecutive_runs(messages), [])
     head_length = len(stream_head(physical(topic.schemas[version])))
     full_extent = (segment.base, head_length, end)
     is_intact = bool(first_run) and (first_run[0].base_offset, first_run[0].position, first_run[-1].end) == full_extent
-    return Candidate(segment, "stream", index.whole, close_entry is None and is_intact, floor_ts)
+    return Candidate(segment, "stream", index.is_intact, close_entry is None and is_intact, floor_ts)
 
 
 def index_candidate(path: Path, topic: RecoveredTopic) -> Candidate | None:
@@ -186,7 +186,7 @@ def schema_version(file: DamagedFile, schemas: dict[int, pa.Schema | None], *, s
     """Identifies a file's schema version from its header or, if that is damaged, from its batches."""
     if not len(file):
         return None
-    magic, fits = (MAGIC, file.fits_sealed) if sealed else (b"", file.fits)
+    magic, fits = (MAGIC, file.fits_sealed) if sealed else (b"", file.fits_stream)
     for version, schema in schemas.items():
         head = magic + stream_head(physical(schema))
         if bytes(file.data[: len(head)]) == head:

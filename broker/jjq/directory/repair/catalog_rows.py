@@ -187,7 +187,7 @@ def replace_segment(
         add_segments(tx, topic_id, partition, [dataclasses.replace(segment, key=None) for segment in new_segments])
 
 
-def raise_prefix(catalog: Catalog, topic_id: str, partition: int, prefix_max_ts: int) -> None:
+def raise_prefix_max_ts(catalog: Catalog, topic_id: str, partition: int, prefix_max_ts: int) -> None:
     """Raises a partition's running maximum timestamp to at least `prefix_max_ts`."""
     row = catalog.partition(topic_id, partition)
     if row.prefix_max_ts < prefix_max_ts:

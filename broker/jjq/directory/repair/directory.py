@@ -15,8 +15,15 @@ from jjq.directory.inventory import in_use, unknown_files
 from jjq.directory.objects import ObjectFiles
 from jjq.directory.repair.catalog_check import assess, open_backup
 from jjq.directory.repair.catalog_rows import carry_over_dead_uploads, restore_archive
-from jjq.directory.repair.rebuild import Rebuild, is_intact
-from jjq.directory.root import check_format, new_identity, not_found, read_identity, record_cold_store, users
+from jjq.directory.repair.rebuild import CatalogRebuild, is_intact
+from jjq.directory.root import (
+    check_format,
+    describe_users,
+    new_identity,
+    read_identity,
+    record_cold_store,
+    store_not_found,
+)
 from jjq.directory.sqlite import SqliteDriver
 from jjq.errors import StoreError
 from jjq.model import TopicRow
@@ -44,14 +51,14 @@ class DirectoryRepair:
     def prepare(self) -> int:
         """Locks the store exclusively and makes it openable. Returns the lock descriptor, which the caller owns."""
         if not (self.root / layout.IDENTITY).exists() and not (self.root / layout.TOPICS).is_dir():
-            raise not_found(self.root)
+            raise store_not_found(self.root)
         lock = self.root / layout.STORE_LOCK
-        if lock in layout.misplaced(self.root):  # no process can have the store open in that state
+        if lock in layout.misplaced_entries(self.root):  # no process can have the store open in that state
             self.quarantine(lock, _WRONG_TYPE)
         fd = files.open_lock(lock)
         try:
             self._lock(fd)
-            for path in list(layout.misplaced(self.root)):
+            for path in list(layout.misplaced_entries(self.root)):
                 self.quarantine(path, _WRONG_TYPE)
             if layout.is_unfinished_backup(self.root):
                 self.report.gone.append(f"{self.root} was an unfinished backup, and lacks an unknown number of records")
@@ -64,7 +71,7 @@ class DirectoryRepair:
 
     def _lock(self, fd: int) -> None:
         if not files.lock(fd, wait=False):
-            raise StoreError(f"{self.root} is open in {users(self.root)}; close it everywhere, then repair it")
+            raise StoreError(f"{self.root} is open in {describe_users(self.root)}; close it everywhere, then repair it")
 
     def quarantine(self, file: Path | str, reason: str) -> None:
         """Durably moves a file, if it exists, to `quarantine/<time of this repair>/<original path>`."""
@@ -114,10 +121,10 @@ class DirectoryRepair:
             driver.migrate()
             # A topic known only to the backup may have been deleted since, unless all topics are missing.
             trusted_catalogs = older_catalogs if topics_lost else readable_catalogs
-            rebuild = Rebuild(
+            rebuild = CatalogRebuild(
                 self.root, older_catalogs, trusted_catalogs, self.report, boot_id(), is_restore=self._is_restore
             )
-            rebuild.into(Catalog(driver))
+            rebuild.fill_catalog(Catalog(driver))
             self._restore_cold_store(Catalog(driver), older_catalogs)
             provenance.record_rebuild(
                 self.root, Catalog(driver), next(iter(older_catalogs), None), is_current=bool(readable_catalogs)

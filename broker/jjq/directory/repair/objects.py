@@ -19,7 +19,7 @@ def restore_objects(
     """
     rows = store.catalog.objects
     report = repair.report
-    unlisted_paths = {path.name: path for path in store.objects.unlisted(store.catalog)}
+    unlisted_paths = {path.name: path for path in store.objects.unlisted_paths(store.catalog)}
     digests = {*unlisted_paths, *(digest for digest, *_ in rows.all())}
     if not digests or not (unlisted_paths or report.rebuilt or rows.placeholders()):
         return

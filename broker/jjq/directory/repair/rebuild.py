@@ -62,22 +62,22 @@ LINEAGE_STEP = REPAIR_LINEAGES
 PartitionId = tuple[str, int]  # topic id, partition
 
 
-class Rebuild:
+class CatalogRebuild:
     """Fills a new catalog. It modifies no data or metadata file."""
 
     def __init__(
         self,
-        store: Path,
-        older: Sequence[Catalog],
-        trusted: Sequence[Catalog],
+        root: Path,
+        older_catalogs: Sequence[Catalog],
+        trusted_catalogs: Sequence[Catalog],
         report: RepairReport,
         boot_id: str,
         *,
         is_restore: bool,
     ) -> None:
-        self._root = store
-        self._older_catalogs = older  # readable older catalogs, newest first
-        self._trusted_catalogs = trusted  # those recent enough to prove that a missing file was lost
+        self._root = root
+        self._older_catalogs = older_catalogs  # readable older catalogs, newest first
+        self._trusted_catalogs = trusted_catalogs  # those recent enough to prove that a missing file was lost
         self._report = report
         self._boot_id = boot_id
         self._is_restore = is_restore
@@ -87,7 +87,7 @@ class Rebuild:
         self._base_snapshots: list[TableSnapshot] = []
         self._appended_at: dict[str, int] = {}  # by topic ID
 
-    def into(self, catalog: Catalog) -> None:
+    def fill_catalog(self, catalog: Catalog) -> None:
         """Fills a new, empty catalog."""
         self._find_topics()
         for topic in self._topics.values():
@@ -159,7 +159,9 @@ class Rebuild:
             count = max(int(path.name) for path in partitions) + 1
             config = TopicConfig().to_dict()
             name = f"recovered-{directory.name[:8]}"
-            topic = RecoveredTopic(TopicRow(directory.name, name, count, config, 0, now_us(), None), {}, learned=True)
+            topic = RecoveredTopic(
+                TopicRow(directory.name, name, count, config, 0, now_us(), None), {}, has_inferred_schemas=True
+            )
             self._report.notes.append(f"the name of topic {directory.name} is unknown; it is now {name}")
         if topic is not None:
             topic.row = replace(topic.row, partitions=max(partition_count, topic.row.partitions))
@@ -190,7 +192,7 @@ class Rebuild:
         )
         for schema in sorted(schema_counts, key=len):
             is_newer = _is_later_schema(schema, known_schema) and schema != known_schema
-            if is_newer or (topic.learned and _is_later_schema(known_schema, schema)):
+            if is_newer or (topic.has_inferred_schemas and _is_later_schema(known_schema, schema)):
                 _add_schema(topic, schema)
         if not topic.schemas:
             topic.schemas[1] = None
@@ -238,7 +240,7 @@ class Rebuild:
         ):
             if not any(_same_header(schema, known_schema) for known_schema in topic.schemas.values()):
                 _add_schema(topic, schema)
-        elif not topic.learned and segment.schema_version in topic.schemas:
+        elif not topic.has_inferred_schemas and segment.schema_version in topic.schemas:
             return segment
         version = schema_version(DamagedFile(path), topic.schemas, sealed=True) if path.exists() else None
         return replace(segment, schema_version=topic.row.schema_version if version is None else version)
@@ -264,10 +266,10 @@ class Rebuild:
         possible_commits = []
         # Of two overlapping commits the earlier one failed, or else the later one would have started at its end.
         manifests = [manifest for path, manifest in sidecars.manifests(self._root) if path.suffix == layout.JSON]
-        for manifest in sorted(manifests, key=lambda manifest: manifest.at, reverse=True):
+        for manifest in sorted(manifests, key=lambda manifest: manifest.committed_at, reverse=True):
             linked_files = self._linked_files(manifest)
             if not claims.conflicts(linked_files):
-                claims.take(linked_files)
+                claims.add_commit(linked_files)
                 possible_commits.append(manifest)
         accepted_commits: list[sidecars.Manifest] = []
         later_batches: set[tuple[str, int]] = set()
@@ -316,7 +318,7 @@ class Rebuild:
         for file in self._linked_files(manifest):
             partition_id = (file.topic_id, file.partition)
             segment = file.segment
-            if segment.end <= self._start_offset(partition_id) or claims.beyond(partition_id, segment.end):
+            if segment.end <= self._start_offset(partition_id) or claims.has_commit_from(partition_id, segment.end):
                 return True
             for candidate in self._candidates[partition_id]:
                 is_later = candidate.segment.base >= segment.end or segment.uuid in candidate.replaces
@@ -372,7 +374,7 @@ class Rebuild:
             chain.append(lost_candidate(end, offset_range[1]))
             end = offset_range[1]
         active = None
-        if chain and chain[-1].open:
+        if chain and chain[-1].is_open:
             active = chain.pop()
             end = active.segment.base
         self._report.lost += [
@@ -384,7 +386,7 @@ class Rebuild:
         self._mark_garbage(partition_id, candidates, chain, start)
         self._report_missing_active(topic, partition, end if active is None else active.segment.end)
         prefix_max_ts = max(
-            segments[-1].prefix_max_ts if segments else NO_TS, NO_TS if active is None else active.floor
+            segments[-1].prefix_max_ts if segments else NO_TS, NO_TS if active is None else active.floor_ts
         )
         lineages = sorted(topic.lineages.get(partition, []))
         last_lineage = max((number for number, _ in lineages), default=0)
@@ -419,7 +421,7 @@ class Rebuild:
                 continue
             seen_ids.add(file_id)
             file_exists = any(
-                (self._directory(partition_id) / name).exists() for name in layout.names_of(file_id, "arrows")
+                (self._directory(partition_id) / name).exists() for name in layout.file_names(file_id, "arrows")
             )
             if not file_exists and not self._was_salvaged(partition_id, file_id):
                 is_lost = catalog in self._trusted_catalogs and end <= row.end_offset
@@ -488,11 +490,11 @@ class Rebuild:
                 continue
             writer_id, batch, query = manifest.writer
             known_writer = writers.get(writer_id)
-            if known_writer is not None and manifest.at <= known_writer.updated_at:
+            if known_writer is not None and manifest.committed_at <= known_writer.updated_at:
                 continue
             if known_writer is None or batch < known_writer.last_batch:  # a new writer, or one that was reset
                 batches[writer_id] = {}
-            writers[writer_id] = WriterInfo(writer_id, query, batch, manifest.at)
+            writers[writer_id] = WriterInfo(writer_id, query, batch, manifest.committed_at)
             batches[writer_id][batch] = KnownBatch(manifest.positions, manifest.topic_ids, manifest.run_id)
         tables = {
             topic.row.table_id: RebuiltTable(topic.row, self._appended_at[topic.row.id])
@@ -540,7 +542,7 @@ def _add_schema(topic: RecoveredTopic, schema: pa.Schema) -> None:
         return
     for new_schema in [schema] if merged_schema == schema else [schema, merged_schema]:
         version = max(topic.schemas, default=0) + 1
-        topic.schemas[version] = None if new_schema == RAW and topic.learned else new_schema
+        topic.schemas[version] = None if new_schema == RAW and topic.has_inferred_schemas else new_schema
         topic.row = replace(topic.row, schema_version=version, schema=topic.schemas[version])
 
 
@@ -585,12 +587,12 @@ class _OffsetClaims:
                 return True
         return False
 
-    def beyond(self, partition_id: PartitionId, end: int) -> bool:
+    def has_commit_from(self, partition_id: PartitionId, end: int) -> bool:
         """Whether a commit begins at or after an offset."""
         ranges = self._commit_ranges.get(partition_id, [])
         return bool(ranges) and ranges[-1][0] >= end
 
-    def take(self, linked_files: Sequence[sidecars.CommittedSegment]) -> None:
+    def add_commit(self, linked_files: Sequence[sidecars.CommittedSegment]) -> None:
         for file in linked_files:
             self._file_ids.add(file.segment.uuid)
             bisect.insort(

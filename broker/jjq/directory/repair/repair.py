@@ -17,7 +17,7 @@ from jjq.catalog.garbage import partition_key, segment_keys
 from jjq.directory import provenance
 from jjq.directory.archive.duplicates import archived_duplicates
 from jjq.directory.repair.bases import intact_batches
-from jjq.directory.repair.catalog_rows import fill_positions, raise_prefix, replace_active, replace_segment
+from jjq.directory.repair.catalog_rows import fill_positions, raise_prefix_max_ts, replace_active, replace_segment
 from jjq.directory.repair.directory import DirectoryRepair
 from jjq.directory.repair.salvage import salvage_active, salvage_closed
 from jjq.directory.segments import PartitionFiles
@@ -32,14 +32,14 @@ from jjq.storage.snapshot_writer import replace_base
 _LAST_TS = 2**63 - 1
 
 
-class Repair:
+class SegmentRepair:
     """One pass over an exclusively locked store whose catalog is intact or has been rebuilt."""
 
-    def __init__(self, store: DirectoryStorage, storage: DirectoryRepair, progress: Progress | None) -> None:
+    def __init__(self, store: DirectoryStorage, directory_repair: DirectoryRepair, progress: Progress | None) -> None:
         self._store = store
         self._catalog = store.catalog
-        self._directory = storage
-        self._report = storage.report
+        self._directory = directory_repair
+        self._report = directory_repair.report
         self._meter = ProgressMeter(progress, total=self._catalog.stored_bytes())
         self._bucket_is_down = False
         # The end offset and lineage, by topic ID and partition.
@@ -68,7 +68,7 @@ class Repair:
             if segment.kind == LOST:
                 self._record_lost_times(files, segment, NO_TS, _LAST_TS)
             prefix_max_ts = self._repair_segment(files, segment, prefix_max_ts)
-        raise_prefix(self._catalog, *key, prefix_max_ts)
+        raise_prefix_max_ts(self._catalog, *key, prefix_max_ts)
         end = self._repair_active(files)
         row, segments = self._catalog.segments(*key)
         self._end_positions[key] = LogPosition(end, row.lineage)
@@ -83,7 +83,7 @@ class Repair:
 
     def _record_loss(self, files: PartitionFiles, start: int, end: int, written_at: int) -> None:
         key = partition_key(files.topic.id, files.partition)
-        provenance.record(self._catalog, [provenance.Event(provenance.LOST, written_at, key, start, end)])
+        provenance.record(self._catalog, [provenance.ProvenanceEvent(provenance.LOST, written_at, key, start, end)])
 
     def _record_lost_times(self, files: PartitionFiles, gap: Segment, min_ts: int, max_ts: int) -> None:
         """Records the timestamps of a corrected topic's lost records.
@@ -92,11 +92,12 @@ class Repair:
         """
         topic = files.topic
         key = partition_key(files.topic.id, files.partition)
-        loss = provenance.Event(provenance.LOST, gap.appended_at, key, gap.base, gap.end)
+        loss = provenance.ProvenanceEvent(provenance.LOST, gap.appended_at, key, gap.base, gap.end)
         if topic.table_id != topic.id and loss not in provenance.events(self._catalog):
             subject = f"{topic.id} {topic.table_id} {files.partition}"
             provenance.record(
-                self._catalog, [provenance.Event(provenance.LOST_TIMES, loss.at, subject, min_ts, max_ts)]
+                self._catalog,
+                [provenance.ProvenanceEvent(provenance.LOST_TIMES, loss.time_us, subject, min_ts, max_ts)],
             )
 
     def _repair_base_snapshot(self, files: PartitionFiles, snapshot: TableSnapshot) -> None:

@@ -12,7 +12,7 @@ from functools import partial
 
 from jjq.catalog.rows import MAX_OFFSET, PartitionRow
 from jjq.directory import layout
-from jjq.directory.log.salvage import DamagedFile, IntactMessage, read_index, runs
+from jjq.directory.log.salvage import DamagedFile, IntactMessage, consecutive_runs, read_index
 from jjq.directory.repair.candidates import lost_segment
 from jjq.directory.segments import PartitionFiles
 from jjq.format.codec import NO_TS
@@ -46,7 +46,9 @@ def salvage_active(files: PartitionFiles, row: PartitionRow, uuid: str) -> tuple
     messages: list[IntactMessage] = []
     if file is not None:
         high, stop = (
-            (MAX_OFFSET, None) if index.closing is None else (index.closing.base_offset, index.closing.position)
+            (MAX_OFFSET, None)
+            if index.close_entry is None
+            else (index.close_entry.base_offset, index.close_entry.position)
         )
         schema = files.metadata.physical(row.active_schema)
         messages = file.stream_messages(schema, bytes.fromhex(row.topic_id), row.partition, row.end_offset, high, stop)
@@ -88,7 +90,7 @@ def _copy_messages(
         )
 
     try:
-        for run in runs(messages):
+        for run in consecutive_runs(messages):
             lose_until(run[0].base_offset)
             run_segment = replace(segment, base=max(next_offset, run[0].base_offset), end=run[-1].end)
             outputs.append(files.writer(run_segment, prefix_max_ts, segment.level))

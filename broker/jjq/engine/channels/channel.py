@@ -262,7 +262,7 @@ class EngineChannel(Channel):
             if request.error is not None:
                 future.set_exception(request.error)
             else:
-                self._record_settled(deliveries, "acknowledged", request.late)
+                self._record_settled(deliveries, "acknowledged", request.late_bitmaps)
                 future.set_result(None)
 
         future.set_running_or_notify_cancel()
@@ -282,7 +282,7 @@ class EngineChannel(Channel):
         if outcome == "acknowledged":
             self._open_channels.requests.serve(request := FinishRequest(self._state, now, bitmaps))
             request.check()
-            late_bitmaps = request.late
+            late_bitmaps = request.late_bitmaps
         elif outcome == "requeued":
             leases, late_bitmaps = self._state.requeue(
                 bitmaps, now + delay_us(options["delay"]), options["reason"] or outcome, now
@@ -367,7 +367,7 @@ class EngineChannel(Channel):
         end_offsets = {bounds.partition: bounds.end for bounds in self._topic.offsets()}
         lagging_positions = {
             p: position
-            for p, position in self._state.first_unfinished().items()
+            for p, position in self._state.unfinished_positions().items()
             if position.offset < end_offsets.get(p, 0)
         }
         ages = [lag.seconds for lag in lags_of(self._topic, lagging_positions)]
@@ -474,7 +474,7 @@ def _delivery_key(delivery: Delivery) -> tuple[int, int, int]:
 
 
 def _keys_in_bitmap(bitmap: LeaseBitmap) -> Iterator[tuple[int, int, int]]:
-    return ((bitmap.lease, bitmap.attempts, offset) for offset in bitmap.offsets())
+    return ((bitmap.lease_id, bitmap.attempts, offset) for offset in bitmap.offsets())
 
 
 def _lease_bitmaps(deliveries: Iterable[Delivery]) -> list[LeaseBitmap]:

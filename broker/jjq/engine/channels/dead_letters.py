@@ -64,7 +64,7 @@ def bury(
             for pairs in _dead_letter_headers(batch, replace(channel, topic_id=topic.id), lease)
         ]
     if lost_bitmaps:
-        open_channels(context.catalog.driver).requests.lose(state, lost_bitmaps, now)
+        open_channels(context.catalog.driver).requests.finish_as_lost(state, lost_bitmaps, now)
     if intact_leases:
         table = pa.concat_tables([conform(rows, tables[-1].schema) for rows in tables])  # the last schema is the newest
         channel = state.row()  # another process may have chosen another topic
@@ -117,7 +117,7 @@ def _move_records(
     digests = list(map(_object_digest, headers))
 
     def remove_from_channel(tx: Statements, positions: Positions) -> None:
-        if not state.bury(tx, leases, now):
+        if not state.finish_as_dead(tx, leases, now):
             raise _BuriedByAnother
         copy_references(tx, topic.id, target.id, 0, positions[target.name][0][0], digests, now)
 
@@ -194,7 +194,7 @@ def revive(context: Context, topic: Topic, channel: ChannelRow, state: ChannelSt
     count = 0
     channel = state.row()
     while True:
-        position = state.dead_position()
+        position = state.revival_position()
         try:
             dead_letter_topic = find_topic(context, channel.dead_letter)
         except TopicNotFound:

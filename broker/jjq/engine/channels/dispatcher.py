@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from jjq.base.clock import monotonic
-from jjq.catalog.channel_requests import ChannelRequests, Request
+from jjq.catalog.channel_requests import ChannelRequest, ChannelRequests
 from jjq.system.notification import Listener, dispatch_unread
 
 _IDLE_S = 2.0  # the thread ends after this long without waiting receives
@@ -19,7 +19,7 @@ _log = logging.getLogger("jjq.channel")
 
 
 class DispatchOwner(Protocol):
-    def begin_shared_dispatch(self) -> tuple[list[Request], Callable[[], None]] | None:
+    def begin_shared_dispatch(self) -> tuple[list[ChannelRequest], Callable[[], None]] | None:
         """The requests of a dispatch and the function that ends it, or None if there is nothing to do here."""
 
 
@@ -88,7 +88,7 @@ class Dispatcher:
             due_owners += self._owners_with_acks.difference(due_owners)
             for owner in due_owners:  # each calls `call_at` again
                 self.call_at(owner, math.inf, False, False)
-        requests: list[Request] = []
+        requests: list[ChannelRequest] = []
         with contextlib.ExitStack() as end_callbacks:
             for owner in due_owners:
                 if (dispatch := owner.begin_shared_dispatch()) is not None:

@@ -13,7 +13,7 @@ from jjq.base.blocking import WouldBlock
 from jjq.base.checks import MAX_INT
 from jjq.base.clock import monotonic
 from jjq.catalog.channel_requests import LeaseRequest
-from jjq.catalog.leases import NEVER, Address, Grant, Lease, LeaseState, Offer, SizesNeeded
+from jjq.catalog.leases import NEVER, Grant, Lease, LeaseState, Offer, RecordAddress, SizesNeeded
 from jjq.engine.channels.dispatch_state import divide_records
 from jjq.engine.channels.open_channels import open_channels
 from jjq.engine.channels.reader import ChannelReader
@@ -61,7 +61,9 @@ class Receive:
     is_done: bool = False
     deliveries: list[Delivery] = field(default_factory=list)
     error: Exception | None = None
-    measurement: tuple[dict[Address, int], dict[Address, Record]] | None = None  # due records, for its next request
+    measurement: tuple[dict[RecordAddress, int], dict[RecordAddress, Record]] | None = (
+        None  # due records, for its next request
+    )
 
 
 @dataclass(eq=False, slots=True)
@@ -164,7 +166,7 @@ class ChannelLeaser:
             return
         elif state.paused:
             self._reach_end(dispatch, state)
-        elif state.ready:
+        elif state.has_due_lease:
             self._add_lease_requests(dispatch, [])
         elif error is not None:
             raise error
@@ -210,7 +212,7 @@ class ChannelLeaser:
 
     def _apply_state(self, dispatch: Dispatch, state: LeaseState) -> bool:
         """Updates the cached state and the reader's positions. Returns whether there are new partitions."""
-        is_stable = dispatch.wait is not None and (state.paused or not state.ready)
+        is_stable = dispatch.wait is not None and (state.paused or not state.has_due_lease)
         self._cached_state = _CachedState(state, *self._before_request) if is_stable else None
         self.next_due = state.next_due
         return self.reader.update_positions(state.positions)
@@ -251,7 +253,7 @@ class ChannelLeaser:
                 receive.max_bytes,
                 (receive.measurement or ({}, {}))[0] if reads_first else None,
                 only_fresh=not dispatch.may_block,
-                suspect_beside=consumer._max_beside_suspect,
+                max_beside_suspect=consumer._max_beside_suspect,
             )
         self._cached_state, self._before_request = None, (self.listener.token, monotonic())
 
@@ -286,7 +288,7 @@ class ChannelLeaser:
             raise WouldBlock
 
     def _collect_grant(
-        self, dispatch: Dispatch, receive: Receive, request: LeaseRequest, measured_records: dict[Address, Record]
+        self, dispatch: Dispatch, receive: Receive, request: LeaseRequest, measured_records: dict[RecordAddress, Record]
     ) -> None:
         consumer = receive.consumer
         grant = request.grant
@@ -298,10 +300,10 @@ class ChannelLeaser:
             if consumer._consumer_id == request.consumer:
                 consumer._leave()
             return
-        if state.ready and not state.paused:
+        if state.has_due_lease and not state.paused:
             _check_may_block(dispatch)
-        if grant.dead:
-            consumer._bury(grant.dead, request.now)
+        if grant.dead_leases:
+            consumer._bury(grant.dead_leases, request.now)
         if records := self.reader.records(grant, request.now, measured_records):
             dispatch.results[receive] = [
                 Delivery(cast(Channel, consumer), record, lease, lease.attempts, lease.is_suspect)
@@ -318,13 +320,13 @@ class ChannelLeaser:
         elif not (has_grown or _has_changed(grant)):
             self._reach_end(dispatch, state)
         else:
-            dispatch.is_outrun = not (has_grown or grant.dead or grant.redelivered)
+            dispatch.is_outrun = not (has_grown or grant.dead_leases or grant.redelivered_leases)
 
     # Dead consumers
 
     def _release_dead_holders(self) -> bool:
         self._check_at = monotonic() + CHECK_S
-        return self._release_consumers(self._find_dead_consumers(self._state.holders()))
+        return self._release_consumers(self._find_dead_consumers(self._state.busy_consumers()))
 
     def _find_dead_consumers(self, consumers: Iterable[str]) -> list[str]:
         other_ids = (consumer_ids := set(consumers)) and consumer_ids - self.local_consumers()
@@ -349,4 +351,4 @@ def _check_may_block(dispatch: Dispatch) -> None:
 
 
 def _has_changed(grant: Grant) -> bool:
-    return bool(grant.again or grant.dead or grant.redelivered)
+    return bool(grant.should_retry or grant.dead_leases or grant.redelivered_leases)

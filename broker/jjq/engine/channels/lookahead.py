@@ -102,7 +102,7 @@ class Lookahead:
     def records(self, lease: Lease) -> list[Record]:
         """The records of a lease within the buffer."""
         assert self._batch is not None
-        if lease.done:
+        if lease.done_bits:
             rows = self._batch.take(integers([offset - self.start for offset in lease.offsets()], pa.int64()))
         else:
             rows = self._batch.slice(lease.start - self.start, lease.end - lease.start)

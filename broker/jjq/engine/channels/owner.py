@@ -21,7 +21,7 @@ from jjq.base.blocking import WouldBlock
 from jjq.base.checks import live_members
 from jjq.base.clock import monotonic
 from jjq.base.interrupts import despite_interrupts, in_main_thread
-from jjq.catalog.channel_requests import FinishRequest, Request
+from jjq.catalog.channel_requests import ChannelRequest, FinishRequest
 from jjq.engine.channels.dispatch_state import DispatchState
 from jjq.engine.channels.leaser import ChannelConsumer, ChannelLeaser, Dispatch, Receive
 from jjq.engine.channels.open_channels import open_channels
@@ -230,7 +230,7 @@ class ChannelOwner:
         finally:
             self._stop_running(runner, [])
 
-    def begin_shared_dispatch(self) -> tuple[list[Request], Callable[[], None]] | None:
+    def begin_shared_dispatch(self) -> tuple[list[ChannelRequest], Callable[[], None]] | None:
         """For the dispatcher: the requests of a dispatch that does not block, and the function that ends it."""
         with self._mutex:
             is_watching = self._update_watch_lock()

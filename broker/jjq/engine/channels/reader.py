@@ -11,7 +11,7 @@ from jjq.api.topic import Topic
 from jjq.base.checks import counted
 from jjq.catalog.channel_requests import ChannelRequests
 from jjq.catalog.channels import ChannelState
-from jjq.catalog.leases import Address, Grant, Lease, LeaseBitmap, Offer
+from jjq.catalog.leases import Grant, Lease, LeaseBitmap, Offer, RecordAddress
 from jjq.columns.records import bytes_of, to_records
 from jjq.engine.channels.live_offers import LiveOffer, live_offer
 from jjq.engine.channels.lookahead import Lookahead, rows_at
@@ -236,13 +236,15 @@ class ChannelReader:
             "was" if lost_count == 1 else "were",
         )
 
-    def measure(self, addresses: list[Address], max_bytes: int) -> tuple[dict[Address, int], dict[Address, Record]]:
+    def measure(
+        self, addresses: list[RecordAddress], max_bytes: int
+    ) -> tuple[dict[RecordAddress, int], dict[RecordAddress, Record]]:
         """The sizes and records at the first addresses, up to and including the one that exceeds `max_bytes`.
 
         Missing and unreadable records have size 0; `records` deals with them once they are leased.
         """
-        sizes: dict[Address, int] = {}
-        records: dict[Address, Record] = {}
+        sizes: dict[RecordAddress, int] = {}
+        records: dict[RecordAddress, Record] = {}
         # Log order needs the fewest reads, and the order only matters if the records do not all fit.
         in_log_order = sorted(addresses)
         for order in [addresses] if addresses == in_log_order else [in_log_order, addresses]:
@@ -260,7 +262,7 @@ class ChannelReader:
                 break
         return sizes, records
 
-    def _read_each(self, addresses: Sequence[Address]) -> Iterator[tuple[Address, Record | None]]:
+    def _read_each(self, addresses: Sequence[RecordAddress]) -> Iterator[tuple[RecordAddress, Record | None]]:
         """Lazily reads the record at each address; None if it is missing or unreadable."""
         runs = _ascending_runs(addresses)
         for (partition, offsets), batches in zip(runs, rows_at(self._topic, runs), strict=True):
@@ -294,7 +296,9 @@ class ChannelReader:
             except READ_ERRORS:
                 continue
 
-    def records(self, grant: Grant, now: int, measured_records: Mapping[Address, Record]) -> list[tuple[Record, Lease]]:
+    def records(
+        self, grant: Grant, now: int, measured_records: Mapping[RecordAddress, Record]
+    ) -> list[tuple[Record, Lease]]:
         """A grant's records with their leases: redeliveries first, then the rest by partition and offset.
 
         Unreadable records are deferred by one ack timeout so that they block no others. Their error is raised only if
@@ -302,8 +306,8 @@ class ChannelReader:
         """
         redeliveries: list[tuple[Record, Lease]] = []
         error: Exception | None = None
-        for partition in sorted({lease.partition for lease in grant.redelivered}):
-            leases = [lease for lease in grant.redelivered if lease.partition == partition]
+        for partition in sorted({lease.partition for lease in grant.redelivered_leases}):
+            leases = [lease for lease in grant.redelivered_leases if lease.partition == partition]
             leases_by_offset = {offset: lease for lease in leases for offset in lease.offsets()}
             if all((partition, offset) in measured_records for offset in leases_by_offset):
                 redeliveries += [
@@ -319,10 +323,10 @@ class ChannelReader:
                 error = error or failure
                 redeliveries += self._reread_each(partition, leases, now)
         first_deliveries: list[tuple[Record, Lease]] = []
-        for lease in grant.fresh:
+        for lease in grant.fresh_leases:
             source = self._live_offers.get(lease.partition) or self._lookaheads[lease.partition]
             first_deliveries += [(record, lease) for record in source.records(lease)]
-        if len(grant.fresh) > 1:
+        if len(grant.fresh_leases) > 1:
             first_deliveries.sort(key=lambda pair: (pair[0].partition, pair[0].offset))
         if error is not None and not redeliveries and not first_deliveries:
             raise error
@@ -356,12 +360,12 @@ class ChannelReader:
             for offset, lease in leases_by_offset.items():
                 bitmap = bitmaps.setdefault(lease.id, LeaseBitmap(lease.id, lease.attempts, partition, lease.start, 0))
                 bitmap.bits |= 1 << (offset - lease.start)
-            self._requests.lose(self._state, list(bitmaps.values()), now)
+            self._requests.finish_as_lost(self._state, list(bitmaps.values()), now)
             self._warn_of_loss(partition, len(leases_by_offset))
         return redeliveries
 
 
-def _ascending_runs(addresses: Sequence[Address]) -> list[tuple[int, list[int]]]:
+def _ascending_runs(addresses: Sequence[RecordAddress]) -> list[tuple[int, list[int]]]:
     """Splits addresses into runs of one partition with ascending offsets."""
     runs: list[tuple[int, list[int]]] = []
     for partition, offset in addresses:

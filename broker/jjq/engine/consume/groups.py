@@ -8,7 +8,7 @@ from typing import Any
 
 from jjq.access.kept_offsets import translate
 from jjq.api.consume.groups import GroupInfo, GroupMember, GroupPartition
-from jjq.catalog.groups import GroupState, check_unused, not_found
+from jjq.catalog.groups import GroupState, check_unused, group_not_found
 from jjq.engine.bases import count_unread_rows
 from jjq.engine.consume.cursors import resolve_positions
 from jjq.engine.topic_log import find_topic
@@ -44,7 +44,7 @@ def find_all(context: Context, topics: Collection[str] | None) -> list[GroupInfo
 def find(context: Context, name: str) -> GroupInfo:
     catalog = context.catalog.groups
     if catalog.protocol_type(name) is None:
-        raise not_found(name)
+        raise group_not_found(name)
     state = catalog.state(name)
     offsets = catalog.offsets(name)
     topic_offsets = _read_topic_offsets(context, _topics_of_group(state, offsets))
@@ -76,7 +76,7 @@ def delete(context: Context, name: str, topic: str | None) -> None:
     if topic is not None:
         context.catalog.groups.drop_topic(name, topic, find_topic(context, topic).id)
     elif not context.catalog.groups.drop(name):
-        raise not_found(name)
+        raise group_not_found(name)
 
 
 def _topics_of_group(state: GroupState, offsets: list[GroupOffset]) -> set[str]:

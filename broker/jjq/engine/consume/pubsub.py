@@ -177,7 +177,7 @@ class EnginePubSub(PubSub):
         if wait is not None and not wait.is_last and wakes == self._last_listing[0] and now < self._last_listing[1]:
             return False
         is_armed = listener.is_notified and tail_cache.has_reader(listener)
-        has_changed = tuple(self._context.catalog.topic_ids().items()) != self._listed_topics
+        has_changed = tuple(self._context.catalog.topic_names_by_id().items()) != self._listed_topics
         self._last_listing = wakes if is_armed and not has_changed else -1, now + tail_cache.watch.poll_s
         return has_changed
 

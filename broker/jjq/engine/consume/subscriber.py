@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from jjq.api.consume.subscriber import Credit, Subscriber
 from jjq.api.topic import Topic
 from jjq.base.awaiting import in_thread, with_lock
-from jjq.catalog.base import fenced
+from jjq.catalog.base import fenced_error
 from jjq.columns.records import bytes_of
 from jjq.engine.consume import warming
 from jjq.engine.consume.cursors import lags_of, resolve_positions
@@ -255,7 +255,7 @@ class EngineSubscriber(Subscriber):
 
     def _commit_locked(self, positions: Mapping[int, LogPosition]) -> None:
         if self._is_fenced:
-            raise fenced()
+            raise fenced_error()
         moved_positions = {
             partition: position
             for partition, position in positions.items()
@@ -269,7 +269,7 @@ class EngineSubscriber(Subscriber):
         self, positions: Mapping[int, LogPosition], *, only_forward: bool, seeks: int | None = None
     ) -> None:
         try:
-            if not self._context.catalog.set_cursors(self.id, positions, only_forward=only_forward, seeks=seeks):
+            if not self._context.catalog.set_cursors(self.id, positions, only_forward=only_forward, seek_count=seeks):
                 raise self._deleted_error()
         except SubscriberBusy:
             self._is_fenced = True
@@ -287,7 +287,7 @@ class EngineSubscriber(Subscriber):
         """
         with self._mutex:
             self._check_open()
-            self.seeks = self._context.catalog.seeks(self.id)  # before the cursors, so that no seek is missed
+            self.seeks = self._context.catalog.seek_count(self.id)  # before the cursors, so that no seek is missed
             self._committed_positions = self.cursors()
             self._is_fenced |= seeks not in (None, self.seeks)
             self._poll_fetcher = self._create_fetcher({**self._committed_positions, **places})
@@ -386,7 +386,7 @@ class EngineSubscriber(Subscriber):
                         self._poll_fetcher.move(partition, position)
                         self._committed_positions[partition] = position
                 expected_seeks = self.seeks + 1
-                self.seeks = self._context.catalog.seeks(self.id)
+                self.seeks = self._context.catalog.seek_count(self.id)
                 self._is_fenced = self._poll_fetcher is not None and self.seeks != expected_seeks
                 self._context.coordinator.notify_topic(self._topic.id)
                 self._peeked_partition = None

@@ -72,7 +72,7 @@ class EngineJobs:
         self._context.check_open(write=True)
         row = self._context.catalog.topic_by_id(run.topic_id)
         if row is None:
-            raise self._context.catalog.deleted(run.topic_id)
+            raise self._context.catalog.deleted_error(run.topic_id)
         ends = list_of(run.ends, int, "ends must be a list of offsets")
         check_int(len(ends), "the number of ends", 1, MAX_PARTITIONS)
         record = ExportRecord(

@@ -8,7 +8,7 @@ from functools import partial
 
 import pyarrow as pa
 
-from jjq.catalog.retention import Floor
+from jjq.catalog.retention import RetentionFloor
 from jjq.columns import compute as pc
 from jjq.config import TopicConfig
 from jjq.engine.bases import BaseReplaced
@@ -51,7 +51,7 @@ class HistoryMaintenance:
 
     def find_due_topics(
         self, topics: Sequence[TopicRow]
-    ) -> Iterator[tuple[TopicRow, list[ExpiredSegments], Mapping[tuple[str, int], Floor]]]:
+    ) -> Iterator[tuple[TopicRow, list[ExpiredSegments], Mapping[tuple[str, int], RetentionFloor]]]:
         """The topics with segments older than their history, and the consumers that those wait for."""
         configs = {topic.id: (topic, TopicConfig.from_dict(topic.config)) for topic in topics}
         history_limits = [
@@ -68,7 +68,10 @@ class HistoryMaintenance:
         return ((configs[topic_id][0], ranges, floors) for topic_id, ranges in expired_by_topic.items())
 
     def drop_expired(
-        self, topic: TopicRow, expired_ranges: Sequence[ExpiredSegments], floors: Mapping[tuple[str, int], Floor]
+        self,
+        topic: TopicRow,
+        expired_ranges: Sequence[ExpiredSegments],
+        floors: Mapping[tuple[str, int], RetentionFloor],
     ) -> None:
         """Moves the bases past the expired segments that the awaited consumers have read."""
         config = TopicConfig.from_dict(topic.config)
@@ -149,7 +152,7 @@ class HistoryMaintenance:
 
     def _drop_caches(self, topic: TopicRow) -> bool:
         """Drops the snapshots that only speed up reads. Returns whether there were any."""
-        caches = [snapshot for snapshot in self._catalog.snapshots.usable(topic.id) if not snapshot.is_base]
+        caches = [snapshot for snapshot in self._catalog.snapshots.list_usable(topic.id) if not snapshot.is_base]
         if caches:
             self._catalog.snapshots.drop(caches, self._snapshots.dropped_due_at())
         return bool(caches)
@@ -192,7 +195,7 @@ class HistoryMaintenance:
         if has_deletes or deletes_from or moved_keys.may_have_moved_keys(open_topic(self._context, topic)):
             # A cache beyond the new base would keep the keys that the base erases. An earlier one may lack its deletes.
             end_offsets = {part.partition: 0 if deletes_from else part.end for part in parts}
-            snapshots = self._catalog.snapshots.usable(topic.id, list(end_offsets))
+            snapshots = self._catalog.snapshots.list_usable(topic.id, list(end_offsets))
             if caches := [
                 snapshot
                 for snapshot in snapshots

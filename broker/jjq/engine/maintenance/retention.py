@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 
 from jjq.base.checks import counted
 from jjq.catalog.base import Catalog
-from jjq.catalog.retention import Floor, awaited_groups
+from jjq.catalog.retention import RetentionFloor, awaited_groups
 from jjq.catalog.rows import Statements, topic_row
 from jjq.config import TopicConfig
 from jjq.engine.swaps.inherited_retention import select_expiring_topics
@@ -43,7 +43,7 @@ def drop(
     catalog: Catalog,
     topic: TopicRow,
     expiries: Sequence[ExpiredSegments],
-    floors: Mapping[tuple[str, int], Floor],
+    floors: Mapping[tuple[str, int], RetentionFloor],
     due_at: int,
     report: MaintenanceReport,
 ) -> bool:

@@ -68,7 +68,7 @@ def maintain(
 
 def _report_undeleted_objects(context: Context, before: int) -> list[str]:
     """An error if objects that were obsolete before a time are still in the bucket."""
-    if not context.catalog.uploads.dead(before, 1):
+    if not context.catalog.uploads.dead_keys(before, 1):
         return []
     reason = context.cold.warning() or "their replacements are not archived yet; run maintenance again"
     return [f"obsolete files remain in object storage: {reason}"]

@@ -96,8 +96,8 @@ class SnapshotMaintenance:
 
     def drop_earlier_caches(self) -> None:
         """Drops all caches but the newest of each partition. Reads of the past then use the log."""
-        usable_snapshots = self._catalog.snapshots.usable(None)
-        newest_snapshots = set(self._catalog.snapshots.current(None))
+        usable_snapshots = self._catalog.snapshots.list_usable(None)
+        newest_snapshots = set(self._catalog.snapshots.list_current(None))
         earlier_caches = [
             snapshot for snapshot in usable_snapshots if not snapshot.is_base and snapshot not in newest_snapshots
         ]
@@ -132,7 +132,7 @@ class SnapshotMaintenance:
         if not tables:
             return
         newest_snapshots = {
-            (snapshot.topic_id, snapshot.partition): snapshot for snapshot in self._catalog.snapshots.current(None)
+            (snapshot.topic_id, snapshot.partition): snapshot for snapshot in self._catalog.snapshots.list_current(None)
         }
         for name, offsets in self._read_offsets(list(tables)):
             topic = tables[name]
@@ -164,7 +164,7 @@ class SnapshotMaintenance:
     def build_caches(self, topic: TopicRow, parts: Sequence[TablePart]) -> None:
         with contextlib.suppress(DataLoss):  # the topic was emptied, or lost its end, since the parts were chosen
             self.build(topic, parts, lambda caches: self._catalog.snapshots.replace(caches, self._rewritten_due_at()))
-        if superseded_caches := self._find_superseded_caches(self._catalog.snapshots.usable(topic.id)):
+        if superseded_caches := self._find_superseded_caches(self._catalog.snapshots.list_usable(topic.id)):
             self._drop(topic, superseded_caches)
 
     def build(

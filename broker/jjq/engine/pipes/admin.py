@@ -14,7 +14,7 @@ from typing import Any
 from jjq.access.by_name import by_name
 from jjq.api.pipes import pipe_not_found_error
 from jjq.api.topic import Topic
-from jjq.catalog.pipes import BLOCKED, PipeCatalog, PipeConflict, PipeRow, Progress
+from jjq.catalog.pipes import BLOCKED, PipeCatalog, PipeConflict, PipeProgress, PipeRow
 from jjq.columns.evolution import schema_from_text
 from jjq.config import EMPTIED
 from jjq.decoding.protobuf_settings import with_compiled_proto
@@ -89,7 +89,7 @@ class EnginePipes:
         is_keyed = settings.key or (target and target.config.get("key"))
         if not is_keyed:
             _check_no_twin(pipes, source.id, settings)
-        earliest_offsets = self._catalog.earliest(source.id)
+        earliest_offsets = self._catalog.start_offsets(source.id)
         positions = start_positions(source, start)
         resumed_positions: dict[int, LogPosition] = {}
         if target is not None:
@@ -106,14 +106,14 @@ class EnginePipes:
         # Retention does not wait for the pipe yet. If it passes the start, `add` raises PipeConflict and we start later.
         while True:
             initial_progress = {
-                partition: Progress(*position) for partition, position in (positions | resumed_positions).items()
+                partition: PipeProgress(*position) for partition, position in (positions | resumed_positions).items()
             }
             with suppress(PipeConflict):
                 row = ids | {"name": name, "created_at": context.now_us()}
                 if self._catalog.add(row, settings, initial_progress, earliest_offsets):
                     return self._describe([self._find(name)])[0]
                 return self._describe_existing(self._find(name), settings, exist_ok)
-            earliest_offsets = self._catalog.earliest(source.id)
+            earliest_offsets = self._catalog.start_offsets(source.id)
             positions = start_positions(source, start)
 
     def _find_resume_positions(
@@ -134,13 +134,13 @@ class EnginePipes:
         requested_starts = parse_for(start, source.partitions)
         is_earliest = all(requested_starts.get(partition, Edge.EARLIEST) is Edge.EARLIEST for partition in positions)
         # A deleted pipe between these topics leaves its last progress.
-        last_progress = self._catalog.left_at(source.id, row.id)
+        last_progress = self._catalog.deleted_pipe_positions(source.id, row.id)
         may_revive_rows = (
             is_earliest and not twin_pipes and has_source_columns(row.schema) and EMPTIED not in row.config
         )
         inherited_progress = None  # the progress of pipes into a topic that the target has replaced
         if may_revive_rows and (is_empty or not last_progress):
-            inherited_progress = self._catalog.inherited(source.id, row.id)
+            inherited_progress = self._catalog.inherited_positions(source.id, row.id)
         if inherited_progress:
             end_offsets = {
                 partition: progress.offset for partition, progress in (last_progress or inherited_progress).items()
@@ -168,7 +168,7 @@ class EnginePipes:
             # A replacement by version 0.5.0 inherited no positions, and may have deleted the last rows.
             if end_offsets:
                 for former_id in {row.table_id, *row.swap.names}:
-                    for partition, progress in self._catalog.left_at(source.id, former_id).items():
+                    for partition, progress in self._catalog.deleted_pipe_positions(source.id, former_id).items():
                         end_offsets[partition] = max(progress.offset, end_offsets.get(partition, 0))
         problem = f"topic {row.name!r} already has rows from {source.name!r}, which this pipe would add again"
         _check_starts_after(positions, end_offsets, problem)
@@ -306,7 +306,7 @@ class EnginePipes:
             return []
         progress = self._catalog.progress()
         sources = source_offsets(self._context, {pipe.settings.source for pipe in pipes})
-        rescued_counts = self._catalog.rescued()
+        rescued_counts = self._catalog.rescued_counts()
         descriptions = {}
         for pipe in pipes:
             descriptions[pipe.name] = _build_pipe_info(
@@ -378,14 +378,14 @@ def _check_no_loop(pipes: list[PipeRow], settings: PipeSettings) -> None:
 
 
 def _build_pipe_info(
-    pipe: PipeRow, progress: dict[int, Progress], source: TopicOffsets | None, rescued: int
+    pipe: PipeRow, progress: dict[int, PipeProgress], source: TopicOffsets | None, rescued: int
 ) -> PipeInfo:
     settings = pipe.settings
     delay = None
     if pipe.state == "running":
         delay = next((state.delay for state in progress.values() if state.delay), None)
     partitions = range(pipe.partitions or len(progress))
-    positions = {partition: progress.get(partition, Progress()).offset for partition in partitions}
+    positions = {partition: progress.get(partition, PipeProgress()).offset for partition in partitions}
     lag = 0
     if source is not None:
         lag = sum(max(offsets.end - positions.get(offsets.partition, 0), 0) for offsets in source.partitions)

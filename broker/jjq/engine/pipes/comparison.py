@@ -18,7 +18,7 @@ import pyarrow as pa
 
 from jjq.api.topic import Topic
 from jjq.base.checks import counted
-from jjq.catalog.pipes import Progress
+from jjq.catalog.pipes import PipeProgress
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
 from jjq.columns.json_values import decode_base64
@@ -97,7 +97,7 @@ class RebuildComparison:
     context: Context
     old: PipeOutput
     new: PipeOutput
-    progress: Mapping[int, Progress]
+    progress: Mapping[int, PipeProgress]
     was_replaced: bool
     retried_end: int
     described_columns: Collection[str] = ()

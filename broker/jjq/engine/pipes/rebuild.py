@@ -18,7 +18,16 @@ import pyarrow as pa
 from jjq.access.read_point import ReadPoint, table_redacted_at
 from jjq.api.topic import Topic
 from jjq.base.checks import counted
-from jjq.catalog.pipes import REBUILD, PipeCatalog, PipeConflict, PipeRow, Progress, Rebuild, check_reached, take_over
+from jjq.catalog.pipes import (
+    REBUILD,
+    PipeCatalog,
+    PipeConflict,
+    PipeProgress,
+    PipeRebuild,
+    PipeRow,
+    adopt_rebuild,
+    check_caught_up,
+)
 from jjq.catalog.rows import PartitionRow, Statements, topic_row
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import without_deleted
@@ -87,9 +96,10 @@ def begin(context: Context, pipe: PipeRow, changes: dict[str, Any], accept_loss:
     try:
         # Retention does not wait for the rebuild yet. If it passes the start, `add` raises PipeConflict.
         while True:
-            earliest_offsets = catalog.earliest(source.id)
+            earliest_offsets = catalog.start_offsets(source.id)
             initial_progress = {
-                partition: Progress(*position) for partition, position in start_positions(source, "earliest").items()
+                partition: PipeProgress(*position)
+                for partition, position in start_positions(source, "earliest").items()
             }
             if not accept_loss:
                 first_offsets = earliest_offsets
@@ -97,7 +107,7 @@ def begin(context: Context, pipe: PipeRow, changes: dict[str, Any], accept_loss:
                     first_offsets = {partition: progress.offset for partition, progress in initial_progress.items()}
                 _check_source(context, pipe, source, first_offsets)
             with contextlib.suppress(PipeConflict):
-                rebuild = Rebuild(pipe.id, dead_letter_draft.id, accept_loss)
+                rebuild = PipeRebuild(pipe.id, dead_letter_draft.id, accept_loss)
                 if catalog.add(
                     row | {"created_at": context.now_us()}, settings, initial_progress, earliest_offsets, rebuild, notes
                 ):
@@ -424,21 +434,21 @@ def _compare_outputs(
         for partition, position in old_progress.items()
         if has_new_source or position.offset > end_offsets[partition]
     }
-    check_reached(context.catalog.driver, hidden_pipe, unreachable_partitions)
+    check_caught_up(context.catalog.driver, hidden_pipe, unreachable_partitions)
     table = None if hidden_pipe.target_id is None else open_topic(context, context.topic_row(hidden_pipe.target_id))
     old_output = PipeOutput(pipe.settings, *present_topics)
     new_output = PipeOutput(settings, table, dead_letter_draft)
     report = {"before": old_output.summary(), "after": new_output.summary()}
     # A rebuild also leaves inherited positions, but the pipe has then written all of its table.
     was_replaced = "rebuilt" not in pipe.notes and bool(
-        old_output.table and catalog.inherited(pipe.source_id, old_output.table.id)
+        old_output.table and catalog.inherited_positions(pipe.source_id, old_output.table.id)
     )
     retries = (
-        catalog.inherited(old_output.dead_letter_topic.id, old_output.table.id)
+        catalog.inherited_positions(old_output.dead_letter_topic.id, old_output.table.id)
         if old_output.dead_letter_topic and old_output.table
         else {}
     )
-    retried_end = retries.get(0, Progress()).offset
+    retried_end = retries.get(0, PipeProgress()).offset
     described_columns = _newly_described_columns(pipe, hidden_pipe)
     comparison = RebuildComparison(
         context,
@@ -461,8 +471,8 @@ def _compare_outputs(
     def hand_over(target_id: str | None, tx: Statements) -> None:
         if not rebuild.accepts_loss and [_locked_fingerprint(tx, name) for name in names] != fingerprints:
             raise PipeConflict
-        check_reached(tx, hidden_pipe, unreachable_partitions)
-        take_over(tx, hidden_pipe, progress.get(hidden_pipe.id, {}), target_id, report)
+        check_caught_up(tx, hidden_pipe, unreachable_partitions)
+        adopt_rebuild(tx, hidden_pipe, progress.get(hidden_pipe.id, {}), target_id, report)
 
     if not rebuild.accepts_loss:
         _check_not_redacted(context, pipe, accept_loss=False)

@@ -13,7 +13,7 @@ import pyarrow as pa
 from jjq.access.stage import CommitRequest, Stage
 from jjq.api.topic import Topic
 from jjq.catalog.objects import copy_references
-from jjq.catalog.pipes import BLOCKED, MAY_SKIP, Move, PipeCatalog, PipeConflict, PipeRow, Progress
+from jjq.catalog.pipes import BLOCKED, MAY_SKIP, PipeCatalog, PipeConflict, PipeMove, PipeProgress, PipeRow
 from jjq.catalog.rows import Positions, Statements
 from jjq.columns import compute as pc
 from jjq.columns.evolution import can_represent_fields
@@ -87,7 +87,7 @@ class PipeWorker:
         self._context = context
         self.pipe = pipe
         self._settings = pipe.settings
-        self.progress: dict[int, Progress] = {}
+        self.progress: dict[int, PipeProgress] = {}
         self._decoder = Decoder(self._settings, rescue=self._settings.on_error == "rescue", wait_s=registry_wait_s)
         self._target_handle: Topic | None = None  # the target, until its settings or schema change
         self._columns: _TargetColumns | None = None
@@ -102,23 +102,26 @@ class PipeWorker:
                     self._decoder.field_names |= other.notes.get("fields", {})
                     self._decoder.avro_aliases.update(map(Alias._make, other.notes.get("aliases", ())))
 
-    def progress_in(self, partition: int) -> Progress:
+    def progress_in(self, partition: int) -> PipeProgress:
         """Returns the pipe's progress in a partition of its source."""
-        return self.progress.get(partition, Progress())
+        return self.progress.get(partition, PipeProgress())
 
     def stop_pipe(self, problem: str) -> None:
         """Stops the pipe at its present positions."""
         self.move({}, problem)
 
     def move(
-        self, new_progress: Mapping[int, Progress], problem: str | None = None, skipped_partitions: Collection[int] = ()
+        self,
+        new_progress: Mapping[int, PipeProgress],
+        problem: str | None = None,
+        skipped_partitions: Collection[int] = (),
     ) -> None:
         """Changes the progress without writing records. With a `problem`, it stops the pipe.
 
         The `skipped_partitions` move past lost records.
         """
         old_progress = {partition: self.progress_in(partition) for partition in new_progress}
-        move = Move(self.pipe, old_progress, new_progress, problem)
+        move = PipeMove(self.pipe, old_progress, new_progress, problem)
         if skipped_partitions and self._mirror:
             target = self._open_target()
             target_end_offsets = [offsets.end for offsets in target.offsets()] if target else []
@@ -130,7 +133,7 @@ class PipeWorker:
         PipeCatalog(self._context.catalog.driver).move(move)
         self._apply_move(move)
 
-    def _apply_move(self, move: Move) -> None:
+    def _apply_move(self, move: PipeMove) -> None:
         """Applies a committed move to this worker's copy of the pipe and its progress."""
         self.progress |= move.after
         self.pipe = self.pipe._replace(target_id=move.target_id or self.pipe.target_id)
@@ -230,7 +233,7 @@ class PipeWorker:
                 move = replace(move, notes=notes)
         if self._settings.on_error == "rescue":
             rescued_column = decoded.columns[decoded.schema.names.index(RESCUED.name)]
-            move = replace(move, rescued=len(row_sources) - rescued_column.null_count)
+            move = replace(move, rescued_rows=len(row_sources) - rescued_column.null_count)
         stage = staging.EngineStage(self._context, inline_bytes=staging.INLINE_BYTES)
         with stage:
             if (
@@ -456,7 +459,7 @@ class PipeWorker:
         row_sources: pa.RecordBatch,
         rejects: pa.RecordBatch,
         target: Topic | None,
-    ) -> Move:
+    ) -> PipeMove:
         """Returns the move for a batch in which `row_sources` became rows, and `rejects` dead letters."""
         row_counts = count_by_partition(row_sources)
         reject_counts = count_by_partition(rejects)
@@ -469,7 +472,7 @@ class PipeWorker:
                 blocked = MAY_SKIP
             else:
                 blocked = 0
-            new_progress[partition] = Progress(
+            new_progress[partition] = PipeProgress(
                 offset=offset,
                 lineage=lineage,
                 rows=old_progress[partition].rows + row_counts[partition],
@@ -478,7 +481,7 @@ class PipeWorker:
             )
         problem = None if stop is None else f"partition {stop.partition}, offset {stop.offset}: {stop.reason}"
         target_id = None if target is None else target.id
-        return Move(self.pipe, old_progress, new_progress, problem, target_id)
+        return PipeMove(self.pipe, old_progress, new_progress, problem, target_id)
 
     def _stage_dead_letters(
         self, stage: Stage, records: pa.RecordBatch, rejections: Mapping[int, str]

@@ -15,7 +15,7 @@ def find_copies(context: Context, topic: TopicRow) -> list[dict[str, str]]:
     """Follows pipes and channels in both directions and Spark queries forwards, and goes on from those topics."""
     catalog = context.catalog
     pipes = PipeCatalog(context.catalog.driver)
-    names = catalog.topic_ids()
+    names = catalog.topic_names_by_id()
     links = [(channel.topic, channel.dead_letter, "dead_letters") for channel in catalog.channels()]
     for settings in (pipe.settings for pipe in pipes.all()):
         links += [

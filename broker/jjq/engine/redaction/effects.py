@@ -8,7 +8,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.api.topic import Topic
-from jjq.catalog.pipes import PipeCatalog, Progress
+from jjq.catalog.pipes import PipeCatalog, PipeProgress
 from jjq.columns import compute as pc
 from jjq.decoding.names import NO_COLUMNS
 from jjq.model import Slice
@@ -56,7 +56,7 @@ def unread_changes(context: Context, topic: Topic, erased_offsets: Mapping[int, 
         if pipe.is_keyed or pipe.settings.is_mirror or (target is not None and target.config.get("key")):
             progress = pipes.progress().get(pipe.id, {})
             unread_count = sum(
-                pc.greater_equal(offsets, progress.get(partition, Progress()).offset).true_count
+                pc.greater_equal(offsets, progress.get(partition, PipeProgress()).offset).true_count
                 for partition, offsets in erased_offsets.items()
             )
             if unread_count:

@@ -86,7 +86,7 @@ class TargetHistory:
     def has_pushes_since(self, last_commit: BatchRecord) -> bool:
         if any(state.operation == "push" for state in self._states_since(last_commit)):
             return True
-        newest_version = versions.latest(self._context.catalog.driver, self._target.origin)
+        newest_version = versions.find_latest(self._context.catalog.driver, self._target.origin)
         end_sum = sum(offsets.end for offsets in self._offsets())
         return newest_version is not None and end_sum > sum(newest_version.state.ends)
 

@@ -34,7 +34,7 @@ class _CachedObject(NamedTuple):
     def check(self, context: Context) -> bool:
         """Whether the file may stay. After a recent use, no query is needed: a reader just saw it in the catalog."""
         idle_s = time.monotonic() - self.used_at
-        return idle_s <= CHECK_S or (idle_s <= IDLE_S and bool(context.catalog.uploads.live(self.uuid)))
+        return idle_s <= CHECK_S or (idle_s <= IDLE_S and bool(context.catalog.uploads.live_key(self.uuid)))
 
     def drop(self) -> None:
         DISK.drop(self.key)

@@ -50,7 +50,7 @@ class SnapshotLocator(LogAccess):
     def choose(self, parts: Sequence[TablePart]) -> list[SnapshotPlan]:
         """Chooses a snapshot for each part. Raises DataLoss if a part needs records that only its base had."""
         self._partitions = [part.partition for part in parts]
-        self._seen_snapshots = self.context.catalog.snapshots.usable(self.topic.id, self._partitions)
+        self._seen_snapshots = self.context.catalog.snapshots.list_usable(self.topic.id, self._partitions)
         candidates: dict[int, list[TableSnapshot]] = {}
         for snapshot in self._seen_snapshots:
             is_useful = not self._with_deletes and snapshot.schema_version <= self.topic.schema_version
@@ -90,7 +90,7 @@ class SnapshotLocator(LogAccess):
 
     def _can_recover(self) -> bool:
         """Whether a base has been added since `choose`."""
-        snapshots = self.context.catalog.snapshots.current(self.topic.id, self._partitions)
+        snapshots = self.context.catalog.snapshots.list_current(self.topic.id, self._partitions)
         return any(snapshot not in self._seen_snapshots for snapshot in snapshots if snapshot.is_base)
 
     def recover(self, error: UnusableSnapshot | DataLoss, parts: Sequence[TablePart]) -> None:
@@ -102,7 +102,7 @@ class SnapshotLocator(LogAccess):
             return
         snapshot = error.snapshot
         self.context.hot.release_files(snapshot.uuid)
-        usable_snapshots = catalog.snapshots.usable(self.topic.id, [part.partition for part in parts])
+        usable_snapshots = catalog.snapshots.list_usable(self.topic.id, [part.partition for part in parts])
         if snapshot not in usable_snapshots:  # it was replaced or archived
             return
         if snapshot.is_base and not self.skip:

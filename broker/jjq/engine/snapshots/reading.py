@@ -146,5 +146,5 @@ def outlines(context: Context, topic: Topic, uuids: Sequence[str], columns: Sequ
             return snapshot.uuid, SnapshotFile(context, topic.name, snapshot).outline(columns)
         return snapshot.uuid, []
 
-    snapshots = [snapshot for snapshot in context.catalog.snapshots.current(topic.id) if snapshot.uuid in uuids]
+    snapshots = [snapshot for snapshot in context.catalog.snapshots.list_current(topic.id) if snapshot.uuid in uuids]
     return dict(map_snapshots(context, outline, snapshots))

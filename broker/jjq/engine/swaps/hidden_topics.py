@@ -13,7 +13,7 @@ import uuid
 from collections.abc import Callable
 from typing import Any
 
-from jjq.catalog.meta_keys import Meta, Owner, owned_by
+from jjq.catalog.meta_keys import Meta, Owner, keys_owned_by
 from jjq.catalog.pipes import PipeCatalog
 from jjq.catalog.rows import MAX_OFFSET, topic_row
 from jjq.catalog.transactions import check_committable
@@ -240,7 +240,7 @@ def delete_with_topic(context: Context, name: str) -> None:
     erase(context, row.name)
     if not is_hidden(row.name):
         context.catalog.driver.run("drop_versions", durable=False, origin=row.table_id)
-        for entry in owned_by(Owner.TABLE, row.table_id):
+        for entry in keys_owned_by(Owner.TABLE, row.table_id):
             context.catalog.driver.run("drop_meta", durable=False, **entry)
 
 

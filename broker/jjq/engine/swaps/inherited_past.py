@@ -95,7 +95,7 @@ def _copy_commit_times(tx: Statements, reverted_topic: RevertedTopic, copy: Topi
 def _copy_feed_versions(tx: Statements, source: TopicRow, reverted_topic: RevertedTopic, copy: TopicRow) -> None:
     """Keeps each record's version in the change feed. After a failover or repair, all get that of the revert."""
     versions = []
-    for version in feed_versions.after(tx, source, -1, MAX_OFFSET):
+    for version in feed_versions.read_after(tx, source, -1, MAX_OFFSET):
         if version.lineages != reverted_topic.lineages[: len(version.lineages)]:
             return
         end_offsets = version.ends + [0] * (source.partitions - len(version.ends))

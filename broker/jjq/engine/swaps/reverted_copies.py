@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from jjq.access.rollbacks import inherit_rollbacks
-from jjq.catalog.pipes import Progress, copy_positions
+from jjq.catalog.pipes import PipeProgress, copy_positions
 from jjq.catalog.rows import Statements
 from jjq.catalog.versions import closed_offsets
 from jjq.engine.swaps import inherited_past
@@ -22,7 +22,7 @@ def take_over(
     """Gives the copy the reverted topic's positions and history, in the swap's transaction. Returns the row to save."""
     reverted_offsets = closed_offsets(tx, reverted_topic.id)
 
-    def move_progress(partition: int, progress: Progress) -> Progress:
+    def move_progress(partition: int, progress: PipeProgress) -> PipeProgress:
         old_bounds = reverted_offsets[partition]
         new_bounds = offsets[partition]
         offset = min(progress.offset, old_bounds.end) - old_bounds.end + new_bounds.end

@@ -180,7 +180,7 @@ def swap(
         for draft_row in drafts:
             name = visible_name(draft_row.name)
             if draft_row.name not in topics_by_name:
-                raise context.catalog.deleted(draft_row.id)
+                raise context.catalog.deleted_error(draft_row.id)
             if handover is not None:
                 handover.check(tx, topics_by_name[name])
             elif check_unchanged:
@@ -350,7 +350,7 @@ def rename(context: Context, name: str, new_name: str) -> TopicRow:
 
     def plan(_: Statements, topics_by_name: Mapping[str, TopicRow], _offsets: _OffsetsOf) -> dict[str, str]:
         if name not in topics_by_name:
-            raise context.catalog.deleted(row.id)
+            raise context.catalog.deleted_error(row.id)
         if new_name in topics_by_name:
             raise _exists_error(new_name)
         return moves
@@ -556,7 +556,7 @@ def _take_name(
         new_topic = reverted_copies.take_over(tx, reverted_topic, new_topic, new_offsets)
     new_state = versions.VersionState.of(new_topic, new_offsets)
     if label is None:
-        new_topic = renames.record(
+        new_topic = renames.record_rename(
             tx, source, new_topic, versions.VersionState.of(source, offsets_of(source.id)), new_state
         )
     else:

@@ -14,7 +14,7 @@ import pyarrow as pa
 from jjq.base.checks import short_repr
 from jjq.catalog.groups import begin_commit
 from jjq.catalog.rows import Statements
-from jjq.catalog.transactions import Phase, TransactionConflict, TransactionRow, in_use, save
+from jjq.catalog.transactions import Phase, TransactionConflict, TransactionRow, save, topic_in_use_error
 from jjq.engine.transactions import chunks
 from jjq.engine.transactions.chunks import ChunkFrame, SpilledChunk
 from jjq.engine.transactions.commit import append_pending_records
@@ -200,7 +200,7 @@ class PendingTransactions:
         deadline = time.monotonic() + REDACTION_WAIT_S
         while awaited_rows := list(filter(is_running, awaited_rows)):
             if time.monotonic() > deadline:
-                raise in_use(topic.name, "redacted", [row.id for row in awaited_rows])
+                raise topic_in_use_error(topic.name, "redacted", [row.id for row in awaited_rows])
             time.sleep(0.1)
 
     def statistics(self, topic: str | None) -> list[dict[str, Any]]:

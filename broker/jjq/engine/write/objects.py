@@ -117,7 +117,7 @@ def open_object(context: Context, digest: str) -> IO[bytes]:
     try:
         return context.objects.open(digest)
     except (InvalidArgument, DamagedSegment):
-        key = context.catalog.uploads.live(digest)
+        key = context.catalog.uploads.live_key(digest)
         if key is None:
             raise
     create: Callable[[], IO[bytes]] = tempfile.TemporaryFile if context.read_only else context.storage.temporary_file
@@ -137,7 +137,7 @@ def sweep(context: Context) -> tuple[int, int]:
                 context.objects.remove_unfinished()
     _resolve_orphans(context, now)
     sizes = []
-    for digest, size in references.unreferenced():
+    for digest, size in references.list_unreferenced():
         if references.drop_if_unreferenced(digest, context.objects.remove):
             sizes.append(size)
     return len(sizes), sum(sizes)
@@ -218,7 +218,7 @@ def find_problems(context: Context) -> list[tuple[str, str]]:
     for digest, _, _, references in context.catalog.objects.all():
         if not references:
             continue
-        if not context.objects.keeps_local_copy and context.catalog.uploads.live(digest):
+        if not context.objects.keeps_local_copy and context.catalog.uploads.live_key(digest):
             continue  # the verifier checks the objects in the bucket
         path = str(context.objects.location(digest))
         try:
@@ -226,7 +226,7 @@ def find_problems(context: Context) -> list[tuple[str, str]]:
         except InvalidArgument:
             # The file must exist only if a push got as far as writing its record, and it is not archived.
             records = context.catalog.objects.count_begun(digest)
-            if records and not context.catalog.uploads.live(digest):
+            if records and not context.catalog.uploads.live_key(digest):
                 records_refer = counted(records, "record refers", "records refer")
                 findings.append((path, f"the object is missing; {records_refer} to it"))
         except DamagedSegment:

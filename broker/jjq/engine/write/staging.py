@@ -14,7 +14,7 @@ from jjq.access.partitioning import route_rows, to_physical_table
 from jjq.access.stage import CommitRequest, Stage
 from jjq.access.topic_state import TopicState
 from jjq.catalog.continuations import successor
-from jjq.catalog.rows import Positions, Statements, committed_before
+from jjq.catalog.rows import Positions, Statements, already_committed_error
 from jjq.columns.evolution import merge_schemas, schema_to_text
 from jjq.columns.frames import check_arrays
 from jjq.config import TopicConfig
@@ -245,7 +245,7 @@ def find_successors(context: Context, request: CommitRequest) -> dict[str, Topic
             successors[topic_id] = row
     for file in request.staged:
         if file.topic_id in successors and context.sink.are_committed([file]):  # the correction has its rows
-            raise committed_before(file.uuid, file.uuid)
+            raise already_committed_error(file.uuid, file.uuid)
         # A discarded file's object stays in the bucket for a while.
         if file.topic_id in successors and driver.row("is_upload_discarded", key=staged_key(file)):
             raise StagedFileMissing(f"the staged file {file.uuid} has already been committed or discarded")

@@ -58,7 +58,7 @@ class Batcher:
         self._push = push
         self._queues: dict[str, _TopicQueue] = {}
         self._threads = Workers(_THREADS, "jjq-http-push")
-        self.pending = 0  # unwritten records
+        self.pending_count = 0  # unwritten records
 
     async def push(self, topic: str, record: Item) -> Position:
         """Return the record's position once it is as durable as the topic requires."""
@@ -69,7 +69,7 @@ class Batcher:
             self._forget_idle()
             queue = self._queues[topic] = _TopicQueue()
         queue.waiting.append((record, future))
-        self.pending += 1
+        self.pending_count += 1
         if not queue.busy:
             self._schedule_write(topic, queue, loop)
         elif queue.timer is not None and len(queue.waiting) >= queue.expected:
@@ -163,7 +163,7 @@ class Batcher:
         outcomes: Sequence[tuple[asyncio.Future[Position], Any]],
         loop: asyncio.AbstractEventLoop,
     ) -> None:
-        self.pending -= len(outcomes)
+        self.pending_count -= len(outcomes)
         queue.expected = len(outcomes) + len(queue.waiting)
         queue.busy = False
         for future, outcome in outcomes:

@@ -232,7 +232,7 @@ class ColdStore:
 
     def collect(self, before: int, *, sidecars: bool = False) -> int:
         """Deletes some objects that have been dead since `before`, if this store owns them. Returns their number."""
-        keys = self._catalog.uploads.dead(before, COLLECTED_AT_ONCE)
+        keys = self._catalog.uploads.dead_keys(before, COLLECTED_AT_ONCE)
         if not keys or self.ownership_problem(renew=True):
             return 0
         objects = self.objects()
@@ -243,7 +243,7 @@ class ColdStore:
         return len(keys)
 
     def _known_keys(self) -> set[str]:
-        return set(map(packs.object_of, self._catalog.uploads.known()))
+        return set(map(packs.object_of, self._catalog.uploads.all_keys()))
 
     def list_unknown_objects(self) -> list[str]:
         """Returns the locations of objects that have no catalog row. They are never deleted."""

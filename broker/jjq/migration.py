@@ -75,7 +75,7 @@ def migrate(
         from jjq.postgres.importing import StoreImport
     except ImportError as error:
         raise InvalidArgument(f"a shared store needs the `postgres` extra; {install_advice('postgres')}") from error
-    with files.translated("migrate", root):
+    with files.translate_errors("migrate", root):
         directory.prepare(root, create=False, read_only=False)
         retired_identity = _read_retired(root)
         with contextlib.closing(StoreImport(url)) as target:

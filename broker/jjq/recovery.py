@@ -41,7 +41,7 @@ def backup(
     Also raises InvalidArgument (the directory has other contents), DamagedSegment, StoreFormat or StoreError.
     """
     root, target = _directories(store.location if isinstance(store, Store) else store, directory)
-    with files.translated("back up to", target):
+    with files.translate_errors("back up to", target):
         return run.back_up(
             root, target, progress, check=flag(check, "check"), accept_loss=flag(accept_loss, "accept_loss")
         )
@@ -55,7 +55,7 @@ def restore_backup(
     Raises InvalidArgument (`path` has other contents), StoreNotFound, DamagedSegment, StoreFormat or StoreError.
     """
     source, root = _directories(directory, path)
-    with files.translated("restore to", root):
+    with files.translate_errors("restore to", root):
         return run.restore(source, root, progress)
 
 
@@ -102,7 +102,7 @@ def repair(path: str | os.PathLike[str], progress: Progress | None = None) -> Re
         return repair_shared(path, progress)
     storage = DirectoryRepair(path)
     with (
-        files.translated("repair", storage.root),
+        files.translate_errors("repair", storage.root),
         DirectoryStorage(storage.root, create=False, lock_fd=storage.prepare()) as store,
     ):
         SegmentRepair(store, storage, progress).run()
@@ -120,5 +120,5 @@ def restore(
     StoreNotFound or ObjectStoreUnavailable.
     """
     root = directory_of(path)
-    with files.translated("restore to", root):
+    with files.translate_errors("restore to", root):
         return restore_directory(url, root, progress, flag(adopt, "adopt"))

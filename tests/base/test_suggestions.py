@@ -11,7 +11,7 @@ from jjq.base.suggestions import meant, which
 from jjq.cli import main
 from jjq.errors import InvalidArgument
 from jjq.server.http.bodies import parse_json
-from jjq.server.http.records import start_in, start_of
+from jjq.server.http.records import parse_start_json, parse_start_text
 from pyspark_jjq.options.parse import parse_source
 
 
@@ -48,12 +48,12 @@ def test_suggestions_prefer_spelling_then_aliases_then_close_matches() -> None:
 def test_a_start_that_names_a_partition_twice_is_an_error() -> None:
     for text in ("0:1,0:2", "0:1,1:2,00:3"):
         with pytest.raises(InvalidArgument, match="names partition 0 twice"):
-            start_of(text)
+            parse_start_text(text)
     with pytest.raises(InvalidArgument, match="names partition 0 twice"):
-        start_in({"0": 1, "00": 2})
+        parse_start_json({"0": 1, "00": 2})
     with pytest.raises(Exception, match="'0'"):
         parse_json(b'{"start": {"0": 1, "0": 2}}', unique)
-    assert start_of("0:1,1:2") == {0: 1, 1: 2} == start_in({"0": 1, "1": 2})
+    assert parse_start_text("0:1,1:2") == {0: 1, 1: 2} == parse_start_json({"0": 1, "1": 2})
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,7 @@
 """The description of a topic shows its last redaction."""
 
 from jjq.cli.output import instant
-from jjq.server.http.routes.topics import described
+from jjq.server.http.routes.topics import topic_json
 from tests.support.redaction import short_recheck  # noqa: F401
 
 
@@ -19,6 +19,6 @@ def test_time_of_the_last_redaction_outlasts_corrections(cli):
         store.revert_topic("t")
         store.alter_topic("t", add_columns={"name": str})
         assert store.topic("t").describe()["redacted_at"] == second > first
-        assert described(store.topic("t"))["redacted_at"] == instant(second)
+        assert topic_json(store.topic("t"))["redacted_at"] == instant(second)
     assert cli.json("topic", "describe", "t")["redacted_at"] == instant(second)
     assert instant(second) in cli.text("topic", "describe", "t")

@@ -98,7 +98,7 @@ def test_push_passes_nginx_while_150_subscribers_wait(start, monkeypatch):  # no
         with waiting(store, 150):
             orders.push(bytes(2 << 20))  # more than nginx accepts by default
             store.backend.connection.ping()
-            assert not any(operation == "poll" for operation, _ in server.requests.answered)
+            assert not any(operation == "poll" for operation, _ in server.requests.answer_counts)
         assert (orders.offsets()[0].end, states) == (1, ["connected"])
 
 

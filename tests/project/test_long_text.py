@@ -23,7 +23,7 @@ def test_a_long_value_with_a_unit_is_not_a_number(pattern, filler):
 
 def test_a_long_kafka_ratio_is_refused():
     with pytest.raises(ValueError, match="0 to 1"):
-        configs._ratio(f"{'0' * N}%")
+        configs._parse_ratio(f"{'0' * N}%")
 
 
 @pytest.mark.parametrize("filler", [":/a:", "pass"])

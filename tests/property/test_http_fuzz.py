@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 import jjq
 from jjq.server.http.app import all_operations
-from jjq.server.http.routing import ARROW, EVENTS, JSON, Operation, Parameter, resolved
+from jjq.server.http.routing import ARROW, EVENTS, JSON, Operation, Parameter, resolve_reference
 from tests.support.http import RunningServer, http_serving
 from tests.support.stores import assert_intact
 from tests.support.tiers import by_tier
@@ -33,7 +33,7 @@ TEXTS = st.one_of(
 
 def of_schema(schema: Any) -> st.SearchStrategy[Any]:
     """Values that match a schema from the route table."""
-    schema = resolved(schema)
+    schema = resolve_reference(schema)
     if "anyOf" in schema:
         return st.one_of(*map(of_schema, schema["anyOf"]))
     if "enum" in schema:

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from jjq.cli.serve import shown_default
-from jjq.server.auth.guard import NEEDS
+from jjq.server.auth.guard import PERMISSION_FOR
 from jjq.server.http.app import all_operations
 from jjq.server.settings import FIELDS, load
 
@@ -41,7 +41,7 @@ def routes() -> str:
             f"\n## {route.group}\n\n| Route | Purpose | Permission | Input (default) |\n|---|---|---|---|\n",
         )
         groups[route.group] += (
-            f"| {route.method} `{route.path}` | {route.summary} | {NEEDS.get(route.action or '', 'public')} | {inputs} |\n"
+            f"| {route.method} `{route.path}` | {route.summary} | {PERMISSION_FOR.get(route.action or '', 'public')} | {inputs} |\n"
         )
     return (
         f"# HTTP routes\n\n{NOTICE}\n\nA running broker describes all parameters and bodies at `/docs`. "

@@ -19,7 +19,7 @@ from pyarrow import flight
 import jjq
 from jjq.errors import Forbidden, InvalidArgument, JjqError, Unauthorized
 from jjq.plans.overlaps import as_overwrite
-from jjq.server.auth.guard import NEEDS
+from jjq.server.auth.guard import PERMISSION_FOR
 from jjq.server.auth.tokens import TokenFile
 from jjq.server.http.app import all_operations
 from jjq.server.http.routing import Operation
@@ -182,9 +182,9 @@ def remotes(world: World) -> Iterator[dict[str, Any]]:
 
 def test_flight_table_covers_every_operation() -> None:
     covered = {name.partition(",")[0] for name in (*BY_FLIGHT, *BY_LIST)}
-    assert covered == set(NEEDS)
+    assert covered == set(PERMISSION_FOR)
     for name, (action, _, _) in BY_FLIGHT.items():
-        assert NEEDS[name.partition(",")[0]] == action
+        assert PERMISSION_FOR[name.partition(",")[0]] == action
 
 
 @pytest.mark.sampled(20, fast=5)
@@ -320,7 +320,7 @@ def ask(world: World, operation: Operation, token: str | None) -> int:
 
 
 def test_http_has_operations_for_every_action_of_a_token() -> None:
-    assert {NEEDS[str(each.action)] for each in OPERATIONS.values()} == {"any", "read", "write", "admin"}
+    assert {PERMISSION_FOR[str(each.action)] for each in OPERATIONS.values()} == {"any", "read", "write", "admin"}
 
 
 @pytest.mark.sampled(fast=5)
@@ -337,7 +337,7 @@ def test_http_asks_unauthenticated_clients_for_a_token(world: World, name: str) 
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_http_enforces_token_permissions(world: World, name: str) -> None:
     operation = OPERATIONS[name]
-    action = NEEDS[str(operation.action)]
+    action = PERMISSION_FOR[str(operation.action)]
     names_topic = any(each.name == "topic" for each in operation.parameters)
     if operation.scope == "list":  # lists only permitted items
         allowed = set(RIGHTS)

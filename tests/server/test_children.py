@@ -25,7 +25,7 @@ from tests.support.host_processes import is_running
 EAGER = """
 from jjq.engine.maintenance import scheduler
 from jjq.server.children import placement, supervisor
-placement.BUSY = 0
+placement.BUSY_LOAD = 0
 supervisor.TICK_S = 0.1
 supervisor.HUNG_TICKS = 1200
 scheduler.INTERVAL_S = 0.2
@@ -148,7 +148,7 @@ def test_broker_does_the_work_while_no_child_can_start(serve):
 
 @pytest.mark.exhaustive
 def test_hung_child_is_replaced_and_an_idle_one_ends(serve):
-    patch = "supervisor.HUNG_TICKS = 200\nplacement.IDLE_S = 50\nplacement._IDLE = 1"
+    patch = "supervisor.HUNG_TICKS = 200\nplacement.IDLE_S = 50\nplacement._IDLE_LOAD = 1"
     with serve("--no-maintenance", patch=patch) as broker, jjq.open(broker.store, maintenance=False) as store:
         pipe = Piped(store)
         first = pipe.await_child(broker)

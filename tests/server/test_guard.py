@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from jjq.errors import Forbidden, InvalidArgument, TooManyRequests, Unauthorized
-from jjq.server.auth.guard import ANY, ANYBODY, NEEDS, Caller, Guard
+from jjq.server.auth.guard import ANY, ANYBODY, PERMISSION_FOR, Caller, Guard
 from jjq.server.auth.tokens import ACTIONS, Token, TokenFile
-from jjq.server.logs import JsonLines, masked
+from jjq.server.logs import JsonLines, mask_secrets
 from jjq.server.settings import ServerSettings
 
 
@@ -92,10 +92,10 @@ def test_token_permits_only_topics_that_match_its_patterns(
     assert {each for each in asked if caller.can(*each)} == allowed
     for each in asked:
         if each in allowed:
-            caller.may(*each)
+            caller.require(*each)
         else:
             with pytest.raises(Forbidden, match=rf"'a'.* {each[0]} "):
-                caller.may(*each)
+                caller.require(*each)
 
 
 def test_a_pattern_matches_whole_names(make: Callable[..., Guard], file: TokenFile) -> None:
@@ -108,7 +108,11 @@ def test_a_pattern_matches_whole_names(make: Callable[..., Guard], file: TokenFi
 
 def test_unauthenticated_caller_has_no_permissions() -> None:
     nobody = Caller("nobody")
-    for ask in (lambda: nobody.can("read", "t"), lambda: nobody.may("read", "t"), lambda: nobody.spend(1, 1)):
+    for ask in (
+        lambda: nobody.can("read", "t"),
+        lambda: nobody.require("read", "t"),
+        lambda: nobody.charge_rate_limit(1, 1),
+    ):
         with pytest.raises(Unauthorized):
             ask()
 
@@ -119,11 +123,11 @@ def test_any_permission_on_a_topic_makes_it_visible(make: Callable[..., Guard], 
     caller = make().caller(secret)
     assert [topic for topic in ("mine", "ours", "yours", None) if caller.can(ANY, topic)] == ["mine", "ours"]
     with pytest.raises(Forbidden, match="'yours'"):
-        caller.may(ANY, "yours")
+        caller.require(ANY, "yours")
 
 
 def test_every_operation_needs_an_action_that_tokens_grant() -> None:
-    assert set(NEEDS.values()) == {*ACTIONS, ANY}
+    assert set(PERMISSION_FOR.values()) == {*ACTIONS, ANY}
 
 
 def test_the_first_token_closes_an_open_broker_and_no_restart_is_needed(
@@ -134,7 +138,7 @@ def test_the_first_token_closes_an_open_broker_and_no_restart_is_needed(
     assert before.can("admin", None)
     secret, _ = file.create("a", read=("*",))
     with pytest.raises(Unauthorized):
-        before.may("read", "t")  # an open stream checks again
+        before.require("read", "t")  # an open stream checks again
     assert guard.caller(secret).name == "a"
     assert guard.needs_tokens
 
@@ -152,7 +156,7 @@ def test_rotated_token_is_valid_only_during_its_grace_period(
     with pytest.raises(Unauthorized):
         guard.caller(old)
     with pytest.raises(Unauthorized):
-        held.may("read", "t")
+        held.require("read", "t")
     assert guard.caller(new).can("read", "t")
 
 
@@ -246,66 +250,66 @@ def test_rate_limit_is_enforced_with_a_retry_time(make: Callable[..., Guard], fi
     other, _ = file.create("b", write=("*",))
     guard = make()
     caller = guard.caller(secret)
-    caller.spend(10, 1)
+    caller.charge_rate_limit(10, 1)
     with pytest.raises(TooManyRequests, match="10 records a second") as refused:
-        caller.spend(1, 1)
+        caller.charge_rate_limit(1, 1)
     assert refused.value.retry_after == pytest.approx(0.1)
     assert refused.value.retryable
-    guard.caller(other).spend(1_000_000, 1_000_000)
+    guard.caller(other).charge_rate_limit(1_000_000, 1_000_000)
     clock.s += refused.value.retry_after
-    caller.spend(1, 1)
+    caller.charge_rate_limit(1, 1)
 
 
 def test_stream_push_is_authorised_and_counted_together(make: Callable[..., Guard], file: TokenFile) -> None:
     secret, token = file.create("a", write=("mine.*",), records_per_s=10)
     caller = make().caller(secret)
     with pytest.raises(Forbidden):
-        caller.may_push("other", 10, 1)  # and nothing is counted
-    caller.may_push("mine.t", 10, 1)
+        caller.admit_push("other", 10, 1)  # and nothing is counted
+    caller.admit_push("mine.t", 10, 1)
     with pytest.raises(TooManyRequests):
-        caller.may_push("mine.t", 1, 1)
+        caller.admit_push("mine.t", 1, 1)
     file.revoke(token.name)
     with pytest.raises(Unauthorized):
-        caller.may_push("mine.t", 1, 1)
+        caller.admit_push("mine.t", 1, 1)
 
 
 def test_push_over_one_second_of_allowance_succeeds_and_delays_the_next(
     make: Callable[..., Guard], clock: Clock
 ) -> None:
     caller = make(token_bytes_per_s=1_000).caller(None)
-    caller.spend(1, 5_000)
+    caller.charge_rate_limit(1, 5_000)
     clock.s += 3.9
     with pytest.raises(TooManyRequests, match="1,000 bytes a second"):
-        caller.spend(1, 1)
+        caller.charge_rate_limit(1, 1)
     clock.s += 0.2
-    caller.spend(1, 1)
+    caller.charge_rate_limit(1, 1)
 
 
 def test_idle_token_saves_at_most_one_second_of_allowance(make: Callable[..., Guard], clock: Clock) -> None:
     caller = make(token_records_per_s=10).caller(None)
     clock.s += 3_600
-    caller.spend(10, 0)
+    caller.charge_rate_limit(10, 0)
     with pytest.raises(TooManyRequests):
-        caller.spend(1, 0)
+        caller.charge_rate_limit(1, 0)
 
 
 def test_token_rate_overrides_the_default_rate(make: Callable[..., Guard], file: TokenFile) -> None:
     secret, _ = file.create("a", write=("*",), records_per_s=100)
     caller = make(token_records_per_s=1).caller(secret)
     for _ in range(100):
-        caller.spend(1, 1)
+        caller.charge_rate_limit(1, 1)
     with pytest.raises(TooManyRequests):
-        caller.spend(1, 1)
+        caller.charge_rate_limit(1, 1)
 
 
 def test_subscriptions_are_counted_and_released(make: Callable[..., Guard]) -> None:
     guard = make(max_subscriptions=2)
     caller = guard.caller(None)
-    with guard.subscription(caller), contextlib.suppress(ZeroDivisionError), guard.subscription(caller):
-        with pytest.raises(TooManyRequests, match="max_subscriptions"), guard.subscription(caller):
+    with guard.subscription_slot(caller), contextlib.suppress(ZeroDivisionError), guard.subscription_slot(caller):
+        with pytest.raises(TooManyRequests, match="max_subscriptions"), guard.subscription_slot(caller):
             pytest.fail("there were two")
         raise ZeroDivisionError
-    with guard.subscription(caller), guard.subscription(caller):
+    with guard.subscription_slot(caller), guard.subscription_slot(caller):
         pass
 
 
@@ -321,7 +325,7 @@ def test_admin_actions_and_attempts_are_audited(
     with caplog.at_level(logging.INFO, "jjq.audit"):
         guard.audit(caller, "topic.delete", "mine", records=3)
         with pytest.raises(Forbidden):
-            caller.may("admin", "yours")
+            caller.require("admin", "yours")
     done, refused = (json.loads(JsonLines().format(record)) for record in caplog.records)
     assert (done["message"], done["caller"], done["topic"], done["records"]) == ("topic.delete", "a", "mine", 3)
     assert (refused["message"], refused["level"], refused["caller"], refused["topic"]) == (
@@ -342,5 +346,5 @@ def test_tokens_are_never_logged(file: TokenFile) -> None:
     assert secret not in line
     assert json.loads(line)["level"] == "error"
     assert "ValueError: ***" in json.loads(line)["error"]
-    assert masked("authorization: bearer abc.def") == "authorization: ***"
+    assert mask_secrets("authorization: bearer abc.def") == "authorization: ***"
     assert "\n" not in line

@@ -103,7 +103,7 @@ def test_one_request_at_a_time_overdraws_in_order_of_arrival():
     holds[0].close()
     assert admitted == [1]
     holds[1].close()
-    assert (admitted, budget.used, budget.waiting) == ([1, 2, 3], LIMIT, 0)
+    assert (admitted, budget.used_bytes, budget.waiting_count) == ([1, 2, 3], LIMIT, 0)
 
 
 @pytest.mark.parametrize("push", PUSHES)
@@ -114,11 +114,11 @@ def test_large_requests_wait_for_memory_and_small_ones_pass(ports, push):
             other.grow(2 * LIMIT)
             other.admit()
             large = pool.submit(push, ports, VALUE)
-            until(lambda: ports.memory.waiting == 1)
+            until(lambda: ports.memory.waiting_count == 1)
             push(ports, b"small")
         large.result()
     assert ports.topic.read().read_all()["value"].to_pylist() == [b"small", VALUE]
-    until(lambda: ports.memory.used == 0)
+    until(lambda: ports.memory.used_bytes == 0)
 
 
 @pytest.mark.slow
@@ -126,7 +126,7 @@ def test_requests_that_each_exceed_the_budget_all_finish(ports):
     with ThreadPoolExecutor(24) as pool:
         list(pool.map(lambda push: push(ports, VALUE), PUSHES * 4))
     assert ports.topic.read().read_all()["value"].to_pylist() == [VALUE] * 24
-    until(lambda: ports.memory.used == 0)
+    until(lambda: ports.memory.used_bytes == 0)
 
 
 def test_a_request_that_is_decoded_again_is_written_once(ports):
@@ -139,7 +139,7 @@ def test_a_request_that_is_decoded_again_is_written_once(ports):
         other.grow(2 * LIMIT)
         other.admit()
         wire.send("Produce", acks=-1, topic_data=[{"name": "t", "partition_data": parts}])
-        until(lambda: ports.memory.waiting == 1)
+        until(lambda: ports.memory.waiting_count == 1)
     wire.receive()
     assert ports.store.topic("t").read().read_all()["value"].to_pylist() == [b"first", VALUE]
 
@@ -161,7 +161,7 @@ def http_push(value, topic=b"t"):
 def test_a_silent_client_loses_its_memory_once_others_wait(ports, monkeypatch, name, request_of):
     monkeypatch.setattr(memory, "_SLACK_S", 0.5)
     silent = ports.send(name, request_of(VALUE)[:-10])
-    until(lambda: ports.memory.used > 2 * LIMIT)
+    until(lambda: ports.memory.used_bytes > 2 * LIMIT)
     ports.kafka(VALUE + b"other")
     with contextlib.suppress(ConnectionResetError):
         answer = silent.recv(100)
@@ -193,7 +193,7 @@ def test_a_throttled_client_loses_its_memory_once_others_wait(opened, tmp_path, 
     ports.kafka(bytes(1000))
     wire = ports.wire()
     wire.send("Produce", **produce_fields("t", batch([VALUE]), acks=0))
-    until(lambda: ports.memory.used >= len(VALUE))
+    until(lambda: ports.memory.used_bytes >= len(VALUE))
     with ports.memory.new_reservation() as other:
         other.grow(LIMIT)
         other.admit()
@@ -203,7 +203,7 @@ def test_a_throttled_client_loses_its_memory_once_others_wait(opened, tmp_path, 
 @pytest.mark.slow
 def test_requests_that_wait_for_the_bucket_leave_threads_for_small_writes(opened, shared, monkeypatch):
     monkeypatch.setattr("jjq.server.tcp._WORKERS", 2)
-    monkeypatch.setattr("jjq.server.http.server._CALLS", 2)
+    monkeypatch.setattr("jjq.server.http.server._WORKER_THREADS", 2)
     monkeypatch.setattr("jjq.server.http.batching._THREADS", 2)
     writer = shared.open()
     for number in range(3):

@@ -16,7 +16,7 @@ from jjq.server.auth.guard import Guard
 from jjq.server.flight import streams
 from jjq.server.flight.actions import FlightState
 from jjq.server.flight.server import FlightServer
-from jjq.server.http.batching import Batcher, Item
+from jjq.server.http.batching import Batcher, PendingRecord
 from jjq.server.settings import ServerSettings
 from tests.support.http import http_serving
 from tests.support.write_faults import VALUES, fail_partition, indexes_in, stored
@@ -88,7 +88,9 @@ def test_batched_requests_each_get_their_own_result(topic, monkeypatch, uncertai
     batcher = Batcher(lambda _, items: topic.push_many([i.value for i in items], keys=[i.key for i in items]))
 
     async def push_all():
-        return await asyncio.gather(*(batcher.push("t", Item(v, v, None, 1)) for v in VALUES), return_exceptions=True)
+        return await asyncio.gather(
+            *(batcher.push("t", PendingRecord(v, v, None, 1)) for v in VALUES), return_exceptions=True
+        )
 
     results = asyncio.run(push_all())
     batcher.close()

@@ -11,7 +11,7 @@ def run(placement, seconds, **loads):
     """Returns the duties of each child after a period of constant loads."""
     for _ in range(int(seconds)):
         placement.advance(1, loads)
-    return sorted(placement.by_child().values())
+    return sorted(placement.duties_by_child().values())
 
 
 def test_light_work_and_one_slow_batch_stay_in_the_broker():

@@ -9,7 +9,7 @@ import pytest
 
 import jjq
 from jjq.server import protocols, run
-from jjq.server.counters import Requests
+from jjq.server.counters import RequestCounters
 from jjq.server.http import metrics
 from jjq.server.settings import ServerSettings
 
@@ -26,7 +26,7 @@ class EchoServer:
     session_count = 3
 
     def __init__(self, store, settings, guard, ended, peers):
-        self.requests = Requests()
+        self.requests = RequestCounters()
 
     def start(self):
         self.requests.begin("say")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from jjq.errors import InvalidArgument, InvalidName, StoreError
-from jjq.server.auth.tokens import Token, TokenExists, TokenFile, TokenNotFound, hashed
+from jjq.server.auth.tokens import Token, TokenExists, TokenFile, TokenNotFound, hash_secret
 
 
 @pytest.fixture
@@ -23,14 +23,14 @@ def test_token_is_stored_as_a_hash_in_an_owner_only_file(file: TokenFile) -> Non
     assert re.fullmatch(r"jjq_[\w-]{43}", secret)
     assert secret not in text
     assert secret[4:] not in text
-    assert hashed(secret) in text
+    assert hash_secret(secret) in text
     assert stat.S_IMODE(file.path.stat().st_mode) == 0o600
     assert file.tokens() == [made]
 
 
 def test_neither_the_token_nor_its_hash_is_shown(file: TokenFile) -> None:
     secret, made = file.create("loader", read=("*",))
-    assert hashed(secret) not in repr(made)
+    assert hash_secret(secret) not in repr(made)
     assert "hash" not in made.to_dict()
     assert "previous_hash" not in made.to_dict()
 
@@ -46,7 +46,7 @@ def test_rotated_token_keeps_its_rights_and_the_old_one_has_a_grace_period(tmp_p
     old, made = file.create("loader", write=("a", "b"), records_per_s=7)
     new, rotated = file.rotate("loader", keep_us=500)
     assert new != old
-    assert (rotated.hash, rotated.previous_hash, rotated.previous_until) == (hashed(new), hashed(old), 1_500)
+    assert (rotated.hash, rotated.previous_hash, rotated.previous_until) == (hash_secret(new), hash_secret(old), 1_500)
     assert (rotated.write, rotated.records_per_s, rotated.created_at, rotated.rotated_at) == (
         ("a", "b"),
         7,
@@ -54,7 +54,7 @@ def test_rotated_token_keeps_its_rights_and_the_old_one_has_a_grace_period(tmp_p
         1_000,
     )
     newest, again = file.rotate("loader")
-    assert (again.hash, again.previous_hash) == (hashed(newest), None)
+    assert (again.hash, again.previous_hash) == (hash_secret(newest), None)
     assert made.previous_hash is None
 
 

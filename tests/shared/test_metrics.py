@@ -56,7 +56,7 @@ def test_scrape_answers_while_the_database_hangs_and_all_workers_wait(server, da
     database.hang()
     try:
         for _ in range(100):
-            server.http._state.calls.submit(release.wait)
+            server.http._state.executor.submit(release.wait)
         wait_until(lambda: health(server) == (0, 1))
     finally:
         release.set()

@@ -169,7 +169,7 @@ def test_appends_do_not_scan_the_row_versions_that_a_snapshot_keeps(shared):
 
 def test_busy_workers_fail_readiness_but_not_liveness(shared, monkeypatch):
     monkeypatch.setattr(health, "_PATIENCE_S", 0.05)
-    checks, release = health.Health(shared.open()), threading.Event()
+    checks, release = health.HealthChecker(shared.open()), threading.Event()
 
     async def verdicts():
         loop = asyncio.get_running_loop()

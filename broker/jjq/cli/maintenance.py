@@ -162,8 +162,8 @@ def _run_service(cli: Invocation, host: str, port: int | None) -> None:
     from jjq.server.settings import ServerSettings
 
     settings = ServerSettings(store=cli.store_path())
-    logs.begin(settings)
-    metrics = contextlib.nullcontext() if port is None else maintainer.serving_metrics(host, port)
+    logs.configure(settings)
+    metrics = contextlib.nullcontext() if port is None else maintainer.serve_metrics(host, port)
     with contextlib.suppress(KeyboardInterrupt), interrupt_on_sigterm(), metrics as url, cli.open() as store:
         text = f"maintaining {settings.location}" + (f", with metrics at {url}" if url else "")
         cli.show({"store": settings.location, "metrics": url}, output.plain(text))

@@ -81,5 +81,5 @@ def serve(cli: Invocation, **flags: Any) -> None:
         urls = " and ".join(addresses.values())
         print(json.dumps(document) if cli.json else f"serving {store} at {urls}", flush=True)
 
-    logs.begin(config)
+    logs.configure(config)
     run.serve(config, announce)

@@ -22,7 +22,7 @@ class Journal:
         self._writes: list[tuple[dict[str, Any], int]] = []  # the arguments and file position of each
 
     def add(self, arguments: dict[str, Any], table: pa.Table) -> None:
-        with files.translated("keep staged rows in", "the temporary directory"):
+        with files.translate_errors("keep staged rows in", "the temporary directory"):
             position = self._file.seek(0, 2)
             with pa.ipc.new_stream(pa.PythonFile(self._file, "w"), table.schema) as writer:
                 for batch in table.to_batches():
@@ -31,7 +31,7 @@ class Journal:
 
     def __iter__(self) -> Iterator[tuple[dict[str, Any], pa.Table]]:
         for arguments, position in self._writes:
-            with files.translated("read staged rows from", "the temporary directory"):
+            with files.translate_errors("read staged rows from", "the temporary directory"):
                 self._file.seek(position)
                 table = pa.ipc.open_stream(pa.PythonFile(self._file, "r")).read_all()
             yield arguments, table

@@ -32,7 +32,7 @@ def refresh(root: Path, catalog: Catalog, redacted_at: int = 0) -> bool:
             saved_at = None  # an update would leave the value in a free page
         elif 0 <= now - saved_at < _INTERVAL_US:
             return False
-    with files.translated("back up the catalog to", target):
+    with files.translate_errors("back up the catalog to", target):
         if saved_at is None or not _update_copy(root, check=saved_at // DAY_US != now // DAY_US):
             temporary_path = target.with_name(target.name + layout.UNFINISHED)
             files.unlink(temporary_path)

@@ -42,7 +42,7 @@ class FileLock:
 
     def __init__(self, path: Path) -> None:
         self.fd = -1
-        with files.translated("lock", path):
+        with files.translate_errors("lock", path):
             self.fd = files.open_lock(path)
         _locks.add(self)
 
@@ -158,7 +158,7 @@ class FileRegistration:
         self.id: str | None = None
 
     def announce(self, names: Iterable[str], patterns: Iterable[str]) -> None:
-        with files.translated("subscribe in", self._directory):
+        with files.translate_errors("subscribe in", self._directory):
             if self.id is None:
                 self._check_store()
                 files.make_dirs(self._directory, within=self._root)
@@ -189,7 +189,7 @@ class FileHold:
     def __init__(self, root: Path, directory: Path, publish: bool) -> None:
         self._root = root
         self._positions: dict[int, int] = {}
-        with files.translated("hold", directory):
+        with files.translate_errors("hold", directory):
             files.make_dirs(directory, within=root)
             self._lock = LivenessLock(root, directory / uuid.uuid4().hex, private=publish)
 
@@ -251,14 +251,14 @@ class LocalCoordinator:
     def _lock_file(self, path: Path, *, shared: bool) -> Iterator[bool]:
         self._check_store()
         with contextlib.closing(FileLock(path)) as lock:
-            with files.translated("lock", path):
+            with files.translate_errors("lock", path):
                 has_lock = files.lock(lock.fd, shared=shared, wait=shared)
             yield has_lock
 
     def lock_subscriber(self, subscriber_id: str) -> FileLock | None:
         self._check_store()
         path = self._root / f"subscribers/{subscriber_id}.lock"
-        with files.translated("lock", path):
+        with files.translate_errors("lock", path):
             files.make_dirs(path.parent, within=self._root)
             lock = FileLock(path)
             return lock if files.lock(lock.fd, wait=False) else None
@@ -272,7 +272,7 @@ class LocalCoordinator:
     def join_channel(self, channel_id: int, consumer: str) -> LivenessLock:
         self._check_store()
         directory = self._channel_dir(channel_id)
-        with files.translated("join a channel in", directory):
+        with files.translate_errors("join a channel in", directory):
             self._remove_dead_consumers(channel_id)
             files.make_dirs(directory, within=self._root)
             files.close(files.open_lock(directory / "ring"))

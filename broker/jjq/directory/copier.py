@@ -42,7 +42,7 @@ class DirectoryCopier:
                     linked_files.append(file)
                 elif file.source.key is not None and packs.locate_member(file.source.key) is None:
                     evicted_files.append(replace(file, key=cold.staged_key(file)))
-            with files.translated("sync", self._root / layout.TOPICS):  # the contents are durable already
+            with files.translate_errors("sync", self._root / layout.TOPICS):  # the contents are durable already
                 sync_all([Directory(self._path(file).parent) for file in linked_files])
             return [*linked_files, *self._copy_evicted(evicted_files)]
         except BaseException:
@@ -56,7 +56,7 @@ class DirectoryCopier:
         """Links or copies a file. Returns False if the source is missing or has the wrong length."""
         path = self._path(file)
         marker = {"staged": file.uuid, "topic": file.topic_id, "partition": file.partition, "owner": None}
-        with files.translated("stage records in", path.parent):
+        with files.translate_errors("stage records in", path.parent):
             try:
                 if source.stat().st_size != file.length:
                     return False
@@ -94,7 +94,7 @@ class DirectoryCopier:
             if file.key is not None and (segment_row := self._catalog.segment(file.uuid)) is not None:
                 topic_id, partition, segment = segment_row
                 path = self._path(file).with_suffix(layout.JSON)
-                with files.translated("write", path):
+                with files.translate_errors("write", path):
                     sidecars.write_sidecar(path, topic_id, partition, segment, [segment], [])
                 bucket_sidecars[file.key + cold.SIDECAR] = encode_with_time(bucket_sidecar(self._catalog, *segment_row))
         if bucket_sidecars:

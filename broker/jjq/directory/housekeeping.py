@@ -151,7 +151,7 @@ class DirectoryHousekeeping:
         """Removes a garbage entry's files. Returns False if unknown files remain. Raises StoreError."""
         if in_use(self._catalog, key):
             raise StoreError(f"{key} is marked for removal but still in use; run `jjq verify`", path=key)
-        with files.translated("remove", self._root / key):
+        with files.translate_errors("remove", self._root / key):
             if layout.TOPIC_PATH.fullmatch(key):
                 return self._remove_topic(self._root / key)
             if match := layout.SEGMENT_PATH.fullmatch(key):

@@ -197,7 +197,7 @@ def is_blank(path: Path) -> bool:
 
 def write_json(path: Path, body: dict[str, Any]) -> None:
     """Replaces a metadata file atomically and durably."""
-    with files.translated("write", path):
+    with files.translate_errors("write", path):
         files.write_small(path, to_json(body))
 
 

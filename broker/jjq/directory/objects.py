@@ -45,7 +45,7 @@ class ObjectFiles:
     def upload(self) -> Iterator[ObjectUpload]:
         """A new object, which is discarded at the end of the block unless it was stored."""
         path = self._directory / f"{uuid.uuid4().hex}.new"
-        with files.translated("create", path):
+        with files.translate_errors("create", path):
             files.make_dirs(self._directory, within=self._directory.parent)
             fd = files.create(path)
         try:
@@ -61,7 +61,7 @@ class ObjectFiles:
 
     def _store_object(self, upload: ObjectUpload) -> None:
         path = self.location(upload.digest)
-        with files.translated("write", path):
+        with files.translate_errors("write", path):
             try:
                 self.open(upload.digest).close()
             except JjqError:
@@ -77,7 +77,7 @@ class ObjectFiles:
         return open_verified(digest, path, lambda: open(path, "rb", opener=lambda name, _: files.open_ro(name)))
 
     def remove(self, digest: str) -> None:
-        with files.translated("remove", self.location(digest)):
+        with files.translate_errors("remove", self.location(digest)):
             files.unlink(self.location(digest))
             files.unlink(self.sidecar(digest))
             with contextlib.suppress(FileNotFoundError):  # after power loss, the file must not outlive its row
@@ -89,5 +89,5 @@ class ObjectFiles:
     def remove_unfinished(self) -> None:
         """Removes interrupted uploads. The caller holds the objects lock exclusively."""
         for path in sorted(self._directory.glob("*.new")):
-            with files.translated("remove", path):
+            with files.translate_errors("remove", path):
                 files.unlink(path)

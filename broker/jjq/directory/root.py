@@ -207,7 +207,7 @@ def record_cold_store(path: Path, catalog: Catalog) -> None:
 @contextlib.contextmanager
 def settings_lock(path: Path) -> Iterator[None]:
     """Serialises changes to the cold store's settings, without delaying pushes or waiting for maintenance."""
-    with files.translated("lock", path):
+    with files.translate_errors("lock", path):
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         files.lock(fd)
@@ -222,7 +222,7 @@ def home(path: Path) -> str:
 
     It omits the host name and the device number, which change when a container is recreated.
     """
-    with files.translated("inspect", path):
+    with files.translate_errors("inspect", path):
         machine = Path("/etc/machine-id")
         identifiers = [machine.read_bytes() if os.access(machine, os.R_OK) else b"", os.fsencode(path.resolve())]
         identifiers += [b"%d" % directory.stat().st_ino for directory in (path, path / layout.TOPICS)]

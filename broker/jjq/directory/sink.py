@@ -100,7 +100,7 @@ class DirectorySink:
 
     def persist(self, staged: Sequence[StagedFile]) -> list[StagedFile]:
         if paths := [self._path(file) for file in staged]:
-            with files.translated("sync", paths[0].parent):
+            with files.translate_errors("sync", paths[0].parent):
                 sync_all([*paths, *(Directory(path.parent) for path in paths)])
         return list(staged)
 
@@ -260,7 +260,7 @@ class DirectorySink:
             ],
         }
         path = self._root / layout.MANIFESTS / f"{transaction}{layout.JSON}"
-        with files.translated("write", path):
+        with files.translate_errors("write", path):
             fd = files.create(path)
             try:
                 files.pwrite(fd, layout.to_json(body, indent=None), 0)
@@ -300,7 +300,7 @@ class DirectorySink:
             self.location(snapshot.topic_id, snapshot.partition) / f"{snapshot.uuid}{layout.JSON}": snapshot
             for snapshot in snapshots
         }
-        with files.translated("sync snapshots in", self._root):
+        with files.translate_errors("sync snapshots in", self._root):
             sidecars.persist(
                 {
                     path: sidecars.base_sidecar(snapshot) if snapshot.is_base else None

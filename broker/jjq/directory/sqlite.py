@@ -490,7 +490,7 @@ class SqliteDriver:
             # SQLite also reports a file system without locks as busy. A backup that is really in use has a log.
             if self.path.with_name(BACKUP_MARKER).exists() and not os.path.exists(f"{self.path}-wal"):
                 break
-        with files.translated(USE_TEMPORARY, "TMPDIR"):
+        with files.translate_errors(USE_TEMPORARY, "TMPDIR"):
             self._copy = tempfile.TemporaryDirectory(prefix="jjq-catalog-")
             target = Path(self._copy.name) / self.path.name
             for suffix in ("-wal", ""):

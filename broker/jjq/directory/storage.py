@@ -83,7 +83,7 @@ class DirectoryStorage:
         self._lock_fd = -1 if lock_fd is None else lock_fd
         driver: SqliteDriver | None = None
         try:
-            with files.translated("open", self.path):
+            with files.translate_errors("open", self.path):
                 read_only = root.prepare(self.path, create, read_only)
                 self.lifecycle = Lifecycle(str(self.path), read_only)
                 if lock_fd is None:
@@ -97,7 +97,7 @@ class DirectoryStorage:
                 driver.make_room = self._reserve.make_room
             self.catalog = Catalog(driver)
             self.id = str(root.read_identity(self.path)["id"])
-            with files.translated("open", self.path):
+            with files.translate_errors("open", self.path):
                 root.refuse_lost_catalog(self.path)
             if not read_only:
                 root.upgrade(self.path, driver, self._lock_fd, is_exclusive=lock_fd is not None)
@@ -214,7 +214,7 @@ class DirectoryStorage:
         return StoreUsage(self._disk_usage.measure(), bucket)
 
     def free_bytes(self) -> int:
-        with files.translated("inspect", self.path):
+        with files.translate_errors("inspect", self.path):
             usage = os.statvfs(self.path)
         return usage.f_bavail * usage.f_frsize
 

@@ -53,7 +53,7 @@ class DirectoryTopics:
         """Creates a topic. The files come first, so that a topic in the catalog always has them."""
         try:
             _add_partitions(self._root, self._catalog, row.id, range(row.partitions))
-            with files.translated("create", self._topics_dir / row.id):
+            with files.translate_errors("create", self._topics_dir / row.id):
                 files.sync_dir(self._topics_dir)
             topic_file.write(self._root, self._catalog, row)
         except BaseException:
@@ -221,7 +221,7 @@ def _add_partitions(root: Path, catalog: Catalog, topic_id: str, partitions: ran
     """Durably creates those directories that are missing."""
     catalog.check_not_replaced()  # the store's directory may have been replaced
     directory = root / layout.topic_key(topic_id)
-    with files.translated("create", directory):
+    with files.translate_errors("create", directory):
         for partition in partitions:
             files.make_dirs(directory / str(partition))
         files.sync_dir(directory)

@@ -73,14 +73,14 @@ class Spill:
             data = rows.take(order[: run["counts"]]).serialize()
             order = order[run["counts"] :]
             self._extents.setdefault(run["values"], []).append((self._file.tell(), len(data), crc32c(data)))
-            with files.translated("write a temporary file in TMPDIR,", str(tempfile.tempdir)):
+            with files.translate_errors("write a temporary file in TMPDIR,", str(tempfile.tempdir)):
                 while len(data):
                     data = data[self._file.write(data) :]
 
     def _read(self, groups: range) -> Iterator[pa.RecordBatch]:
         for position, length, crc in itertools.chain.from_iterable(self._extents.get(group, ()) for group in groups):
             assert self._file is not None
-            with files.translated("read a temporary file in TMPDIR,", str(tempfile.tempdir)):
+            with files.translate_errors("read a temporary file in TMPDIR,", str(tempfile.tempdir)):
                 self._file.seek(position)
                 if crc32c(data := self._file.read(length)) != crc:
                     raise OSError(errno.EIO, os.strerror(errno.EIO))

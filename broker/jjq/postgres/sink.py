@@ -96,7 +96,7 @@ class Bucket:
     def _join_into_pack(self, group: Sequence[StagedFile]) -> Path:
         """Appends the other files to the first."""
         path = self.scratch(group[0].uuid)
-        with files.translated("stage records in", self._temporary_dir), path.open("ab") as pack:
+        with files.translate_errors("stage records in", self._temporary_dir), path.open("ab") as pack:
             pack.writelines(self.scratch(file.uuid).read_bytes() for file in group[1:])
         return path
 

@@ -13,33 +13,35 @@ from jjq.errors import TooManyRequests
 LATENCY_BUCKETS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, math.inf)
 
 
-class Requests:
+class RequestCounters:
     """Thread-safe request counts and latencies by operation."""
 
     def __init__(self) -> None:
         self.mutex = threading.RLock()  # reentrant, because garbage collection can end a read at any point
-        self.running: Counter[str] = Counter()
-        self.answered: Counter[tuple[str, str]] = Counter()
+        self.running_counts: Counter[str] = Counter()
+        self.answer_counts: Counter[tuple[str, str]] = Counter()
         self.seconds: defaultdict[str, float] = defaultdict(float)
-        self.buckets: Counter[tuple[str, int]] = Counter()  # by operation and index into LATENCY_BUCKETS_S
-        self.refused: Counter[tuple[str, str, str]] = Counter()  # Kafka's batches, by topic, code and retriability
+        self.latency_buckets: Counter[tuple[str, int]] = Counter()  # by operation and index into LATENCY_BUCKETS_S
+        self.refused_batches: Counter[tuple[str, str, str]] = (
+            Counter()
+        )  # Kafka's batches, by topic, code and retriability
 
     def begin(self, operation: str) -> None:
         with self.mutex:
-            self.running[operation] += 1
+            self.running_counts[operation] += 1
 
     def end(self, operation: str, result: str, seconds: float) -> None:
         """Count a finished request. `result` is an HTTP status, or for Flight an error code or "ok"."""
         # A call under the mutex could give up the GIL, and all other requests would then queue for both in turn.
         bucket = bisect.bisect_left(LATENCY_BUCKETS_S, seconds)
         with self.mutex:
-            self.running[operation] -= 1
-            self.answered[operation, result] += 1
-            self.buckets[operation, bucket] += 1
+            self.running_counts[operation] -= 1
+            self.answer_counts[operation, result] += 1
+            self.latency_buckets[operation, bucket] += 1
             self.seconds[operation] += seconds
 
 
-class Counters(Requests):
+class HttpCounters(RequestCounters):
     """Adds the HTTP server's connection counts, which only its event loop updates."""
 
     def __init__(self) -> None:
@@ -49,7 +51,7 @@ class Counters(Requests):
         self.refused_connections = 0
 
 
-class Slots:
+class ConcurrencyLimit:
     """A thread-safe context manager that admits `limit` concurrent users and refuses the rest."""
 
     def __init__(self, limit: int, setting: str, retry_after: float) -> None:

@@ -33,10 +33,10 @@ class JsonLines(logging.Formatter):
         if record.exc_info and record.exc_info[0] is not None:
             body["error"] = "".join(traceback.format_exception(*record.exc_info))
         line = json.dumps(body, ensure_ascii=False, default=str)
-        return masked(line if line.isprintable() else json.dumps(body, default=str))  # logs are read on terminals
+        return mask_secrets(line if line.isprintable() else json.dumps(body, default=str))  # logs are read on terminals
 
 
-def masked(text: str) -> str:
+def mask_secrets(text: str) -> str:
     """Mask anything that looks like a token."""
     return _SECRET.sub("***", text)
 
@@ -68,13 +68,13 @@ def to_standard_error(level: str) -> None:
     logging.getLogger("jjq").setLevel(level.upper())
 
 
-def begin(settings: ServerSettings) -> None:
+def configure(settings: ServerSettings) -> None:
     """Send this process's logs to standard error, and the audit log to its file."""
     to_standard_error(settings.log_level)
     audit = logging.getLogger("jjq.audit")
     audit.setLevel(logging.INFO)  # regardless of log_level
     if settings.audit_log is not None:
-        with files.translated("write", settings.audit_log):
+        with files.translate_errors("write", settings.audit_log):
             # Reopens the file after log rotation.
             file_handler = logging.handlers.WatchedFileHandler(settings.audit_log, encoding="utf-8")
         file_handler.setFormatter(JsonLines())

@@ -8,20 +8,20 @@ from collections.abc import Iterator
 
 from jjq.base.checks import check_int
 from jjq.errors import InvalidArgument, JjqError
-from jjq.server.operations.internals import maintaining
+from jjq.server.operations.internals import start_maintenance
 from jjq.store import Store
 
 
 def run(store: Store) -> None:
     """Run until interrupted. Raises JjqError if maintenance ends unexpectedly, so that a supervisor restarts it."""
-    is_alive = maintaining(store)
+    is_alive = start_maintenance(store)
     while is_alive():
         time.sleep(1)
     raise JjqError("maintenance ended unexpectedly; check the log and restart the command")
 
 
 @contextlib.contextmanager
-def serving_metrics(host: str, port: int) -> Iterator[str]:
+def serve_metrics(host: str, port: int) -> Iterator[str]:
     """Serve this process's metrics, which name no topic, without TLS or tokens. Yields their URL."""
     check_int(port, "--metrics-port", 0, 65535)
     try:

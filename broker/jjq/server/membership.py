@@ -15,7 +15,7 @@ from jjq.store import Store
 
 
 @contextlib.contextmanager
-def member_of(
+def join_cluster(
     store: Store, settings: ServerSettings, ports: Mapping[Protocol, int], servers: Sequence[ProtocolServer]
 ) -> Iterator[None]:
     """Registers the broker and caches its segments until the block ends. Does nothing for a directory store."""

@@ -27,15 +27,15 @@ class RequestMemory:
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
-        self.used = 0
+        self.used_bytes = 0
         self._shortage: tuple[float, float | None] = 0.0, None  # the seconds of earlier ones, and this one's start
         self._mutex = threading.Lock()
-        self._waiting: dict[Reservation, Callable[[], object]] = {}  # oldest first; empty unless `_overdrawer` is set
-        self._overdrawing: Reservation | None = None
+        self._waiters: dict[Reservation, Callable[[], object]] = {}  # oldest first; empty unless `_overdrawer` is set
+        self._overdrawer: Reservation | None = None
 
     @property
-    def waiting(self) -> int:
-        return len(self._waiting)
+    def waiting_count(self) -> int:
+        return len(self._waiters)
 
     def shortage_s(self) -> float:
         """Return the total time in which some request has waited. Slow clients do no harm at other times."""
@@ -49,37 +49,37 @@ class RequestMemory:
         with self._mutex:
             if not reservation.is_closed:  # a thread may outlive its connection
                 reservation.size += size
-                self.used += size
+                self.used_bytes += size
 
     def admit(self, reservation: Reservation, wake: Callable[[], object] | None = None) -> bool:
         """Whether the reservation may continue. If not, `wake` is called once it may."""
         with self._mutex:
             if reservation.has_room:
                 return True
-            if self._overdrawing in (None, reservation):
-                self._overdrawing = reservation
+            if self._overdrawer in (None, reservation):
+                self._overdrawer = reservation
                 return True
             if wake is not None:
-                self._waiting[reservation] = wake
+                self._waiters[reservation] = wake
                 self._shortage = self.shortage_s(), time.monotonic()
             return False
 
     def settle(self, reservation: Reservation, size: int) -> None:
         """Set a reservation's size, end its overdraft, and wake the waiters that may now continue."""
         with self._mutex:
-            self.used += size - reservation.size
+            self.used_bytes += size - reservation.size
             reservation.size = size
-            if self._overdrawing is reservation:
-                self._overdrawing = None
-            if not self._waiting:
+            if self._overdrawer is reservation:
+                self._overdrawer = None
+            if not self._waiters:
                 return
-            self._waiting.pop(reservation, None)
-            admitted_waiters = list(self._waiting) if self.used <= self.limit else []
-            if self._waiting and not admitted_waiters and self._overdrawing is None:
-                self._overdrawing = next(iter(self._waiting))
-                admitted_waiters.append(self._overdrawing)
-            wakes = [self._waiting.pop(waiter) for waiter in admitted_waiters]
-            if not self._waiting:
+            self._waiters.pop(reservation, None)
+            admitted_waiters = list(self._waiters) if self.used_bytes <= self.limit else []
+            if self._waiters and not admitted_waiters and self._overdrawer is None:
+                self._overdrawer = next(iter(self._waiters))
+                admitted_waiters.append(self._overdrawer)
+            wakes = [self._waiters.pop(waiter) for waiter in admitted_waiters]
+            if not self._waiters:
                 self._shortage = self.shortage_s(), None
         for wake in wakes:
             wake()
@@ -104,20 +104,20 @@ class Reservation:
     @property
     def has_room(self) -> bool:
         """Whether it may grow without overdrawing, as reading ahead must."""
-        return self.size <= SMALL_BYTES or self._memory.used <= self._memory.limit
+        return self.size <= SMALL_BYTES or self._memory.used_bytes <= self._memory.limit
 
     @property
     def is_overdue(self) -> bool:
         """Whether others have waited too long for this client. Only meaningful while the broker waits for it."""
-        return self.is_large and self._memory.shortage_s() > self._due
+        return self.is_large and self._memory.shortage_s() > self._deadline
 
     def restart_clock(self) -> None:
         """Reset the client's deadline, because it did not cause the delay so far."""
-        self._due = self._memory.shortage_s() + _SLACK_S
+        self._deadline = self._memory.shortage_s() + _SLACK_S
 
     def grow(self, size: int) -> None:
         max_due = self._memory.shortage_s() + _SLACK_S
-        self._due = min(self._due + size / _MIN_BYTES_PER_S, max_due) if self.is_large else max_due
+        self._deadline = min(self._deadline + size / _MIN_BYTES_PER_S, max_due) if self.is_large else max_due
         self._memory.charge(self, size)
 
     def settle(self, size: int = 0) -> None:

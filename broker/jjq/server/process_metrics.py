@@ -35,23 +35,23 @@ class ProcessMetrics(Collector):
     def collect(self) -> Iterator[Metric]:
         for field, (name, description) in _BUCKET.items():
             samples = {operation: counter.totals[field] for operation, counter in activity.BUCKET.items()}
-            yield family(name, description, samples, "operation")
+            yield metric_family(name, description, samples, "operation")
         for field, (name, description) in _SNAPSHOTS.items():
-            yield family(name, description, {(): activity.SNAPSHOTS.totals[field]})
+            yield metric_family(name, description, {(): activity.SNAPSHOTS.totals[field]})
         for field, (name, description) in _MAINTENANCE.items():
-            yield family(name, description, {(): activity.MAINTENANCE.totals[field]})
+            yield metric_family(name, description, {(): activity.MAINTENANCE.totals[field]})
 
 
 def child_metrics() -> Iterator[Metric]:
     """Yield the metrics of a broker's child processes. Their work is part of the broker's `ProcessMetrics`."""
     totals = activity.CHILDREN.totals
-    yield family("jjq_child_processes", "Processes for busy pipes and maintenance.", {(): totals["running"]})
-    yield family(
+    yield metric_family("jjq_child_processes", "Processes for busy pipes and maintenance.", {(): totals["running"]})
+    yield metric_family(
         "jjq_child_failures_total", "Child processes that died, hung or did not start.", {(): totals["errors"]}
     )
 
 
-def family(name: str, description: str, samples: Mapping[Any, float | None], *labels: str) -> Metric:
+def metric_family(name: str, description: str, samples: Mapping[Any, float | None], *labels: str) -> Metric:
     """Build a metric from values keyed by one label value or a tuple of them. Unknown values are omitted."""
     metric = (CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily)(name, description, labels=labels)
     for key, value in samples.items():

@@ -13,7 +13,7 @@ from typing import Any
 from jjq.base.checks import check_int
 from jjq.base.extras import install_advice
 from jjq.errors import InvalidArgument
-from jjq.server.counters import Requests
+from jjq.server.counters import RequestCounters
 
 
 def setting(default: Any, about: str) -> Any:
@@ -55,7 +55,7 @@ class ProtocolServer(typing.Protocol):
     """
 
     @property
-    def requests(self) -> Requests | None:
+    def requests(self) -> RequestCounters | None:
         """The counters that /metrics reports as `jjq_NAME_*`."""
 
     @property
@@ -147,7 +147,7 @@ PROTOCOLS = (
 )
 
 
-def enabled(settings: ProtocolSettings) -> list[Protocol]:
+def enabled_protocols(settings: ProtocolSettings) -> list[Protocol]:
     return [protocol for protocol in PROTOCOLS if protocol.port(settings) is not None]
 
 
@@ -159,9 +159,9 @@ def check_ports(settings: ProtocolSettings) -> None:
                 check_int(port, name, min_port, 65535)
     if settings.second_kafka_port is not None and settings.kafka_port is None:
         raise InvalidArgument("second_kafka_port needs kafka_port; set both, or use kafka_port for a single listener")
-    if not enabled(settings):
+    if not enabled_protocols(settings):
         raise InvalidArgument("there is nothing to serve: every protocol is off")
     port_owners: dict[int, Protocol] = {}
-    for protocol in enabled(settings):
+    for protocol in enabled_protocols(settings):
         if (port := protocol.port(settings)) and (owner := port_owners.setdefault(port, protocol)) is not protocol:
             raise InvalidArgument(f"{owner.name}_port and {protocol.name}_port are both {port}; they must differ")

@@ -19,13 +19,13 @@ from jjq.base.urls import is_database_url
 from jjq.errors import InvalidArgument, JjqError
 from jjq.server.auth.certificates import tls_context, warn_if_expiring
 from jjq.server.auth.guard import Guard
-from jjq.server.children.supervisor import supervising
-from jjq.server.membership import member_of
+from jjq.server.children.supervisor import supervise_children
+from jjq.server.membership import join_cluster
 from jjq.server.open_files import is_out_of_files
 from jjq.server.operations.internals import background_work, internals
 from jjq.server.operations.pipes import dead_letter_routes
 from jjq.server.operations.shared_tokens import SharedTokens
-from jjq.server.protocols import PROTOCOLS, Protocol, ProtocolServer, enabled
+from jjq.server.protocols import PROTOCOLS, Protocol, ProtocolServer, enabled_protocols
 from jjq.server.settings import ServerSettings
 from jjq.store import Store
 from jjq.system import platform
@@ -55,7 +55,7 @@ class Broker:
     """A store and its protocol servers. As a context manager, it starts and stops them."""
 
     def __init__(
-        self, settings: ServerSettings, ended: Callable[[], object] = lambda: None, *, has_children: bool = False
+        self, settings: ServerSettings, on_exit: Callable[[], object] = lambda: None, *, has_children: bool = False
     ) -> None:
         """`on_exit` is called, from any thread, if a protocol server exits unexpectedly.
 
@@ -63,7 +63,7 @@ class Broker:
         """
         self._has_children = has_children
         self.settings = settings
-        self._ended = ended
+        self._on_exit = on_exit
         self._store: Store | None = None
         self._servers: dict[str, ProtocolServer] = {}
         self._membership = contextlib.ExitStack()
@@ -79,18 +79,18 @@ class Broker:
             check_exposure(settings, guard.needs_tokens)
             tls_context(settings)
             warn_if_expiring(settings)
-            classes = {protocol: protocol.server_class() for protocol in enabled(settings)}
+            classes = {protocol: protocol.server_class() for protocol in enabled_protocols(settings)}
             self._store = self._open_store()
             internals(self._store).begin_serving()
             internals(self._store).warm()
             guard.dead_letter_routes = functools.partial(dead_letter_routes, self._store)
             for protocol, server_class in classes.items():
-                server = server_class(self._store, settings, guard, self._ended, dict(self._servers))
+                server = server_class(self._store, settings, guard, self._on_exit, dict(self._servers))
                 ports[protocol] = self._start(server, protocol)
-            self._membership.enter_context(member_of(self._store, settings, ports, list(self._servers.values())))
+            self._membership.enter_context(join_cluster(self._store, settings, ports, list(self._servers.values())))
             work = self._membership.enter_context(background_work(self._store, pipes=settings.pipes))
             if self._has_children:
-                self._membership.enter_context(supervising(work, settings))
+                self._membership.enter_context(supervise_children(work, settings))
         except BaseException:
             self.stop()
             raise
@@ -187,12 +187,12 @@ def serve(settings: ServerSettings, ready: Callable[[Addresses], None]) -> None:
         stop_signal = None
         try:
             ready(addresses)
-            notify("READY=1")
+            notify_systemd("READY=1")
             stop_signal = signals.wait(_warn_if_out_of_files)
             if stop_signal is None:
                 raise JjqError("a protocol server exited unexpectedly; check the log and restart the broker")
             log.info("stopping", extra={"fields": {"signal": stop_signal.name}})
-            notify("STOPPING=1")
+            notify_systemd("STOPPING=1")
         finally:
             timeout_s = max(_MIN_EXIT_S, settings.stop_grace_s + _EXIT_EXTRA_S)
             exit_timer = threading.Timer(timeout_s, _exit_now, [timeout_s, int(stop_signal is None)])
@@ -295,7 +295,7 @@ def check_exposure(settings: ServerSettings, has_tokens: bool) -> None:
         )
 
 
-def notify(state: str) -> None:
+def notify_systemd(state: str) -> None:
     """Report a state to systemd when running as a Type=notify service."""
     address = os.environ.get("NOTIFY_SOCKET")
     if not address:

@@ -226,7 +226,7 @@ def from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
 
 def _from_file(path: Path) -> dict[str, Any]:
     try:
-        with files.translated("read", path):
+        with files.translate_errors("read", path):
             text = files.read(path).decode("utf-8-sig")
         document = tomllib.loads(text)
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:

@@ -59,7 +59,7 @@ class SharedCore:
         self._stop.set()
 
     @contextlib.contextmanager
-    def joined(self) -> Iterator[None]:
+    def include_thread(self) -> Iterator[None]:
         """Includes the calling thread for the duration of a stream."""
         self._members.add(thread := threading.get_native_id())
         try:

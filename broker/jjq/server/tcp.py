@@ -30,7 +30,7 @@ class TcpConnection(Protocol):
 
 
 class TcpSession(Protocol):
-    established: bool  # the client has completed every required handshake
+    is_established: bool  # the client has completed every required handshake
 
 
 Connection = TypeVar("Connection", bound=TcpConnection)
@@ -40,11 +40,11 @@ Session = TypeVar("Session", bound=TcpSession)
 class TcpServer(ABC, Generic[Connection, Session]):
     """Accepts and limits connections. It cannot be restarted. `on_exit` is called if it exits unexpectedly."""
 
-    def __init__(self, name: str, port: int, settings: ServerSettings, ended: Callable[[], object]) -> None:
+    def __init__(self, name: str, port: int, settings: ServerSettings, on_exit: Callable[[], object]) -> None:
         self._name = name
         self.port = port
         self._settings = settings
-        self._ended = ended
+        self._on_exit = on_exit
         self._sessions: dict[Connection, Session] = {}  # oldest first
         self._tasks: set[asyncio.Task[None]] = set()
         self._grace: Future[float] = Future()  # set by `stop`
@@ -58,11 +58,13 @@ class TcpServer(ABC, Generic[Connection, Session]):
         """Create a connection, which calls `_on_connected` once it has its transport."""
 
     @abstractmethod
-    def _begin(self, connection: Connection, peer: tuple[str, int]) -> tuple[Session, Coroutine[Any, Any, None]]:
+    def _begin_session(
+        self, connection: Connection, peer: tuple[str, int]
+    ) -> tuple[Session, Coroutine[Any, Any, None]]:
         """The session of an admitted connection, and the coroutine that serves it."""
 
     @abstractmethod
-    def _refusal(self, reason: str) -> bytes:
+    def _encode_refusal(self, reason: str) -> bytes:
         """Return the bytes that a client is sent before its connection is refused."""
 
     def start(self) -> int:
@@ -107,7 +109,7 @@ class TcpServer(ABC, Generic[Connection, Session]):
         except Exception:
             logging.getLogger(f"jjq.server.{self._name}").exception("the %s server ended", self._name)
             self._loop.cancel()  # ends any wait for it
-            self._ended()
+            self._on_exit()
 
     async def _accept_from(self, listener: socket.socket) -> None:
         loop = asyncio.get_running_loop()
@@ -129,7 +131,7 @@ class TcpServer(ABC, Generic[Connection, Session]):
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=grace)
 
-    def _connected(self, connection: Connection) -> None:
+    def _on_connected(self, connection: Connection) -> None:
         transport = connection.transport
         limit = self._settings.max_connections
         peer = transport.get_extra_info("peername")
@@ -137,11 +139,11 @@ class TcpServer(ABC, Generic[Connection, Session]):
             transport.abort()
             return
         if len(self._sessions) >= limit and not self._evict():
-            transport.write(self._refusal(f"the broker has reached max_connections ({limit:,})"))
+            transport.write(self._encode_refusal(f"the broker has reached max_connections ({limit:,})"))
             transport.close()
             return
         transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._sessions[connection], handler = self._begin(connection, peer[:2])
+        self._sessions[connection], handler = self._begin_session(connection, peer[:2])
         task = asyncio.create_task(handler)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -149,7 +151,7 @@ class TcpServer(ABC, Generic[Connection, Session]):
 
     def _evict(self) -> bool:
         """Close the oldest connection that is still in its handshake, so that idle sockets cannot lock clients out."""
-        oldest_client = next((client for client, session in self._sessions.items() if not session.established), None)
+        oldest_client = next((client for client, session in self._sessions.items() if not session.is_established), None)
         if oldest_client is not None:
             del self._sessions[oldest_client]
             oldest_client.transport.abort()

@@ -22,7 +22,7 @@ def new_loop() -> asyncio.AbstractEventLoop:
     return uvloop.new_event_loop()
 
 
-class Work(enum.Enum):
+class WorkKind(enum.Enum):
     """Selects a call's thread pool. Reads and large writes can wait for object storage for a minute."""
 
     READ = enum.auto()
@@ -33,7 +33,7 @@ class Work(enum.Enum):
 
 
 # Set at the start of each request. The tasks that it creates inherit the value.
-work: ContextVar[Work] = ContextVar("work", default=Work.OTHER)
+work_kind: ContextVar[WorkKind] = ContextVar("work", default=WorkKind.OTHER)
 
 
 class Workers(ThreadPoolExecutor):
@@ -41,10 +41,10 @@ class Workers(ThreadPoolExecutor):
 
     def __init__(self, count: int, name: str) -> None:
         super().__init__(count, name)
-        self._pools = {kind: ThreadPoolExecutor(count, name) for kind in Work}
+        self._pools = {kind: ThreadPoolExecutor(count, name) for kind in WorkKind}
 
     def submit(self, call: Callable[..., Result], /, *arguments: Any, **keywords: Any) -> Future[Result]:
-        return self._pools[work.get()].submit(call, *arguments, **keywords)
+        return self._pools[work_kind.get()].submit(call, *arguments, **keywords)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         for pool in self._pools.values():

@@ -30,7 +30,7 @@ class ObjectUpload:
         if self._admit is not None:
             self._admit(len(chunk))
         self._hash.update(chunk)
-        with files.translated("write", self.path):
+        with files.translate_errors("write", self.path):
             files.pwrite(self.fd, chunk, self.size)
         self.size += len(chunk)
 
@@ -45,7 +45,7 @@ class ObjectUpload:
 
 def open_verified(digest: str, location: str | Path, open_file: Callable[[], io.BufferedReader]) -> IO[bytes]:
     """Implements `LargeObjects.open`. `open_file` raises FileNotFoundError if the object is missing."""
-    with files.translated("read", location), contextlib.ExitStack() as stack:
+    with files.translate_errors("read", location), contextlib.ExitStack() as stack:
         try:
             stream = stack.enter_context(open_file())
         except FileNotFoundError as error:

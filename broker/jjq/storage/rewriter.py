@@ -61,7 +61,7 @@ class SegmentWriter:
         All sealed inputs are consumed. Stream files are consumed until the output reaches about half the segment
         size. After an error, call `discard`.
         """
-        with files.translated("rewrite segments in", self._sink.location(self._topic_id, self._partition)):
+        with files.translate_errors("rewrite segments in", self._sink.location(self._topic_id, self._partition)):
             for batch in self._batch_size.cut(self._read(inputs, scan)):
                 self._add(batch)
             self._finish_file()
@@ -75,7 +75,7 @@ class SegmentWriter:
         """Makes the outputs of several writers of one store durable together."""
         sink = writers[0]._sink
         rewrites = [writer.rewrite for writer in writers]
-        with files.translated("rewrite segments in", sink.location(rewrites[0].topic_id, rewrites[0].partition)):
+        with files.translate_errors("rewrite segments in", sink.location(rewrites[0].topic_id, rewrites[0].partition)):
             for writer, segments in zip(writers, sink.persist_rewrites(rewrites), strict=True):
                 writer.segments = segments
 

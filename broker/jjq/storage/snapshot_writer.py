@@ -27,7 +27,7 @@ def write(
 ) -> TableSnapshot:
     """Returns `row` with the ID, size and checksums of a new file. `SegmentSink.persist_snapshots` makes it durable."""
     schema = storage.metadata.of(row.topic_id).physical(row.file.schema_version)
-    with files.translated("write a snapshot in", storage.sink.location(row.topic_id, row.partition)):
+    with files.translate_errors("write a snapshot in", storage.sink.location(row.topic_id, row.partition)):
         file = storage.sink.create_rewrite(row.topic_id, row.partition, schema, config.compression)
         try:
             writer = SnapshotWriter(file)

@@ -77,7 +77,7 @@ class PartitionWriter:
                 self._sink.offload(self._finished_files[-1:])
 
     def _translate_errors(self) -> AbstractContextManager[None]:
-        return files.translated("stage records in", self._sink.location(self.topic.id, self.partition))
+        return files.translate_errors("stage records in", self._sink.location(self.topic.id, self.partition))
 
     def _finish_file(self) -> None:
         writer = self._writer

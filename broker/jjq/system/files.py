@@ -304,7 +304,7 @@ def try_fair_lock(fd: int) -> bool:
 
 
 @contextlib.contextmanager
-def translated(operation: str, path: Path | str) -> Iterator[None]:
+def translate_errors(operation: str, path: Path | str) -> Iterator[None]:
     """Turns an OSError inside into a StoreError that names the operation and the path."""
     try:
         yield

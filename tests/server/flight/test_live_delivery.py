@@ -272,7 +272,7 @@ def test_a_waiting_poll_fails_at_once(server, subscriber, other, monkeypatch, en
     monkeypatch.setattr(connection, "_WAIT_S", 30.0)
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(subscriber.poll, timeout=30)
-        until(lambda: server.requests.running["poll"])
+        until(lambda: server.requests.running_counts["poll"])
         end(other, subscriber)
         assert isinstance(waiting.exception(WAIT_S), error)
 
@@ -282,7 +282,7 @@ def test_a_token_that_is_revoked_during_the_wait_gets_no_record(server, topic):
     secret, _ = server.tokens.create("reader", read=("t",))
     with jjq.connect(server.url, token=secret) as store, ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(poll, live(store.create_subscriber("t", start="latest")))
-        until(lambda: server.requests.running["poll"])
+        until(lambda: server.requests.running_counts["poll"])
         server.tokens.revoke("reader")
         push(topic, 1)
         assert isinstance(waiting.exception(WAIT_S), jjq.Unauthorized)

@@ -42,7 +42,7 @@ def test_a_member_is_confined_while_the_broker_is_busy_and_its_new_threads_are_n
         monkeypatch.setattr(shared_core, name, value)
     core, confined = shared_core.SharedCore(), (1, os.SCHED_BATCH)
     with ThreadPoolExecutor(1) as member, ThreadPoolExecutor(1) as child, ThreadPoolExecutor(1) as bulk:
-        free, stream = placement(bulk), core.joined()
+        free, stream = placement(bulk), core.include_thread()
         core.start()
         try:
             member.submit(stream.__enter__).result()
@@ -80,7 +80,7 @@ def tick(_):
     return next(ticks)
 
 core._stop.wait = tick
-with core.joined():
+with core.include_thread():
     core._run()
 print(policies[-1])
 """

@@ -47,7 +47,7 @@ def test_waiting_client_learns_that_the_topic_is_deleted(front: RunningServer) -
     with ThreadPoolExecutor(1) as popper:
         popped = popper.submit(front.client.post, "/api/subscribers/s/pop?timeout=60")
         pause = threading.Event()
-        while not front.http._state.counters.running["pop_records"]:
+        while not front.http._state.counters.running_counts["pop_records"]:
             pause.wait(0.005)
         front.store.delete_topic("t")
         assert popped.result().json()["code"] in ("topic_deleted", "subscriber_not_found")
@@ -188,7 +188,7 @@ def test_lists_omit_items_deleted_during_the_request(
         front.store.create_subscriber("t", name).close()
         front.store.channel("t", name, create=True).close()
     module = {"subscribers": subscribers, "channels": channels}[kind]
-    describe = module._described
+    describe = module._channel_json
 
     def last(*arguments: Any) -> dict[str, Any]:
         consumer = arguments[-1]
@@ -197,7 +197,7 @@ def test_lists_omit_items_deleted_during_the_request(
             front.store.delete_channel("t", "b")
         return describe(*arguments)
 
-    monkeypatch.setattr(module, "_described", last)
+    monkeypatch.setattr(module, "_channel_json", last)
     assert [each["name"] for each in front.json("GET", f"/api/{kind}")[kind]] == ["a"]
 
 

@@ -163,8 +163,8 @@ def test_a_read_of_several_topics_keeps_its_start_across_corrections(front, monk
 def test_a_poll_of_several_topics_keeps_its_position_across_two_corrections(front, monkeypatch):
     front.store.create_topic("t").push_many(list("abcd"))
     front.store.topic("t").keep_offsets()
-    erase_before(monkeypatch, multi_topic._Page, "poll", front.store, ["value = 'a'"])
-    erase_before(monkeypatch, multi_topic, "_begin", front.store, ["value = 'b'"])
+    erase_before(monkeypatch, multi_topic._MultiTopicPage, "poll", front.store, ["value = 'a'"])
+    erase_before(monkeypatch, multi_topic, "_find_start_positions", front.store, ["value = 'b'"])
     page = front.json("GET", "/api/records?topics=t&start=-1")
     assert [record["value"] for record in page["records"]] == ["d"]
 
@@ -172,7 +172,7 @@ def test_a_poll_of_several_topics_keeps_its_position_across_two_corrections(fron
 def test_a_stream_of_several_topics_keeps_its_start_across_a_correction(front, monkeypatch):
     front.store.create_topic("t").push_many(list("abc"))
     front.store.topic("t").keep_offsets()
-    erase_before(monkeypatch, multi_topic._MultiTopicSource, "_opened", front.store, ["value = 'a'"])
+    erase_before(monkeypatch, multi_topic._MultiTopicSource, "_open_member", front.store, ["value = 'a'"])
     with front.stream("/api/stream?topics=t&start=-1") as events:
         (event,) = events.take(1)
     assert json.loads(event.data)["value"] == "c"

@@ -24,7 +24,7 @@ class Asked:
     async def run(self, call: Callable[..., Result], *arguments: Any) -> Result:
         return await asyncio.to_thread(call, *arguments)
 
-    async def gone(self) -> None:
+    async def wait_until_gone(self) -> None:
         await self.left.wait()
 
 

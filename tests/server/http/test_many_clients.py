@@ -10,7 +10,7 @@ import httpx
 import pytest
 
 import jjq
-from jjq.server.http.feeds import Chunk
+from jjq.server.http.feeds import EventChunk
 from jjq.server.http.state import EVENT_SCHEMA as SCHEMA
 from tests.support.brokers import serving
 from tests.support.stores import assert_intact
@@ -108,10 +108,10 @@ def test_stalled_clients_cost_nothing_and_block_nobody(tmp_path: Path) -> None:
 
 def test_chunk_is_not_cached_separately_for_every_client_position() -> None:
     frames = [b"data: %d\n\n" % i for i in range(1000)]
-    piece = Chunk(0, 0, 1000, list(range(1000)), frames, None)
+    piece = EventChunk(0, 0, 1000, list(range(1000)), frames, None)
     for other in range(100):  # each has a different position in partition 1, which appears in its IDs
-        joined = piece.joined(0, None, {0: 0, 1: other})
+        joined = piece.render(0, None, {0: 0, 1: other})
         assert joined.startswith(b"id: 0:1,1:%d\ndata: 0\n\n" % other)
-        assert piece.joined(0, None, {0: 0, 1: other}) == joined
-    assert sum(map(len, piece._joined.values())) <= 4 * piece.size
-    assert piece.joined(0, None, {0: 0, 1: 0}) is piece.joined(0, None, {0: 0, 1: 0})
+        assert piece.render(0, None, {0: 0, 1: other}) == joined
+    assert sum(map(len, piece._render_cache.values())) <= 4 * piece.size
+    assert piece.render(0, None, {0: 0, 1: 0}) is piece.render(0, None, {0: 0, 1: 0})

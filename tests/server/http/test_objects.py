@@ -104,16 +104,16 @@ def test_an_object_is_read_no_further_when_its_client_has_gone(
     monkeypatch.setattr(objects, "_CHUNK_BYTES", 1024)
     front.store.create_topic("t").push_file(bytes(64 << 20))
     pieces = itertools.count()
-    allow = Request.allow
+    allow = Request.authorize
 
     def counted(request: Request, action: str, topic: str | None) -> None:
         next(pieces)
         allow(request, action, topic)
 
-    monkeypatch.setattr(Request, "allow", counted)
+    monkeypatch.setattr(Request, "authorize", counted)
     with front.client.stream("GET", "/api/topics/t/partitions/0/records/0/object") as answer:
         next(answer.iter_raw())
-    while front.http._state.counters.running["read_object"]:
+    while front.http._state.counters.running_counts["read_object"]:
         front.client.get("/readyz")
     assert next(pieces) < 32 << 10  # out of 65,536 pieces
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from jjq.server.http.server import _CALLS
+from jjq.server.http.server import _WORKER_THREADS
 from jjq.system import files
 from tests.support.brokers import serving
 from tests.support.certificates import Certificates
@@ -33,8 +33,8 @@ def test_hung_workers_fail_every_probe(
     monkeypatch.setattr("jjq.server.http.health._FRESH_S", 0.0)
     assert [front.client.get(path).status_code for path in paths] == [200] * 3
     release = threading.Event()
-    for _ in range(_CALLS):
-        front.http._state.calls.submit(release.wait, WAIT_TIMEOUT_S)
+    for _ in range(_WORKER_THREADS):
+        front.http._state.executor.submit(release.wait, WAIT_TIMEOUT_S)
     with monkeypatch.context() as patch:
         patch.setattr("jjq.server.http.health._PATIENCE_S", 0.05)
         while_hung = [front.client.get(path).status_code for path in paths]

@@ -13,7 +13,7 @@ import jjq
 from jjq.base.clock import now_us
 from jjq.server.http import requests
 from jjq.server.http.routes import push
-from jjq.server.nsq.protocol import Parser
+from jjq.server.nsq.protocol import CommandParser
 from tests.support.http import Events, HttpServerFactory, RunningServer
 
 pytestmark = pytest.mark.sampled(fast=1)
@@ -563,10 +563,10 @@ def test_large_bodies_are_parsed_outside_the_event_loop(front: RunningServer, mo
 
         monkeypatch.setattr(where, name, spy)
 
-    spied(push, "check")
-    spied(requests, "check")
-    spied(Parser, "split")
-    spied(requests.Request, "check_record")
+    spied(push, "check_body")
+    spied(requests, "check_body")
+    spied(CommandParser, "split")
+    spied(requests.Request, "check_record_size")
     front.store.create_topic("t")
     large = json.dumps({"records": [{"value": "x" * 1000}] * 100})
     front.json("POST", "/api/topics/t/records", content=large, headers={"content-type": "application/json"})

@@ -16,7 +16,7 @@ import pyarrow as pa
 import pytest
 
 from jjq.server.http.app import all_operations
-from jjq.server.http.errors import STATUS
+from jjq.server.http.errors import STATUS_BY_CODE
 from jjq.server.operations.redaction import without_paths
 from tests.support.certificates import Certificates
 from tests.support.examples import blocks
@@ -428,7 +428,7 @@ def test_request_that_never_started_is_not_in_the_audit_log(
         loop, parts = front.http._loop, front.http._state
         assert loop is not None
         assert parts is not None
-        while not parts.counters.answered["alter_topic", "499"]:
+        while not parts.counters.answer_counts["alter_topic", "499"]:
             front.json("GET", "/healthz")
         loop.call_soon_threadsafe(parts.stopping.set)
         while front.client.get("/readyz").status_code == 200:
@@ -453,7 +453,7 @@ def test_pages_fetch_nothing_from_elsewhere_and_run_nothing_inline(front: Runnin
 
 
 def test_codes_have_statuses_that_are_errors() -> None:
-    assert all(400 <= int(status) < 600 for status in STATUS.values())
+    assert all(400 <= int(status) < 600 for status in STATUS_BY_CODE.values())
 
 
 # --- documentation ---------------------------------------------------------------------------------------------------
@@ -462,7 +462,7 @@ def test_codes_have_statuses_that_are_errors() -> None:
 def test_every_error_code_is_documented() -> None:
     reference = STATIC.parents[4] / "docs" / "reference"
     text = (reference / "errors.md").read_text(encoding="utf-8")
-    for name in STATUS:
+    for name in STATUS_BY_CODE:
         assert f"`{name}`" in text, name
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from jjq.base.clock import now_us
 from jjq.engine.maintenance.scheduler import LAST_RUN
-from jjq.server.http.health import Health
+from jjq.server.http.health import HealthChecker
 from jjq.system import files
 from tests.support.http import RunningServer
 
@@ -93,7 +93,7 @@ def test_health_leaves_nothing_in_the_store(front: RunningServer) -> None:
     for _ in range(3):
         front.json("GET", "/healthz")
     assert sorted(front.store.path.rglob("*")) == before
-    assert isinstance(front.http._state.health, Health)
+    assert isinstance(front.http._state.health, HealthChecker)
 
 
 # --- numbers ---------------------------------------------------------------------------------------------------------

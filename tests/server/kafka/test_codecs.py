@@ -12,7 +12,7 @@ from kafka.record.util import decode_varint
 from jjq.server.kafka import messages
 from jjq.server.kafka.codes import Code, KafkaError, ProtocolError
 from jjq.server.kafka.fields import MAX_ELEMENTS
-from jjq.server.kafka.records import Budget, encode_batches
+from jjq.server.kafka.records import DecodeBudget, encode_batches
 from tests.support.kafka import batch, read_batch, records_in
 from tests.support.kafka_frames import built, example_frames, mutated, random_records, sealed
 
@@ -30,7 +30,7 @@ def compressed(data, codec):
 
 
 def decoded(data, limit=1 << 30):
-    found = read_batch(data, Budget(limit)).listed()
+    found = read_batch(data, DecodeBudget(limit)).to_lists()
     return list(zip(found.timestamps, found.keys, found.values, found.headers or [None] * len(found.keys), strict=True))
 
 
@@ -59,7 +59,7 @@ def test_encoding_fills_the_limit_with_at_least_one_record(append_time):
 @pytest.mark.parametrize("codec", CODECS)
 def test_expanding_batch_is_refused_before_allocating(codec):
     bomb = compressed(batch([bytes(32 << 20)]), codec)
-    budget = Budget(1 << 20)
+    budget = DecodeBudget(1 << 20)
     tracemalloc.start()
     try:
         with pytest.raises(KafkaError) as raised:
@@ -71,7 +71,7 @@ def test_expanding_batch_is_refused_before_allocating(codec):
 
 
 def test_records_and_headers_are_counted_across_a_request():
-    budget, data = Budget(1 << 20, items=5), built([(0, None, b"", [("a", None), ("b", None)])])
+    budget, data = DecodeBudget(1 << 20, items=5), built([(0, None, b"", [("a", None), ("b", None)])])
     read_batch(data, budget)
     with pytest.raises(KafkaError) as raised:
         read_batch(data, budget)

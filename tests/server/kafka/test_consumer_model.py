@@ -9,8 +9,8 @@ import pytest
 
 from jjq.catalog.groups import GroupState, Membership, SavedMember
 from jjq.server.kafka.codes import Code, KafkaError
-from jjq.server.kafka.groups.assignors import ListedTopic, ranges, uniform
-from jjq.server.kafka.groups.consumer_group import AWAY, JOIN, LEAVE, ConsumerGroup, Heartbeat, Profile
+from jjq.server.kafka.groups.assignors import ListedTopic, assign_ranges, assign_uniformly
+from jjq.server.kafka.groups.consumer_group import AWAY, JOIN, LEAVE, ConsumerGroup, Heartbeat, MemberProfile
 from jjq.server.kafka.groups.consumer_membership import from_state, to_membership
 
 NAMES = "abc"
@@ -29,14 +29,14 @@ def every_partition(topics, subscriptions):
 
 
 def test_ranges_divide_topics_of_one_size_alike():
-    found = ranges(listed(a=3, b=3), dict.fromkeys("xy", frozenset("ab")), {})
+    found = assign_ranges(listed(a=3, b=3), dict.fromkeys("xy", frozenset("ab")), {})
     assert (keys(found["x"]), keys(found["y"])) == ([("a", 0), ("a", 1), ("b", 0), ("b", 1)], [("a", 2), ("b", 2)])
 
 
 def test_uniform_moves_only_the_share_of_the_member_that_joins_or_leaves():
     topics, before = listed(a=50, b=50, c=1), {}
     for count in [*range(1, 15), *range(13, 0, -1)]:
-        after = uniform(topics, {str(n): frozenset(NAMES) for n in range(count)}, before)
+        after = assign_uniformly(topics, {str(n): frozenset(NAMES) for n in range(count)}, before)
         assert set(map(len, after.values())) <= {101 // count, 101 // count + 1}
         fewer, more = sorted((before, after), key=len)
         assert all(more[member] <= fewer[member] for member in fewer)
@@ -48,9 +48,9 @@ def test_uniform_balances_members_with_different_subscriptions():
     for _ in range(200):
         topics = listed(**{name: chance.randint(1, 12) for name in NAMES})
         wanted = {member: frozenset(chance.sample("abcd", 2)) for member in chance.sample("uvwxyz", 4)}
-        found = uniform(topics, wanted, found)
+        found = assign_uniformly(topics, wanted, found)
         assert keys(*found.values()) == every_partition(topics, wanted.values())
-        assert uniform(topics, wanted, found) == found
+        assert assign_uniformly(topics, wanted, found) == found
         for member, other in itertools.permutations(wanted, 2):
             held = {partition.topic for partition in found[member]}
             assert held <= wanted[member]
@@ -62,7 +62,7 @@ class Consumer:
     """It reads `owned`, and takes its time to switch to the assignment that it was `told`."""
 
     id: str
-    profile: Profile
+    profile: MemberProfile
     epoch: int = JOIN
     owned: set = field(default_factory=set)
     told: set = field(default_factory=set)
@@ -99,7 +99,7 @@ class Simulation:
             self.consumers.remove(consumer)
         elif reliable or self.chance.random() < 0.7:
             member = self.group.members[consumer.id]
-            consumer.epoch, consumer.told = member.epoch, member.assigned
+            consumer.epoch, consumer.told = member.epoch, member.assigned_partitions
 
     def repeat(self, _):
         if self.late:
@@ -107,7 +107,7 @@ class Simulation:
 
     def start(self, _=None):
         instance, assignor = self.chance.choice([None, None, "x", "y"]), self.chance.choice([None, "range", "uniform"])
-        profile = Profile(instance, session_s=120, rebalance_s=80, assignor=assignor)
+        profile = MemberProfile(instance, session_s=120, rebalance_s=80, assignor=assignor)
         self.consumers.append(Consumer(self.chance.randbytes(8).hex(), profile))
         self.subscribe(self.consumers[-1])
 

@@ -78,8 +78,8 @@ def test_a_record_that_waits_for_memory_is_not_read_again(each_broker, monkeypat
 
 def test_only_a_few_fetches_convert_records_at_once(each_broker, monkeypatch):
     each_broker.store.create_topic("t").push(bytes(200_000))
-    wires = [each_broker.wire() for _ in range(state.CONVERSIONS + 2)]
-    slots = each_broker.broker._servers["kafka"]._shared[0].conversions
+    wires = [each_broker.wire() for _ in range(state.MAX_CONVERSIONS + 2)]
+    slots = each_broker.broker._servers["kafka"]._shared[0].conversion_slots
     encode, encoding, go = fetch.encode_stored, [], threading.Event()
 
     def held(*arguments):
@@ -92,7 +92,7 @@ def test_only_a_few_fetches_convert_records_at_once(each_broker, monkeypatch):
         wire.send("Fetch", **fields([0], 1000))
     try:
         until(lambda: len(encoding) + len(slots._cond._waiters) == len(wires))
-        assert len(encoding) == state.CONVERSIONS
+        assert len(encoding) == state.MAX_CONVERSIONS
     finally:
         go.set()
     for wire in wires:
@@ -115,8 +115,8 @@ def test_a_response_is_charged_until_it_is_read_or_its_client_leaves(serve, tmp_
             wire.socket = context.wrap_socket(wire.socket, server_hostname="localhost")
         wire.send("Fetch", **fields([0], 8 * MIB))
     sizes = [int.from_bytes(wire._read(4)) + 4 for wire in wires]
-    assert response_memory(broker).used == sum(sizes) > 15_000_000
+    assert response_memory(broker).used_bytes == sum(sizes) > 15_000_000
     reader._read(sizes[0] - 4)
-    until(lambda: response_memory(broker).used == sizes[1])
+    until(lambda: response_memory(broker).used_bytes == sizes[1])
     leaver.close()
-    until(lambda: response_memory(broker).used == 0)
+    until(lambda: response_memory(broker).used_bytes == 0)

@@ -136,7 +136,9 @@ def test_member_of_a_replaced_coordinator_cannot_commit(serve):
 @pytest.mark.slow
 def test_group_keeps_its_members_when_brokers_come_and_go(shared, serve, monkeypatch):
     monkeypatch.setattr("jjq.server.kafka.state._NODES_FRESH_S", 0)
-    monkeypatch.setattr("jjq.server.kafka.state.Nodes.coordinator", lambda self, _: self.by_id.get(added, self.own))
+    monkeypatch.setattr(
+        "jjq.server.kafka.state.Nodes.coordinator", lambda self, _: self.by_id.get(added, self.own_node)
+    )
     added, first = None, serve(shared.url)
     first.store.create_topic("t")
     slow = Member(first).settle()

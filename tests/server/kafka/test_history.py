@@ -24,9 +24,9 @@ PARTITIONS = 3
 PROGRAM = """
 import itertools, os, runpy, signal, sys
 from jjq.server.kafka import produce
-from jjq.server.kafka.session import Session
+from jjq.server.kafka.session import KafkaSession
 
-checked, lethal, write, count = sys.argv.pop(1) == "True", int(sys.argv.pop(1)), Session._produce, itertools.count(1)
+checked, lethal, write, count = sys.argv.pop(1) == "True", int(sys.argv.pop(1)), KafkaSession._produce, itertools.count(1)
 if not checked:
     produce.sequence_of = lambda _: None
 
@@ -36,7 +36,7 @@ async def write_and_die(*arguments):
         os.kill(os.getpid(), signal.SIGKILL)
     return replies
 
-Session._produce = write_and_die
+KafkaSession._produce = write_and_die
 runpy.run_module("jjq", run_name="__main__")
 """
 

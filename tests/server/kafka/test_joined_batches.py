@@ -12,7 +12,7 @@ from kafka.record.default_records import DefaultRecordBatchBuilder
 from jjq.server.kafka import connection
 from jjq.server.kafka.codes import Code
 from jjq.server.kafka.produce import NoMemory, ProduceGroup
-from jjq.server.kafka.session import Session
+from jjq.server.kafka.session import KafkaSession
 from jjq.server.kafka.state import Client
 from jjq.server.memory import RequestMemory
 from jjq.system import files
@@ -132,7 +132,7 @@ def outcomes(wire, count):
 
 def while_decoding(monkeypatch, send):
     """Call `send` during the next group's first read, which continues once the broker has received something."""
-    read, step, pending, sources = ProduceGroup.read, Session.step, [send], []
+    read, step, pending, sources = ProduceGroup.read, KafkaSession.step, [send], []
 
     def read_and_send(requests, frames):
         read(requests, frames)
@@ -141,7 +141,7 @@ def while_decoding(monkeypatch, send):
             until(lambda: sources[-1].has_input)
 
     monkeypatch.setattr(ProduceGroup, "read", read_and_send)
-    monkeypatch.setattr(Session, "step", lambda *given: sources.append(given[-1]) or step(*given))
+    monkeypatch.setattr(KafkaSession, "step", lambda *given: sources.append(given[-1]) or step(*given))
 
 
 @pytest.fixture
@@ -174,8 +174,8 @@ def test_a_group_waits_only_for_as_many_requests_as_the_last_one_had(producing, 
     monkeypatch.setattr(connection, "_ARRIVAL_S", 600)
     producing.send_together([produce_request(sequenced(n)) for n in (1, 2)])
     assert outcomes(producing, 2) == [ROWS, 2 * ROWS]
-    take, waits = connection.Connection.take_arrived, []
-    monkeypatch.setattr(connection.Connection, "take_arrived", lambda *given: waits.append(1) or take(*given))
+    take, waits = connection.KafkaConnection.wait_for_frames, []
+    monkeypatch.setattr(connection.KafkaConnection, "wait_for_frames", lambda *given: waits.append(1) or take(*given))
     producing.send_together([produce_request(sequenced(3))])
     until(lambda: waits)
     producing.send_together([produce_request(sequenced(4))])

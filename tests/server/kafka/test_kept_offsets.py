@@ -202,15 +202,15 @@ def test_an_end_is_taken_after_the_mark(each_broker, monkeypatch, is_recreated):
     store = each_broker.store
     create(store)
 
-    def change_and_mark(*arguments, mark=state.keep_offsets):
-        monkeypatch.setattr(state, "keep_offsets", mark)
+    def change_and_mark(*arguments, mark=state.stabilize_offsets):
+        monkeypatch.setattr(state, "stabilize_offsets", mark)
         if is_recreated:
             store.delete_topic("t")
             create(store)
         store.delete_rows("t", "value = 'a'")
         mark(*arguments)
 
-    monkeypatch.setattr(state, "keep_offsets", change_and_mark)
+    monkeypatch.setattr(state, "stabilize_offsets", change_and_mark)
     assert latest_offset(each_broker.wire(), "t") == (0, 2)
     store.topic("t").push("d")
     store.delete_rows("t", "value = 'b'")

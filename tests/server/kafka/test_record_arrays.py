@@ -22,7 +22,7 @@ LARGE = 2 * records.ARRAY_ROWS
 def as_columns(rows):
     timestamps, keys, values, headers = map(list, zip(*rows, strict=True))
     binaries = (pa.array(each, pa.binary()) for each in (keys, values))
-    return record_arrays.Columns(pa.array(timestamps, pa.int64()), *binaries, headers_array(headers))
+    return record_arrays.RecordColumns(pa.array(timestamps, pa.int64()), *binaries, headers_array(headers))
 
 
 def as_rows(columns):
@@ -40,7 +40,7 @@ def test_arrays_encode_to_the_same_bytes(shape, append_time):
         "bare": [(-5, None, b"v", None)] * 9000,
         "runs": [(i // 70, b"k", bytes(i % 100), [] if i % 3 else None) for i in range(LARGE)],
     }[shape]
-    columns = record_arrays.Columns(*(each[7:] for each in as_columns(rows)))
+    columns = record_arrays.RecordColumns(*(each[7:] for each in as_columns(rows)))
     for limit in [0, 1 << 30, *chance.sample(range(100_000), 20)]:
         chunks, count = records.encode_columns(5, 9, columns, append_time, limit)
         assert (b"".join(chunks), count) == records.encode_batches(5, 9, rows[7:], append_time, limit)
@@ -49,7 +49,7 @@ def test_arrays_encode_to_the_same_bytes(shape, append_time):
 def test_arrays_decode_to_the_same_records_or_decline():
     chance = random.Random(1)
     rows = random_records(chance, LARGE)
-    assert as_rows(read_batch(built(rows), records.Budget(1 << 30)).records) == rows
+    assert as_rows(read_batch(built(rows), records.DecodeBudget(1 << 30)).records) == rows
     small = [(t, k and k[:3], v and v[:70], h and [(n, b and b[:2]) for n, b in h]) for t, k, v, h in rows[:6]]
     data, accepted = built(small), 0
     for _ in range(by_tier(fast=300, default=2000, full=50_000)):
@@ -58,7 +58,7 @@ def test_arrays_decode_to_the_same_records_or_decline():
         if found is not None:
             for column in found:
                 column.validate(full=True)
-            listed = read_batch(sealed(data[:61] + body), records.Budget(1 << 30)).listed()
+            listed = read_batch(sealed(data[:61] + body), records.DecodeBudget(1 << 30)).to_lists()
             expected = zip(listed.timestamps, listed.keys, listed.values, listed.headers or [None] * 6, strict=True)
             assert as_rows(found) == list(expected)
             accepted += 1
@@ -69,7 +69,7 @@ def test_a_large_malformed_batch_names_its_record():
     data = built([(0, None, b"v", [("name", b"x")])] * LARGE)
     at = data.rindex(b"name")
     with pytest.raises(KafkaError) as raised:
-        read_batch(sealed(data[:at] + b"\xff" + data[at + 1 :]), records.Budget(1 << 30))
+        read_batch(sealed(data[:at] + b"\xff" + data[at + 1 :]), records.DecodeBudget(1 << 30))
     assert (raised.value.code, raised.value.records) == (Code.INVALID_RECORD, [LARGE - 1])
 
 
@@ -131,8 +131,8 @@ def test_rounding_timestamps_does_not_import_pandas():
     program = """
 import sys, pyarrow as pa
 from jjq.columns.buffers import integers
-from jjq.server.kafka.record_arrays import milliseconds
-assert milliseconds(integers([0, 1999, -1], pa.timestamp("us"))[1:]).to_pylist() == [1, -1]
+from jjq.server.kafka.record_arrays import to_milliseconds
+assert to_milliseconds(integers([0, 1999, -1], pa.timestamp("us"))[1:]).to_pylist() == [1, -1]
 assert "pandas" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -36,7 +36,7 @@ def outcome(wire):
 @contextlib.contextmanager
 def stalled(monkeypatch, wires, partitions):
     """Stall a round of `t` in its sync, while the other connections each send a batch. Yields the synced files."""
-    sync, wait, syncs, waits, resume = files.datasync, SharedWriter.await_turn, [], [], threading.Event()
+    sync, wait, syncs, waits, resume = files.datasync, SharedWriter.wait_for_round, [], [], threading.Event()
 
     def stall_once(fd):
         syncs.append(fd)
@@ -46,7 +46,7 @@ def stalled(monkeypatch, wires, partitions):
     monkeypatch.setattr(files, "datasync", stall_once)
     wires[0].send("Produce", **produce_fields("t", batch([b"slow"]), 3))
     until(lambda: syncs)
-    monkeypatch.setattr(SharedWriter, "await_turn", lambda *given: waits.append(1) or wait(*given))
+    monkeypatch.setattr(SharedWriter, "wait_for_round", lambda *given: waits.append(1) or wait(*given))
     try:
         for number, partition in enumerate(partitions, 1):
             wires[number].send("Produce", **produce_fields("t", batch([b"%d" % number]), partition))

@@ -16,7 +16,7 @@ from jjq.server.kafka.transactions.transaction import (
     BufferedBatch,
     Transaction,
     TransactionBatch,
-    Unconfirmed,
+    UnconfirmedRequest,
 )
 from tests.support.kafka_transactions import RETRIED
 
@@ -58,7 +58,7 @@ class Coordinator:
             else:
                 value = value.ended(sender, argument, self.seen.get(connection))
         except KafkaError as error:
-            if isinstance(error, Unconfirmed):
+            if isinstance(error, UnconfirmedRequest):
                 self.seen[connection] = error.serial
             return error.code
         assert self.row.phase != Phase.COMMITTING or value.phase == Phase.COMMITTING

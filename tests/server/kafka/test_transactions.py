@@ -189,7 +189,7 @@ def test_stalled_request_is_not_repeated_for_a_later_transaction(broker, repeati
     """The client has given up, but a network partition keeps the end of its connection from the broker."""
     monkeypatch.setattr(retries, "WAIT_S", 0.2)
     monkeypatch.setattr(retries, "CLOCK_ERROR_S", 0)
-    stalled, resume, load = threading.Event(), threading.Event(), coordinator.load
+    stalled, resume, load = threading.Event(), threading.Event(), coordinator.load_transaction
 
     def stall_once(*arguments):
         if not stalled.is_set():
@@ -197,7 +197,7 @@ def test_stalled_request_is_not_repeated_for_a_later_transaction(broker, repeati
             resume.wait(WAIT_S)
         return load(*arguments)
 
-    monkeypatch.setattr(coordinator, "load", stall_once)
+    monkeypatch.setattr(coordinator, "load_transaction", stall_once)
     request = getattr(repeating.but(wire=broker.wire()), kind)
     with ThreadPoolExecutor() as pool:
         abandoned = pool.submit(request, *(() if kind == "commit" else ("g", "t", 1)))
@@ -205,7 +205,7 @@ def test_stalled_request_is_not_repeated_for_a_later_transaction(broker, repeati
         assert repeating.abort() == 0
         repeating.write("t", [b"debit"])
         resume.set()
-        assert abandoned.result() in retries.TEMPORARY
+        assert abandoned.result() in retries.TEMPORARY_CODES
     assert broker.values("t") == []
     assert (repeating.commit(), repeating.wire.committed("g", "t")) == (0, -1)
 

@@ -5,7 +5,7 @@ import threading
 
 from jjq.engine.channels.open_channels import open_channels
 from jjq.engine.channels.reader import ChannelReader
-from jjq.server.nsq.session import Session
+from jjq.server.nsq.session import NsqSession
 from tests.support.nsq import RESPONSE, mpub, pub, until
 
 
@@ -65,9 +65,9 @@ def test_a_deferred_fin_delays_no_message_and_survives_a_disconnection(broker, m
 def test_small_unsynced_pushes_need_no_thread_and_never_block_the_loop(broker, monkeypatch):
     monkeypatch.setattr("jjq.server.operations.topics._FRESH_S", 3600)
     locked, _ = (broker.store.create_topic(name, sync="none", max_record_bytes=1024) for name in ("locked", "t"))
-    waiting, client, step, threaded = broker.connect(), broker.connect(), Session.step, []
+    waiting, client, step, threaded = broker.connect(), broker.connect(), NsqSession.step, []
     assert waiting.call(pub("locked", b"a")) == client.call(pub("t", b"a")) == b"OK"
-    monkeypatch.setattr(Session, "step", lambda *given: threaded.append(given[1]) or step(*given))
+    monkeypatch.setattr(NsqSession, "step", lambda *given: threaded.append(given[1]) or step(*given))
     with (broker.store.path / f"topics/{locked.id}/0/lock").open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         waiting.send(pub("locked", b"b"))

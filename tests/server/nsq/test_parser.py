@@ -7,7 +7,7 @@ import struct
 
 import pytest
 
-from jjq.server.nsq.protocol import Command, Parser, ProtocolError, message_frame
+from jjq.server.nsq.protocol import Command, CommandParser, ProtocolError, message_frame
 from tests.support.nsq import Serve, auth, identify, mpub, pub, sized
 from tests.support.tiers import by_tier
 
@@ -64,7 +64,7 @@ INVALID = {
 
 def parse(data: bytes, step: int) -> list[Command | str]:
     """Return the commands, with one ID each, followed by any error code."""
-    parser, data = Parser(100, 1000), b"  V2" + data
+    parser, data = CommandParser(100, 1000), b"  V2" + data
     results: list[Command | str] = []
     try:
         for start in range(0, len(data), step):

@@ -39,7 +39,7 @@ def survey(directory: Path, row: PartitionRow, schema: pa.Schema, topic: bytes, 
     """Scan all messages of an active file. Raises DamagedSegment if durable records are damaged."""
     assert row.active is not None
     path, index_path = stream_paths(directory, row.active)
-    with files.translated("recover", path):
+    with files.translate_errors("recover", path):
         index_bytes = files.read(index_path) if index_path.exists() else b""
         if not path.exists():
             raise missing_active(path, row.end_offset)

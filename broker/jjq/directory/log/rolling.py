@@ -119,7 +119,7 @@ class Partition:
         """Yield the path of the lock file and translate errors from opening it."""
         if self._was_suspended:
             self._catalog.check_not_replaced()  # the store may have been replaced while the files were closed
-        with files.translated("lock", self.directory):
+        with files.translate_errors("lock", self.directory):
             try:
                 yield self.directory / "lock"
             except FileNotFoundError as error:
@@ -130,7 +130,7 @@ class Partition:
     @contextlib.contextmanager
     def exclusive_lock(self) -> Iterator[None]:
         """Lock the partition against other threads and processes."""
-        with self._mutex, files.translated("lock", self.directory):
+        with self._mutex, files.translate_errors("lock", self.directory):
             # One generator holds both locks. After an interrupt it may be finalised at any later time, and must not
             # unlock the file while another thread is using it.
             try:
@@ -157,7 +157,7 @@ class Partition:
         with self._mutex:
             try:
                 try:
-                    with files.translated("lock", self.directory):
+                    with files.translate_errors("lock", self.directory):
                         self._lock()
                 except JjqError as error:
                     failures[self] = error
@@ -460,7 +460,7 @@ class Partition:
             files.wait_written(active.path)
 
     def sync(self) -> None:
-        with self.exclusive_lock(), files.translated("sync", self.directory):
+        with self.exclusive_lock(), files.translate_errors("sync", self.directory):
             run(self.sync_steps())
 
     def sync_steps(self) -> Steps[None]:

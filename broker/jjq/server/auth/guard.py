@@ -24,8 +24,8 @@ from jjq.errors import (
     Unauthorized,
 )
 from jjq.model import visible_name
-from jjq.server.auth.tokens import ACTIONS, Token, TokenFile, hashed
-from jjq.server.counters import Slots
+from jjq.server.auth.tokens import ACTIONS, Token, TokenFile, hash_secret
+from jjq.server.counters import ConcurrencyLimit
 from jjq.server.memory import RequestMemory
 from jjq.server.settings import ServerSettings
 
@@ -38,7 +38,7 @@ audit_log = logging.getLogger("jjq.audit")
 
 # The permission that each operation requires on its topic, or on every topic if it names none. Read and write are
 # independent, and admin includes both. Any permission allows seeing a topic's schema and settings.
-NEEDS = {
+PERMISSION_FOR = {
     "topic.list": ANY,
     "topic.describe": ANY,
     "topic.create": "admin",
@@ -101,7 +101,7 @@ class Caller:
         self.name = name
         self._guard = guard
         self._secret_hash = secret_hash
-        self.begun: list[tuple[str, str | None]] = []  # audited operations that may still fail
+        self.audited_operations: list[tuple[str, str | None]] = []  # audited operations that may still fail
 
     def __repr__(self) -> str:
         return f"<Caller {self.name}>"
@@ -112,8 +112,8 @@ class Caller:
         If `topic` is not a name, the permission is required on every topic. `named` is as in `require`.
         """
         name = topic if isinstance(topic, str) else None
-        self.may(NEEDS[operation], name, named=named)
-        if NEEDS[operation] == "admin":
+        self.require(PERMISSION_FOR[operation], name, named=named)
+        if PERMISSION_FOR[operation] == "admin":
             self.audit(operation, name)
 
     def audit(self, operation: str, topic: str | None, **details: Any) -> None:
@@ -143,7 +143,7 @@ class Caller:
         token = self._require_guard().token(self._secret_hash)
         return token is None or allows(token, action, topic)
 
-    def may(self, action: str, topic: str | None, *, named: bool = True) -> None:
+    def require(self, action: str, topic: str | None, *, named: bool = True) -> None:
         """Like `can`, but raise Forbidden if the permission is missing.
 
         Pass `named=False` if the request did not name the topic. The error then names it only if the caller may see it.
@@ -161,17 +161,17 @@ class Caller:
         token = self._require_guard().token(self._secret_hash)
         return () if token is None else patterns_of(token, action)
 
-    def shares(self, action: str, patterns: tuple[str, ...]) -> bool:
+    def shares_pattern(self, action: str, patterns: tuple[str, ...]) -> bool:
         """Whether one of the caller's patterns for an action equals, includes or is included in one of these."""
         own_patterns = self.patterns(action)
         return any(
             self.is_granted(action, pattern)
             or pattern in own_patterns
-            or any(map(_matcher(pattern).match, own_patterns))
+            or any(map(_compile_pattern(pattern).match, own_patterns))
             for pattern in patterns
         )
 
-    def may_somewhere(self, action: str) -> None:
+    def require_somewhere(self, action: str) -> None:
         """Require a permission on at least one topic."""
         if not self.can_somewhere(action):
             raise Forbidden(f"token {self.name!r} has no {action} permission for any topic")
@@ -185,9 +185,9 @@ class Caller:
             audit_log.warning("refused", extra={"fields": {"caller": self.name, "needs": action, "topic": topic}})
         raise Forbidden(f"token {self.name!r} has no {permission} for {subject}")
 
-    def failed(self, error: Exception) -> None:
+    def audit_failure(self, error: Exception) -> None:
         """Record in the audit log that this request's operations failed."""
-        for action, topic in self.begun:
+        for action, topic in self.audited_operations:
             fields = {"caller": self.name, "action": action, "topic": topic, "code": getattr(error, "code", "internal")}
             audit_log.warning("failed", extra={"fields": fields})
 
@@ -202,18 +202,18 @@ class Caller:
             return type(error)(error.message.partition("; ")[0], **error.details | {"hint": None})
         return error
 
-    def spend(self, records: int, bytes_: int) -> None:
+    def charge_rate_limit(self, records: int, bytes_: int) -> None:
         """Charge a push to the rate limit, or raise TooManyRequests."""
         guard = self._require_guard()
-        guard.spend(guard.token(self._secret_hash), records, bytes_)
+        guard.charge_rate_limit(guard.token(self._secret_hash), records, bytes_)
 
-    def may_push(self, topic: str, records: int, bytes_: int, *, named: bool = True) -> None:
+    def admit_push(self, topic: str, records: int, bytes_: int, *, named: bool = True) -> None:
         """Require write permission and charge the rate limit with one token lookup."""
         guard = self._require_guard()
         token = guard.token(self._secret_hash)
         if token is not None and not allows(token, "write", topic):
             self._refuse("write", topic, named)
-        guard.spend(token, records, bytes_)
+        guard.charge_rate_limit(token, records, bytes_)
 
     def _require_guard(self) -> Guard:
         if self._guard is None:
@@ -233,15 +233,15 @@ def allows(token: Token, action: str, topic: str | None) -> bool:
     patterns = patterns_of(token, action)
     if topic is None:
         return EVERY_TOPIC in patterns
-    return any(_matcher(pattern).match(visible_name(topic)) for pattern in patterns)
+    return any(_compile_pattern(pattern).match(visible_name(topic)) for pattern in patterns)
 
 
 @functools.lru_cache(maxsize=4096)
-def _matcher(pattern: str) -> re.Pattern[str]:
+def _compile_pattern(pattern: str) -> re.Pattern[str]:
     return glob(pattern)
 
 
-class _Bucket:
+class _RateBucket:
     """A token bucket holding one second's allowance.
 
     The balance may go negative, so that a request of any size can pass. The next request then waits until it is
@@ -282,9 +282,9 @@ class Guard:
         self._clock = clock
         self.dead_letter_routes: Callable[[str], list[tuple[str, str]]] = lambda _: []  # set once the store is open
         self._mutex = threading.Lock()
-        self._subscriptions = Slots(settings.max_subscriptions, "max_subscriptions", retry_after=1.0)
+        self._subscriptions = ConcurrencyLimit(settings.max_subscriptions, "max_subscriptions", retry_after=1.0)
         self.memory = RequestMemory(settings.request_memory_bytes)
-        self._buckets: dict[tuple[str, str], _Bucket] = {}
+        self._buckets: dict[tuple[str, str], _RateBucket] = {}
         self._file = tokens or TokenFile(settings.tokens_file)
         self._now = now or self._file.now_us
         self._tokens: dict[str, Token] | None = None  # by current or previous secret hash
@@ -311,13 +311,13 @@ class Guard:
                 "this broker needs a token: pass token= in Python, JJQ_TOKEN for the command line, the option token in "
                 "Spark, or the header Authorization: Bearer; an operator creates one with `jjq token create`"
             )
-        secret_hash = hashed(token)
+        secret_hash = hash_secret(token)
         stored_token = self.token(secret_hash)
         return Caller(ANYBODY if stored_token is None else stored_token.name, self, secret_hash)
 
-    def signer(self, signed: Callable[[str], bool]) -> Caller:
+    def authenticate_signer(self, has_signed: Callable[[str], bool]) -> Caller:
         """Authenticate the token whose secret hash satisfies `has_signed`, or raise Unauthorized."""
-        secret_hash = next(filter(signed, self._current_tokens() or ()), None)
+        secret_hash = next(filter(has_signed, self._current_tokens() or ()), None)
         if secret_hash is None and self.needs_tokens:
             raise Unauthorized("the ticket is for another URL, or its token was rotated or revoked")
         token = self.token(secret_hash)
@@ -332,7 +332,7 @@ class Guard:
         now = self.now_us()
         if token is None or (secret_hash == token.previous_hash and now >= token.previous_until):
             raise Unauthorized("unknown token; it may have been rotated or revoked")
-        if token.expired(now):
+        if token.is_expired(now):
             raise Unauthorized(
                 f"token {token.name!r} has expired; create a new one, as `jjq token rotate` does not extend it"
             )
@@ -366,7 +366,7 @@ class Guard:
         self._tokens = tokens
         log.info("tokens read", extra={"fields": {"tokens": sorted({token.name for token in tokens.values()})}})
 
-    def spend(self, token: Token | None, records: int, bytes_: int) -> None:
+    def charge_rate_limit(self, token: Token | None, records: int, bytes_: int) -> None:
         """See `Caller.charge_rate_limit`. Without authentication, all clients share one limit."""
         records_per_s = (token and token.records_per_s) or self._settings.token_records_per_s
         bytes_per_s = (token and token.bytes_per_s) or self._settings.token_bytes_per_s
@@ -390,17 +390,17 @@ class Guard:
             for unit, bucket in buckets.items():
                 bucket.take(amounts[unit])
 
-    def _get_bucket(self, name: str, unit: str, rate: float, now: float) -> _Bucket:
+    def _get_bucket(self, name: str, unit: str, rate: float, now: float) -> _RateBucket:
         bucket = self._buckets.get((name, unit))
         if bucket is None or bucket.rate != rate:
-            bucket = self._buckets[name, unit] = _Bucket(rate, now)
+            bucket = self._buckets[name, unit] = _RateBucket(rate, now)
         return bucket
 
-    def subscription(self, caller: Caller) -> Slots:
+    def subscription_slot(self, caller: Caller) -> ConcurrencyLimit:
         """Return a context to hold while a client streams or waits for records."""
         return self._subscriptions
 
     def audit(self, caller: Caller, action: str, topic: str | None, **details: Any) -> None:
         """Log an administrative operation before it runs. `action` is a key of PERMISSION_FOR."""
-        caller.begun.append((action, topic))
+        caller.audited_operations.append((action, topic))
         audit_log.info(action, extra={"fields": {"caller": caller.name, "topic": topic, **details}})

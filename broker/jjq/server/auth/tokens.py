@@ -69,7 +69,7 @@ class Token:
             if getattr(self, moment) is not None:
                 check_int(getattr(self, moment), moment)
 
-    def expired(self, now: int) -> bool:
+    def is_expired(self, now: int) -> bool:
         return self.expires_at is not None and now >= self.expires_at
 
     def to_dict(self) -> dict[str, Any]:
@@ -87,7 +87,7 @@ def _check_patterns(action: str, value: object) -> tuple[str, ...]:
     return tuple(value)
 
 
-def hashed(token: str) -> str:
+def hash_secret(token: str) -> str:
     return hashlib.sha256(token.encode(errors="surrogateescape")).hexdigest()
 
 
@@ -161,7 +161,7 @@ class TokenFile:
             )
         token = Token(
             name=name,
-            hash=hashed(secret),
+            hash=hash_secret(secret),
             read=read,
             write=write,
             admin=admin,
@@ -170,7 +170,7 @@ class TokenFile:
             records_per_s=records_per_s,
             bytes_per_s=bytes_per_s,
         )
-        with self._changing() as tokens:
+        with self._edit_tokens() as tokens:
             if name in tokens:
                 raise TokenExists(f"token {name!r} already exists in {self._name}; rotate or revoke it")
             tokens[name] = token
@@ -180,11 +180,11 @@ class TokenFile:
         """Replace a token's secret. The old secret stays valid for `keep_us`."""
         secret = _new_secret()
         now = self.now_us()
-        with self._changing() as tokens:
+        with self._edit_tokens() as tokens:
             old_token = self._find_token(tokens, name)
             tokens[name] = replace(
                 old_token,
-                hash=hashed(secret),
+                hash=hash_secret(secret),
                 rotated_at=now,
                 previous_hash=old_token.hash if keep_us else None,
                 previous_until=min(now + keep_us, MAX_INT) if keep_us else 0,
@@ -193,7 +193,7 @@ class TokenFile:
 
     def revoke(self, name: str) -> Token:
         """Invalidate a token immediately."""
-        with self._changing() as tokens:
+        with self._edit_tokens() as tokens:
             return tokens.pop(self._find_token(tokens, name).name)
 
     def _find_token(self, tokens: Mapping[str, Token], name: str) -> Token:
@@ -203,16 +203,16 @@ class TokenFile:
         return tokens[name]
 
     @contextlib.contextmanager
-    def _changing(self) -> Iterator[dict[str, Token]]:
+    def _edit_tokens(self) -> Iterator[dict[str, Token]]:
         """Yield the tokens by name under a lock, and save them if the block succeeds."""
         directory = self.path.absolute().parent
-        with files.translated("change", self.path):
+        with files.translate_errors("change", self.path):
             fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             files.lock(fd)
             tokens = {token.name: token for token in self.tokens()}
             yield tokens
-            with files.translated("write", self.path):
+            with files.translate_errors("write", self.path):
                 files.write_small(self.path, self._format(tokens).encode(), mode=0o600)
         finally:
             files.close(fd)

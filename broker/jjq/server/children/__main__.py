@@ -16,28 +16,28 @@ from typing import BinaryIO
 from jjq.base import activity
 from jjq.errors import JjqError
 from jjq.server import logs
-from jjq.server.children.messages import STOP_S, Assignment, Report, Setup, encode
+from jjq.server.children.messages import STOP_S, ChildReport, ChildSetup, DutyAssignment, encode
 from jjq.server.operations.internals import PipeShare, background_work, internals
 from jjq.store import open_store
 from jjq.system import platform
 
 log = logging.getLogger("jjq.server")
 
-Assignments = queue.SimpleQueue[Assignment | None]
+Assignments = queue.SimpleQueue[DutyAssignment | None]
 
 
-def _listen(assignments: Assignments) -> None:
+def _read_assignments(assignments: Assignments) -> None:
     """Pass on the assignments, and end the process once the broker has closed the input or died."""
     try:
         for line in sys.stdin.buffer:
-            assignments.put(Assignment(**json.loads(line)))
+            assignments.put(DutyAssignment(**json.loads(line)))
         assignments.put(None)
         time.sleep(STOP_S)
     finally:
         os._exit(0)
 
 
-def _work(setup: Setup, assignments: Assignments, reports: BinaryIO) -> None:
+def _run_duties(setup: ChildSetup, assignments: Assignments, reports: BinaryIO) -> None:
     store = open_store(
         setup.store,
         create=False,
@@ -58,7 +58,7 @@ def _work(setup: Setup, assignments: Assignments, reports: BinaryIO) -> None:
             work.inherited_share = PipeShare(assignment.broker_id, assignment.pipe_runners)
             work.set_cache_share(assignment.cache_share)
             work.runs_here = lambda duty: duty in assignment.duties
-            reports.write(encode(Report(assignment.duties, work.take_seconds(), activity.totals())))
+            reports.write(encode(ChildReport(assignment.duties, work.take_seconds(), activity.totals())))
             reports.flush()
             return True
 
@@ -72,14 +72,14 @@ def _work(setup: Setup, assignments: Assignments, reports: BinaryIO) -> None:
 def main() -> int:
     reports = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # whatever a library prints goes to the log
-    setup = Setup(**json.loads(sys.stdin.buffer.readline()))
+    setup = ChildSetup(**json.loads(sys.stdin.buffer.readline()))
     logs.to_standard_error(setup.log_level)
     platform.limit_malloc_arenas(2)
     assignments = Assignments()
-    threading.Thread(target=_listen, args=(assignments,), name="jjq-broker", daemon=True).start()
+    threading.Thread(target=_read_assignments, args=(assignments,), name="jjq-broker", daemon=True).start()
     try:
         with contextlib.suppress(BrokenPipeError), reports:  # that error means that the broker has died
-            _work(setup, assignments, reports)
+            _run_duties(setup, assignments, reports)
     except Exception as error:
         log.warning("a child process cannot continue: %s", error, exc_info=not isinstance(error, JjqError))
         return 1

@@ -13,7 +13,7 @@ from typing import NamedTuple
 STOP_S = 1.0  # after this, a stopping child exits without cleanup, which loses nothing
 
 
-class Setup(NamedTuple):
+class ChildSetup(NamedTuple):
     """The broker's settings that apply to a child. They are not arguments, because `store` may have a password."""
 
     store: str
@@ -25,7 +25,7 @@ class Setup(NamedTuple):
     log_level: str
 
 
-class Assignment(NamedTuple):
+class DutyAssignment(NamedTuple):
     """The duties to run. Of the pipes among them, a child runs only those that its broker owns in the cluster."""
 
     duties: Sequence[str]
@@ -34,7 +34,7 @@ class Assignment(NamedTuple):
     cache_share: float  # the child's fraction of the broker's budgets for memory and disk
 
 
-class Report(NamedTuple):
+class ChildReport(NamedTuple):
     """The duties that a child now runs, the time that each took since its last report, and its `activity.totals()`."""
 
     duties: Sequence[str]
@@ -42,5 +42,5 @@ class Report(NamedTuple):
     totals: Mapping[str, Mapping[str, float]]
 
 
-def encode(message: Setup | Assignment | Report) -> bytes:
+def encode(message: ChildSetup | DutyAssignment | ChildReport) -> bytes:
     return json.dumps(message._asdict()).encode() + b"\n"

@@ -14,9 +14,9 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-BUSY = 0.1
+BUSY_LOAD = 0.1
 IDLE_S = 600.0
-_IDLE = 0.02
+_IDLE_LOAD = 0.02
 _CROWDED_LOAD = 0.5
 _AVERAGED_S = 20.0  # so two seconds of work at once count as busy, and the imports of a first batch do not
 
@@ -32,10 +32,10 @@ class Placement:
     """Places duties in at most `limit` children, which are numbered from 0."""
 
     def __init__(self, limit: int) -> None:
-        self._limit = limit
+        self._max_children = limit
         self._duties: dict[str, _Duty] = {}
 
-    def by_child(self) -> dict[int, list[str]]:
+    def duties_by_child(self) -> dict[int, list[str]]:
         """Return the duties of each child that has any."""
         duties_by_child: dict[int, list[str]] = {}
         for name, duty in sorted(self._duties.items()):
@@ -46,9 +46,9 @@ class Placement:
     def advance(self, elapsed_s: float, seconds: Mapping[str, float]) -> None:
         """Take the time that each duty has used since the last call, and move duties as needed."""
         self._measure(elapsed_s, seconds)
-        while self._load_of(None) > BUSY:
-            self._heaviest_first(None)[0].child = self._least_loaded()
-        for child in self.by_child():
+        while self._load_of(None) > BUSY_LOAD:
+            self._duties_by_load(None)[0].child = self._choose_child()
+        for child in self.duties_by_child():
             if self._load_of(child) > _CROWDED_LOAD:
                 self._relieve(child)
 
@@ -59,29 +59,29 @@ class Placement:
         for name, duty in list(self._duties.items()):
             duty.load = duty.load * decay + seconds.get(name, 0.0) / _AVERAGED_S
             duty.idle_s += elapsed_s
-            if duty.load > _IDLE:
+            if duty.load > _IDLE_LOAD:
                 duty.idle_s = 0.0
             if duty.idle_s > IDLE_S:
                 del self._duties[name]
 
     def _relieve(self, child: int) -> None:
         """Move one duty, other than the heaviest, if its new child then has clearly less load than this one had."""
-        target = self._least_loaded()
-        room = self._load_of(child) - self._load_of(target) - BUSY
-        for duty in self._heaviest_first(child)[1:]:
-            if _IDLE < duty.load < room:
+        target = self._choose_child()
+        room = self._load_of(child) - self._load_of(target) - BUSY_LOAD
+        for duty in self._duties_by_load(child)[1:]:
+            if _IDLE_LOAD < duty.load < room:
                 duty.child = target
                 return
 
-    def _least_loaded(self) -> int:
+    def _choose_child(self) -> int:
         """Choose the child with the least load, or a new one if that child is busy and the limit allows."""
-        children = self.by_child()
+        children = self.duties_by_child()
         lightest_child = min(children, key=self._load_of, default=0)
-        if self._load_of(lightest_child) > BUSY and len(children) < self._limit:
-            return min(set(range(self._limit)) - children.keys())
+        if self._load_of(lightest_child) > BUSY_LOAD and len(children) < self._max_children:
+            return min(set(range(self._max_children)) - children.keys())
         return lightest_child
 
-    def _heaviest_first(self, child: int | None) -> list[_Duty]:
+    def _duties_by_load(self, child: int | None) -> list[_Duty]:
         duties = [duty for duty in self._duties.values() if duty.child == child]
         return sorted(duties, key=lambda duty: duty.load, reverse=True)
 

@@ -14,7 +14,7 @@ from typing import IO, cast
 
 from jjq.base import activity
 from jjq.server import logs
-from jjq.server.children.messages import Assignment, Report, Setup, encode
+from jjq.server.children.messages import ChildReport, ChildSetup, DutyAssignment, encode
 
 _DRAIN_S = 0.2  # for the last output of a child that has ended
 
@@ -22,7 +22,7 @@ _DRAIN_S = 0.2  # for the last output of a child that has ended
 class ChildProcess:
     """Starts a child, and adds its log and its metrics to the broker's. Raises OSError or RuntimeError."""
 
-    def __init__(self, setup: Setup) -> None:
+    def __init__(self, setup: ChildSetup) -> None:
         self._process = subprocess.Popen(
             [sys.executable, "-P", "-m", "jjq.server.children"],
             stdin=subprocess.PIPE,
@@ -33,9 +33,9 @@ class ChildProcess:
         )
         self.pid = self._process.pid
         self.has_reported = False
-        self.unanswered = 0  # calls of `exchange` since the last report
+        self.unanswered_calls = 0  # calls of `exchange` since the last report
         self._input = cast(IO[bytes], self._process.stdin)
-        self._reports = queue.SimpleQueue[Report]()
+        self._reports = queue.SimpleQueue[ChildReport]()
         self._totals: Mapping[str, Mapping[str, float]] = {}
         self._readers: list[threading.Thread] = []
         activity.CHILDREN.add(running=1)
@@ -49,7 +49,7 @@ class ChildProcess:
             raise
         self._send(setup)
 
-    def exchange(self, assignment: Assignment) -> Report | None:
+    def exchange(self, assignment: DutyAssignment) -> ChildReport | None:
         """Return the answer to the last assignment if it has arrived, and only then send this one.
 
         A child that hangs therefore cannot fill its input and block the broker.
@@ -60,10 +60,10 @@ class ChildProcess:
             activity.add_difference(self._totals, report.totals)
             self._totals = report.totals
             self.has_reported = True
-            self.unanswered = 0
-        if not self.unanswered:
+            self.unanswered_calls = 0
+        if not self.unanswered_calls:
             self._send(assignment)
-        self.unanswered += 1
+        self.unanswered_calls += 1
         return report
 
     def has_ended(self) -> bool:
@@ -87,7 +87,7 @@ class ChildProcess:
         activity.CHILDREN.add(running=-1)
         return status
 
-    def _send(self, message: Setup | Assignment) -> None:
+    def _send(self, message: ChildSetup | DutyAssignment) -> None:
         with contextlib.suppress(BrokenPipeError):  # the supervisor notices that the child has ended
             self._input.write(encode(message))
             self._input.flush()
@@ -96,7 +96,7 @@ class ChildProcess:
         with output:
             for line in output:
                 try:
-                    self._reports.put(Report(**json.loads(line)))
+                    self._reports.put(ChildReport(**json.loads(line)))
                 except (ValueError, TypeError):  # printed while Python started, or cut off by a kill
                     logs.relay(line, self.pid)
 

@@ -17,7 +17,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from jjq.base import activity
 from jjq.base.backoff import Backoff
-from jjq.server.children.messages import STOP_S, Assignment, Setup
+from jjq.server.children.messages import STOP_S, ChildSetup, DutyAssignment
 from jjq.server.children.placement import Placement
 from jjq.server.children.process import ChildProcess
 from jjq.server.operations.internals import BackgroundWork
@@ -42,19 +42,19 @@ def child_limit(settings: ServerSettings) -> int:
     return min(cores, _DEFAULT_LIMIT) if cores > 1 else 0
 
 
-class _Child:
+class _SupervisedChild:
     """One child across its restarts."""
 
-    def __init__(self, setup: Setup) -> None:
-        self.confirmed: Sequence[str] = ()  # the duties that the broker leaves to it
+    def __init__(self, setup: ChildSetup) -> None:
+        self.confirmed_duties: Sequence[str] = ()  # the duties that the broker leaves to it
         self.process: ChildProcess | None = None
         self._setup = setup
         self._backoff = Backoff(0.5, 30.0)
         self._start_at = 0.0
 
-    def attend(self, assignment: Assignment) -> Mapping[str, float]:
+    def supervise(self, assignment: DutyAssignment) -> Mapping[str, float]:
         """Keep the child running with an assignment. Return the time that its duties have taken since the last call."""
-        if self.process is not None and (self.process.has_ended() or self.process.unanswered > HUNG_TICKS):
+        if self.process is not None and (self.process.has_ended() or self.process.unanswered_calls > HUNG_TICKS):
             self._discard(self.process)
         if self.process is None and time.monotonic() >= self._start_at:
             self._start()
@@ -64,10 +64,10 @@ class _Child:
         report = self.process.exchange(assignment)
         if report is None:
             return {}
-        if is_new or report.duties != self.confirmed:
+        if is_new or report.duties != self.confirmed_duties:
             fields = {"child": self.process.pid, "duties": report.duties}
             log.info("a child process has taken over work", extra={"fields": fields})
-        self.confirmed = report.duties
+        self.confirmed_duties = report.duties
         return report.seconds
 
     def _start(self) -> None:
@@ -76,7 +76,7 @@ class _Child:
             self.process = ChildProcess(self._setup)
         except (OSError, RuntimeError) as error:
             log.warning("cannot start a child process, so the broker does its work for now: %s", error)
-            self.confirmed = ()
+            self.confirmed_duties = ()
             self._delay_restart()
 
     def _discard(self, process: ChildProcess) -> None:
@@ -85,7 +85,7 @@ class _Child:
         fields = {"child": process.pid, "status": process.end(0)}
         log.warning("a child process %s, and will be restarted", event, extra={"fields": fields})
         if not process.has_reported:
-            self.confirmed = ()
+            self.confirmed_duties = ()
         self._delay_restart()
 
     def _delay_restart(self) -> None:
@@ -97,11 +97,11 @@ class _Child:
 
 
 class _Supervisor:
-    def __init__(self, work: BackgroundWork, setup: Setup, limit: int) -> None:
+    def __init__(self, work: BackgroundWork, setup: ChildSetup, limit: int) -> None:
         self._work = work
         self._setup = setup
         self._placement = Placement(limit)
-        self._children: dict[int, _Child] = {}
+        self._children: dict[int, _SupervisedChild] = {}
 
     def run(self, stopping: threading.Event) -> None:
         try:
@@ -115,18 +115,18 @@ class _Supervisor:
             self._work.set_cache_share(1.0)
 
     def _tick(self) -> None:
-        placement = self._placement.by_child()
+        placement = self._placement.duties_by_child()
         share = self._work.pipe_share()
         seconds = defaultdict(float, self._work.take_seconds())
         self._work.set_cache_share(1 - _CHILDREN_CACHE_SHARE if placement else 1.0)
         for number, duties in placement.items():
             if number not in self._children:
-                self._children[number] = _Child(self._setup)
-            assignment = Assignment(duties, share.broker_id, share.runners, _CHILDREN_CACHE_SHARE / len(placement))
-            child_seconds = self._children[number].attend(assignment)
+                self._children[number] = _SupervisedChild(self._setup)
+            assignment = DutyAssignment(duties, share.broker_id, share.runners, _CHILDREN_CACHE_SHARE / len(placement))
+            child_seconds = self._children[number].supervise(assignment)
             for duty, amount in child_seconds.items():
                 seconds[duty] += amount
-        delegated_duties = {duty for number in placement for duty in self._children[number].confirmed}
+        delegated_duties = {duty for number in placement for duty in self._children[number].confirmed_duties}
         self._work.runs_here = lambda duty: duty not in delegated_duties
         self._stop([number for number in self._children if number not in placement])
         self._placement.advance(TICK_S, seconds)
@@ -143,13 +143,13 @@ class _Supervisor:
 
 
 @contextlib.contextmanager
-def supervising(work: BackgroundWork, settings: ServerSettings) -> Iterator[None]:
+def supervise_children(work: BackgroundWork, settings: ServerSettings) -> Iterator[None]:
     """Move the busy duties of `work` to children until the block ends."""
     limit = child_limit(settings)
     if not limit:
         yield
         return
-    setup = Setup(
+    setup = ChildSetup(
         store=str(settings.store) if settings.is_shared else settings.location,
         auto_create=settings.auto_create,
         default_partitions=settings.default_partitions,

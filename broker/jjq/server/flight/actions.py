@@ -18,8 +18,8 @@ from jjq.base.checks import check_int, flag, short_repr
 from jjq.config import to_stored_settings
 from jjq.errors import DamagedSegment, InvalidArgument, JjqError, StoreError, StoreFormat, TopicDeleted, TopicNotFound
 from jjq.model import StagedFile, TopicRow, check_named, is_hidden
-from jjq.server.auth.guard import NEEDS, Caller, Guard
-from jjq.server.counters import Requests, Slots
+from jjq.server.auth.guard import PERMISSION_FOR, Caller, Guard
+from jjq.server.counters import ConcurrencyLimit, RequestCounters
 from jjq.server.flight.sessions import SILENCE_S, Session, Sessions, trim
 from jjq.server.operations.internals import cluster_of, store_time_us
 from jjq.server.operations.jobs import visible_jobs, visible_readers
@@ -48,7 +48,7 @@ def action(function: Action) -> Action:
 class FlightState:
     """State shared by all Flight requests."""
 
-    def __init__(self, store: Store, settings: ServerSettings, guard: Guard, requests: Requests) -> None:
+    def __init__(self, store: Store, settings: ServerSettings, guard: Guard, requests: RequestCounters) -> None:
         self.store = store
         self.settings = settings
         self.guard = guard
@@ -57,7 +57,7 @@ class FlightState:
         self.cluster = cluster_of(store)
         self.stopping = False
         self.shared_core = SharedCore()
-        self._uploads = Slots(settings.max_connections, "max_connections", retry_after=5.0)
+        self._uploads = ConcurrencyLimit(settings.max_connections, "max_connections", retry_after=5.0)
         self._topics = RecentHandles()
         self.staged: dict[str, StagedFile] = {}
         self._mutex = threading.Lock()
@@ -67,7 +67,7 @@ class FlightState:
         cluster = {} if self.cluster is None else {"cluster": self.cluster.urls()}
         return {"broker": self.sessions.broker, "streams": True, **cluster}
 
-    def sending(self) -> Slots:
+    def sending(self) -> ConcurrencyLimit:
         """Return a context to hold during an upload, which occupies a thread even when idle."""
         return self._uploads
 
@@ -116,7 +116,7 @@ class Call:
         return self.state.store
 
     def can(self, operation: str, topic: str | None) -> bool:
-        return self.caller.can(NEEDS[operation], topic)
+        return self.caller.can(PERMISSION_FOR[operation], topic)
 
     def topic(self, operation: str, topic_id: object, *, refresh: bool = False, pinned: object = False) -> Topic:
         """Return a topic by ID after authorizing the operation.
@@ -125,7 +125,9 @@ class Call:
         on that. Writes check the name themselves. With `pinned`, the handle can read a replaced topic.
         """
         topic = self._by_id(topic_id)
-        if refresh or not (NEEDS[operation] == "write" or topic.id in self._refreshed or self.can(operation, None)):
+        if refresh or not (
+            PERMISSION_FOR[operation] == "write" or topic.id in self._refreshed or self.can(operation, None)
+        ):
             self._refreshed.add(topic.id)
             try:
                 topic.refresh()
@@ -143,7 +145,7 @@ class Call:
     def pushed_to(self, topic_id: object, records: int, bytes_: int, name: object = None) -> Topic:
         """Authorize and charge one push. Permissions and limits can change during a stream."""
         topic = self._by_id(topic_id, name)
-        self.caller.may_push(topic.name, records, bytes_, named=False)
+        self.caller.admit_push(topic.name, records, bytes_, named=False)
         if name is not None:
             check_named(topic.id, topic.name, str(name))
         return topic

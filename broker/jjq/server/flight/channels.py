@@ -12,7 +12,7 @@ from jjq.api.topic import Topic
 from jjq.base.checks import check_int, flag, short_repr
 from jjq.errors import ChannelNotFound, InvalidArgument, TopicDeleted
 from jjq.model import is_hidden, visible_name
-from jjq.server.auth.guard import NEEDS
+from jjq.server.auth.guard import PERMISSION_FOR
 from jjq.server.flight.actions import Call, action, named_values, texts
 from jjq.server.flight.sessions import is_cancelled
 from jjq.server.flight.subscribers import typed_fields, waiting
@@ -76,7 +76,9 @@ def _channel(call: Call, handle: int, channel: Any, operation: str = "channel.us
 
     def create() -> DeliveryTracker:
         topic = _topic_of(call, topic_id, channel_id, name)
-        call.caller.may(NEEDS["channel.use"], topic.name, named=False)  # before an error can list its channels
+        call.caller.require(
+            PERMISSION_FOR["channel.use"], topic.name, named=False
+        )  # before an error can list its channels
         consumer = call.store.channel(topic.name, name, max_in_flight=max_in_flight)
         if consumer.id != channel_id:
             raise ChannelNotFound(f"channel {name!r} of topic {topic.name!r} was deleted", channel=name)

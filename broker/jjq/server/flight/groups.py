@@ -11,12 +11,12 @@ from jjq.server.operations import groups as operations
 
 @action
 def groups(call: Call, topic: Any = None) -> list[dict[str, Any]]:
-    return [asdict(info) for info in operations.listed(call.store, call.caller, topic)]
+    return [asdict(info) for info in operations.list_groups(call.store, call.caller, topic)]
 
 
 @action
 def group(call: Call, name: Any) -> dict[str, Any]:
-    return asdict(operations.described(call.store, call.caller, name))
+    return asdict(operations.describe_group(call.store, call.caller, name))
 
 
 @action

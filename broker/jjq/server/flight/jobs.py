@@ -6,7 +6,7 @@ from typing import Any
 
 from jjq.api.jobs import ExportRun, JobStats
 from jjq.model import check_name
-from jjq.server.auth.guard import NEEDS
+from jjq.server.auth.guard import PERMISSION_FOR
 from jjq.server.flight.actions import Call, action
 from jjq.server.operations.internals import record_query_progress, stored_jobs
 from jjq.server.operations.jobs import visible_jobs
@@ -39,6 +39,6 @@ def record_progress(call: Call, query_id: Any, checkpoint: Any, source_offsets: 
     """Record the end of a micro-batch that wrote nothing. The caller must be able to write to the query's targets."""
 
     def check_target(topic: str | None) -> None:
-        call.caller.may(NEEDS["commit"], topic, named=False)
+        call.caller.require(PERMISSION_FOR["commit"], topic, named=False)
 
     record_query_progress(call.store, query_id, checkpoint, source_offsets, check_target)

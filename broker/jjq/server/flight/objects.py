@@ -49,7 +49,7 @@ def push(call: Call, fields: Mapping[str, Any], messages: Iterator[pa.Buffer]) -
                 break
             check_limit("the upload", upload.size + message.size - 1, settings.max_object_bytes, "max_object_bytes")
             call.pushed_to(topic.id, 0, message.size)
-            with files.translated("write an object to", "the store"):
+            with files.translate_errors("write an object to", "the store"):
                 upload.add(message.slice(1).to_pybytes())
         else:
             raise flight.FlightUnavailableError("the upload ended without a final message giving sha256 and bytes")

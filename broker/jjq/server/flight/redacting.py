@@ -11,7 +11,7 @@ from jjq.api.backend import RedactionStep
 from jjq.api.redaction import check_request
 from jjq.base.checks import flag
 from jjq.errors import InvalidArgument
-from jjq.server.auth.guard import NEEDS
+from jjq.server.auth.guard import PERMISSION_FOR
 from jjq.server.flight.actions import Call, action
 from jjq.server.operations.internals import internals
 
@@ -46,7 +46,7 @@ def redact(
     name, where, columns = check_request(name, where, columns)
 
     def start() -> _Redaction:
-        call.caller.may(NEEDS["topic.redact"], name)
+        call.caller.require(PERMISSION_FOR["topic.redact"], name)
         is_count = flag(only_count, "only_count")
         steps = internals(call.store).redact(name, where, columns, is_count)
         if not is_count:
@@ -54,9 +54,11 @@ def redact(
         return _Redaction(name, steps)
 
     redaction = call.own_session().handle(handle, _Redaction, start)
-    call.caller.may(NEEDS["topic.redact"], redaction.topic, named=False)
-    if not (only_count or call.caller.begun):
-        call.caller.begun.append(("topic.redact", redaction.topic))  # so that a later step's failure is audited too
+    call.caller.require(PERMISSION_FOR["topic.redact"], redaction.topic, named=False)
+    if not (only_count or call.caller.audited_operations):
+        call.caller.audited_operations.append(
+            ("topic.redact", redaction.topic)
+        )  # so that a later step's failure is audited too
     step = redaction.advance()
     visible_copies = step.copies and [copy for copy in step.copies if call.can("topic.list", copy["topic"])]
     return step._replace(copies=visible_copies)._asdict()

@@ -20,7 +20,7 @@ from jjq.base.checks import short_repr
 from jjq.errors import Forbidden, InvalidArgument, JjqError, StoreClosed, Unauthorized
 from jjq.format.codec import tight
 from jjq.server.auth.guard import Guard
-from jjq.server.counters import Requests, Slots
+from jjq.server.counters import ConcurrencyLimit, RequestCounters
 from jjq.server.flight import (  # noqa: F401
     channels,
     groups,
@@ -68,11 +68,11 @@ class FlightServer:
         peers: Mapping[str, ProtocolServer] | None = None,
     ) -> None:
         """`ended` is called if the server exits unexpectedly."""
-        self.requests = Requests()
+        self.requests = RequestCounters()
         self._store = store
         self._settings = settings
         self._guard = guard
-        self._ended = ended
+        self._on_exit = ended
         self._state: FlightState | None = None
         self._server: _Server | None = None
 
@@ -108,7 +108,7 @@ class FlightServer:
         server.wait()
         if self._server is server:
             log.error("the Flight server ended")
-            self._ended()
+            self._on_exit()
 
     def stop(self, grace: float) -> None:
         """Tell waiting clients to retry, and give running requests `grace` seconds. Idempotent."""
@@ -168,7 +168,7 @@ class _TokenMiddlewareFactory(flight.ServerMiddlewareFactory):  # type: ignore[m
 class _Server(flight.FlightServerBase):  # type: ignore[misc]
     def __init__(self, location: str, state: FlightState, tls: dict[str, Any]) -> None:
         self._state = state
-        self._streams = Slots(state.settings.max_subscriptions, "max_subscriptions", retry_after=1.0)
+        self._streams = ConcurrencyLimit(state.settings.max_subscriptions, "max_subscriptions", retry_after=1.0)
         super().__init__(location, middleware={_TOKEN: _TokenMiddlewareFactory()}, **tls)
 
     def _call(self, context: flight.ServerCallContext, size: int = 0) -> Call:
@@ -222,7 +222,7 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
         with (
             contextlib.suppress(StopIteration, JjqError, flight.FlightError, pa.ArrowException, OSError),
             self._streams,
-            self._state.shared_core.joined(),
+            self._state.shared_core.include_thread(),
         ):
             call = self._call(context)
             while (message := reader.read_chunk().app_metadata) is not None:
@@ -252,7 +252,7 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
                 try:
                     return wire.encode(self._run_action(call, name, body))
                 except Exception as error:
-                    call.caller.failed(error)
+                    call.caller.audit_failure(error)
                     raise
                 finally:
                     is_cancelled.reset(reset_token)

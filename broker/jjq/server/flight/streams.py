@@ -164,8 +164,8 @@ def put(call: Call, descriptor: flight.FlightDescriptor, upload: Upload) -> None
         call.topic("push", fields["append"])
         _AppendStream(call, fields).take(upload)
     elif fields.keys() == {"rows", "session", "producer"}:
-        call.caller.may_somewhere("write")
-        with call.state.shared_core.joined():
+        call.caller.require_somewhere("write")
+        with call.state.shared_core.include_thread():
             _RowStream(call, fields).take(upload)
     elif fields.keys() == {"stage"} and isinstance(fields["stage"], Mapping):
         _stage(call, fields["stage"], upload)
@@ -184,7 +184,7 @@ def _push(call: Call, topic: Topic, upload: Upload) -> None:
             if batch is None:
                 continue
             _refuse_if_stopping(call)
-            call.caller.may_push(topic.name, batch.num_rows, buffer_bytes(batch))
+            call.caller.admit_push(topic.name, batch.num_rows, buffer_bytes(batch))
             check_rows(topic, batch)
             positions = topic.push_table(batch)
             outcomes.extend_ranges(written_ranges, positions.ranges)
@@ -382,7 +382,7 @@ def _stage(call: Call, args: Mapping[str, Any], upload: Upload) -> None:
         handle = stage_of(call, check_int(args.get("handle"), "handle"), args.get("owner"), inline_bytes)
 
         def write(batch: pa.RecordBatch) -> None:
-            call.caller.spend(batch.num_rows, buffer_bytes(batch))
+            call.caller.charge_rate_limit(batch.num_rows, buffer_bytes(batch))
             check_rows(topic, batch)
             table = pa.Table.from_batches([batch])
             metadata = {

@@ -38,7 +38,7 @@ def waiting(call: Call, timeout: object) -> Iterator[float]:
     if timeout == 0:
         yield 0.0
     else:
-        with call.state.guard.subscription(call.caller):
+        with call.state.guard.subscription_slot(call.caller):
             yield float(timeout)
 
 
@@ -191,7 +191,7 @@ def deliver_live(call: Call, request: bytes) -> bytes:
     session_id, handle, credit = _parse_credit(request)
     try:
         consumer = call.state.sessions.get(session_id, call.caller.name).find(handle)
-        with call.state.guard.subscription(call.caller):
+        with call.state.guard.subscription_slot(call.caller):
             if not isinstance(consumer, EngineSubscriber) or (batches := consumer.poll_live(credit)) is None:
                 return wire.NOT_LIVE
         call.caller.authorize("subscriber.use", consumer.topic.name)  # after the wait, during which tokens can change
@@ -309,7 +309,7 @@ def publish(call: Call, name: Any, data: Any) -> int:
     payload = data.encode(errors="replace") if isinstance(data, str) else data
     size = len(payload if isinstance(payload, bytes) else wire.encode(payload))
     check_limit("the message", size, call.state.settings.max_record_bytes, "max_record_bytes")
-    call.caller.spend(1, size)
+    call.caller.charge_rate_limit(1, size)
     return call.store.publish(name, data)
 
 

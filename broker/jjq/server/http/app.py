@@ -13,7 +13,7 @@ from starlette.responses import Response
 from starlette.routing import compile_path
 
 from jjq.errors import JjqError, TooManyRequests
-from jjq.server.http.errors import RequestError, body_of, status_of
+from jjq.server.http.errors import RequestError, error_body, status_of
 from jjq.server.http.requests import ClientGone, Json, Receive, Request, Scope, Send
 from jjq.server.http.routes import (
     channels,
@@ -35,15 +35,15 @@ from jjq.server.http.routes import (
     topics,
     writers,
 )
-from jjq.server.http.routing import Operation, segment
+from jjq.server.http.routing import Operation, decode_path_segment
 from jjq.server.http.state import HttpState
 from jjq.server.protocols import PROTOCOLS
-from jjq.server.workers import Work, work
+from jjq.server.workers import WorkKind, work_kind
 
 log = logging.getLogger("jjq.server.http")
 
 # Routes are tried in this order, so the busiest come first.
-MODULES = (
+ROUTE_MODULES = (
     events,
     push,
     read,
@@ -65,7 +65,7 @@ MODULES = (
 )
 
 # Other sites may not embed these responses, and the pages may load only this broker's resources.
-_HEADERS = [
+_SECURITY_HEADERS = [
     (b"x-content-type-options", b"nosniff"),
     (b"x-frame-options", b"DENY"),
     (b"referrer-policy", b"no-referrer"),
@@ -75,12 +75,12 @@ _HEADERS = [
 
 _OMITTED_ROWS_HEADER = b"jjq-omitted-base-rows"
 
-_WORK: dict[str | None, Work] = {
-    **dict.fromkeys(("push", "commit"), Work.WRITE),
-    **dict.fromkeys(("read", "subscriber.use", "channel.use"), Work.READ),
+_WORK_BY_ACTION: dict[str | None, WorkKind] = {
+    **dict.fromkeys(("push", "commit"), WorkKind.WRITE),
+    **dict.fromkeys(("read", "subscriber.use", "channel.use"), WorkKind.READ),
 }
 
-_PREFLIGHT = {
+_PREFLIGHT_HEADERS = {
     "access-control-allow-methods": "GET, POST, PUT, PATCH, DELETE",
     "access-control-allow-headers": "authorization, content-type, accept, last-event-id",
     "access-control-max-age": "600",
@@ -88,7 +88,7 @@ _PREFLIGHT = {
 
 
 def all_operations() -> list[Operation]:
-    tables = [module.table for module in MODULES]
+    tables = [module.table for module in ROUTE_MODULES]
     tables += [pkgutil.resolve_name(path) for protocol in PROTOCOLS for path in protocol.http_routes]
     return [operation for table in tables for operation in table.operations]
 
@@ -105,7 +105,7 @@ class App:
         started_at = time.perf_counter()
         sent_statuses: list[int] = []
         cors = self._cors_headers(scope)
-        extra_headers = [*_HEADERS, *cors]
+        extra_headers = [*_SECURITY_HEADERS, *cors]
 
         async def send_response(message: Any) -> None:
             if message["type"] == "http.response.start":
@@ -114,7 +114,7 @@ class App:
             await send(message)
 
         if cors and scope["method"] == "OPTIONS":
-            await Response(status_code=204, headers=_PREFLIGHT)(scope, receive, send_response)
+            await Response(status_code=204, headers=_PREFLIGHT_HEADERS)(scope, receive, send_response)
             return
 
         counters = self._state.counters
@@ -126,7 +126,7 @@ class App:
             finally:
                 counters.begin(operation_id)
             request = Request(self._state, operation, scope, receive, send_response)
-            work.set(_WORK.get(operation.action, Work.OTHER))
+            work_kind.set(_WORK_BY_ACTION.get(operation.action, WorkKind.OTHER))
             with request.memory:
                 response = await self._run_handler(request, path_values)
             if rows := request.omitted_base_rows:
@@ -172,7 +172,7 @@ class App:
         for pattern, operation in self._routes:
             if match := pattern.match(path):
                 if operation.method == method:
-                    return operation, {name: segment(text) for name, text in match.groupdict().items()}
+                    return operation, {name: decode_path_segment(text) for name, text in match.groupdict().items()}
                 other_methods.append(operation.method)
         if other_methods:
             methods = ", ".join(sorted(set(other_methods)))
@@ -186,11 +186,11 @@ class App:
         if self._state.stopping.is_set() and operation.action is not None:
             raise _stopping_error()  # before the audit log records the operation
         if operation.action is not None and not operation.scope:
-            request.allow(operation.action, request.arguments.get("topic"))
+            request.authorize(operation.action, request.arguments.get("topic"))
         try:
             answer = await operation.handler(request)
         except Exception as error:
-            request.caller.failed(error)
+            request.caller.audit_failure(error)
             if isinstance(error, JjqError) and (redacted_error := request.caller.redact(error)) is not error:
                 raise redacted_error from None
             raise
@@ -200,7 +200,7 @@ class App:
 
     def _error_response(self, error: Exception, scope: Scope) -> Response:
         status = status_of(error)
-        body = body_of(error, self._state.store)
+        body = error_body(error, self._state.store)
         if status >= 500 and isinstance(error, JjqError):
             log.warning("%s %s: %s", scope["method"], scope["path"], error)
         headers = {"cache-control": "no-store"}

@@ -15,12 +15,12 @@ from typing import Any, NamedTuple
 
 from jjq.errors import JjqError
 from jjq.model import Position
-from jjq.server.workers import LARGE_WRITE_BYTES, Work, Workers, work
+from jjq.server.workers import LARGE_WRITE_BYTES, Workers, WorkKind, work_kind
 
 _MAX_ROWS = 10_000  # per batch
 _MAX_BYTES = 8 << 20
 _THREADS = 16  # concurrent topics
-_MAX_IDLE = 1000  # idle topics whose last batch size is remembered
+_MAX_IDLE_TOPICS = 1000  # idle topics whose last batch size is remembered
 # With this many concurrent clients, a batch lingers for those that were just answered and will push again. Otherwise
 # they split into two alternating groups, which doubles the number of syncs.
 _LINGER_MIN_CLIENTS = 8
@@ -28,7 +28,7 @@ _LINGER_S = 0.001
 _LINGER_PERIODS = 5  # linger periods per batch, at most
 
 
-class Item(NamedTuple):
+class PendingRecord(NamedTuple):
     """One request's record, in the form that `push_many` takes."""
 
     value: Any
@@ -37,30 +37,30 @@ class Item(NamedTuple):
     size: int
 
 
-Push = Callable[[str, Sequence[Item]], Sequence[Position]]
-_PendingPush = tuple[Item, "asyncio.Future[Position]"]
+PushBatch = Callable[[str, Sequence[PendingRecord]], Sequence[Position]]
+_PendingPush = tuple[PendingRecord, "asyncio.Future[Position]"]
 
 
 @dataclass(slots=True)
 class _TopicQueue:
     """The pending records of one topic. `is_busy` means that a write is scheduled or running."""
 
-    waiting: list[_PendingPush] = field(default_factory=list)
-    busy: bool = False
-    expected: int = 0  # batch size if all recent clients push again
+    pushes: list[_PendingPush] = field(default_factory=list)
+    is_busy: bool = False
+    expected_count: int = 0  # batch size if all recent clients push again
     timer: asyncio.TimerHandle | None = None  # set while lingering
 
 
 class Batcher:
     """Used from one event loop. The `push` callback writes a batch in a thread and fails like `push_many`."""
 
-    def __init__(self, push: Push) -> None:
+    def __init__(self, push: PushBatch) -> None:
         self._push = push
         self._queues: dict[str, _TopicQueue] = {}
         self._threads = Workers(_THREADS, "jjq-http-push")
         self.pending_count = 0  # unwritten records
 
-    async def push(self, topic: str, record: Item) -> Position:
+    async def push(self, topic: str, record: PendingRecord) -> Position:
         """Return the record's position once it is as durable as the topic requires."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Position] = loop.create_future()
@@ -68,11 +68,11 @@ class Batcher:
         if queue is None:
             self._forget_idle()
             queue = self._queues[topic] = _TopicQueue()
-        queue.waiting.append((record, future))
+        queue.pushes.append((record, future))
         self.pending_count += 1
-        if not queue.busy:
+        if not queue.is_busy:
             self._schedule_write(topic, queue, loop)
-        elif queue.timer is not None and len(queue.waiting) >= queue.expected:
+        elif queue.timer is not None and len(queue.pushes) >= queue.expected_count:
             queue.timer.cancel()
             self._submit(topic, queue, loop)
         return await future
@@ -82,23 +82,23 @@ class Batcher:
         self._threads.shutdown()
 
     def _forget_idle(self) -> None:
-        if len(self._queues) >= _MAX_IDLE:
-            for topic in [topic for topic, queue in self._queues.items() if not queue.busy]:
+        if len(self._queues) >= _MAX_IDLE_TOPICS:
+            for topic in [topic for topic, queue in self._queues.items() if not queue.is_busy]:
                 del self._queues[topic]
 
     def _schedule_write(self, topic: str, queue: _TopicQueue, loop: asyncio.AbstractEventLoop) -> None:
         """Schedule a write, after the loop has handled the requests that have already arrived."""
-        queue.busy = True
-        if queue.expected >= _LINGER_MIN_CLIENTS and len(queue.waiting) < queue.expected:
+        queue.is_busy = True
+        if queue.expected_count >= _LINGER_MIN_CLIENTS and len(queue.pushes) < queue.expected_count:
             self._linger(topic, queue, loop, _LINGER_PERIODS)
         else:
             loop.call_soon(self._submit, topic, queue, loop)
 
     def _linger(self, topic: str, queue: _TopicQueue, loop: asyncio.AbstractEventLoop, periods: int) -> None:
-        count = len(queue.waiting)
+        count = len(queue.pushes)
 
         def poll() -> None:
-            if periods > 1 and len(queue.waiting) > count:
+            if periods > 1 and len(queue.pushes) > count:
                 self._linger(topic, queue, loop, periods - 1)
             else:
                 self._submit(topic, queue, loop)
@@ -107,10 +107,12 @@ class Batcher:
 
     def _submit(self, topic: str, queue: _TopicQueue, loop: asyncio.AbstractEventLoop) -> None:
         queue.timer = None
-        count = _batch_length(queue.waiting)
-        batch = queue.waiting[:count]
-        del queue.waiting[:count]
-        work.set(Work.LARGE_WRITE if sum(record.size for record, _ in batch) > LARGE_WRITE_BYTES else Work.WRITE)
+        count = _batch_length(queue.pushes)
+        batch = queue.pushes[:count]
+        del queue.pushes[:count]
+        work_kind.set(
+            WorkKind.LARGE_WRITE if sum(record.size for record, _ in batch) > LARGE_WRITE_BYTES else WorkKind.WRITE
+        )
         self._threads.submit(self._write, topic, queue, batch, loop)
 
     def _write(
@@ -164,8 +166,8 @@ class Batcher:
         loop: asyncio.AbstractEventLoop,
     ) -> None:
         self.pending_count -= len(outcomes)
-        queue.expected = len(outcomes) + len(queue.waiting)
-        queue.busy = False
+        queue.expected_count = len(outcomes) + len(queue.pushes)
+        queue.is_busy = False
         for future, outcome in outcomes:
             if future.done():  # cancelled
                 continue
@@ -173,7 +175,7 @@ class Batcher:
                 future.set_exception(outcome)
             else:
                 future.set_result(outcome)
-        if queue.waiting:
+        if queue.pushes:
             self._schedule_write(topic, queue, loop)
 
 

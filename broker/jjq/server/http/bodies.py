@@ -169,7 +169,7 @@ class NewTicket(Body):
     seconds: Annotated[int, Meta(ge=1, le=86_400, description="How long the URL works.")] = 3600
 
 
-def check(value: Any, model: type[Body]) -> None:
+def check_body(value: Any, model: type[Body]) -> None:
     """Raise RequestError unless a parsed body fits its model."""
     field_names = model.__struct_fields__
     for name in value if isinstance(value, dict) else ():

@@ -20,31 +20,31 @@ _MAX_CONSUMERS = 1000
 
 
 @dataclass(eq=False)
-class Consumer:
+class HttpConsumer:
     """Shared by all requests that give the same topic, channel and consumer name."""
 
     key: tuple[str, str, str]
     tracker: DeliveryTracker
     used_at: float = field(default_factory=time.monotonic)
-    waiting: int = 0  # long polls in progress
+    waiting_polls: int = 0  # long polls in progress
 
 
-class Consumers:
+class HttpConsumers:
     """A thread-safe registry of consumers."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._mutex = threading.Lock()
-        self._consumers: dict[tuple[str, str, str], Consumer] = {}
+        self._consumers: dict[tuple[str, str, str], HttpConsumer] = {}
 
     def __len__(self) -> int:
         return len(self._consumers)
 
-    def get(self, topic: str, channel: str, name: str, max_in_flight: int | None) -> Consumer:
+    def get(self, topic: str, channel: str, name: str, max_in_flight: int | None) -> HttpConsumer:
         key = (topic, channel, name)
         cutoff = time.monotonic() - _IDLE_S
         for candidate in list(self._consumers.values()):
-            if candidate.used_at < cutoff and not candidate.waiting and not candidate.tracker.prune():
+            if candidate.used_at < cutoff and not candidate.waiting_polls and not candidate.tracker.prune():
                 self.drop(candidate)
         with self._mutex:
             consumer = self._consumers.get(key)
@@ -59,7 +59,7 @@ class Consumers:
                 )
         tracker = DeliveryTracker(self._store.channel(topic, channel, max_in_flight=max_in_flight or MAX_IN_FLIGHT))
         with self._mutex:
-            consumer = self._consumers.setdefault(key, Consumer(key, tracker))
+            consumer = self._consumers.setdefault(key, HttpConsumer(key, tracker))
         if consumer.tracker is not tracker:
             tracker.close()
         return consumer
@@ -79,7 +79,7 @@ class Consumers:
             )
         return settled_count
 
-    def drop(self, consumer: Consumer) -> None:
+    def drop(self, consumer: HttpConsumer) -> None:
         """Close a consumer, which returns its deliveries to the channel."""
         with self._mutex:
             if self._consumers.get(consumer.key) is consumer:

@@ -20,7 +20,7 @@ from jjq.api.topic import Topic
 from jjq.errors import DataLoss, TopicDeleted
 from jjq.model import LogPosition, PartitionOffsets, TopicRow
 from jjq.server.http.errors import RequestError
-from jjq.server.http.records import start_in, start_of
+from jjq.server.http.records import parse_start_json, parse_start_text
 from jjq.server.operations.internals import PartitionRequest, read, rewind_loss
 
 LogPositions = dict[int, LogPosition]  # the next offset and its lineage by partition
@@ -47,7 +47,7 @@ def offsets_text(offsets: Mapping[int, int]) -> str:
     return ",".join(f"{partition}:{offset}" for partition, offset in sorted(offsets.items()))
 
 
-def around_offsets(topic_id: str, lineages: Mapping[int, int]) -> tuple[str, str]:
+def cursor_affixes(topic_id: str, lineages: Mapping[int, int]) -> tuple[str, str]:
     """Return the text of a topic's cursor before and after its offsets."""
     numbers = [lineage for _, lineage in sorted(lineages.items())]
     return f"{topic_key(topic_id)}=", "@" + ".".join(map(str, numbers[:1] if len(set(numbers)) == 1 else numbers))
@@ -57,7 +57,7 @@ def format_cursor(topics: Mapping[str, Mapping[int, LogPosition]]) -> str:
     """Format the positions of topics, given by ID."""
     topic_cursors = []
     for topic_id, positions in sorted(topics.items()):
-        prefix, suffix = around_offsets(topic_id, {partition: lineage for partition, (_, lineage) in positions.items()})
+        prefix, suffix = cursor_affixes(topic_id, {partition: lineage for partition, (_, lineage) in positions.items()})
         topic_cursors.append(prefix + offsets_text(offsets_of(positions)) + suffix)
     return ";".join(topic_cursors) or NO_TOPICS
 
@@ -69,7 +69,7 @@ def parse_cursor(text: str) -> dict[str, TopicCursor] | None:
         match = _TOPIC.fullmatch(topic_text)
         if match is None:
             return None
-        offsets = start_of(match[2])
+        offsets = parse_start_text(match[2])
         lineages = [int(number) for number in match[3].split(".")] if match[3] else []
         if len(lineages) not in (0, 1, len(offsets)):
             raise RequestError("the cursor is incomplete; pass `next` or the event ID unchanged")
@@ -81,12 +81,12 @@ def offsets_of(positions: Mapping[int, LogPosition]) -> dict[int, int]:
     return {partition: offset for partition, (offset, _) in positions.items()}
 
 
-def moved(positions: Mapping[int, LogPosition], offsets: Mapping[int, int]) -> LogPositions:
+def with_offsets(positions: Mapping[int, LogPosition], offsets: Mapping[int, int]) -> LogPositions:
     """Return positions that have these offsets, and the lineages of `positions`."""
     return {partition: LogPosition(offset, positions[partition].lineage) for partition, offset in offsets.items()}
 
 
-def resolve(topic: Topic, start: Any, partitions: Sequence[int] | None = None) -> LogPositions:
+def resolve_positions(topic: Topic, start: Any, partitions: Sequence[int] | None = None) -> LogPositions:
     """Like `Topic.resolve`, with lineages. They are read first, so a failover in between is not overlooked."""
     if partitions is None:
         topic.catch_up()
@@ -104,7 +104,11 @@ class Resumption:
         self._loss: DataLoss | None = None
 
     def add(
-        self, topic_id: str, partitions: Sequence[PartitionOffsets], cursor: TopicCursor, topic: Callable[[], Topic]
+        self,
+        topic_id: str,
+        partitions: Sequence[PartitionOffsets],
+        cursor: TopicCursor,
+        open_topic: Callable[[], Topic],
     ) -> None:
         """Check one topic's cursor, and record its positions.
 
@@ -115,7 +119,7 @@ class Resumption:
             offset = cursor.offsets.get(bounds.partition, bounds.start)
             lineage = cursor.lineages.get(bounds.partition, bounds.lineage)
             if lineage != bounds.lineage or offset > bounds.end:
-                bounds, loss = check_position(topic(), bounds.partition, LogPosition(offset, lineage))
+                bounds, loss = check_position(open_topic(), bounds.partition, LogPosition(offset, lineage))
                 if loss is not None:
                     offset = max(loss.earliest, bounds.start)
                     self._loss = self._loss or loss
@@ -151,7 +155,7 @@ def earlier_cursors(row: TopicRow, cursors: Mapping[str, TopicCursor]) -> Iterat
                 yield topic_id, cursor
 
 
-def continued(topic: Topic, cursors: Mapping[str, TopicCursor]) -> TopicCursor | None:
+def continued_cursor(topic: Topic, cursors: Mapping[str, TopicCursor]) -> TopicCursor | None:
     """Find the cursor of a predecessor with the same offsets, and convert it for this topic. Returns None if absent."""
     row = topic.row
     for topic_id, cursor in earlier_cursors(row, cursors):
@@ -169,12 +173,12 @@ def _translate_cursor(row: TopicRow, topic_id: str | None, cursor: TopicCursor) 
     return cursor._replace(offsets=offsets)
 
 
-def resumed(topic: Topic, text: str, partitions: Sequence[int] | None = None) -> LogPositions | None:
+def resume_cursor(topic: Topic, text: str, partitions: Sequence[int] | None = None) -> LogPositions | None:
     """Check a cursor for one topic. Returns the positions of the partitions that it names, or None for other text."""
     topics = parse_cursor(text)
     if not topics:
         return None
-    cursor = topics.get(topic_key(topic.id)) or continued(topic, topics)
+    cursor = topics.get(topic_key(topic.id)) or continued_cursor(topic, topics)
     if cursor is None:
         raise TopicDeleted(
             f"the cursor belongs to another topic, or to a topic {topic.name!r} that was deleted; start from "
@@ -183,7 +187,7 @@ def resumed(topic: Topic, text: str, partitions: Sequence[int] | None = None) ->
             resume="earliest",
         )
     if not cursor.lineages:
-        return resolve(topic, cursor.offsets, partitions or sorted(cursor.offsets))
+        return resolve_positions(topic, cursor.offsets, partitions or sorted(cursor.offsets))
     topic.catch_up()
     selection = partitions or [topic.check_partition(partition) for partition in sorted(cursor.offsets)]
     resumption = Resumption()
@@ -195,11 +199,11 @@ def positions_of(topic: Topic, start: str, partition: int | None = None) -> LogP
     """Resolve a cursor or any other start, in one partition or all."""
     topic.catch_up()
     partitions = range(topic.partitions) if partition is None else [topic.check_partition(partition)]
-    return resumed(topic, start, partitions) or resolve(topic, start_of(start), partitions)
+    return resume_cursor(topic, start, partitions) or resolve_positions(topic, parse_start_text(start), partitions)
 
 
-def checked_start(start: Any, topic: Callable[[], Topic]) -> Any:
+def convert_start(start: Any, open_topic: Callable[[], Topic]) -> Any:
     """Convert a request's start for the library. A cursor is checked against the topic and becomes offsets."""
     if isinstance(start, str) and parse_cursor(start):
-        return offsets_of(resumed(topic(), start) or {})
-    return start_in(start)
+        return offsets_of(resume_cursor(open_topic(), start) or {})
+    return parse_start_json(start)

@@ -16,7 +16,7 @@ from jjq.wire import shorten_message
 log = logging.getLogger("jjq.server.http")
 
 # Other codes map to 400 for invalid arguments, and otherwise to 500.
-STATUS = {
+STATUS_BY_CODE = {
     "unauthorized": HTTPStatus.UNAUTHORIZED,
     "forbidden": HTTPStatus.FORBIDDEN,
     "wrong_origin": HTTPStatus.FORBIDDEN,
@@ -55,8 +55,8 @@ STATUS = {
     "stopping": HTTPStatus.SERVICE_UNAVAILABLE,
 }
 
-_RETRYABLE = frozenset(("stopping", "request_timeout"))  # the same request may succeed later
-_DETAILS = (
+_RETRYABLE_CODES = frozenset(("stopping", "request_timeout"))  # the same request may succeed later
+_VISIBLE_DETAILS = (
     "topic",
     "partition",
     "asked",
@@ -79,7 +79,7 @@ class RequestError(InvalidArgument):
         super().__init__(message, **details)
         self.code = code
         self.status = status
-        self.retryable = code in _RETRYABLE and self.outcome is None
+        self.retryable = code in _RETRYABLE_CODES and self.outcome is None
 
 
 def status_of(error: Exception) -> int:
@@ -87,10 +87,10 @@ def status_of(error: Exception) -> int:
         return 500
     if isinstance(error, RequestError) and error.status is not None:
         return error.status
-    return int(STATUS.get(error.code, 400 if isinstance(error, InvalidArgument) else 500))
+    return int(STATUS_BY_CODE.get(error.code, 400 if isinstance(error, InvalidArgument) else 500))
 
 
-def body_of(error: Exception, store: Store, *, streaming: bool = False) -> dict[str, Any]:
+def error_body(error: Exception, store: Store, *, streaming: bool = False) -> dict[str, Any]:
     """Describe an error to a client. An unexpected one is logged, and the client gets only a reference to it."""
     if not isinstance(error, JjqError):
         reference = uuid.uuid4().hex[:12]
@@ -99,5 +99,5 @@ def body_of(error: Exception, store: Store, *, streaming: bool = False) -> dict[
         return {"code": "internal", "message": message, "retryable": streaming}  # a stream can always resume
     message = shorten_message(without_paths(error.message_for("http"), store.location))
     body = {"code": error.code, "message": message, "retryable": error.retryable}
-    details = {name: error.details[name] for name in _DETAILS if error.details.get(name) is not None}
+    details = {name: error.details[name] for name in _VISIBLE_DETAILS if error.details.get(name) is not None}
     return body | ({"details": details} if details else {})

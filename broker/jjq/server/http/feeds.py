@@ -18,7 +18,7 @@ from jjq.columns.records import to_records
 from jjq.errors import DataLoss, JjqError
 from jjq.model import LogPosition, Record
 from jjq.server.http.cursors import offsets_text
-from jjq.server.http.errors import body_of
+from jjq.server.http.errors import error_body
 from jjq.server.http.outbox import Outbox
 from jjq.server.operations.internals import (
     Fetcher,
@@ -35,8 +35,8 @@ from jjq.server.operations.internals import (
 from jjq.server.operations.limits import bytes_of
 from jjq.store import Store
 
-_ROWS = 1024  # per chunk
-_BYTES = 1 << 20
+_CHUNK_ROWS = 1024  # per chunk
+_CHUNK_BYTES = 1 << 20
 _TAKE_ROWS = 64
 _CACHED_CHUNKS = 16  # history chunks cached for other streams
 _RENDER_CACHE_FACTOR = 4  # a chunk caches rendered variants up to this multiple of its size
@@ -48,15 +48,15 @@ _LONGEST_PAUSE_S = 0.05
 _PAUSE_PER_OBSERVER_S = 1e-3  # each notified stream lists the topics again
 
 
-class Encoding(Protocol):
+class StreamEncoding(Protocol):
     """Converts records to events. Without `has_own_ids`, an event's ID is the stream's position after it."""
 
     name: str
-    own_ids: bool
+    has_own_ids: bool
 
     def encode(self, records: Sequence[Record]) -> list[bytes]: ...
 
-    def kinds(self, records: Sequence[Record]) -> list[str] | None:
+    def event_types(self, records: Sequence[Record]) -> list[str] | None:
         """Return the values that a filter tests."""
 
 
@@ -67,7 +67,7 @@ class Recipient(Protocol):
     lineages: dict[int, int]
     history_partition: int  # the partition of its latest chunk of history, or -1
 
-    def put(self, chunk: Chunk) -> None: ...
+    def put(self, chunk: EventChunk) -> None: ...
 
     def finish(self, reason: dict[str, Any]) -> None: ...
 
@@ -78,14 +78,14 @@ class RecordFilter(Protocol):
     key: str
     column: str
 
-    def rows(self, kinds: Sequence[str]) -> list[int]:
+    def matching_rows(self, event_types: Sequence[str]) -> list[int]:
         """Return the indexes of matching values."""
 
     def mask(self, column: pa.Array) -> pa.Array:
         """Return a boolean array that marks matching values."""
 
 
-class Chunk:
+class EventChunk:
     """The encoded records of one partition in `[start, end)`, excluding lost and filtered ones.
 
     `earliest_offset` was the partition's earliest offset when they were read, and `lineage` its lineage.
@@ -98,46 +98,46 @@ class Chunk:
         end: int,
         offsets: list[int],
         frames: list[bytes],
-        kinds: list[str] | None,
-        first: int = 0,
+        event_types: list[str] | None,
+        earliest_offset: int = 0,
         lineage: int = 0,
     ) -> None:
         self.partition = partition
         self.start = start
         self.end = end
-        self.first = first
+        self.earliest_offset = earliest_offset
         self.offsets = offsets
         self.frames = frames
-        self.kinds = kinds
+        self.event_types = event_types
         self.lineage = lineage
         self.size = sum(map(len, frames))
-        self._joined: dict[Any, bytes] = {}
+        self._render_cache: dict[Any, bytes] = {}
         self._rendered_bytes = 0
 
-    def truncate(self, position: int, id_bytes: int) -> Chunk:
+    def truncate(self, position: int, id_bytes: int) -> EventChunk:
         """Shorten the chunk so that the event IDs from `position` on fit the chunk size."""
         begin = bisect.bisect_left(self.offsets, position)
-        end = begin + max(1, _BYTES // max(1, id_bytes))
+        end = begin + max(1, _CHUNK_BYTES // max(1, id_bytes))
         if end >= len(self.offsets):
             return self
-        event_types = None if self.kinds is None else self.kinds[begin:end]
-        return Chunk(
+        event_types = None if self.event_types is None else self.event_types[begin:end]
+        return EventChunk(
             self.partition,
             max(position, self.start),
             self.offsets[end],
             self.offsets[begin:end],
             self.frames[begin:end],
             event_types,
-            self.first,
+            self.earliest_offset,
             self.lineage,
         )
 
-    def joined(
+    def render(
         self,
         position: int,
         record_filter: RecordFilter | None,
         id_offsets: Mapping[int, int] | None,
-        around: tuple[str, str] = ("", ""),
+        id_affixes: tuple[str, str] = ("", ""),
     ) -> bytes:
         """Render the events from `position` on, caching the result for other streams.
 
@@ -145,13 +145,13 @@ class Chunk:
         """
         begin = max(position, self.start)
         offsets_key = None if id_offsets is None else tuple(sorted(id_offsets.items()))
-        key = (begin, None if record_filter is None else record_filter.key, offsets_key, around)
-        events = self._joined.get(key)
+        key = (begin, None if record_filter is None else record_filter.key, offsets_key, id_affixes)
+        events = self._render_cache.get(key)
         if events is None:
-            events = self._render_events(begin, record_filter, id_offsets, around)
+            events = self._render_events(begin, record_filter, id_offsets, id_affixes)
             self._rendered_bytes += len(events)
             if self._rendered_bytes <= _RENDER_CACHE_FACTOR * max(self.size, _SMALL_BYTES):
-                self._joined[key] = events
+                self._render_cache[key] = events
         return events
 
     def _render_events(
@@ -159,11 +159,11 @@ class Chunk:
         begin: int,
         record_filter: RecordFilter | None,
         id_offsets: Mapping[int, int] | None,
-        around: tuple[str, str],
+        id_affixes: tuple[str, str],
     ) -> bytes:
         rows: Sequence[int] = range(len(self.frames))
-        if record_filter is not None and self.kinds is not None:
-            rows = record_filter.rows(self.kinds)
+        if record_filter is not None and self.event_types is not None:
+            rows = record_filter.matching_rows(self.event_types)
         if begin > self.start:
             rows = [i for i in rows if self.offsets[i] >= begin]
         if id_offsets is None:
@@ -171,15 +171,15 @@ class Chunk:
         # Only this partition advances, so the others are rendered once.
         lower_text = offsets_text({other: offset for other, offset in id_offsets.items() if other < self.partition})
         upper_text = offsets_text({other: offset for other, offset in id_offsets.items() if other > self.partition})
-        id_prefix = f"id: {around[0]}{lower_text}{lower_text and ','}{self.partition}:".encode()
-        id_suffix = f"{upper_text and ','}{upper_text}{around[1]}\n".encode()
+        id_prefix = f"id: {id_affixes[0]}{lower_text}{lower_text and ','}{self.partition}:".encode()
+        id_suffix = f"{upper_text and ','}{upper_text}{id_affixes[1]}\n".encode()
         return b"".join([b"%b%d%b%b" % (id_prefix, self.offsets[i] + 1, id_suffix, self.frames[i]) for i in rows])
 
 
 class TopicBroadcaster:
     """Sends one topic to all streams that use one encoding. Used from the event loop; reads run in threads."""
 
-    def __init__(self, store: Store, topic: Topic, encoding: Encoding, forget: Callable[[], object]) -> None:
+    def __init__(self, store: Store, topic: Topic, encoding: StreamEncoding, forget: Callable[[], object]) -> None:
         self._store = store
         self.topic = topic
         self.encoding = encoding
@@ -189,8 +189,8 @@ class TopicBroadcaster:
         self._start_lock = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
         self._fetcher: Fetcher | None = None
-        self._polled_chunks: list[Chunk] = []
-        self._chunks: OrderedDict[tuple[int, int, int, str], asyncio.Future[Chunk]] = OrderedDict()
+        self._polled_chunks: list[EventChunk] = []
+        self._history_chunks: OrderedDict[tuple[int, int, int, str], asyncio.Future[EventChunk]] = OrderedDict()
         self._redactions = RedactionWatch(topic)
         self.positions: dict[int, int] = {}
         self.has_ended = False
@@ -206,13 +206,13 @@ class TopicBroadcaster:
                 self._fetcher = Fetcher(self.topic, end_positions, shared=True)
                 self._task = asyncio.ensure_future(self._poll_forever())
 
-    def reached(self, recipient: Recipient) -> bool:
+    def is_caught_up(self, recipient: Recipient) -> bool:
         """Whether a recipient has caught up with the broadcaster."""
         return all(recipient.positions.get(partition, 0) >= end for partition, end in self.positions.items())
 
     def join(self, recipient: Recipient) -> bool:
         """Start live delivery if the recipient has caught up, and return whether it has."""
-        if not self.reached(recipient):
+        if not self.is_caught_up(recipient):
             return False
         self._live_recipients[recipient] = None
         return True
@@ -246,7 +246,7 @@ class TopicBroadcaster:
         except Exception as error:  # noqa: BLE001 - reported to every client
             self.has_ended = True
             self._forget()
-            reason = body_of(error, self._store, streaming=True)
+            reason = error_body(error, self._store, streaming=True)
             for recipient in self._recipients:
                 recipient.finish(reason)
         finally:
@@ -258,8 +258,8 @@ class TopicBroadcaster:
         records: list[Record] = []
         size = 0
         try:
-            while len(records) < _ROWS and size < _BYTES:
-                new_records = self._fetcher.take_many(_TAKE_ROWS, _BYTES - size, wait)
+            while len(records) < _CHUNK_ROWS and size < _CHUNK_BYTES:
+                new_records = self._fetcher.take_many(_TAKE_ROWS, _CHUNK_BYTES - size, wait)
                 if not new_records:
                     break
                 records += new_records
@@ -271,7 +271,7 @@ class TopicBroadcaster:
             self._fetcher.move(loss.partition, LogPosition(loss.earliest, lineage))
             self._polled_chunks += self._encode_runs(records)
             self._polled_chunks.append(
-                Chunk(loss.partition, loss.asked, loss.earliest, [], [], [], loss.earliest, lineage)
+                EventChunk(loss.partition, loss.asked, loss.earliest, [], [], [], loss.earliest, lineage)
             )
             return True
         except JjqError:
@@ -280,7 +280,7 @@ class TopicBroadcaster:
         self._polled_chunks += self._encode_runs(records)
         return bool(self._polled_chunks)
 
-    def _encode_runs(self, records: Sequence[Record]) -> list[Chunk]:
+    def _encode_runs(self, records: Sequence[Record]) -> list[EventChunk]:
         """Encode each run of one partition as a chunk, preserving the order for event IDs."""
         assert self._fetcher is not None
         chunks = []
@@ -291,19 +291,28 @@ class TopicBroadcaster:
         return chunks
 
     def _encode_chunk(
-        self, partition: int, start: int, end: int, records: Sequence[Record], first: int, lineage: int
-    ) -> Chunk:
+        self, partition: int, start: int, end: int, records: Sequence[Record], earliest_offset: int, lineage: int
+    ) -> EventChunk:
         encoding = self.encoding
         offsets = [record.offset for record in records]
-        return Chunk(partition, start, end, offsets, encoding.encode(records), encoding.kinds(records), first, lineage)
+        return EventChunk(
+            partition,
+            start,
+            end,
+            offsets,
+            encoding.encode(records),
+            encoding.event_types(records),
+            earliest_offset,
+            lineage,
+        )
 
-    def _publish(self, chunk: Chunk) -> None:
+    def _publish(self, chunk: EventChunk) -> None:
         self.positions[chunk.partition] = chunk.end
         for recipient in list(self._live_recipients):
             if recipient.positions.get(chunk.partition, 0) < chunk.end:
                 recipient.put(chunk)
 
-    async def history(self, recipient: Recipient, record_filter: RecordFilter | None) -> Chunk | None:
+    async def next_history_chunk(self, recipient: Recipient, record_filter: RecordFilter | None) -> EventChunk | None:
         """Return the next chunk for a lagging stream, or None if it has caught up.
 
         The lagging partitions take turns, so that one that grows faster than the client reads cannot starve the others.
@@ -323,30 +332,34 @@ class TopicBroadcaster:
                 self._read_chunk, partition, start, min(end, start + _SCAN_ROWS), record_filter
             )
         if self._redactions.is_due():
-            await asyncio.to_thread(self._redactions.must_drop_buffers, bool(self._chunks))
+            await asyncio.to_thread(self._redactions.must_drop_buffers, bool(self._history_chunks))
         # A later lineage may have other records there.
         key = partition, start, recipient.lineages.get(partition, 0), self._redactions.last_state
-        chunk_future = self._chunks.get(key)
+        chunk_future = self._history_chunks.get(key)
         if chunk_future is None or (chunk_future.done() and not _covers_offset(chunk_future, start)):
             # Chunks end on multiples of _ROWS, so streams with different starts soon share them.
-            chunk_read = asyncio.to_thread(self._read_chunk, partition, start, min(end, (start // _ROWS + 1) * _ROWS))
-            chunk_future = self._chunks[key] = asyncio.ensure_future(chunk_read)
-            while len(self._chunks) > _CACHED_CHUNKS:
-                self._chunks.popitem(last=False)
+            chunk_read = asyncio.to_thread(
+                self._read_chunk, partition, start, min(end, (start // _CHUNK_ROWS + 1) * _CHUNK_ROWS)
+            )
+            chunk_future = self._history_chunks[key] = asyncio.ensure_future(chunk_read)
+            while len(self._history_chunks) > _CACHED_CHUNKS:
+                self._history_chunks.popitem(last=False)
         chunk = await asyncio.shield(chunk_future)
-        if chunk.size > _BYTES:
-            self._chunks.pop(key, None)
+        if chunk.size > _CHUNK_BYTES:
+            self._history_chunks.pop(key, None)
         return chunk
 
-    def _read_chunk(self, partition: int, start: int, end: int, record_filter: RecordFilter | None = None) -> Chunk:
+    def _read_chunk(
+        self, partition: int, start: int, end: int, record_filter: RecordFilter | None = None
+    ) -> EventChunk:
         """Read one chunk from `start`. Where records are lost, it is empty and ends after them."""
         topic = self.topic
-        max_bytes = _BYTES if record_filter is None else MAX_INT
+        max_bytes = _CHUNK_BYTES if record_filter is None else MAX_INT
         (partition_read,) = read([PartitionRequest(topic, partition, start, max_rows=end - start, max_bytes=max_bytes)])
         outcome = (
             _next_batch(partition_read)
             if record_filter is None
-            else read_matching(partition_read, record_filter.column, record_filter.mask, _BYTES)
+            else read_matching(partition_read, record_filter.column, record_filter.mask, _CHUNK_BYTES)
         )
         if isinstance(outcome, ReadLoss) and outcome.kind == "rewound":
             raise outcome.error
@@ -407,7 +420,7 @@ class TopicWatcher:
                 await asyncio.sleep(min(_LONGEST_PAUSE_S, _PAUSE_PER_OBSERVER_S * len(self._observers)))
         except Exception as error:  # noqa: BLE001 - reported to every client
             self._task = None
-            reason = body_of(error, self._store, streaming=True)
+            reason = error_body(error, self._store, streaming=True)
             for observer in list(self._observers):
                 observer.finish(reason)
         finally:
@@ -422,7 +435,7 @@ class OpenStream(Protocol):
     outbox: Outbox
 
 
-class Hub:
+class StreamHub:
     """All broadcasters and open streams of a server."""
 
     def __init__(self, store: Store) -> None:
@@ -431,7 +444,7 @@ class Hub:
         self.streams: set[OpenStream] = set()
         self.watcher = TopicWatcher(store)
 
-    def broadcaster_for(self, topic: Topic, encoding: Encoding) -> TopicBroadcaster:
+    def broadcaster_for(self, topic: Topic, encoding: StreamEncoding) -> TopicBroadcaster:
         key = topic.id, topic.name, encoding.name
         broadcaster = self._broadcasters.get(key)
         if broadcaster is None or broadcaster.has_ended:
@@ -446,7 +459,7 @@ class Hub:
             del self._broadcasters[key]
 
 
-def _covers_offset(chunk_future: asyncio.Future[Chunk], offset: int) -> bool:
+def _covers_offset(chunk_future: asyncio.Future[EventChunk], offset: int) -> bool:
     if chunk_future.cancelled() or chunk_future.exception() is not None:
         return False
     chunk = chunk_future.result()

@@ -22,37 +22,37 @@ _PATIENCE_S = 5.0  # a slower check counts as failed
 log = logging.getLogger("jjq.server.http")
 
 
-class Verdict(NamedTuple):
+class HealthVerdict(NamedTuple):
     ok: bool
     reason: str  # why it is unhealthy, or else a warning or nothing
 
 
-_NO_THREADS = Verdict(False, "the broker cannot start a thread; check its memory and process limits")
+_NO_THREADS = HealthVerdict(False, "the broker cannot start a thread; check its memory and process limits")
 
 
-class Health:
+class HealthChecker:
     """Used from one event loop. The probe has its own thread, so a hung disk cannot block the workers."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._shared = is_database_url(store.location)
-        self._last_verdict = Verdict(True, "")
+        self._is_shared_store = is_database_url(store.location)
+        self._last_verdict = HealthVerdict(True, "")
         self._checked_at = 0.0
-        self._running_probe: asyncio.Future[Verdict] | None = None
+        self._running_probe: asyncio.Future[HealthVerdict] | None = None
 
-    async def check(self) -> Verdict:
+    async def check(self) -> HealthVerdict:
         """Whether the broker can serve requests."""
         verdict = await self._check_store()
         workers = await check_workers() if verdict.ok else verdict
         return verdict if workers.ok else workers
 
-    async def check_alive(self) -> Verdict:
+    async def check_alive(self) -> HealthVerdict:
         """Whether the broker responds, or else needs a restart."""
         workers = await check_workers()
         # Workers of a shared store all wait during an outage of the database or bucket, which a restart cannot end.
-        return Verdict(True, workers.reason) if self._shared and workers is not _NO_THREADS else workers
+        return HealthVerdict(True, workers.reason) if self._is_shared_store and workers is not _NO_THREADS else workers
 
-    async def _check_store(self) -> Verdict:
+    async def _check_store(self) -> HealthVerdict:
         if time.monotonic() - self._checked_at < _FRESH_S:
             return self._last_verdict
         if self._running_probe is None:
@@ -66,15 +66,15 @@ class Health:
             async with asyncio.timeout(_PATIENCE_S):
                 return await asyncio.shield(self._running_probe)
         except TimeoutError:
-            storage = "database" if self._shared else "disk"
-            return Verdict(False, f"the {storage} has not responded for {_PATIENCE_S:.0f} seconds")
+            storage = "database" if self._is_shared_store else "disk"
+            return HealthVerdict(False, f"the {storage} has not responded for {_PATIENCE_S:.0f} seconds")
 
-    def _run(self, future: asyncio.Future[Verdict]) -> None:
+    def _run(self, future: asyncio.Future[HealthVerdict]) -> None:
         verdict = probe(self._store)
         with contextlib.suppress(RuntimeError):  # the loop is closed
             future.get_loop().call_soon_threadsafe(self._record_verdict, future, verdict)
 
-    def _record_verdict(self, future: asyncio.Future[Verdict], verdict: Verdict) -> None:
+    def _record_verdict(self, future: asyncio.Future[HealthVerdict], verdict: HealthVerdict) -> None:
         if verdict.ok != self._last_verdict.ok:
             if verdict.ok:
                 log.warning("the store is healthy again")
@@ -85,28 +85,28 @@ class Health:
             future.set_result(verdict)
 
 
-async def check_workers() -> Verdict:
+async def check_workers() -> HealthVerdict:
     """Whether the thread pool that serves requests, which is the event loop's default executor, still runs calls."""
     try:
         async with asyncio.timeout(_PATIENCE_S):
-            return await asyncio.to_thread(Verdict, True, "")
+            return await asyncio.to_thread(HealthVerdict, True, "")
     except TimeoutError:
-        return Verdict(False, f"no worker thread has been available for {_PATIENCE_S:.0f} seconds")
+        return HealthVerdict(False, f"no worker thread has been available for {_PATIENCE_S:.0f} seconds")
     except RuntimeError:
         return _NO_THREADS
 
 
-def probe(store: Store) -> Verdict:
+def probe(store: Store) -> HealthVerdict:
     if is_out_of_files():
-        return Verdict(False, "the broker has too many open files; raise `ulimit -n` or lower max_connections")
+        return HealthVerdict(False, "the broker has too many open files; raise `ulimit -n` or lower max_connections")
     try:
         internals(store).probe()
         if internals(store).cold_warning():  # this route needs no token, so it gives no details
-            return Verdict(True, "maintenance of the cold store is failing; see `jjq cold status`")
+            return HealthVerdict(True, "maintenance of the cold store is failing; see `jjq cold status`")
     except OSError as error:
-        return Verdict(False, f"a write to the store failed: {error.strerror or type(error).__name__}")
+        return HealthVerdict(False, f"a write to the store failed: {error.strerror or type(error).__name__}")
     except JjqError as error:
-        return Verdict(False, without_paths(error.message, store.location))
+        return HealthVerdict(False, without_paths(error.message, store.location))
     except Exception as error:  # noqa: BLE001 - any failure means unhealthy
-        return Verdict(False, f"the store cannot be used: {type(error).__name__}")
-    return Verdict(True, "")
+        return HealthVerdict(False, f"the store cannot be used: {type(error).__name__}")
+    return HealthVerdict(True, "")

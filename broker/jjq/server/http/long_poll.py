@@ -8,17 +8,17 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from jjq.api.topic import Topic
-from jjq.server.auth.guard import NEEDS
+from jjq.server.auth.guard import PERMISSION_FOR
 from jjq.server.http.requests import Request
 from jjq.server.operations.internals import Wait, WaitLoop, internals
 from jjq.system.notification import Listener
 
-Found = TypeVar("Found")
+PollResult = TypeVar("PollResult")
 
 _POLL_S = 0.1  # without notifications
 
 
-async def long_poll(request: Request, topic: Topic, poll: Callable[[], Found], timeout: float) -> Found:
+async def long_poll(request: Request, topic: Topic, poll: Callable[[], PollResult], timeout: float) -> PollResult:
     """Return the first non-empty result of `poll`, or an empty one after `timeout` seconds.
 
     `poll` runs in a thread whenever the topic changes. It is never cancelled, so records that it takes are
@@ -28,22 +28,24 @@ async def long_poll(request: Request, topic: Topic, poll: Callable[[], Found], t
     if first_result or timeout <= 0:
         return first_result
 
-    def authorized_poll() -> Found:
+    def authorized_poll() -> PollResult:
         # The token may have been revoked during the wait.
-        request.caller.may(NEEDS[request.operation.action or "read"], topic.name)
+        request.caller.require(PERMISSION_FOR[request.operation.action or "read"], topic.name)
         return poll()
 
     return await poll_listener(request, internals(request.store).listen(lambda: [topic]), authorized_poll, timeout)
 
 
-async def poll_listener(request: Request, listener: Listener, poll: Callable[[], Found], timeout: float) -> Found:
+async def poll_listener(
+    request: Request, listener: Listener, poll: Callable[[], PollResult], timeout: float
+) -> PollResult:
     """Like `long_poll` for any listener, which is closed afterwards. The last poll begins after the timeout."""
     waiter = WaitLoop(listener, timeout, _POLL_S)
-    last_result = list[Found]()
-    client_gone = asyncio.ensure_future(request.gone())
+    last_result = list[PollResult]()
+    client_gone = asyncio.ensure_future(request.wait_until_gone())
     client_gone.add_done_callback(lambda _: None if client_gone.cancelled() else waiter.stop())
 
-    def attempt(_: Wait) -> Found:
+    def attempt(_: Wait) -> PollResult:
         if not (last_result and client_gone.done()):  # a poll could take records for a client that has left
             last_result[:] = [poll()]
         return last_result[0]

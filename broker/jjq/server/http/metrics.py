@@ -12,9 +12,9 @@ from prometheus_client.core import HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
-from jjq.server.counters import LATENCY_BUCKETS_S, Requests
+from jjq.server.counters import LATENCY_BUCKETS_S, RequestCounters
 from jjq.server.http.state import HttpState
-from jjq.server.process_metrics import ProcessMetrics, child_metrics, family
+from jjq.server.process_metrics import ProcessMetrics, child_metrics, metric_family
 from jjq.server.protocols import PROTOCOLS
 
 # Help text by field of the statistics. A `_total` suffix marks a counter.
@@ -110,41 +110,43 @@ class Scrape(Collector):
         return generate_latest(self)
 
     def collect(self) -> Iterator[Metric]:
-        yield family("jjq_healthy", "Whether the broker can serve.", {(): self.healthy and self.stats is not None})
+        yield metric_family(
+            "jjq_healthy", "Whether the broker can serve.", {(): self.healthy and self.stats is not None}
+        )
         if self.stats is not None:
             yield from _store_metrics(self.stats)
         cold = {} if self.stats is None else self.stats["cold"]
         has_bucket = self.state.settings.is_shared or cold.get("url")
         about = "0 if the broker cannot reach the bucket, or maintenance cannot use it."
-        yield family(
+        yield metric_family(
             "jjq_cold_healthy", about, {(): self.reaches_bucket and not cold.get("warning")} if has_bucket else {}
         )
         yield from ProcessMetrics().collect()
         yield from child_metrics()
         yield from _families("jjq_http", _HTTP, [self.state.broker_stats()])
         memory = self.state.guard.memory
-        yield family("jjq_request_memory_bytes", "Size of the requests in progress.", {(): memory.used})
-        yield family("jjq_request_memory_waiting", "Requests that wait for memory.", {(): memory.waiting})
+        yield metric_family("jjq_request_memory_bytes", "Size of the requests in progress.", {(): memory.used_bytes})
+        yield metric_family("jjq_request_memory_waiting", "Requests that wait for memory.", {(): memory.waiting_count})
         counters = {"http": self.state.counters} | {name: peer.requests for name, peer in self.state.peers.items()}
         for protocol in PROTOCOLS:
             if (requests := counters.get(protocol.name)) is not None:
                 yield from _request_metrics(f"jjq_{protocol.name}", protocol.result_label, requests)
         if (kafka := counters.get("kafka")) is not None:
             with kafka.mutex:
-                refusals = kafka.refused.copy()
+                refusals = kafka.refused_batches.copy()
             about = "Record batches that were not stored."
-            yield family("jjq_kafka_refused_batches_total", about, refusals, "topic", "code", "retriable")
+            yield metric_family("jjq_kafka_refused_batches_total", about, refusals, "topic", "code", "retriable")
 
 
-def _request_metrics(prefix: str, result_label: str, requests: Requests) -> Iterator[Metric]:
+def _request_metrics(prefix: str, result_label: str, requests: RequestCounters) -> Iterator[Metric]:
     with requests.mutex:
-        running_counts = requests.running.copy()
-        answer_counts = requests.answered.copy()
+        running_counts = requests.running_counts.copy()
+        answer_counts = requests.answer_counts.copy()
         seconds = requests.seconds.copy()
-        buckets = requests.buckets.copy()
-    yield family(f"{prefix}_requests_total", "Completed requests.", answer_counts, "operation", result_label)
-    yield family(f"{prefix}_running", "Requests in progress, including streams.", running_counts, "operation")
-    yield family(f"{prefix}_request_seconds_total", "Time in requests, including streams.", seconds, "operation")
+        buckets = requests.latency_buckets.copy()
+    yield metric_family(f"{prefix}_requests_total", "Completed requests.", answer_counts, "operation", result_label)
+    yield metric_family(f"{prefix}_running", "Requests in progress, including streams.", running_counts, "operation")
+    yield metric_family(f"{prefix}_request_seconds_total", "Time in requests, including streams.", seconds, "operation")
     latency = HistogramMetricFamily(f"{prefix}_request_duration_seconds", "Request latency.", labels=["operation"])
     for operation, total in seconds.items():
         counts = itertools.accumulate(buckets[operation, i] for i in range(len(LATENCY_BUCKETS_S)))
@@ -154,18 +156,20 @@ def _request_metrics(prefix: str, result_label: str, requests: Requests) -> Iter
 
 def _store_metrics(stats: dict[str, Any]) -> Iterator[Metric]:
     topics = stats["topics"]
-    yield family("jjq_disk_free_bytes", "Free bytes on the store's disk.", {(): stats["store"]["disk_free_bytes"]})
+    yield metric_family(
+        "jjq_disk_free_bytes", "Free bytes on the store's disk.", {(): stats["store"]["disk_free_bytes"]}
+    )
     yield from _space_metrics(stats["store"])
     yield from _job_metrics(stats["jobs"])
     yield from _reader_metrics(stats["readers"])
-    yield family(
+    yield metric_family(
         "jjq_damaged", "Topics with damaged files.", {damage["topic"]: 1 for damage in stats["damaged"]}, "topic"
     )
     yield from _families("jjq_topic", _TOPIC, topics, topic="name")
     cold = stats["cold"] | {"bytes": stats["cold"]["cold_bytes"]}
     yield from _families("jjq_cold", _COLD, [cold] if cold["url"] else [])
     segments = {(topic["name"], state): count for topic in topics for state, count in topic["segments"].items()}
-    yield family("jjq_topic_segments", "Segments by state.", segments, "topic", "state")
+    yield metric_family("jjq_topic_segments", "Segments by state.", segments, "topic", "state")
     yield from _families("jjq_subscriber_lag", _SUBSCRIBER, stats["subscribers"], subscriber="name", topic="topic")
     yield from _families("jjq_group_lag", _GROUP, stats["groups"], group="name", topic="topic")
     transactions = stats["transactions"]
@@ -201,7 +205,7 @@ def _space_metrics(store: dict[str, Any]) -> Iterator[Metric]:
     for medium in ("disk", "bucket"):
         sizes = store[medium] or {}
         samples = {key.removesuffix("_bytes"): size for key, size in sizes.items()}
-        yield family(f"jjq_{medium}_used_bytes", f"Bytes that the store takes of its {medium}.", samples, "use")
+        yield metric_family(f"jjq_{medium}_used_bytes", f"Bytes that the store takes of its {medium}.", samples, "use")
 
 
 def _job_metrics(jobs: list[dict[str, Any]]) -> Iterator[Metric]:
@@ -228,11 +232,11 @@ def _reader_metrics(readers: list[dict[str, Any]]) -> Iterator[Metric]:
     problems = {
         (row["id"], row["name"], row["kind"], problem["code"]): 1 for row in rows for problem in row["problems"]
     }
-    yield family("jjq_reader_problem", "1 for each kind of problem that it has.", problems, *labels, "code")
+    yield metric_family("jjq_reader_problem", "1 for each kind of problem that it has.", problems, *labels, "code")
 
 
 def _families(prefix: str, fields: dict[str, str], rows: list[dict[str, Any]], **labels: str) -> Iterator[Metric]:
     """Yield one metric per field, with one sample per row. `labels` maps label names to keys of a row."""
     for name, description in fields.items():
         samples = {tuple(row[key] for key in labels.values()): row[name.removesuffix("_total")] for row in rows}
-        yield family(f"{prefix}_{name}", description, samples, *labels)
+        yield metric_family(f"{prefix}_{name}", description, samples, *labels)

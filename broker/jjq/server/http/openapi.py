@@ -7,7 +7,7 @@ from importlib.metadata import version
 from typing import Any
 
 from jjq.server.http.responses import ERROR
-from jjq.server.http.routing import BYTES, JSON, SCHEMAS, Operation, Parameter, resolved, schema_of
+from jjq.server.http.routing import BYTES, JSON, SCHEMAS, Operation, Parameter, resolve_reference, schema_of
 
 
 @functools.cache
@@ -59,7 +59,7 @@ def _may_be_empty(operation: Operation) -> bool:
         return False
     if BYTES in operation.body:
         return True
-    return JSON in operation.body and not resolved(operation.body[JSON]).get("required")
+    return JSON in operation.body and not resolve_reference(operation.body[JSON]).get("required")
 
 
 def _describe_parameter(parameter: Parameter) -> dict[str, Any]:

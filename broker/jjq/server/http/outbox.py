@@ -15,7 +15,7 @@ class Outbox:
         self._queued_chunks: deque[bytes] = deque()
         self.size = 0
         self.ready = asyncio.Event()  # wakes the sending task
-        self.end: dict[str, Any] | None = None  # the reason, once the stream is ending
+        self.end_reason: dict[str, Any] | None = None  # the reason, once the stream is ending
 
     def put(self, data: bytes) -> bool:
         """Queue data, or return False if it does not fit. An empty queue accepts any size."""
@@ -28,8 +28,8 @@ class Outbox:
 
     def finish(self, reason: dict[str, Any]) -> None:
         """End the stream after the queued data."""
-        if self.end is None:
-            self.end = reason
+        if self.end_reason is None:
+            self.end_reason = reason
             self.ready.set()
 
     def take(self) -> bytes:
@@ -40,6 +40,6 @@ class Outbox:
             chunks.append(self._queued_chunks.popleft())
             size += len(chunks[-1])
         self.size -= size
-        if not self._queued_chunks and self.end is None:
+        if not self._queued_chunks and self.end_reason is None:
             self.ready.clear()
         return b"".join(chunks)

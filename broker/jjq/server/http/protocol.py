@@ -28,7 +28,7 @@ _DRAIN_S = 30.0  # total time for discarding the rest of a body after an early r
 _DRAIN_IDLE_S = 5.0  # draining ends sooner when the client stops sending
 
 
-def refusal(status: int, code: str, message: str) -> bytes:
+def encode_refusal(status: int, code: str, message: str) -> bytes:
     """Build a complete error response outside the ASGI application."""
     return _final_response(status, {"code": code, "message": message, "retryable": status == 503})
 
@@ -50,13 +50,13 @@ class _ResponseTransport(NamedTuple):
     close: Callable[[], None]
 
 
-class Connection(HttpToolsProtocol):
+class HttpConnection(HttpToolsProtocol):
     """One client connection."""
 
     # Set by each server's subclass.
     max_connections: int
     counters: Any
-    lingering: set[Connection]  # refused but not yet closed
+    lingering: set[HttpConnection]  # refused but not yet closed
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
@@ -84,7 +84,9 @@ class Connection(HttpToolsProtocol):
             self._end_with(_final_response(200, {"status": "ok"}))
         else:
             self.counters.refused_connections += 1
-            self._end_with(refusal(503, "too_many_connections", "the broker has reached max_connections; retry later"))
+            self._end_with(
+                encode_refusal(503, "too_many_connections", "the broker has reached max_connections; retry later")
+            )
 
     def shutdown(self) -> None:
         """Close the connection at shutdown. An idle TLS client may never confirm the close, so it is aborted."""
@@ -256,7 +258,7 @@ class Connection(HttpToolsProtocol):
 
     def _refuse(self, status: int, message: str) -> None:
         if not self._is_ending():
-            self._end_with(refusal(status, "invalid_request", message))
+            self._end_with(encode_refusal(status, "invalid_request", message))
 
     def _end_with(self, answer: bytes) -> None:
         """Send a final response and close.

@@ -18,7 +18,7 @@ from jjq.server.operations.json_rows import encode_json, row_for
 _POSITIONS = re.compile(r"\d{1,4}:\d{1,19}(?:,\d{1,4}:\d{1,19})*")
 
 
-def instant(us: int | None) -> str | None:
+def format_instant(us: int | None) -> str | None:
     if us is None:
         return None
     return iso(us) if EARLIEST_US <= us <= LATEST_US else f"{us} us"
@@ -30,7 +30,7 @@ def record_json(record: Record) -> dict[str, Any]:
         "topic": record.topic,
         "partition": record.partition,
         "offset": record.offset,
-        "timestamp": instant(record.timestamp),
+        "timestamp": format_instant(record.timestamp),
         "key": record.key,
         "headers": headers,
         "value": record.value,
@@ -38,10 +38,10 @@ def record_json(record: Record) -> dict[str, Any]:
 
 
 def position_json(position: Position) -> dict[str, Any]:
-    return {"partition": position.partition, "offset": position.offset, "timestamp": instant(position.timestamp)}
+    return {"partition": position.partition, "offset": position.offset, "timestamp": format_instant(position.timestamp)}
 
 
-def plain_bytes(value: Any, label: str) -> bytes | None:
+def decode_bytes(value: Any, label: str) -> bytes | None:
     """Decode a string or `{"base64": ...}`."""
     if value is None:
         return None
@@ -64,14 +64,14 @@ def value_for(topic: Topic, value: Any, label: str) -> Any:
                 f'{label}: topic {topic.name!r} has no schema, so a value must be a string or {{"base64": ...}}; '
                 "serialize the object to a string, or create the topic with a schema"
             )
-        return plain_bytes(value, label)
+        return decode_bytes(value, label)
     return row_for(topic, value, label)
 
 
 def headers_for(headers: Mapping[str, Any] | None, label: str) -> dict[str, bytes | None] | None:
     if headers is None:
         return None
-    return {name: plain_bytes(value, f"{label}, header {name!r}") for name, value in headers.items()}
+    return {name: decode_bytes(value, f"{label}, header {name!r}") for name, value in headers.items()}
 
 
 def timestamp_for(value: Any, label: str, now: int) -> int | None:
@@ -84,7 +84,7 @@ def timestamp_for(value: Any, label: str, now: int) -> int | None:
     return timestamp_us
 
 
-def start_of(text: str) -> Any:
+def parse_start_text(text: str) -> Any:
     """Parse a start: an offset, offsets by partition such as `0:17,1:4`, or any text that `jjq.start` accepts."""
     if _POSITIONS.fullmatch(text):
         pairs = [pair.split(":") for pair in text.split(",")]
@@ -92,13 +92,13 @@ def start_of(text: str) -> Any:
     return as_integer(text)
 
 
-def start_in(value: Any) -> Any:
+def parse_start_json(value: Any) -> Any:
     """Parse a JSON start: a number, a string, or an object keyed by partition."""
     if isinstance(value, dict):
         if not all(name.isdecimal() and name.isascii() and len(name) <= 4 for name in value):
             raise InvalidArgument("the keys of a start object must be partition numbers")
-        return _by_partition((name, start_in(start)) for name, start in value.items())
-    return start_of(value) if isinstance(value, str) else value
+        return _by_partition((name, parse_start_json(start)) for name, start in value.items())
+    return parse_start_text(value) if isinstance(value, str) else value
 
 
 def _by_partition(starts: Iterable[tuple[str, Any]]) -> dict[int, Any]:
@@ -115,10 +115,10 @@ class RecordEncoding:
     """Encodes records as JSON events whose ID is the stream position."""
 
     name = "records"
-    own_ids = False
+    has_own_ids = False
 
     def encode(self, records: Sequence[Record]) -> list[bytes]:
         return [b"data: %b\n\n" % encode_json(record_json(record)) for record in records]
 
-    def kinds(self, records: Sequence[Record]) -> list[str] | None:
+    def event_types(self, records: Sequence[Record]) -> list[str] | None:
         return None

@@ -20,7 +20,7 @@ from jjq.api.topic import Topic
 from jjq.base.checks import unique
 from jjq.server.auth.guard import Caller
 from jjq.server.http import tickets
-from jjq.server.http.bodies import Body, check, parse_json
+from jjq.server.http.bodies import Body, check_body, parse_json
 from jjq.server.http.errors import RequestError
 from jjq.server.http.parameters import TICKET
 from jjq.server.http.routing import JSON, Operation
@@ -30,7 +30,7 @@ from jjq.server.operations.internals import DamageReports, describe_existing
 from jjq.server.operations.json_rows import encode_json
 from jjq.server.operations.limits import check_limit
 from jjq.server.operations.redaction import without_paths
-from jjq.server.workers import LARGE_WRITE_BYTES, Work, work
+from jjq.server.workers import LARGE_WRITE_BYTES, WorkKind, work_kind
 
 Result = TypeVar("Result")
 Scope = MutableMapping[str, Any]
@@ -83,7 +83,7 @@ class Request:
         if ticket is None or not self.state.guard.needs_tokens:
             return False
         path = self.scope["raw_path"].decode("latin-1").partition("?")[0]
-        self.caller = tickets.holder(self.state.guard, ticket, path, query)
+        self.caller = tickets.authenticate(self.state.guard, ticket, path, query)
         self._ticket = ticket
         return True
 
@@ -108,7 +108,7 @@ class Request:
         if "cookie" not in self.headers:
             return None
         cookies = self.cookies
-        return cookies.get(self.state.cookie) or cookies.get(SHARED_COOKIE) or None
+        return cookies.get(self.state.cookie_name) or cookies.get(SHARED_COOKIE) or None
 
     def _check_origin(self) -> None:
         if self.scope["method"] in _SAFE_METHODS:
@@ -127,7 +127,7 @@ class Request:
     def _check_host(self) -> None:
         """Prevent DNS rebinding: unless a token is checked, Host must be a name that an attacker cannot control."""
         host = self.headers.get("host", "")
-        accepted_hosts = self.state.hosts
+        accepted_hosts = self.state.accepted_hosts
         if host in accepted_hosts:
             return
         # Browsers always send Host, so a request without one is safe.
@@ -151,7 +151,7 @@ class Request:
             return False
         return True
 
-    def allow(self, action: str, topic: str | None) -> None:
+    def authorize(self, action: str, topic: str | None) -> None:
         self.caller.authorize(action, topic)
 
     def can_read(self, topic: str) -> bool:
@@ -182,7 +182,7 @@ class Request:
         """Return the optional `topic` parameter of a listing, after checking read permission."""
         topic: str | None = self.arguments["topic"]
         if topic is not None:
-            self.allow("read", topic)
+            self.authorize("read", topic)
         return topic
 
     @property
@@ -253,7 +253,7 @@ class Request:
     def _declares_body(self) -> bool:
         return "content-length" in self.headers or "transfer-encoding" in self.headers
 
-    async def document(self, max_bytes: int | None = None) -> Any:
+    async def json_body(self, max_bytes: int | None = None) -> Any:
         """Read a JSON body and validate it against the route's model."""
         if self.media_type not in ("", JSON):
             raise RequestError(
@@ -264,47 +264,47 @@ class Request:
         model = self.operation.model
         return _parse_body(data, model) if len(data) <= _SMALL_BYTES else await self.run(_parse_body, data, model)
 
-    async def answer(self, content: Any) -> Json:
+    async def json_response(self, content: Any) -> Json:
         """Encode a potentially large response in a thread."""
         return await self.run(Json, content)
 
     async def run(self, call: Callable[..., Result], *arguments: Any, **keywords: Any) -> Result:
         """Run a blocking call in a worker thread."""
         loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self.state.calls, functools.partial(call, *arguments, **keywords))
+        return await loop.run_in_executor(self.state.executor, functools.partial(call, *arguments, **keywords))
 
-    def check_record(self, size: int) -> None:
+    def check_record_size(self, size: int) -> None:
         check_limit("the record", size, self.state.settings.max_record_bytes, "max_record_bytes")
 
     def admit_record(self, size: int) -> None:
         """Check one record against the size and rate limits."""
-        self.check_record(size)
-        self.caller.spend(1, size)
+        self.check_record_size(size)
+        self.caller.charge_rate_limit(1, size)
 
-    async def gone(self) -> None:
+    async def wait_until_gone(self) -> None:
         """Wait until the client disconnects or the broker stops."""
         shutdown = asyncio.ensure_future(self.state.stopping.wait())
-        disconnect = asyncio.ensure_future(self.disconnected())
+        disconnect = asyncio.ensure_future(self.wait_for_disconnect())
         try:
             await asyncio.wait((shutdown, disconnect), return_when=asyncio.FIRST_COMPLETED)
         finally:
             shutdown.cancel()
             disconnect.cancel()
 
-    async def disconnected(self) -> None:
+    async def wait_for_disconnect(self) -> None:
         """Wait until the client disconnects. Discards any unread body."""
         while (await self.receive())["type"] != "http.disconnect":
             pass
 
 
 def _classify_write(size: int) -> None:
-    if size > LARGE_WRITE_BYTES and work.get() is Work.WRITE:
-        work.set(Work.LARGE_WRITE)
+    if size > LARGE_WRITE_BYTES and work_kind.get() is WorkKind.WRITE:
+        work_kind.set(WorkKind.LARGE_WRITE)
 
 
 def _parse_body(data: bytes, model: type[Body]) -> Any:
     document = parse_json(data, unique) if data.strip() else {}  # curl sends no body by default
-    check(document, model)
+    check_body(document, model)
     return document
 
 

@@ -39,7 +39,7 @@ def schema_of(model: Any) -> Schema:
     return schema
 
 
-def resolved(schema: Schema) -> Schema:
+def resolve_reference(schema: Schema) -> Schema:
     reference = schema.get("$ref")
     return schema if reference is None else SCHEMAS[reference.rpartition("/")[2]]
 
@@ -133,7 +133,7 @@ class Operation:
 
     def arguments(self, path_values: Mapping[str, str], raw_query: bytes, headers: Mapping[str, str]) -> dict[str, Any]:
         """Parse the parameters, using defaults for absent ones. Raises RequestError."""
-        query_values = _query_of(raw_query)
+        query_values = _parse_query(raw_query)
         sources = {"path": path_values, "query": query_values, "header": headers}
         values: dict[str, Any] = {}
         for parameter in self.parameters:
@@ -155,7 +155,7 @@ class Operation:
         return values
 
 
-def _query_of(raw: bytes) -> dict[str, str]:
+def _parse_query(raw: bytes) -> dict[str, str]:
     try:
         pairs = parse_qsl(raw.decode("ascii"), keep_blank_values=True, errors="strict", max_num_fields=_MAX_PARAMETERS)
     except (UnicodeDecodeError, ValueError) as error:
@@ -167,7 +167,7 @@ def _query_of(raw: bytes) -> dict[str, str]:
     return values
 
 
-def segment(raw: str) -> str:
+def decode_path_segment(raw: str) -> str:
     """Percent-decode one path segment."""
     try:
         return unquote_to_bytes(raw).decode()
@@ -199,7 +199,7 @@ class RouteTable:
         `body` and `returns` are a JSON model, or a dict of models by media type. Without `returns`, the status is 204.
         """
         answers = {
-            status: (HTTPStatus(status).phrase, _content(returns))
+            status: (HTTPStatus(status).phrase, _schemas_by_media_type(returns))
             for status in ((204,) if returns is None else statuses)
         }
 
@@ -211,7 +211,7 @@ class RouteTable:
                     action=action,
                     about=about,
                     group=self.group,
-                    body=_content(body) or None,
+                    body=_schemas_by_media_type(body) or None,
                     model=body,
                     answers=answers,
                     handler=handler,
@@ -223,6 +223,6 @@ class RouteTable:
         return add
 
 
-def _content(model: Any) -> dict[str, Schema]:
+def _schemas_by_media_type(model: Any) -> dict[str, Schema]:
     models = model if isinstance(model, dict) else {JSON: model}
     return {media_type: schema_of(content) for media_type, content in models.items() if content is not None}

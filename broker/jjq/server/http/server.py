@@ -15,9 +15,9 @@ import uvicorn
 
 from jjq.server.auth.certificates import reload_certificates, tls_context
 from jjq.server.auth.guard import Guard
-from jjq.server.counters import Counters
+from jjq.server.counters import HttpCounters
 from jjq.server.http.app import App, all_operations
-from jjq.server.http.protocol import Connection
+from jjq.server.http.protocol import HttpConnection
 from jjq.server.http.state import HttpState
 from jjq.server.http.tls import accept_tls, handshake_limit
 from jjq.server.protocols import ProtocolServer
@@ -25,7 +25,7 @@ from jjq.server.settings import ServerSettings
 from jjq.server.workers import Workers, new_loop
 from jjq.store import Store
 
-_CALLS = 24  # worker threads for each kind of call; waiting clients do not occupy one
+_WORKER_THREADS = 24  # worker threads for each kind of call; waiting clients do not occupy one
 _BACKLOG = 1024
 _KEEP_ALIVE_S = 75
 _UNSENT_BYTES = 128 << 10
@@ -41,17 +41,17 @@ class HttpServer:
         store: Store,
         settings: ServerSettings,
         guard: Guard,
-        ended: Callable[[], object] = lambda: None,
+        on_exit: Callable[[], object] = lambda: None,
         peers: Mapping[str, ProtocolServer] | None = None,
     ) -> None:
         """`on_exit` is called if the server exits unexpectedly. `peers` supply the other protocols' statistics."""
         self._peers = peers or {}
-        self.requests = Counters()
+        self.requests = HttpCounters()
         self.session_count = 0
         self._store = store
         self._settings = settings
         self._guard = guard
-        self._ended = ended
+        self._on_exit = on_exit
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._server: uvicorn.Server | None = None
@@ -113,7 +113,7 @@ class HttpServer:
                     runner.run(self._serve(listener, context))
                 finally:  # before the runner's cleanup, which may hang after a failure
                     if self._ready.is_set() and not self._stopping:
-                        self._ended()
+                        self._on_exit()
         except BaseException as error:
             if self._ready.is_set():
                 log.exception("the HTTP server ended")
@@ -125,14 +125,14 @@ class HttpServer:
 
     async def _serve(self, listener: socket.socket, context: ssl.SSLContext | None) -> None:
         loop = self._loop = asyncio.get_running_loop()
-        calls = Workers(_CALLS, "jjq-http-call")
+        calls = Workers(_WORKER_THREADS, "jjq-http-call")
         loop.set_default_executor(calls)
         state = self._state = HttpState(
             self._store, self._settings, self._guard, calls, all_operations(), self.requests, self._peers
         )
         connection = type(
             "Connection",
-            (Connection,),
+            (HttpConnection,),
             {"max_connections": self._settings.max_connections, "counters": state.counters, "lingering": set()},
         )
         config = uvicorn.Config(

@@ -18,9 +18,9 @@ from jjq.api.topic import Topic
 from jjq.base.checks import counted
 from jjq.errors import JjqError, TopicDeleted
 from jjq.model import LogPosition
-from jjq.server.http.cursors import around_offsets, check_position, offsets_of
-from jjq.server.http.errors import body_of
-from jjq.server.http.feeds import Chunk, Encoding, RecordFilter, TopicBroadcaster
+from jjq.server.http.cursors import check_position, cursor_affixes, offsets_of
+from jjq.server.http.errors import error_body
+from jjq.server.http.feeds import EventChunk, RecordFilter, StreamEncoding, TopicBroadcaster
 from jjq.server.http.outbox import Outbox
 from jjq.server.http.requests import Receive, Request, Scope, Send
 from jjq.server.http.state import HttpState
@@ -47,7 +47,7 @@ def field_lines(name: str, text: str) -> bytes:
     return "".join(f"{name}: {line}\n" for line in lines).encode("utf-8", "backslashreplace")
 
 
-def notice(event: str, content: dict[str, Any]) -> bytes:
+def encode_control_event(event: str, content: dict[str, Any]) -> bytes:
     """Encode a control event."""
     return f"event: {event}\n".encode() + field_lines("data", json.dumps(content, ensure_ascii=False)) + b"\n"
 
@@ -55,21 +55,21 @@ def notice(event: str, content: dict[str, Any]) -> bytes:
 class StreamSource(Protocol):
     """Produces a stream's events."""
 
-    async def enter(self, stream: Stream) -> None:
+    async def enter(self, stream: EventStream) -> None:
         """Called before the response starts, so errors get an ordinary error response."""
 
-    async def begin(self, stream: Stream) -> None:
+    async def begin(self, stream: EventStream) -> None:
         """Send the history, then arrange for new events to be put into the stream."""
 
-    def leave(self, stream: Stream) -> None:
+    def leave(self, stream: EventStream) -> None:
         """Stop producing events. Called even if `begin` was not."""
 
 
-class Stream:
+class EventStream:
     """An ASGI response that continues until either side ends it."""
 
     def __init__(
-        self, request: Request, source: StreamSource, check: Callable[[], object], begins_at: str = ""
+        self, request: Request, source: StreamSource, check_access: Callable[[], object], start_id: str = ""
     ) -> None:
         """`check_access` raises if the caller has lost access, and runs once per heartbeat interval.
 
@@ -77,24 +77,24 @@ class Stream:
         """
         self.request = request
         self._source = source
-        self._check = check
+        self._check_access = check_access
         self._state: HttpState = request.state
         self.outbox = Outbox(self._state.settings.buffer_bytes)
         self._task: asyncio.Task[Any] | None = None
-        self._begins_at = begins_at
+        self._start_id = start_id
         self._clock = asyncio.get_running_loop().time
         self._checked_at = self._sent_at = self._clock()
         self._writing_since: float | None = None
         self._beat_is_due = False
         self._timer: asyncio.TimerHandle | None = None
-        self._is_cut = False
-        self._idle = False  # nothing is queued or being written
+        self._is_disconnected = False
+        self._is_idle = False  # nothing is queued or being written
         self._must_begin_again = False
         self._connection: Any = request.scope.get("extensions", {}).get("jjq.connection")
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         # Taken first, so that exceeding the limit gets an ordinary error response.
-        with self._state.guard.subscription(self.request.caller):
+        with self._state.guard.subscription_slot(self.request.caller):
             if scope["method"] == "HEAD":
                 await send({"type": "http.response.start", "status": 200, "headers": HEADERS})
                 await send({"type": "http.response.body", "body": b""})
@@ -103,7 +103,7 @@ class Stream:
 
     async def _run(self, send: Send) -> None:
         self._task = asyncio.current_task()
-        client_gone = asyncio.ensure_future(self.request.gone())
+        client_gone = asyncio.ensure_future(self.request.wait_until_gone())
         client_gone.add_done_callback(self._on_client_gone)
         try:
             await self._source.enter(self)
@@ -115,9 +115,9 @@ class Stream:
                 await self._source.begin(self)
                 await self._send_live_events()
             except JjqError as error:
-                await self._send_end(body_of(error, self._state.store))
+                await self._send_end(error_body(error, self._state.store))
         except asyncio.CancelledError:
-            if not self._is_cut:
+            if not self._is_disconnected:
                 raise
         finally:
             self._state.hub.streams.discard(self)
@@ -131,32 +131,32 @@ class Stream:
 
         Reconnecting with such a start would begin elsewhere.
         """
-        if not self._begins_at:
+        if not self._start_id:
             return ""
         arguments = self.request.arguments
         start = (arguments["start"] or "latest").strip().lower()
         is_relative = not arguments["last_event_id"] and (start in ("latest", "end") or start.startswith(("-", "+")))
-        return f"id: {self._begins_at}\n{_START_EVENT if is_relative else ''}"
+        return f"id: {self._start_id}\n{_START_EVENT if is_relative else ''}"
 
-    def first_turn(self, among: str, count: int) -> int:
+    def choose_first_index(self, salt: str, count: int) -> int:
         """Choose the first of `count` topics or partitions to catch up. `salt` keeps the choices independent.
 
         It varies with the resume ID, so that a client that keeps reconnecting does not starve the later ones.
         """
         resume_id = self.request.arguments.get("last_event_id")
-        digest = hashlib.blake2b(f"{among} {resume_id}".encode(errors="replace"), digest_size=8).digest()
+        digest = hashlib.blake2b(f"{salt} {resume_id}".encode(errors="replace"), digest_size=8).digest()
         return int.from_bytes(digest, "big") % count if resume_id and count else 0
 
     async def _send_live_events(self) -> None:
         while True:
-            self._idle = not self.outbox.size
+            self._is_idle = not self.outbox.size
             await self.outbox.ready.wait()
-            self._idle = False
+            self._is_idle = False
             data = self.outbox.take()
             if data:
                 await self.send(data)
-            elif self.outbox.end is not None:
-                await self._send_end(self.outbox.end)
+            elif self.outbox.end_reason is not None:
+                await self._send_end(self.outbox.end_reason)
                 return
             elif self._must_begin_again:
                 self._must_begin_again = False
@@ -178,7 +178,7 @@ class Stream:
         else:
             delay_s = self._writing_since + _STALLED_S - now
             if delay_s <= 0:
-                self.cut("it read nothing for a minute")
+                self.disconnect("it read nothing for a minute")
                 return
         self._timer = asyncio.get_running_loop().call_later(min(delay_s, _STALLED_S), self._tick)
 
@@ -188,7 +188,7 @@ class Stream:
         self.outbox.ready.set()
 
     async def _send_end(self, reason: dict[str, Any]) -> None:
-        await self._write(notice("jjq-end", reason) if reason else b"", more=False)
+        await self._write(encode_control_event("jjq-end", reason) if reason else b"", more=False)
 
     async def send(self, data: bytes) -> None:
         """Send data at the client's pace. Raises Unauthorized or Forbidden if access was revoked."""
@@ -196,7 +196,7 @@ class Stream:
         if now - self._checked_at >= self._state.settings.heartbeat_s:
             self._checked_at = now
             self.request.check_ticket()
-            self._check()
+            self._check_access()
         await self._write(data, more=True)
 
     async def _write(self, data: bytes, *, more: bool) -> None:
@@ -209,32 +209,32 @@ class Stream:
 
     def put(self, data: bytes) -> None:
         """Queue live data, and disconnect the client if its outbox is full."""
-        if self._is_cut or not data or self._write_now(data):
+        if self._is_disconnected or not data or self._write_now(data):
             return
-        self._idle = False
+        self._is_idle = False
         if not self.outbox.put(data):
-            self.cut(f"more than {self._state.settings.buffer_bytes:,} bytes were queued (buffer_bytes)")
+            self.disconnect(f"more than {self._state.settings.buffer_bytes:,} bytes were queued (buffer_bytes)")
 
     def _write_now(self, data: bytes) -> bool:
         """Write directly when idle, because waking the task costs more than the write."""
         now = self._clock()
-        if not self._idle or now - self._checked_at >= self._state.settings.heartbeat_s or self._connection is None:
+        if not self._is_idle or now - self._checked_at >= self._state.settings.heartbeat_s or self._connection is None:
             return False
         if not self._connection.write_now(data):
             return False
         self._sent_at = now
         return True
 
-    def cut(self, reason: str) -> None:
+    def disconnect(self, reason: str) -> None:
         """Disconnect a slow client. It can resume from its last event ID."""
-        if self._is_cut:
+        if self._is_disconnected:
             return
-        self._is_cut = True
+        self._is_disconnected = True
         self._state.counters.slow_clients += 1
         log.warning("disconnecting a slow client of %s: %s", self.request.scope["path"], reason)
         if self._connection is not None:
             self._connection.end_stream(
-                notice(
+                encode_control_event(
                     "jjq-end", {"code": "too_slow", "message": f"this client is too slow: {reason}", "retryable": True}
                 )
             )
@@ -257,7 +257,7 @@ class TopicSource:
     def __init__(
         self,
         topic: Topic,
-        encoding: Encoding,
+        encoding: StreamEncoding,
         positions: Mapping[int, LogPosition],
         record_filter: RecordFilter | None = None,
     ) -> None:
@@ -265,19 +265,19 @@ class TopicSource:
         self.record_filter = record_filter
         self._move_to(topic, positions)
         self.history_partition = -1
-        self._stream: Stream | None = None
+        self._stream: EventStream | None = None
         self._broadcaster: TopicBroadcaster | None = None
 
     def _move_to(self, topic: Topic, positions: Mapping[int, LogPosition]) -> None:
         self._topic, self.positions = topic, offsets_of(positions)
         self.lineages = {partition: lineage for partition, (_, lineage) in positions.items()}
-        self._frame = around_offsets(topic.id, self.lineages)
+        self._cursor_affixes = cursor_affixes(topic.id, self.lineages)
 
-    async def enter(self, stream: Stream) -> None:
+    async def enter(self, stream: EventStream) -> None:
         self._stream = stream
-        self.history_partition = stream.first_turn(self._topic.id, len(self.positions)) - 1
+        self.history_partition = stream.choose_first_index(self._topic.id, len(self.positions)) - 1
 
-    async def begin(self, stream: Stream) -> None:
+    async def begin(self, stream: EventStream) -> None:
         while True:
             try:
                 return await self._catch_up(stream)
@@ -288,18 +288,18 @@ class TopicSource:
                     raise
                 self._move_to(*successor)
 
-    async def _catch_up(self, stream: Stream) -> None:
+    async def _catch_up(self, stream: EventStream) -> None:
         if self._broadcaster is not None:
             self._broadcaster.suspend(self)
         broadcaster = self._broadcaster = stream.request.state.hub.broadcaster_for(self._topic, self._encoding)
         await broadcaster.start(self)
-        while stream.outbox.end is None and not broadcaster.join(self):
+        while stream.outbox.end_reason is None and not broadcaster.join(self):
             await self.send_history(stream)
 
-    async def send_history(self, stream: Stream) -> None:
+    async def send_history(self, stream: EventStream) -> None:
         """Send the next chunk of history, if any. Raises DataLoss if records that the client has are gone."""
         assert self._broadcaster is not None
-        chunk = await self._broadcaster.history(self, self.record_filter)
+        chunk = await self._broadcaster.next_history_chunk(self, self.record_filter)
         if chunk is None:
             return
         partition = chunk.partition
@@ -309,21 +309,21 @@ class TopicSource:
             if loss is not None:
                 raise loss
             self.lineages[partition] = chunk.lineage
-            self._frame = around_offsets(self._topic.id, self.lineages)
-        if data := self.taken(chunk):
+            self._cursor_affixes = cursor_affixes(self._topic.id, self.lineages)
+        if data := self.render_and_advance(chunk):
             await stream.send(data)
 
-    def put(self, chunk: Chunk) -> None:
+    def put(self, chunk: EventChunk) -> None:
         """Send a live chunk. If its IDs make it too large, the rest is read as history at the client's pace."""
         assert self._stream is not None
         if chunk.lineage != self.lineages.get(chunk.partition):
-            self.again()  # the position must be checked first, which needs a thread
+            self.restart_catch_up()  # the position must be checked first, which needs a thread
             return
-        self._stream.put(self.taken(chunk))
+        self._stream.put(self.render_and_advance(chunk))
         if self.positions[chunk.partition] < chunk.end:
-            self.again()
+            self.restart_catch_up()
 
-    def again(self) -> None:
+    def restart_catch_up(self) -> None:
         assert self._stream is not None
         assert self._broadcaster is not None
         self._broadcaster.suspend(self)
@@ -331,28 +331,28 @@ class TopicSource:
 
     def finish(self, reason: dict[str, Any]) -> None:
         if reason.get("code") == TopicDeleted.code:  # `begin` looks for a successor
-            self.again()
+            self.restart_catch_up()
         elif self._stream is not None:
             self._stream.outbox.finish(reason)
 
-    def leave(self, stream: Stream) -> None:
+    def leave(self, stream: EventStream) -> None:
         if self._broadcaster is not None:
             self._broadcaster.leave(self)
 
-    def _around(self) -> tuple[str, str]:
+    def _id_affixes(self) -> tuple[str, str]:
         """Return the prefix and suffix of the positions in an event ID."""
-        return self._frame
+        return self._cursor_affixes
 
-    def taken(self, chunk: Chunk) -> bytes:
+    def render_and_advance(self, chunk: EventChunk) -> bytes:
         """Render as much of a chunk as fits one write, and advance past it."""
         position = self.positions.get(chunk.partition, 0)
-        if self._encoding.own_ids:
-            data = chunk.joined(position, self.record_filter, None)
+        if self._encoding.has_own_ids:
+            data = chunk.render(position, self.record_filter, None)
         else:
-            id_affixes = self._around()
+            id_affixes = self._id_affixes()
             chunk = chunk.truncate(position, sum(map(len, id_affixes)) + _POSITION_BYTES * len(self.positions))
-            data = chunk.joined(position, self.record_filter, self.positions, id_affixes)
-        lost_count = min(chunk.first, chunk.end) - position
+            data = chunk.render(position, self.record_filter, self.positions, id_affixes)
+        lost_count = min(chunk.earliest_offset, chunk.end) - position
         if lost_count > 0:
             data = f": {counted(lost_count, 'record is gone', 'records are gone')}\n\n".encode() + data
         self.positions[chunk.partition] = max(position, chunk.end)

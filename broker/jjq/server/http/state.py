@@ -15,12 +15,12 @@ from jjq.api.topic import Topic
 from jjq.errors import InvalidArgument, TopicNotFound
 from jjq.model import Position
 from jjq.server.auth.guard import Guard
-from jjq.server.auth.tokens import hashed
-from jjq.server.counters import Counters
-from jjq.server.http.batching import Batcher, Item
-from jjq.server.http.consumers import Consumers
-from jjq.server.http.feeds import Hub
-from jjq.server.http.health import Health
+from jjq.server.auth.tokens import hash_secret
+from jjq.server.counters import HttpCounters
+from jjq.server.http.batching import Batcher, PendingRecord
+from jjq.server.http.consumers import HttpConsumers
+from jjq.server.http.feeds import StreamHub
+from jjq.server.http.health import HealthChecker
 from jjq.server.http.routing import Operation
 from jjq.server.http.shared_call import SharedCall
 from jjq.server.operations.internals import cluster_of, reaches_bucket, store_id
@@ -29,7 +29,7 @@ from jjq.server.protocols import PROTOCOLS, ProtocolServer
 from jjq.server.settings import ServerSettings
 from jjq.store import Store
 
-_SEARCHES = 4
+_MAX_SLOW_REQUESTS = 4
 _STATS_FRESH_S = 1.0
 EVENT_SCHEMA = pa.schema([("type", pa.string()), ("body", pa.binary())])
 
@@ -40,31 +40,31 @@ class HttpState:
         store: Store,
         settings: ServerSettings,
         guard: Guard,
-        calls: Executor,
+        executor: Executor,
         operations: Sequence[Operation],
-        counters: Counters,
+        counters: HttpCounters,
         peers: Mapping[str, ProtocolServer],
     ) -> None:
         self.store = store
         self.settings = settings
         self.guard = guard
-        self.calls = calls
+        self.executor = executor
         self.operations = tuple(operations)
         self.counters = counters
         self.peers = peers
         self.batcher = Batcher(self._push_batch)
-        self.hub = Hub(store)
-        self.consumers = Consumers(store)
-        self.health = Health(store)
+        self.hub = StreamHub(store)
+        self.consumers = HttpConsumers(store)
+        self.health = HealthChecker(store)
         self.stopping = asyncio.Event()
-        self.searches = asyncio.Semaphore(_SEARCHES)  # slow requests must not occupy every worker
+        self.slow_request_slots = asyncio.Semaphore(_MAX_SLOW_REQUESTS)  # slow requests must not occupy every worker
         self.topics = TopicHandles(self._open)
         self.push = self.topics.push
         self.cached_topic = self.topics.get
         # Cookies ignore ports, so brokers on one host need different names unless they share their tokens.
         tokens = "" if cluster_of(store) is not None else settings.tokens_file
-        self.cookie = f"jjq-token-{hashed(f'{store_id(store)} {tokens}')[:12]}"
-        self.hosts: set[str] = set()  # Host headers already accepted without a token
+        self.cookie_name = f"jjq-token-{hash_secret(f'{store_id(store)} {tokens}')[:12]}"
+        self.accepted_hosts: set[str] = set()  # Host headers already accepted without a token
         self._stats = SharedCall(store.stats)
         self._bucket_probe = SharedCall(lambda: reaches_bucket(store))
 
@@ -98,16 +98,18 @@ class HttpState:
                 return self.open_events_topic()
         return self.store.topic_on_first_use(name, push)
 
-    def _push_batch(self, name: str, records: Sequence[Item]) -> Sequence[Position]:
+    def _push_batch(self, name: str, records: Sequence[PendingRecord]) -> Sequence[Position]:
         values, keys, headers, _ = map(list, zip(*records, strict=True))
-        return self.push(name, lambda topic: topic.push_many(values, keys=if_any(keys), headers=if_any(headers)))
+        return self.push(
+            name, lambda topic: topic.push_many(values, keys=unless_all_none(keys), headers=unless_all_none(headers))
+        )
 
     def broker_stats(self) -> dict[str, Any]:
         counters = self.counters
         streams = list(self.hub.streams)
         return {
             "uptime_s": round(time.time() - counters.started_at, 1),
-            "requests": counters.answered.copy().total(),
+            "requests": counters.answer_counts.copy().total(),
             "streams": len(streams),
             "waiting_bytes": sum(stream.outbox.size for stream in streams),
             "slow_clients": counters.slow_clients,
@@ -132,6 +134,6 @@ class HttpState:
         return await self._bucket_probe.result(_STATS_FRESH_S)
 
 
-def if_any(values: list[Any]) -> list[Any] | None:
+def unless_all_none(values: list[Any]) -> list[Any] | None:
     """Return None instead of a list of only None, which lets a push skip that column."""
     return values if any(value is not None for value in values) else None

@@ -33,7 +33,9 @@ def check_unexpired(guard: Guard, ticket: str) -> int:
     return int(match[1])
 
 
-def holder(guard: Guard, ticket: str, path: str, query: str) -> Caller:
+def authenticate(guard: Guard, ticket: str, path: str, query: str) -> Caller:
     """Return the caller whose token signed a ticket for this URL, or raise Unauthorized."""
     expires_s = check_unexpired(guard, ticket)
-    return guard.signer(lambda secret_hash: hmac.compare_digest(sign(secret_hash, path, query, expires_s), ticket))
+    return guard.authenticate_signer(
+        lambda secret_hash: hmac.compare_digest(sign(secret_hash, path, query, expires_s), ticket)
+    )

@@ -8,7 +8,7 @@ import socket
 import ssl
 from collections.abc import Callable
 
-from jjq.server.counters import Counters
+from jjq.server.counters import HttpCounters
 from jjq.system import platform
 
 log = logging.getLogger("jjq.server.http")
@@ -30,7 +30,7 @@ async def accept_tls(
     context: ssl.SSLContext,
     connect: Callable[[], asyncio.Protocol],
     limit: int,
-    counters: Counters,
+    counters: HttpCounters,
 ) -> None:
     """Accepts connections until cancelled. With `limit` handshakes unfinished, a new one evicts the oldest.
 

@@ -33,7 +33,7 @@ _SUSPENDED_HISTORY = "suspended.history.us"
 Parser = Callable[[str], Any]  # raises ValueError with what it expects
 
 
-def _integer(low: int, high: int = _LONG_MAX) -> Parser:
+def _integer_parser(low: int, high: int = _LONG_MAX) -> Parser:
     def parse(text: str) -> int:
         if not (re.fullmatch(r"[-+]?[0-9]{1,19}", text) and low <= int(text) <= high):
             raise ValueError(f"an integer from {low} to {high}")
@@ -42,7 +42,7 @@ def _integer(low: int, high: int = _LONG_MAX) -> Parser:
     return parse
 
 
-def _ratio(text: str) -> float:
+def _parse_ratio(text: str) -> float:
     if not (re.fullmatch(r"\+?([0-9]++\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]+)?", text) and float(text) <= 1):
         raise ValueError("a number from 0 to 1")
     return float(text)
@@ -106,29 +106,32 @@ _EQUIVALENTS = {
         lambda config: config.cleanup_policy,
     ),
     "retention.ms": _Equivalent(
-        "retention", _integer(-1), _to_duration, lambda config: _milliseconds(config.retention_us)
+        "retention", _integer_parser(-1), _to_duration, lambda config: _milliseconds(config.retention_us)
     ),
     "retention.bytes": _Equivalent(
-        "retention_bytes", _integer(-_LONG_MAX), _to_size_limit, lambda config: config.retention_bytes or -1
+        "retention_bytes", _integer_parser(-_LONG_MAX), _to_size_limit, lambda config: config.retention_bytes or -1
     ),
     "local.retention.ms": _Equivalent(
-        "local_retention", _integer(-2), _to_duration, lambda config: _milliseconds(config.local_retention_us, -2)
+        "local_retention",
+        _integer_parser(-2),
+        _to_duration,
+        lambda config: _milliseconds(config.local_retention_us, -2),
     ),
     "local.retention.bytes": _Equivalent(
         "local_retention_bytes",
-        _integer(-2),
+        _integer_parser(-2),
         lambda size: None if size < 0 else size,
         lambda config: -2 if config.local_retention_bytes is None else config.local_retention_bytes,
     ),
     "segment.ms": _Equivalent(
-        "segment_age", _integer(-1), _to_duration, lambda config: _milliseconds(config.roll_age_us)
+        "segment_age", _integer_parser(-1), _to_duration, lambda config: _milliseconds(config.roll_age_us)
     ),
     "segment.bytes": _Equivalent(
-        "segment_bytes", _integer(14, 1 << 40), lambda size: max(size, 4096), lambda config: config.segment_bytes
+        "segment_bytes", _integer_parser(14, 1 << 40), lambda size: max(size, 4096), lambda config: config.segment_bytes
     ),
     "max.message.bytes": _Equivalent(  # programs write Integer.MAX_VALUE for no limit
         "max_record_bytes",
-        _integer(0),
+        _integer_parser(0),
         lambda size: min(max(size, 1), MAX_RECORD_BYTES),
         lambda config: config.max_record_bytes,
     ),
@@ -149,30 +152,30 @@ _FLAG = _pattern_parser("(?i)true|false", "true or false")
 # These tune parts of Kafka that jjq does not have, with the defaults that are reported. Those without one are from Kafka 3.
 _INERT_SETTINGS: dict[str, tuple[Parser, object]] = {
     "compression.gzip.level": (_pattern_parser("-1|[1-9]", "-1 or an integer from 1 to 9"), -1),
-    "compression.lz4.level": (_integer(1, 17), 9),
-    "compression.zstd.level": (_integer(-131072, 22), 3),
-    "delete.retention.ms": (_integer(0), 86_400_000),
-    "file.delete.delay.ms": (_integer(0), 60_000),
-    "flush.messages": (_integer(1), _LONG_MAX),
-    "flush.ms": (_integer(0), _LONG_MAX),
+    "compression.lz4.level": (_integer_parser(1, 17), 9),
+    "compression.zstd.level": (_integer_parser(-131072, 22), 3),
+    "delete.retention.ms": (_integer_parser(0), 86_400_000),
+    "file.delete.delay.ms": (_integer_parser(0), 60_000),
+    "flush.messages": (_integer_parser(1), _LONG_MAX),
+    "flush.ms": (_integer_parser(0), _LONG_MAX),
     "follower.replication.throttled.replicas": (_parse_replicas, ""),
-    "index.interval.bytes": (_integer(0, _INT_MAX), 4096),
+    "index.interval.bytes": (_integer_parser(0, _INT_MAX), 4096),
     "leader.replication.throttled.replicas": (_parse_replicas, ""),
-    "max.compaction.lag.ms": (_integer(1), _LONG_MAX),
+    "max.compaction.lag.ms": (_integer_parser(1), _LONG_MAX),
     "message.downconversion.enable": (_FLAG, None),
     "message.format.version": (_pattern_parser(r"[-.\w]{1,20}", "a version of Kafka"), None),
-    "message.timestamp.after.max.ms": (_integer(0), _LONG_MAX),
-    "message.timestamp.before.max.ms": (_integer(0), _LONG_MAX),
-    "message.timestamp.difference.max.ms": (_integer(0), None),
-    "min.cleanable.dirty.ratio": (_ratio, 0.5),
-    "min.compaction.lag.ms": (_integer(0), 0),
-    "min.insync.replicas": (_integer(1, _INT_MAX), 1),
+    "message.timestamp.after.max.ms": (_integer_parser(0), _LONG_MAX),
+    "message.timestamp.before.max.ms": (_integer_parser(0), _LONG_MAX),
+    "message.timestamp.difference.max.ms": (_integer_parser(0), None),
+    "min.cleanable.dirty.ratio": (_parse_ratio, 0.5),
+    "min.compaction.lag.ms": (_integer_parser(0), 0),
+    "min.insync.replicas": (_integer_parser(1, _INT_MAX), 1),
     "preallocate": (_FLAG, "false"),
     "remote.log.copy.disable": (_FLAG, "false"),
     "remote.log.delete.on.disable": (_FLAG, "false"),
     "remote.storage.enable": (_FLAG, "false"),
-    "segment.index.bytes": (_integer(4, _INT_MAX), 10 << 20),
-    "segment.jitter.ms": (_integer(0), 0),
+    "segment.index.bytes": (_integer_parser(4, _INT_MAX), 10 << 20),
+    "segment.jitter.ms": (_integer_parser(0), 0),
     "unclean.leader.election.enable": (_FLAG, "false"),
 }
 _PARSERS = {name: equivalent.parse for name, equivalent in _EQUIVALENTS.items()}
@@ -199,7 +202,7 @@ def requires_keys(config: TopicConfig) -> bool:
     return "compact" in policies and (config.cleanup_policy == "compact" or "delete" in policies)
 
 
-class Configs:
+class KafkaConfigs:
     """A topic's configuration in Kafka's terms. `default` is that of a new topic. Methods raise KafkaError."""
 
     def __init__(self, config: TopicConfig, default: TopicConfig) -> None:

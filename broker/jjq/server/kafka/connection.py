@@ -13,7 +13,7 @@ from typing import Any, cast
 
 from jjq.errors import JjqError, Unauthorized
 from jjq.server.kafka.codes import ProtocolError
-from jjq.server.kafka.session import Session
+from jjq.server.kafka.session import KafkaSession
 from jjq.server.memory import CHECK_S, TOO_SLOW, Reservation
 from jjq.server.tcp import start_tls
 
@@ -28,15 +28,15 @@ _CLOSE_S = 5.0
 _ARRIVAL_S = 0.002  # how long a write waits for the next request, so that they share a sync
 
 
-class Connection(asyncio.Protocol):
+class KafkaConnection(asyncio.Protocol):
     """Answers requests in order. It executes none while the client is not reading its responses."""
 
     transport: asyncio.Transport
 
     def __init__(
-        self, connected: Callable[[Connection], None], tls: ssl.SSLContext | None, memory: Reservation
+        self, on_connected: Callable[[KafkaConnection], None], tls: ssl.SSLContext | None, memory: Reservation
     ) -> None:
-        self._on_connected = connected
+        self._on_connected = on_connected
         self._tls = tls
         self.memory = memory
         self._input = bytearray()
@@ -45,9 +45,9 @@ class Connection(asyncio.Protocol):
         self._state_changed = asyncio.Event()
         self._socket_lost = asyncio.Event()
         self._connected_at = self._active_at = time.monotonic()
-        self._writable = True
+        self._is_writable = True
         self._input_ended = False  # no more input will arrive, or be read
-        self._session: Session | None = None
+        self._session: KafkaSession | None = None
         self._waiting_task: asyncio.Task[Any] | None = None  # the running request or wait, if it can be abandoned
         self._answering_task: asyncio.Task[Any] | None = None
         self._watchdog: asyncio.TimerHandle | None = None
@@ -71,19 +71,19 @@ class Connection(asyncio.Protocol):
             self._state_changed.set()
 
     def _input_limit(self) -> int:
-        established = self._session is not None and self._session.established
+        established = self._session is not None and self._session.is_established
         return max(self._awaited_frame_bytes, _INPUT_BYTES if established else 1 << 16)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._socket_lost.set()
-        self._writable = True  # records that were sent with acks=0 are still appended
+        self._is_writable = True  # records that were sent with acks=0 are still appended
         self.stop()
 
     def pause_writing(self) -> None:
-        self._writable = False
+        self._is_writable = False
 
     def resume_writing(self) -> None:
-        self._writable, self._active_at = True, time.monotonic()
+        self._is_writable, self._active_at = True, time.monotonic()
         self._state_changed.set()
 
     def stop(self) -> None:
@@ -95,7 +95,7 @@ class Connection(asyncio.Protocol):
         if self._waiting_task is not None:
             self._waiting_task.cancel()
 
-    async def serve(self, session: Session, host: str) -> None:
+    async def serve(self, session: KafkaSession, host: str) -> None:
         self._session = session
         try:
             await session.start()
@@ -137,7 +137,7 @@ class Connection(asyncio.Protocol):
             raise ConnectionAbortedError("the client left during the TLS handshake")
         self.transport = tls_transport
 
-    async def _serve_requests(self, session: Session) -> None:
+    async def _serve_requests(self, session: KafkaSession) -> None:
         frames: deque[bytes] = deque()
         while not session.has_failed:
             self._state_changed.clear()
@@ -147,7 +147,7 @@ class Connection(asyncio.Protocol):
                 self.take_frames(session, frames)
             if frames and self._input_ended and session.may_wait(frames[0]):
                 return
-            if frames and self._writable:
+            if frames and self._is_writable:
                 if not await self._answer_requests(session, frames):
                     return
                 continue
@@ -158,7 +158,7 @@ class Connection(asyncio.Protocol):
             if not await self._wait_for_socket(session):
                 return
 
-    async def _answer_requests(self, session: Session, frames: deque[bytes]) -> bool:
+    async def _answer_requests(self, session: KafkaSession, frames: deque[bytes]) -> bool:
         """Execute at least one request. Returns False if it was abandoned."""
         task = self._answering_task = asyncio.current_task()
         assert task is not None
@@ -187,7 +187,7 @@ class Connection(asyncio.Protocol):
             await asyncio.sleep(0)  # a request may finish without waiting, and other connections need their turn
         return True
 
-    def _check_delay(self, session: Session) -> None:
+    def _check_delay(self, session: KafkaSession) -> None:
         """Abandon the running request if it holds memory that others need."""
         self._watchdog = None
         if self._answering_task is None:
@@ -206,7 +206,7 @@ class Connection(asyncio.Protocol):
     def is_open(self) -> bool:
         return not self._input_ended and self.transport.is_reading()
 
-    async def take_arrived(self, session: Session, frames: deque[bytes]) -> None:
+    async def wait_for_frames(self, session: KafkaSession, frames: deque[bytes]) -> None:
         # An oversized frame is refused again after the running request has been answered.
         with contextlib.suppress(ProtocolError, TimeoutError):
             async with asyncio.timeout(_ARRIVAL_S):
@@ -236,12 +236,12 @@ class Connection(asyncio.Protocol):
         if not self._input_ended:
             self.transport.resume_reading()
 
-    def take_frames(self, session: Session, frames: deque[bytes]) -> None:
+    def take_frames(self, session: KafkaSession, frames: deque[bytes]) -> None:
         """Move complete frames out of the input. Before authentication, each frame can change the limit of the next."""
         start = 0
         self._awaited_frame_bytes = 0
         with memoryview(self._input) as data:
-            while len(data) - start >= _PREFIX_BYTES + 2 and (session.established or not frames):
+            while len(data) - start >= _PREFIX_BYTES + 2 and (session.is_established or not frames):
                 size = int.from_bytes(data[start : start + _PREFIX_BYTES])
                 limit = session.frame_limit(bytes(data[start + _PREFIX_BYTES : start + _PREFIX_BYTES + 2]))
                 if size > limit and not frames:
@@ -257,13 +257,13 @@ class Connection(asyncio.Protocol):
         if not self._input_ended and len(self._input) < self._input_limit() and self.memory.has_room:
             self.transport.resume_reading()
 
-    async def _wait_for_socket(self, session: Session) -> bool:
+    async def _wait_for_socket(self, session: KafkaSession) -> bool:
         """Wait for the socket. Returns False after a timeout."""
-        if self._writable and not self._input:
+        if self._is_writable and not self._input:
             session.throttle.reset()
-        is_sending = not self._writable or session.responses.size > 0
+        is_sending = not self._is_writable or session.responses.size > 0
         deadline = self._active_at + (_PAUSE_S if self._input or is_sending else _IDLE_S)
-        if not session.established:
+        if not session.is_established:
             deadline = self._connected_at + HANDSHAKE_S
         if (timeout_s := deadline - time.monotonic()) <= 0:
             return False

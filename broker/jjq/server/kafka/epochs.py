@@ -31,20 +31,20 @@ def new_topic_delay_s(created_at: int, now: int) -> float:
     return remaining_s if 0 < remaining_s <= MAX_NEW_TOPIC_DELAY_S else 0.0
 
 
-def is_own(epoch: int) -> bool:
+def is_jjq_epoch(epoch: int) -> bool:
     """Whether a jjq store may have issued this epoch. Any other says nothing about a position."""
     return epoch >= _FIRST_JJQ_EPOCH
 
 
 def check_epoch(client_epoch: int, current_epoch: int) -> None:
     """Make a client refresh its metadata unless it knows the current epoch. It then validates its position."""
-    if client_epoch != current_epoch and is_own(client_epoch):
+    if client_epoch != current_epoch and is_jjq_epoch(client_epoch):
         raise KafkaError(Code.FENCED_LEADER_EPOCH if client_epoch < current_epoch else Code.UNKNOWN_LEADER_EPOCH)
 
 
 def lineage_of(topic: Topic, current_lineage: int, epoch: int, lineages: Callable[[], Iterable[int]]) -> int | None:
     """The latest of the `lineages` up to an epoch, or None if that is from before the topic got its name."""
-    if not is_own(epoch) or epoch >= epoch_of(topic.created_at, current_lineage):
+    if not is_jjq_epoch(epoch) or epoch >= epoch_of(topic.created_at, current_lineage):
         return current_lineage
     if epoch + MIN_CLOCK_LINEAGE < max(epoch_s(topic.created_at, 0), topic.row.swap.first_epoch_s):
         return None

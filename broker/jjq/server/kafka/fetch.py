@@ -22,7 +22,7 @@ from jjq.server.kafka.fetch_encoding import METADATA, encode_stored
 from jjq.server.kafka.live_fetch import fetch_live
 from jjq.server.kafka.messages import Reply, Request
 from jjq.server.kafka.records import Buffer, encode_gap
-from jjq.server.kafka.state import Client, Served, check_partition
+from jjq.server.kafka.state import Client, FetchPosition, check_partition
 from jjq.server.memory import SMALL_BYTES
 from jjq.server.operations.internals import (
     PartitionRead,
@@ -32,7 +32,7 @@ from jjq.server.operations.internals import (
     WaitingRead,
     batches_of,
     internals,
-    keep_offsets,
+    stabilize_offsets,
     store_time_us,
 )
 from jjq.server.operations.limits import RESPONSE_BYTES
@@ -50,14 +50,14 @@ _Slot = contextlib.AbstractContextManager[object]
 
 
 @dataclass(slots=True)
-class _Cursor:
+class _PartitionCursor:
     """One partition of a fetch."""
 
-    name: str
+    topic_name: str
     partition: int
     epoch: int
     offset: int
-    room: int
+    free_bytes: int
     reply: Reply
     chunks: list[Buffer] = field(default_factory=list)
     has_failed: bool = False
@@ -66,17 +66,17 @@ class _Cursor:
 
     @property
     def position(self) -> tuple[str, int, int]:
-        return self.name, self.partition, self.offset
+        return self.topic_name, self.partition, self.offset
 
 
-class _Fetch:
+class _PendingFetch:
     """Collects records over several polls, until there are enough."""
 
     def __init__(self, client: Client, request: Request, waiting_read: WaitingRead) -> None:
         body = request.body
         self._request = request
         self._version = request.version
-        client.quiet.clear()
+        client.idle_replies.clear()
         self._client = client
         self._waiting_read = waiting_read
         self._min_bytes = max(body.min_bytes, 1)
@@ -84,23 +84,25 @@ class _Fetch:
         self._response_bytes = 0
         self._has_more = False  # a partition has records that did not fit
         self._is_full = False
-        self._cursors: list[_Cursor] = []
+        self._cursors: list[_PartitionCursor] = []
         self._replies: list[Reply] = []
         self.retry_delay_s = 0.0  # until the last poll's withheld records may be read
         for topic in body.topics:
             replies = [{"partition_index": partition.partition, "high_watermark": -1} for partition in topic.partitions]
             self._replies.append({"topic": topic.topic, "partitions": replies})
             self._cursors += [
-                _Cursor(topic.topic, p.partition, p.current_leader_epoch, p.fetch_offset, p.partition_max_bytes, reply)
+                _PartitionCursor(
+                    topic.topic, p.partition, p.current_leader_epoch, p.fetch_offset, p.partition_max_bytes, reply
+                )
                 for p, reply in zip(topic.partitions, replies, strict=True)
             ]
         # The partition that has waited longest comes first, where a record of any size fits.
-        client.fetches += 1
+        client.fetch_count += 1
         self._cursors.sort(key=self._last_fetch_number)
 
-    def _last_fetch_number(self, cursor: _Cursor) -> int:
-        position = self._client.served.get((cursor.name, cursor.partition))
-        return 0 if position is None else position.turn
+    def _last_fetch_number(self, cursor: _PartitionCursor) -> int:
+        position = self._client.fetch_positions.get((cursor.topic_name, cursor.partition))
+        return 0 if position is None else position.fetch_number
 
     def poll(self, wait: Wait) -> bool:
         """Read what has arrived, and return whether the response is due."""
@@ -115,14 +117,14 @@ class _Fetch:
                 self._check_cursor(cursor, read)
                 topic = read.request.topic
                 if not (delay_s := new_topic_delay_s(topic.created_at, now)):
-                    self._client.settled.add((topic.id, topic.created_at))
+                    self._client.settled_topics.add((topic.id, topic.created_at))
                 if read.offsets.end and delay_s:
                     self.retry_delay_s = delay_s
                 elif cursor.offset < read.offsets.end:
                     due_reads.append((cursor, read))
         if due_reads:
             # A read from a database or object storage can take long, so only its encoding occupies a slot.
-            slot = self._client.state.conversions
+            slot = self._client.state.conversion_slots
             no_slot = contextlib.nullcontext()
             is_local = all(_is_local(read) for _, read in due_reads)
             with slot if is_local else no_slot:
@@ -134,10 +136,10 @@ class _Fetch:
     def _limit_room(self) -> None:
         """Shorten the response as response memory runs out, so that no consumer waits for a slower one."""
         memory = self._client.state.response_memory
-        free_memory = memory.limit - memory.used
+        free_memory = memory.limit - memory.used_bytes
         self._free_bytes = min(self._free_bytes, max(SMALL_BYTES - self._response_bytes, free_memory // _MEMORY_SHARE))
 
-    def _fill_response(self, due_reads: list[tuple[_Cursor, PartitionRead]], encoding_slot: _Slot) -> None:
+    def _fill_response(self, due_reads: list[tuple[_PartitionCursor, PartitionRead]], encoding_slot: _Slot) -> None:
         """Add the records of each read in turn. Those that a full response has no room for are not read."""
         self._limit_room()
         initial_bytes = self._response_bytes
@@ -147,7 +149,7 @@ class _Fetch:
         for cursor, read in due_reads:
             if self._is_full or (self._response_bytes and self._free_bytes <= reserved_bytes // 32):
                 break
-            if cursor.position == self._client.withheld and self._withhold_large_record(cursor):
+            if cursor.position == self._client.withheld_position and self._withhold_large_record(cursor):
                 break
             read.max_bytes = max(1, min(read.max_bytes, self._free_bytes))
             with self._reporting_errors(cursor):
@@ -157,18 +159,18 @@ class _Fetch:
             cursor.offset < read.offsets.end and not cursor.has_failed for cursor, read in due_reads
         )
 
-    def _poll_partitions(self, wait: Wait, *, retry: bool = True) -> list[tuple[_Cursor, PartitionRead]]:
+    def _poll_partitions(self, wait: Wait, *, retry: bool = True) -> list[tuple[_PartitionCursor, PartitionRead]]:
         """Read at every cursor that has not failed."""
         state = self._client.state
         read_requests = []
         reads = []
         for cursor in self._open_cursors():
             with self._reporting_errors(cursor):
-                self._client.caller.authorize("read", cursor.name)
+                self._client.caller.authorize("read", cursor.topic_name)
         with self._reporting_errors(*self._open_cursors()):
-            shared_topics = state.topics(cursor.name for cursor in self._open_cursors())
+            shared_topics = state.topics(cursor.topic_name for cursor in self._open_cursors())
             topics = {name: _pin_topic(topic) for name, topic in shared_topics.items()}
-            keep_offsets(state.store, topics.values())
+            stabilize_offsets(state.store, topics.values())
             for cursor in self._open_cursors():
                 with self._reporting_errors(cursor):
                     read_requests.append(self._plan_read(cursor, topics))
@@ -182,26 +184,26 @@ class _Fetch:
             else list(zip(self._open_cursors(), reads, strict=True))
         )
 
-    def _open_cursors(self) -> list[_Cursor]:
+    def _open_cursors(self) -> list[_PartitionCursor]:
         return [cursor for cursor in self._cursors if not cursor.has_failed]
 
-    def _plan_read(self, cursor: _Cursor, topics: Mapping[str, Topic]) -> PartitionRequest:
-        if (topic := topics.get(cursor.name)) is None:
+    def _plan_read(self, cursor: _PartitionCursor, topics: Mapping[str, Topic]) -> PartitionRequest:
+        if (topic := topics.get(cursor.topic_name)) is None:
             raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION)
         if cursor.partition >= topic.partitions:
-            self._client.state.forget_topic(cursor.name)
-            (topic := _pin_topic(self._client.state.topic(cursor.name))).keep_offsets()
+            self._client.state.forget_topic(cursor.topic_name)
+            (topic := _pin_topic(self._client.state.topic(cursor.topic_name))).keep_offsets()
         check_partition(cursor.partition, range(topic.partitions))
         self._switch_to_successor(cursor, topic)
         last_fetch = self._served_position(cursor)
-        room = max(min(cursor.room, self._free_bytes), 1)
+        room = max(min(cursor.free_bytes, self._free_bytes), 1)
         lineage = None if last_fetch is None or last_fetch.topic_id != topic.id else last_fetch.lineage
         # Records that turn out not to fit have been read and encoded for nothing, so expect the size of the last ones.
         record_bytes = max(_MIN_RECORD_BYTES, last_fetch.record_bytes if last_fetch else 0)
         rows = min((room - room // 16) // record_bytes + 1, _MAX_ROWS)
         return PartitionRequest(topic, cursor.partition, cursor.offset, lineage, rows, room, with_base=True)
 
-    def _switch_to_successor(self, cursor: _Cursor, topic: Topic) -> None:
+    def _switch_to_successor(self, cursor: _PartitionCursor, topic: Topic) -> None:
         """Move a cursor to the offset at which its client continues, if the topic was corrected."""
         last_fetch = self._served_position(cursor)
         if last_fetch is not None and last_fetch.topic_id == topic.id:
@@ -214,22 +216,24 @@ class _Fetch:
             is_same_table = bool(continuation.lowest) and last_fetch.row.table_id == topic.row.table_id
             if not is_same_table and cursor.offset > continuation.starts[cursor.partition]:
                 return
-            self._client.served.pop((cursor.name, cursor.partition))
+            self._client.fetch_positions.pop((cursor.topic_name, cursor.partition))
             last_fetch = None
         offset = resume_at(topic.row, last_fetch.topic_id if last_fetch else None, cursor.partition, cursor.offset)
         if last_fetch is not None:
-            self._client.served[cursor.name, cursor.partition] = last_fetch._replace(topic_id=topic.id, offset=offset)
+            self._client.fetch_positions[cursor.topic_name, cursor.partition] = last_fetch._replace(
+                topic_id=topic.id, offset=offset
+            )
         cursor.offset, cursor.is_moved = offset, cursor.is_moved or offset != cursor.offset
 
-    def _served_position(self, cursor: _Cursor) -> Served | None:
+    def _served_position(self, cursor: _PartitionCursor) -> FetchPosition | None:
         """Return the end of the last fetch, if the cursor continues there. Old clients send no leader epoch."""
-        position = self._client.served.get((cursor.name, cursor.partition))
+        position = self._client.fetch_positions.get((cursor.topic_name, cursor.partition))
         return position if position is not None and position.offset == cursor.offset and cursor.offset else None
 
     @contextlib.contextmanager
-    def _reporting_errors(self, *cursors: _Cursor) -> Iterator[None]:
+    def _reporting_errors(self, *cursors: _PartitionCursor) -> Iterator[None]:
         try:
-            with self._client.translated():
+            with self._client.translate_errors():
                 yield
         except KafkaError as error:
             for cursor in cursors:
@@ -237,7 +241,7 @@ class _Fetch:
                     cursor.reply["error_code"] = error.code
                 cursor.has_failed = True
 
-    def _check_cursor(self, cursor: _Cursor, read: PartitionRead) -> None:
+    def _check_cursor(self, cursor: _PartitionCursor, read: PartitionRead) -> None:
         topic = read.request.topic
         offsets = read.offsets
         last_fetch = self._served_position(cursor)
@@ -255,9 +259,9 @@ class _Fetch:
             cursor.reply["log_start_offset"] = emptied_at(topic.row, cursor.partition)
         if loss is not None or (last_fetch is not None and last_fetch.topic_id != topic.id):
             if not cursor.chunks:
-                self._client.served.pop((cursor.name, cursor.partition), None)
+                self._client.fetch_positions.pop((cursor.topic_name, cursor.partition), None)
             raise KafkaError(Code.OFFSET_OUT_OF_RANGE)
-        self._client.served[cursor.name, cursor.partition] = Served(
+        self._client.fetch_positions[cursor.topic_name, cursor.partition] = FetchPosition(
             topic.id,
             offsets.lineage,
             cursor.offset,
@@ -268,7 +272,7 @@ class _Fetch:
 
     def _encode_records(
         self,
-        cursor: _Cursor,
+        cursor: _PartitionCursor,
         read: PartitionRead,
         batches: Iterator[pa.RecordBatch] | ReadLoss | JjqError,
         encoding_slot: _Slot,
@@ -280,7 +284,7 @@ class _Fetch:
         topic = read.request.topic
         epoch = epoch_of(topic.created_at, read.offsets.lineage)
         for batch in batches:
-            room = min(cursor.room, self._free_bytes)
+            room = min(cursor.free_bytes, self._free_bytes)
             with encoding_slot:
                 chunks, count, end = encode_stored(topic, batch, cursor.offset, epoch, room)
             size = sum(map(len, chunks))
@@ -298,31 +302,33 @@ class _Fetch:
                 cursor, read, [encode_gap(read.next_offset, epoch, with_marker=needs_marker)], 1, read.next_offset
             )
 
-    def _withhold_large_record(self, cursor: _Cursor) -> bool:
+    def _withhold_large_record(self, cursor: _PartitionCursor) -> bool:
         """Make the large record at a cursor wait, if other responses fill the memory. Returns whether it waits."""
         client = self._client
         memory = self._client.state.response_memory
-        client.withheld = cursor.position if memory.used - client.responses.size >= memory.limit else None
-        if client.withheld is not None:
+        client.withheld_position = (
+            cursor.position if memory.used_bytes - client.responses.size >= memory.limit else None
+        )
+        if client.withheld_position is not None:
             self.retry_delay_s = _MEMORY_RETRY_S
             self._is_full = True
-        return client.withheld is not None
+        return client.withheld_position is not None
 
     def _add_chunks(
-        self, cursor: _Cursor, read: PartitionRead, chunks: list[Buffer], record_count: int, end_offset: int
+        self, cursor: _PartitionCursor, read: PartitionRead, chunks: list[Buffer], record_count: int, end_offset: int
     ) -> None:
         size = sum(map(len, chunks))
         cursor.chunks += chunks
         cursor.offset = end_offset
-        cursor.room = cursor.room - size
+        cursor.free_bytes = cursor.free_bytes - size
         cursor.is_moved = False
         self._response_bytes = self._response_bytes + size
         self._free_bytes = self._free_bytes - size
         topic = read.request.topic
-        position = Served(
-            topic.id, read.offsets.lineage, end_offset, size // record_count, self._client.fetches, topic.row
+        position = FetchPosition(
+            topic.id, read.offsets.lineage, end_offset, size // record_count, self._client.fetch_count, topic.row
         )
-        self._client.served[cursor.name, cursor.partition] = position
+        self._client.fetch_positions[cursor.topic_name, cursor.partition] = position
 
     def reply(self) -> Reply:
         self._client.is_live = not self._has_more and self._response_bytes <= _LIVE_BYTES
@@ -334,7 +340,7 @@ class _Fetch:
             cursor.reply["records"] = cursor.chunks
         reply = {"responses": self._replies}
         if self._client.needs_idle_epochs:
-            idle_epochs.add(self._request, reply)
+            idle_epochs.add_empty_batches(self._request, reply)
         return reply
 
 
@@ -379,12 +385,12 @@ async def fetch(client: Client, request: Request) -> Reply:
             return reply
         wait_s = deadline - time.monotonic()
     with internals(client.state.store).waiting_read(wait_s) as waiting_read, contextlib.ExitStack() as cleanup:
-        pending_fetch = _Fetch(client, request, waiting_read)
+        pending_fetch = _PendingFetch(client, request, waiting_read)
         first_attempt = waiting_read.next_attempt()
         if await asyncio.to_thread(pending_fetch.poll, first_attempt) or first_attempt.is_last:
             return pending_fetch.reply()
         try:
-            cleanup.enter_context(client.state.guard.subscription(client.caller))
+            cleanup.enter_context(client.state.guard.subscription_slot(client.caller))
         except TooManyRequests:  # this client polls instead of being notified
             await asyncio.sleep(waiting_read.remaining_s)
         await waiting_read.until_in_thread(pending_fetch.poll, lambda: pending_fetch.retry_delay_s or _MAX_WAIT_S)

@@ -100,22 +100,22 @@ class FrameReader:
                 return value
         raise ValueError("a varint is too long")
 
-    def count(self, elements: int) -> None:
+    def count_elements(self, elements: int) -> None:
         self.elements += elements
         if self.elements > MAX_ELEMENTS:
             raise ValueError(f"it has more than {MAX_ELEMENTS:,} array elements")
 
     def skip_tags(self) -> None:
-        self.count(tags := self.varint())
+        self.count_elements(tags := self.varint())
         for _ in range(tags):
             self.varint()
             self.take(self.varint())
 
 
-Reader = Callable[[FrameReader], Any]
+FieldReader = Callable[[FrameReader], Any]
 
 
-def reader(fields: tuple[Field, ...], version: int, flexible: bool) -> Reader:
+def reader(fields: tuple[Field, ...], version: int, flexible: bool) -> FieldReader:
     """A function that reads a struct as an object. Fields that the version lacks have their defaults."""
     struct_class = type("Struct", (), {field.name: field.default for field in fields})
     steps: list[tuple[Any, Any, int]] = [
@@ -141,7 +141,7 @@ def reader(fields: tuple[Field, ...], version: int, flexible: bool) -> Reader:
     return read
 
 
-def _value_reader(field: Field, version: int, flexible: bool) -> Reader:
+def _value_reader(field: Field, version: int, flexible: bool) -> FieldReader:
     """Return a function that reads a struct, or a field that begins with its length."""
     is_text = field.kind == "string" and not field.is_array
     nullable = version in field.nullable
@@ -169,7 +169,7 @@ def _value_reader(field: Field, version: int, flexible: bool) -> Reader:
             raise ValueError(f"{field.name} has the length {length}")
         if not field.is_array:
             return source.take(length).decode() if is_text else source.take(length)
-        source.count(length)
+        source.count_elements(length)
         if read_rows is not None:
             return read_rows(source, length)
         if read_element is not None:
@@ -194,10 +194,10 @@ def _rows_reader(fields: tuple[Field, ...], version: int) -> Callable[[FrameRead
     return lambda source, count: list(map(struct_class, layout.iter_unpack(source.take(count * layout.size))))
 
 
-Writer = Callable[[Any, list[Any]], None]  # appends the encoded chunks of a value to a list
+FieldWriter = Callable[[Any, list[Any]], None]  # appends the encoded chunks of a value to a list
 
 
-def writer(fields: tuple[Field, ...], version: int, flexible: bool) -> Writer:
+def writer(fields: tuple[Field, ...], version: int, flexible: bool) -> FieldWriter:
     """A function that writes a struct from a dict. Omitted fields get their defaults."""
     steps: list[tuple[Any, Any, Any, bool]] = [
         (run[0].name, run[0].default, _value_writer(run[0], version, flexible), False)
@@ -218,7 +218,7 @@ def writer(fields: tuple[Field, ...], version: int, flexible: bool) -> Writer:
     return write
 
 
-def _value_writer(field: Field, version: int, flexible: bool) -> Writer:
+def _value_writer(field: Field, version: int, flexible: bool) -> FieldWriter:
     is_text = field.kind == "string" and not field.is_array
     encode_length = _encode_compact_length if flexible else (_INT16 if is_text else _INT32).pack
     code = _FORMATS.get(field.kind)
@@ -251,7 +251,7 @@ def _value_writer(field: Field, version: int, flexible: bool) -> Writer:
     return write
 
 
-def _nullable_struct_writer(write_struct: Writer) -> Writer:
+def _nullable_struct_writer(write_struct: FieldWriter) -> FieldWriter:
     def write(value: Any, chunks: list[Any]) -> None:
         chunks.append(_NULL if value is None else _PRESENT)
         if value is not None:

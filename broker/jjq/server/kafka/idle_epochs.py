@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from jjq.server.kafka.codes import Code, KafkaError
-from jjq.server.kafka.epochs import NO_EPOCH, is_own
+from jjq.server.kafka.epochs import NO_EPOCH, is_jjq_epoch
 from jjq.server.kafka.messages import Reply, Request
 from jjq.server.kafka.records import encode_gap
 from jjq.server.kafka.state import Client
@@ -34,7 +34,7 @@ def require_validation(client: Client, version: int, key: tuple[str, int], clien
         raise KafkaError(Code.FENCED_LEADER_EPOCH)
 
 
-def add(fetch: Request, reply: Reply) -> None:
+def add_empty_batches(fetch: Request, reply: Reply) -> None:
     """Give each idle partition an empty batch. The request's epoch is current, or the partition would have an error."""
     for topic, topic_reply in zip(fetch.body.topics, reply.get("responses", ()), strict=False):
         for partition_request, partition in zip(topic.partitions, topic_reply["partitions"], strict=True):
@@ -44,6 +44,6 @@ def add(fetch: Request, reply: Reply) -> None:
 
 def empty_batch(query: Any) -> bytes:
     """The records for an idle partition of a request."""
-    if query.fetch_offset > 0 and is_own(query.current_leader_epoch):
+    if query.fetch_offset > 0 and is_jjq_epoch(query.current_leader_epoch):
         return encode_gap(query.fetch_offset, query.current_leader_epoch, with_marker=False)
     return b""

@@ -12,7 +12,7 @@ def broker_addresses(client: Client, nodes: Nodes) -> dict[int, Address]:
     """Return at least one address, by node ID. A broker that lacks the client's listener is left out."""
     if client.second_address is None:
         return {node.id: Address(node.host, node.port) for node in nodes.by_id.values()}
-    own_address = {nodes.own.id: client.second_address}
+    own_address = {nodes.own_node.id: client.second_address}
     second_addresses = nodes.second_addresses | own_address
     addresses = {}
     for node in nodes.by_id.values():

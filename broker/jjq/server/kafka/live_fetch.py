@@ -15,10 +15,10 @@ from jjq.base.blocking import WouldBlock
 from jjq.errors import JjqError
 from jjq.scans.history import emptied_at
 from jjq.server.kafka import idle_epochs
-from jjq.server.kafka.epochs import epoch_of, is_own
+from jjq.server.kafka.epochs import epoch_of, is_jjq_epoch
 from jjq.server.kafka.fetch_encoding import encode_recent
 from jjq.server.kafka.messages import Reply, Request, encode_partition
-from jjq.server.kafka.state import Client, Quiet, Served
+from jjq.server.kafka.state import Client, FetchPosition, IdleReply
 from jjq.server.memory import SMALL_BYTES
 from jjq.server.operations.internals import ReaderPosition, UnreadTail, Wait, WaitLoop, listen_to, tail_caches_of
 from jjq.system.notification import Listener
@@ -38,7 +38,7 @@ async def fetch_live(client: Client, request: Request, deadline: float) -> Reply
     Returns None, without any effect on the client's positions, if the fetch must take the general path.
     """
     try:
-        with client.state.guard.subscription(client.caller):
+        with client.state.guard.subscription_slot(client.caller):
             return await _LiveFetch(client, request).answer(deadline)
     except (_NotLive, JjqError):
         return None
@@ -55,7 +55,7 @@ class _LiveFetch:
         self._stale_positions: list[ReaderPosition] = []  # of the last attempt, if their cache entries need a check
         for topic in request.body.topics:
             for query in topic.partitions:
-                position = client.served.get((topic.topic, partition := query.partition))
+                position = client.fetch_positions.get((topic.topic, partition := query.partition))
                 if position is None or position.offset != query.fetch_offset:
                     raise _NotLive
                 self._partition_keys.add((position.topic_id, partition))
@@ -108,7 +108,7 @@ class _LiveFetch:
         tails = iter(self._read_tails(topics, wait, may_block))
         self._encodable_bytes = _RESPONSE_BYTES if may_block else _LOOP_BYTES
         responses = []
-        new_positions = dict[tuple[str, int], Served]()
+        new_positions = dict[tuple[str, int], FetchPosition]()
         size = 0
         version = self._request.version
         for topic_query, topic in zip(body.topics, topics, strict=True):
@@ -119,7 +119,7 @@ class _LiveFetch:
                     raise _NotLive
                 key = (name, query.partition)
                 inputs = (version, query, topic, tail.offsets)
-                if (idle_reply := client.quiet.get(key)) is not None and idle_reply[:-1] == inputs:
+                if (idle_reply := client.idle_replies.get(key)) is not None and idle_reply[:-1] == inputs:
                     replies.append(idle_reply.reply)
                     continue
                 records = self._encode_records(topic, query, tail, may_block)
@@ -129,11 +129,11 @@ class _LiveFetch:
                 replies.append(self._encode_partition_reply(topic, query, tail, records))
                 if records:
                     record_bytes = len(records) // (end - query.fetch_offset)
-                    new_positions[key] = Served(
-                        topic.id, tail.offsets.lineage, end, record_bytes, client.fetches + 1, topic.row
+                    new_positions[key] = FetchPosition(
+                        topic.id, tail.offsets.lineage, end, record_bytes, client.fetch_count + 1, topic.row
                     )
                 else:
-                    client.quiet[key] = Quiet(*inputs, replies[-1])
+                    client.idle_replies[key] = IdleReply(*inputs, replies[-1])
             responses.append({"topic": name, "partitions": replies})
         is_due = size >= max(body.min_bytes, 1) or wait.is_last
         if (is_due or self._has_waited) and not all(client.caller.is_granted("read", topic.name) for topic in topics):
@@ -141,8 +141,8 @@ class _LiveFetch:
         self._has_waited = True
         if is_due:
             self._charge_response_memory(size)
-            client.served |= new_positions
-            client.fetches += 1
+            client.fetch_positions |= new_positions
+            client.fetch_count += 1
         return {"responses": responses} if is_due else None
 
     def _resolve_topics(self, may_block: bool) -> list[Topic]:
@@ -152,7 +152,7 @@ class _LiveFetch:
         for topic in map(client.state.topics(names).get if may_block else client.state.recent_topic, names):
             if topic is None:
                 raise _NotLive if may_block else WouldBlock
-            if (topic.id, topic.created_at) not in client.settled:
+            if (topic.id, topic.created_at) not in client.settled_topics:
                 raise _NotLive
             topics.append(topic)
         return topics
@@ -163,7 +163,7 @@ class _LiveFetch:
             row = topic.row
             name = topic_query.topic
             for query in topic_query.partitions:
-                position = self._client.served[name, query.partition]
+                position = self._client.fetch_positions[name, query.partition]
                 if position.topic_id != row.id or name != row.name:
                     raise _NotLive
                 positions.append((row, query.partition, position.offset, position.lineage))
@@ -174,11 +174,11 @@ class _LiveFetch:
             raise
 
     def _encode_records(self, topic: Topic, query: Any, tail: UnreadTail, may_block: bool) -> bytes:
-        position = self._client.served[topic.name, query.partition]
+        position = self._client.fetch_positions[topic.name, query.partition]
         client_epoch = query.current_leader_epoch
         if topic.id != position.topic_id:
             raise _NotLive
-        if client_epoch != (epoch := epoch_of(topic.created_at, position.lineage)) and is_own(client_epoch):
+        if client_epoch != (epoch := epoch_of(topic.created_at, position.lineage)) and is_jjq_epoch(client_epoch):
             raise _NotLive
         chunks = []
         for batch in tail.batches:
@@ -206,7 +206,7 @@ class _LiveFetch:
 
     def _charge_response_memory(self, size: int) -> None:
         memory = self._client.state.response_memory
-        if size > self._request.body.max_bytes or size > max(SMALL_BYTES, (memory.limit - memory.used) // 8):
+        if size > self._request.body.max_bytes or size > max(SMALL_BYTES, (memory.limit - memory.used_bytes) // 8):
             raise _NotLive
         if size > _LOOP_BYTES:
             self._client.responses.grow(size)

@@ -11,7 +11,7 @@ from jjq.server.kafka import replicas
 from jjq.server.kafka.codes import Code
 from jjq.server.kafka.messages import Reply, Request
 from jjq.server.kafka.state import Client
-from jjq.server.kafka.topics import outcome
+from jjq.server.kafka.topics import record_outcome
 from jjq.server.operations.internals import describe_existing
 
 _END = -1
@@ -38,7 +38,7 @@ def describe_log_dirs(client: Client, request: Request) -> Reply:
         for partition in topic.describe()["partitions"]:
             number = partition["partition"]
             is_wanted = requested_keys is None or (topic.name, number) in requested_keys
-            if is_wanted and replicas.leader(nodes, topic.name, number) == nodes.own.id:
+            if is_wanted and replicas.leader(nodes, topic.name, number) == nodes.own_node.id:
                 sizes.append({"partition_index": number, "partition_size": partition["bytes"]})
         return {"name": topic.name, "partitions": sizes}
 
@@ -53,7 +53,9 @@ def delete_records(client: Client, request: Request) -> Reply:
     for topic in request.body.topics:
         replies = [{"partition_index": p.partition_index, "low_watermark": -1} for p in topic.partitions]
         topic_outcome: Reply = {}
-        with outcome(client, topic_outcome, Code.POLICY_VIOLATION, message=False):  # as Kafka's for a compacted topic
+        with record_outcome(
+            client, topic_outcome, Code.POLICY_VIOLATION, with_message=False
+        ):  # as Kafka's for a compacted topic
             client.caller.authorize("topic.trim", topic.name)
             _trim_partitions(client.state.store.topic(topic.name), topic.partitions, replies)
         topics.append({"name": topic.name, "partitions": [topic_outcome | reply for reply in replies]})

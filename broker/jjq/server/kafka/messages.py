@@ -76,18 +76,18 @@ def encode_partition(request: Request, reply: Reply) -> bytes:
 
 
 @functools.cache
-def _partition_writer(api: Api, version: int) -> fields.Writer:
+def _partition_writer(api: Api, version: int) -> fields.FieldWriter:
     (partitions_field,) = (inner for outer in api.response for inner in outer.fields if inner.name == "partitions")
     return fields.writer(partitions_field.fields, version, version >= api.first_flexible)
 
 
 @functools.cache
-def _request_reader(api: Api, version: int) -> fields.Reader:
+def _request_reader(api: Api, version: int) -> fields.FieldReader:
     return fields.reader(api.request, version, version >= api.first_flexible)
 
 
 @functools.cache
-def _response_writer(api: Api, version: int) -> fields.Writer:
+def _response_writer(api: Api, version: int) -> fields.FieldWriter:
     return fields.writer(api.response, version, version >= api.first_flexible)
 
 

@@ -30,7 +30,7 @@ _EARLIEST = -2
 _HIGHEST_TIMESTAMP = -3
 
 
-class Partitions:
+class PartitionLookup:
     """The current offsets of the topics that a request names, read together."""
 
     def __init__(self, client: Client, names: Iterable[str], operation: str = "read") -> None:
@@ -54,7 +54,7 @@ class Partitions:
 
     def _try_for_topic(self, name: str, call: Callable[..., object], *arguments: object) -> bool:
         try:
-            with self._client.translated():
+            with self._client.translate_errors():
                 call(*arguments)
         except KafkaError as error:
             self._errors[name] = error
@@ -93,7 +93,7 @@ async def list_offsets(client: Client, request: Request) -> Reply:
 def _list_offsets(client: Client, request: Request) -> tuple[Reply, float]:
     """The reply, and the seconds to wait before computing it again because a topic is too new, or 0."""
     client.check_token()
-    partitions = Partitions(client, (topic.name for topic in request.body.topics))
+    partitions = PartitionLookup(client, (topic.name for topic in request.body.topics))
     delays_s = [0.0]
     partitions_by_time: dict[tuple[str, int], set[int]] = {}
     for topic in request.body.topics:
@@ -128,16 +128,16 @@ def _list_offsets(client: Client, request: Request) -> tuple[Reply, float]:
     def answer(name: str, query: Any) -> Reply:
         reply: Reply = {"partition_index": query.partition_index}
         try:
-            with client.translated():
+            with client.translate_errors():
                 topic, offsets = partitions.find(name, query.partition_index, query.current_leader_epoch)
                 reply["offset"], reply["timestamp"] = offset_at(topic, offsets, query.timestamp)
-                position = client.served.get(key := (name, query.partition_index))
+                position = client.fetch_positions.get(key := (name, query.partition_index))
                 if (
                     position is not None
                     and position.offset == reply["offset"] < offsets.end
                     and position.topic_id != topic.id
                 ):
-                    del client.served[key]  # a fetch from there is now a seek, which no correction may move
+                    del client.fetch_positions[key]  # a fetch from there is now a seek, which no correction may move
                 if reply["offset"] > 0:
                     delays_s.append(partitions.read_delay_s(topic, offsets))
                 if reply["offset"] >= 0:
@@ -165,12 +165,12 @@ def offset_for_leader_epoch(client: Client, request: Request) -> Reply:
 
     After the epoch has changed, a consumer asks how much of what it read is still valid, and goes back there.
     """
-    partitions = Partitions(client, (topic.topic for topic in request.body.topics))
+    partitions = PartitionLookup(client, (topic.topic for topic in request.body.topics))
 
     def answer(name: str, query: Any) -> Reply:
         reply: Reply = {"partition": query.partition}
         try:
-            with client.translated():
+            with client.translate_errors():
                 topic, offsets = partitions.find(name, query.partition, query.current_leader_epoch)
                 reply["end_offset"] = end_of_lineage(
                     topic, offsets, partitions.lineage_of(topic, offsets, query.leader_epoch)

@@ -25,14 +25,14 @@ from jjq.columns.headers import headers_size
 from jjq.errors import JjqError, RecordTooLarge
 from jjq.format.requests import Append
 from jjq.format.sequences import ID_BITS, REMEMBERED, Sequenced, StaleEpoch, UnknownProducer
-from jjq.server.auth.guard import NEEDS
+from jjq.server.auth.guard import PERMISSION_FOR
 from jjq.server.kafka import configs, rows
 from jjq.server.kafka.codes import Code, KafkaError, ProtocolError
 from jjq.server.kafka.messages import PRODUCE, Reply, Request, api_of, decode
-from jjq.server.kafka.record_arrays import Columns
+from jjq.server.kafka.record_arrays import RecordColumns
 from jjq.server.kafka.records import (
     NO_TIMESTAMP,
-    Budget,
+    DecodeBudget,
     DecodedBatch,
     OpenedBatch,
     decode_batch,
@@ -41,7 +41,7 @@ from jjq.server.kafka.records import (
     sequence_of,
 )
 from jjq.server.kafka.small_batches import SMALL_BYTES
-from jjq.server.kafka.state import Client, Failed, check_partition
+from jjq.server.kafka.state import Client, FailedBatches, check_partition
 from jjq.server.kafka.transactions import coordinator, holding
 from jjq.server.memory import Reservation
 from jjq.server.operations.internals import internals, store_time_us
@@ -64,7 +64,7 @@ def init_producer_id(client: Client, request: Request) -> Reply:
     """
     if request.body.transactional_id is not None:
         return coordinator.init_producer_id(client, request)
-    if not client.can_somewhere(NEEDS["push"]):
+    if not client.can_somewhere(PERMISSION_FOR["push"]):
         return {"error_code": Code.CLUSTER_AUTHORIZATION_FAILED, "producer_epoch": -1}
     return {"producer_id": secrets.randbits(ID_BITS)}
 
@@ -80,7 +80,7 @@ class _ReceivedBatch(NamedTuple):
     partition: int
     batch: OpenedBatch
     sequenced: Sequenced | None
-    budget: Budget
+    budget: DecodeBudget
     reply: Reply
 
 
@@ -106,11 +106,11 @@ class ProduceGroup:
         self._client = client
         self._memory = memory
         self._decoded_bytes = self._charged_bytes = 0  # bytes of memory
-        self.largest = 0  # the size of the largest batch
-        self.small_batches: list[str] = []  # one entry for each small batch
+        self.largest_batch_bytes = 0  # the size of the largest batch
+        self.small_batch_topics: list[str] = []  # one entry for each small batch
         self._received_batches: list[_ReceivedBatch] = []
         self._undecoded_groups: deque[list[_ReceivedBatch]] = deque()
-        self._joint_budget = Budget(0, use_memory=self._use_memory)  # for the headers of batches that are joined
+        self._joint_budget = DecodeBudget(0, use_memory=self._use_memory)  # for the headers of batches that are joined
         self._writes: list[_PartitionWrite] = []
         self._transactional_id: str | None = None  # the transactional ID of all its requests
         self._has_begun = False  # it was charged to the token's rate, and may be partly written
@@ -147,7 +147,7 @@ class ProduceGroup:
         """
         if not self._undecoded_groups:
             self._take_requests(frames)
-            self.small_batches += [
+            self.small_batch_topics += [
                 received_batch.topic.name
                 for received_batch in self._received_batches
                 if len(received_batch.batch.body) < SMALL_BYTES
@@ -198,8 +198,14 @@ class ProduceGroup:
 
     def _add_request(self, request: Request) -> list[Reply]:
         """Add all batches of a request, or none."""
-        budget = Budget(self._client.state.settings.max_request_bytes, use_memory=self._use_memory)
-        savepoint = len(self._received_batches), self._body_bytes, self._batch_count, self._decoded_bytes, self.largest
+        budget = DecodeBudget(self._client.state.settings.max_request_bytes, use_memory=self._use_memory)
+        savepoint = (
+            len(self._received_batches),
+            self._body_bytes,
+            self._batch_count,
+            self._decoded_bytes,
+            self.largest_batch_bytes,
+        )
         refusals: list[Callable[[], None]] = []  # recorded last, because an interrupted request is added again
         try:
             topics = [
@@ -213,7 +219,7 @@ class ProduceGroup:
                 for topic in request.body.topic_data
             ]
         except (NoMemory, WouldBlock):
-            count, self._body_bytes, self._batch_count, self._decoded_bytes, self.largest = savepoint
+            count, self._body_bytes, self._batch_count, self._decoded_bytes, self.largest_batch_bytes = savepoint
             del self._received_batches[count:]
             raise
         for refuse in refusals:
@@ -240,7 +246,7 @@ class ProduceGroup:
         self._charged_bytes = total
 
     def _add_batch(
-        self, request: Request, name: str, partition: Any, budget: Budget, refusals: list[Callable[[], None]]
+        self, request: Request, name: str, partition: Any, budget: DecodeBudget, refusals: list[Callable[[], None]]
     ) -> Reply:
         client = self._client
         reply = {"index": partition.index}
@@ -249,7 +255,7 @@ class ProduceGroup:
         try:
             if request.body.acks not in (-1, 0, 1):
                 raise KafkaError(Code.INVALID_REQUIRED_ACKS)
-            with client.translated(Code.INVALID_RECORD):
+            with client.translate_errors(Code.INVALID_RECORD):
                 client.caller.authorize("push", name)
                 topic = client.state.topic(name)
                 if partition.index >= topic.partitions:
@@ -257,7 +263,10 @@ class ProduceGroup:
                 if not 0 <= partition.index < topic.partitions:
                     raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION, f"the topic has no partition {partition.index}")
                 batch = open_batch(partition.records or b"", budget, self._transactional_id is not None)
-                self._body_bytes, self.largest = self._body_bytes + len(batch.body), max(self.largest, len(batch.body))
+                self._body_bytes, self.largest_batch_bytes = (
+                    self._body_bytes + len(batch.body),
+                    max(self.largest_batch_bytes, len(batch.body)),
+                )
                 self._received_batches.append(
                     _ReceivedBatch(topic, partition.index, batch, sequence_of(partition.records), budget, reply)
                 )
@@ -270,12 +279,12 @@ class ProduceGroup:
             )
         return reply
 
-    def _decode_batches(self, group: list[_ReceivedBatch], budget: Budget) -> bool:
+    def _decode_batches(self, group: list[_ReceivedBatch], budget: DecodeBudget) -> bool:
         """Prepare or refuse batches. Returns False if they must be decoded singly, so that an invalid one fails alone."""
         first_batch = group[0]
         opened_batches = [member.batch for member in group]
         try:
-            with self._client.translated(Code.INVALID_RECORD):
+            with self._client.translate_errors(Code.INVALID_RECORD):
                 batch = (
                     decode_together(opened_batches, budget)
                     if len(group) > 1
@@ -317,7 +326,7 @@ class ProduceGroup:
         Raises TooManyRequests, without writing, while the token is over its rate. It continues after WouldBlock.
         """
         if self._writes and not self._has_begun:
-            self._client.caller.spend(self._record_count, self._body_bytes)
+            self._client.caller.charge_rate_limit(self._record_count, self._body_bytes)
             self._has_begun = True
         if self._transactional_id is not None and self._writes:
             self._buffer_in_transaction(self._transactional_id, may_block)
@@ -430,13 +439,13 @@ class ProduceGroup:
         partition = reply["index"]
         reply |= {"error_code": error.code, "base_offset": -1, "error_message": error.message}
         reply["record_errors"] = [{"batch_index": n, "batch_index_error_message": error.message} for n in error.records]
-        client.state.refusals.batch(name, partition, client.host, error, exists=exists)
+        client.state.refusals.record_refused_batch(name, partition, client.host, error, exists=exists)
         if batch is None:
             return
         failures = client.failed_batches
         key = (name, partition, batch.producer)
         continues = key in failures and batch.is_after(failures[key].last)
-        failures[key] = Failed(failures[key].first if continues else batch._replace(resumes=False), batch)
+        failures[key] = FailedBatches(failures[key].first if continues else batch._replace(resumes=False), batch)
         if len(failures) > _MAX_FAILED_BATCHES:
             raise ProtocolError("too many batches have failed on this connection")
 
@@ -478,7 +487,7 @@ def _error_of(request: Append, failure: KafkaError | None) -> KafkaError | None:
 def _check_sizes(batch: DecodedBatch, limit: int) -> None:
     if batch.size <= limit:
         return
-    records = batch.listed()
+    records = batch.to_lists()
     for index, (key, value) in enumerate(zip(records.keys, records.values, strict=True)):
         headers = records.headers[index] if records.headers else None
         size = len(key or b"") + len(value or b"") + headers_size(headers or ())
@@ -494,16 +503,16 @@ def _build_append(topic: Topic, partition: int, batch: DecodedBatch, now: int) -
     request = None
     if not topic.key and configs.requires_keys(topic.config):
         _check_keys(records.keys)
-    if isinstance(records, Columns):
+    if isinstance(records, RecordColumns):
         request = append.array_request(topic, records.values, records.keys, records.headers)
     if request is None:
-        keys, values, headers, _ = batch.listed()
+        keys, values, headers, _ = batch.to_lists()
         payloads = values if topic.schema is None else rows.to_rows(topic, keys, values)
         request = append.build_request(topic, payloads, keys, headers, None)
     if topic.key:
         rows.check_partition(topic, request, partition)
     if topic.config.timestamps == "producer":
-        times = records.timestamps.to_pylist() if isinstance(records, Columns) else records.timestamps
+        times = records.timestamps.to_pylist() if isinstance(records, RecordColumns) else records.timestamps
         request.stamps = _to_microseconds(times, now)
     return request
 

@@ -26,7 +26,7 @@ _EMPTY, _ZERO = pa.Array.from_buffers(
 )
 
 
-class Columns(NamedTuple):
+class RecordColumns(NamedTuple):
     """Records as arrays. Timestamps are int64 milliseconds."""
 
     timestamps: pa.Array
@@ -44,7 +44,7 @@ class RecordRun(NamedTuple):
     data: memoryview
 
 
-def encode(columns: Columns, append_time: bool, max_bytes: int, overhead: int) -> Iterator[RecordRun]:
+def encode(columns: RecordColumns, append_time: bool, max_bytes: int, overhead: int) -> Iterator[RecordRun]:
     """Encode as many records as fit `max_bytes`, but at least one. Each run costs `overhead` bytes.
 
     With `append_time`, each change of the timestamp starts another run.
@@ -73,7 +73,7 @@ def encode(columns: Columns, append_time: bool, max_bytes: int, overhead: int) -
     return map(RecordRun, np.diff(run_bounds).tolist(), timestamps[run_starts].tolist(), max_timestamps, run_bodies)
 
 
-def milliseconds(timestamps: pa.Array) -> pa.Array:
+def to_milliseconds(timestamps: pa.Array) -> pa.Array:
     """Round timestamps in microseconds down."""
     buffer = pa.py_buffer(_view_as_int64(timestamps) // 1000)  # pa.array would import pandas
     return pa.Array.from_buffers(pa.int64(), len(timestamps), [None, buffer])
@@ -140,7 +140,7 @@ class _ByteRanges(NamedTuple):
     is_null: np.ndarray[Any, Any]
 
 
-def decode(batches: Sequence[tuple[bytes, int, int]], take_headers: Callable[[int], None]) -> Columns | None:
+def decode(batches: Sequence[tuple[bytes, int, int]], take_headers: Callable[[int], None]) -> RecordColumns | None:
     """Decode batches together, given their data, record counts and first timestamps.
 
     Returns None if any record is malformed or unusual.
@@ -186,7 +186,7 @@ def decode(batches: Sequence[tuple[bytes, int, int]], take_headers: Callable[[in
             headers = pa.ListArray.from_arrays(
                 header_offsets.astype(np.int32), pairs, HEADERS, mask=pa.array(header_counts == 0)
             )
-        return Columns(
+        return RecordColumns(
             pa.array(np.repeat(first_times, batch_rows) + delta),
             _gather_bytes(buffer, keys),
             _gather_bytes(buffer, values),

@@ -19,7 +19,7 @@ from jjq.format.sequences import ID_BITS, Sequenced
 from jjq.server.kafka import record_arrays
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.compression import check_size, decompress
-from jjq.server.kafka.record_arrays import Columns
+from jjq.server.kafka.record_arrays import RecordColumns
 
 Buffer = bytes | memoryview
 Headers = list[tuple[str, bytes | None]]
@@ -44,7 +44,7 @@ _COMMIT_MARKER = bytes.fromhex("20 000000 08 0000 0001 0c 0000 00000000 00")
 
 
 @dataclass(slots=True)
-class Budget:
+class DecodeBudget:
     """The decompressed bytes, and the number of records and headers, that the rest of a request may have."""
 
     bytes: int
@@ -79,14 +79,14 @@ class OpenedBatch(NamedTuple):
 class DecodedBatch(NamedTuple):
     """Decoded records."""
 
-    records: RecordLists | Columns
+    records: RecordLists | RecordColumns
     size: int  # decompressed
 
-    def listed(self) -> RecordLists:
-        return _columns_to_lists(self.records) if isinstance(self.records, Columns) else self.records
+    def to_lists(self) -> RecordLists:
+        return _columns_to_lists(self.records) if isinstance(self.records, RecordColumns) else self.records
 
 
-def _columns_to_lists(columns: Columns) -> RecordLists:
+def _columns_to_lists(columns: RecordColumns) -> RecordLists:
     keys, values, timestamps = (column.to_pylist() for column in (columns.keys, columns.values, columns.timestamps))
     return RecordLists(keys, values, _headers_to_lists(columns.headers), timestamps)
 
@@ -109,7 +109,7 @@ def sequence_of(data: bytes | None) -> Sequenced | None:
     return sequence if sequence.producer >= 0 else None
 
 
-def open_batch(data: bytes, budget: Budget, in_transaction: bool = False) -> OpenedBatch:
+def open_batch(data: bytes, budget: DecodeBudget, in_transaction: bool = False) -> OpenedBatch:
     """Check the single batch that a produce request has for a partition. Raises KafkaError."""
     if len(data) > _FORMAT_AT and data[_FORMAT_AT] != 2:
         raise KafkaError(Code.UNSUPPORTED_FOR_MESSAGE_FORMAT, "only record format 2, of Kafka 0.11, is supported")
@@ -142,12 +142,12 @@ def open_batch(data: bytes, budget: Budget, in_transaction: bool = False) -> Ope
     return OpenedBatch(body, count, first_ts)
 
 
-def decode_batch(batch: OpenedBatch, budget: Budget) -> DecodedBatch:
+def decode_batch(batch: OpenedBatch, budget: DecodeBudget) -> DecodedBatch:
     """Decode one batch. Raises KafkaError."""
     return decode_together([batch], budget) or DecodedBatch(_decode_records(*batch, budget), len(batch.body))
 
 
-def decode_together(batches: Sequence[OpenedBatch], budget: Budget) -> DecodedBatch | None:
+def decode_together(batches: Sequence[OpenedBatch], budget: DecodeBudget) -> DecodedBatch | None:
     """Decode batches as one. Returns None if they have too few records, or must be checked by `decode_batch`."""
     if sum(batch.rows for batch in batches) < ARRAY_ROWS:
         return None
@@ -155,7 +155,7 @@ def decode_together(batches: Sequence[OpenedBatch], budget: Budget) -> DecodedBa
     return columns and DecodedBatch(columns, sum(len(batch.body) for batch in batches))
 
 
-def _decode_records(data: bytes, count: int, first_ts: int, budget: Budget) -> RecordLists:
+def _decode_records(data: bytes, count: int, first_ts: int, budget: DecodeBudget) -> RecordLists:
     keys: list[bytes | None] = []
     values: list[bytes | None] = []
     timestamps: list[int] = []
@@ -221,7 +221,7 @@ def _decode_records(data: bytes, count: int, first_ts: int, budget: Budget) -> R
     return RecordLists(keys, values, headers, timestamps)
 
 
-def _decode_headers(data: bytes, position: int, budget: Budget) -> tuple[Headers, int]:
+def _decode_headers(data: bytes, position: int, budget: DecodeBudget) -> tuple[Headers, int]:
     count, position = _read_unsigned_varint(data, position)
     if count & 1 or count > len(data) - position:  # each header takes at least two bytes
         raise ValueError("its header count is wrong")
@@ -341,7 +341,7 @@ def encode_batches(
 
 
 def encode_columns(
-    offset: int, epoch: int, columns: Columns, append_time: bool, max_bytes: int
+    offset: int, epoch: int, columns: RecordColumns, append_time: bool, max_bytes: int
 ) -> tuple[list[Buffer], int]:
     """Like `encode_batches`. Returns the chunks of the data, and the number of records."""
     if len(columns.timestamps) < ARRAY_ROWS:
@@ -358,7 +358,7 @@ def encode_columns(
 
 
 def encode_sparse(
-    offsets: Sequence[int], epoch: int, columns: Columns, append_time: bool, max_bytes: int
+    offsets: Sequence[int], epoch: int, columns: RecordColumns, append_time: bool, max_bytes: int
 ) -> EncodedBatches:
     """Like `encode_batches`, for records at ascending offsets with gaps, as Kafka's compaction leaves them."""
     keys, values, headers, timestamps = _columns_to_lists(columns)

@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Hashable
 
-from jjq.server.counters import Requests
+from jjq.server.counters import RequestCounters
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.wire import shorten_message
 
@@ -19,10 +19,10 @@ _MAX_SERIES = 1000
 _RETRIABLE_CODES = (Code.KAFKA_STORAGE_ERROR, Code.REQUEST_TIMED_OUT, Code.UNKNOWN_TOPIC_OR_PARTITION)
 
 
-class Refusals:
+class RefusalLog:
     """Counts refusals, and logs them at a limited rate. Thread-safe."""
 
-    def __init__(self, requests: Requests) -> None:
+    def __init__(self, requests: RequestCounters) -> None:
         self._requests = requests
         self._mutex = threading.Lock()
         self._logged_subjects: set[Hashable] = set()
@@ -39,12 +39,12 @@ class Refusals:
             self._logged_subjects.add(subject)
         log.warning("%s", shorten_message(message), extra={"fields": fields})
 
-    def batch(self, topic: str, partition: int, host: str, error: KafkaError, *, exists: bool) -> None:
+    def record_refused_batch(self, topic: str, partition: int, host: str, error: KafkaError, *, exists: bool) -> None:
         """Record a refused batch. Clients choose the names of missing topics, so those may be counted without one."""
         code = error.code.name.lower()
         retriable = str(error.code in _RETRIABLE_CODES).lower()
         with self._requests.mutex:
-            refusal_counts = self._requests.refused
+            refusal_counts = self._requests.refused_batches
             key = (topic, code, retriable)
             if not exists and key not in refusal_counts and len(refusal_counts) >= _MAX_SERIES:
                 key = "", code, retriable

@@ -78,7 +78,7 @@ def leader(nodes: Nodes, name: str, partition: int) -> int:
     return nodes.owner(f"{name} {partition}").id
 
 
-def listed(nodes: Nodes, leader_id: int, factor: int) -> list[int]:
+def list_replicas(nodes: Nodes, leader_id: int, factor: int) -> list[int]:
     """The leader, and then the other brokers. They repeat if there are fewer than the factor."""
     if factor == 1:
         return [leader_id]

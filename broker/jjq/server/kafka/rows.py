@@ -55,7 +55,9 @@ def check_partition(topic: Topic, request: Append, partition: int) -> None:
             raise KafkaError(Code.INVALID_RECORD, message, index)
 
 
-def few_to_values(topic: Topic, types: dict[str, pa.DataType], columns: Sequence[Sequence[Any]]) -> list[bytes | None]:
+def lists_to_values(
+    topic: Topic, types: dict[str, pa.DataType], columns: Sequence[Sequence[Any]]
+) -> list[bytes | None]:
     """`to_values` for lists of Python values."""
     rows = [dict(zip(types, row, strict=True)) for row in zip(*columns, strict=True)]
     return [None if topic.key and row.pop(DELETED) else row_to_json(row, types) for row in rows]

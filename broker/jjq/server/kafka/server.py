@@ -12,11 +12,11 @@ import msgspec  # noqa: F401 - topics with a schema need it, so a broker without
 from jjq.base.clock import parse_duration
 from jjq.base.properties import cached_property
 from jjq.server.auth.guard import Guard
-from jjq.server.counters import Requests
-from jjq.server.kafka.connection import Connection
-from jjq.server.kafka.groups.coordinator import Coordinator
+from jjq.server.counters import RequestCounters
+from jjq.server.kafka.connection import KafkaConnection
+from jjq.server.kafka.groups.coordinator import GroupCoordinator
 from jjq.server.kafka.groups.expiry import start_expiry
-from jjq.server.kafka.session import Handler, Session, handlers
+from jjq.server.kafka.session import Handler, KafkaSession, build_handlers
 from jjq.server.kafka.state import Address, Client, Node, ServerState, log
 from jjq.server.protocols import ProtocolServer
 from jjq.server.settings import ServerSettings
@@ -25,7 +25,7 @@ from jjq.server.tcp import TcpServer
 from jjq.store import Store
 
 
-class KafkaServer(TcpServer[Connection, Session]):
+class KafkaServer(TcpServer[KafkaConnection, KafkaSession]):
     """Serves a store to Kafka clients."""
 
     def __init__(
@@ -33,13 +33,13 @@ class KafkaServer(TcpServer[Connection, Session]):
         store: Store,
         settings: ServerSettings,
         guard: Guard,
-        ended: Callable[[], object],
+        on_exit: Callable[[], object],
         peers: Mapping[str, ProtocolServer] | None = None,
     ) -> None:
-        super().__init__("kafka", settings.kafka_port or 0, settings, ended)
+        super().__init__("kafka", settings.kafka_port or 0, settings, on_exit)
         self._store = store
         self._guard = guard
-        self.requests = Requests()
+        self.requests = RequestCounters()
         self._stopped = threading.Event()
         self._core = SharedCore()
         self._second_addresses: dict[int, Address] = {}  # the advertised one, by the port that is bound
@@ -75,21 +75,23 @@ class KafkaServer(TcpServer[Connection, Session]):
     def _shared(self) -> tuple[ServerState, dict[str, Handler]]:
         """The state and handlers of all connections. They are created for the first client, when the port is known."""
         settings = self._settings
-        node = Node.at(settings.advertised_host, settings.advertise_kafka_port or self.port)
+        node = Node.from_address(settings.advertised_host, settings.advertise_kafka_port or self.port)
         state = ServerState(self._store, settings, self._guard, node, self.requests)
-        return state, handlers(Coordinator(state))
+        return state, build_handlers(GroupCoordinator(state))
 
-    def _new_connection(self, tls: ssl.SSLContext | None) -> Connection:
-        return Connection(self._connected, tls, self._guard.memory.new_reservation())
+    def _new_connection(self, tls: ssl.SSLContext | None) -> KafkaConnection:
+        return KafkaConnection(self._on_connected, tls, self._guard.memory.new_reservation())
 
-    def _begin(self, connection: Connection, peer: tuple[str, int]) -> tuple[Session, Coroutine[Any, Any, None]]:
+    def _begin_session(
+        self, connection: KafkaConnection, peer: tuple[str, int]
+    ) -> tuple[KafkaSession, Coroutine[Any, Any, None]]:
         state, handlers_by_api = self._shared
         port = connection.transport.get_extra_info("sockname")[1]
         client = Client(state, peer[0], state.response_memory.new_reservation(), self._second_addresses.get(port))
-        session = Session(client, handlers_by_api, self.requests, connection.memory)
+        session = KafkaSession(client, handlers_by_api, self.requests, connection.memory)
         return session, connection.serve(session, peer[0])
 
-    def _refusal(self, reason: str) -> bytes:
+    def _encode_refusal(self, reason: str) -> bytes:
         log.warning("refused a connection: %s", reason)  # the protocol has no message for this
         return b""
 
@@ -105,7 +107,7 @@ class SecondListener:
         store: Store,
         settings: ServerSettings,
         guard: Guard,
-        ended: Callable[[], object],
+        on_exit: Callable[[], object],
         peers: Mapping[str, ProtocolServer],
     ) -> None:
         self._server = cast(KafkaServer, peers["kafka"])

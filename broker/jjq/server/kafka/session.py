@@ -12,21 +12,26 @@ from typing import Any, Protocol
 
 from jjq.base.blocking import WouldBlock, without_blocking
 from jjq.errors import TooManyRequests, Unauthorized
-from jjq.server.counters import Requests
+from jjq.server.counters import RequestCounters
 from jjq.server.kafka import fetch, idle_epochs, logs, offsets, produce, topics
 from jjq.server.kafka.codes import Code, ProtocolError, storage_error_in
-from jjq.server.kafka.groups.coordinator import Coordinator, find_coordinator
+from jjq.server.kafka.groups.coordinator import GroupCoordinator, find_coordinator
 from jjq.server.kafka.messages import APIS, PRODUCE, Reply, Request, api_of, decode, encode
 from jjq.server.kafka.state import Client
 from jjq.server.kafka.throttle import Throttle
 from jjq.server.kafka.transactions import coordinator as transactions
 from jjq.server.kafka.transactions import inspection, retries
 from jjq.server.memory import Reservation
-from jjq.server.workers import LARGE_WRITE_BYTES, Work, work
+from jjq.server.workers import LARGE_WRITE_BYTES, WorkKind, work_kind
 
 Handler = Callable[[Client, Request], Any]  # a coroutine function runs on the event loop, and any other in a thread
 
-_WORK = {"Produce": Work.WRITE, "EndTxn": Work.LARGE_WRITE, "Fetch": Work.READ, "ListOffsets": Work.READ}
+_WORK_BY_API = {
+    "Produce": WorkKind.WRITE,
+    "EndTxn": WorkKind.LARGE_WRITE,
+    "Fetch": WorkKind.READ,
+    "ListOffsets": WorkKind.READ,
+}
 _MECHANISM = "PLAIN"
 _HANDSHAKE_BYTES = 64 << 10  # the largest frame before authentication
 _CONTROL_BYTES = 8 << 20  # the largest frame without records
@@ -45,14 +50,14 @@ class PendingInput(Protocol):
     def is_open(self) -> bool:
         """False if the client has left, or if that could have gone unnoticed."""
 
-    def take_frames(self, session: Session, frames: deque[bytes]) -> None:
+    def take_frames(self, session: KafkaSession, frames: deque[bytes]) -> None:
         """Move complete requests to the empty `frames`. Raises ProtocolError, again and again, for an oversized one."""
 
-    async def take_arrived(self, session: Session, frames: deque[bytes]) -> None:
+    async def wait_for_frames(self, session: KafkaSession, frames: deque[bytes]) -> None:
         """Move complete requests to the empty `frames`, after a brief wait if there are none."""
 
 
-def handlers(coordinator: Coordinator) -> dict[str, Handler]:
+def build_handlers(coordinator: GroupCoordinator) -> dict[str, Handler]:
     return {
         "Metadata": topics.metadata,
         "CreateTopics": topics.create_topics,
@@ -90,20 +95,22 @@ def handlers(coordinator: Coordinator) -> dict[str, Handler]:
     }
 
 
-class Session:
-    def __init__(self, client: Client, table: dict[str, Handler], requests: Requests, memory: Reservation) -> None:
+class KafkaSession:
+    def __init__(
+        self, client: Client, handlers_by_api: dict[str, Handler], requests: RequestCounters, memory: Reservation
+    ) -> None:
         self._client = client
-        self._handlers = table
+        self._handlers = handlers_by_api
         self._requests = requests
         self._memory = memory
         self._sasl_version: int | None = None  # of the handshake, while its token is awaited
         self._allows_anonymous = False  # the broker had no tokens when the client connected
-        self._is_patient = False  # the client retries the requests of a transaction itself
+        self._client_retries = False  # the client retries the requests of a transaction itself
         self._last_group_size = 0  # its number of produce requests
         self.throttle = Throttle(client)
         self.responses = client.responses
         self.is_throttled = False  # it has written nothing of the running request, which can be abandoned
-        self.established = False  # the client has authenticated, or need not
+        self.is_established = False  # the client has authenticated, or need not
         self.has_failed = False  # close after sending the output
 
     async def start(self) -> None:
@@ -115,7 +122,7 @@ class Session:
 
     def frame_limit(self, start: bytes) -> int:
         """The largest frame that begins with these two bytes."""
-        if not (self._allows_anonymous or self.established):
+        if not (self._allows_anonymous or self.is_established):
             return _HANDSHAKE_BYTES
         limit = self._client.state.settings.max_request_bytes
         return limit if api_of(start) is PRODUCE else min(limit, _CONTROL_BYTES)
@@ -134,7 +141,7 @@ class Session:
         name = "unknown" if api is None else api.name
         start_time = time.monotonic()
         last_outcome = "closed"
-        work.set(_WORK.get(name, Work.OTHER))
+        work_kind.set(_WORK_BY_API.get(name, WorkKind.OTHER))
         self._requests.begin(name)
         try:
             replies = await (
@@ -153,19 +160,23 @@ class Session:
         request = decode(frame) if len(frame) <= _INLINE_BYTES else await asyncio.to_thread(decode, frame)
         name = request.api.name
         if name == "ApiVersions":
-            self.established |= self._allows_anonymous
+            self.is_established |= self._allows_anonymous
             self._client.needs_idle_epochs = idle_epochs.is_needed(request)
-            self._is_patient = retries.is_patient(request)
+            self._client_retries = retries.client_retries(request)
             return [(request, _answer_api_versions(request))]
         if name == "SaslHandshake":
             return [(request, self._answer_sasl_handshake(request))]
         if name == "SaslAuthenticate":
             return [(request, await asyncio.to_thread(self._authenticate, request.body.auth_bytes))]
         self._check_established()
-        self._client.asked_at = time.monotonic()
-        deadline = self._client.asked_at + retries.WAIT_S
+        self._client.request_started_at = time.monotonic()
+        deadline = self._client.request_started_at + retries.WAIT_S
         reply = await self._dispatch_request(request)
-        while name in retries.REQUESTS and not self._is_patient and _recode_errors(request, reply) in retries.TEMPORARY:
+        while (
+            name in retries.REQUESTS
+            and not self._client_retries
+            and _recode_errors(request, reply) in retries.TEMPORARY_CODES
+        ):
             if time.monotonic() + retries.PAUSE_S > deadline:
                 break
             await asyncio.sleep(retries.PAUSE_S)
@@ -187,9 +198,9 @@ class Session:
         return reply
 
     def _check_established(self) -> None:
-        if not (self._allows_anonymous or self.established):
+        if not (self._allows_anonymous or self.is_established):
             raise ProtocolError("this broker needs a token; use SASL PLAIN with the token as the password")
-        self.established = True
+        self.is_established = True
 
     async def _produce(self, frames: deque[bytes], source: PendingInput) -> list[tuple[Request, Reply]]:
         self._check_established()
@@ -198,14 +209,14 @@ class Session:
         start_time = time.monotonic()
         is_small = state.is_local and _try_read_on_loop(group, frames)
         if is_small:
-            await state.writer.await_turn(group.topics)
+            await state.writer.wait_for_round(group.topics)
             if source.has_input and not frames:
                 with contextlib.suppress(ProtocolError):
                     source.take_frames(self, frames)
                 is_small = _try_read_on_loop(group, frames)
         rate_error = await (self._write_small_group(group) if is_small else self._read_and_write(group, frames, source))
         self._last_group_size = len(group.replies)
-        state.small_batches.count(group.small_batches, time.monotonic() - start_time)
+        state.small_batches.count(group.small_batch_topics, time.monotonic() - start_time)
         while rate_error is not None:
             self.is_throttled = True
             await self.throttle.wait(group, rate_error)
@@ -240,7 +251,7 @@ class Session:
         def read() -> tuple[bool, TooManyRequests | None]:
             """Read the group, and write it if it is small and complete, which saves a change of thread."""
             group.read(frames)
-            if group.largest > LARGE_WRITE_BYTES or may_grow():
+            if group.largest_batch_bytes > LARGE_WRITE_BYTES or may_grow():
                 return False, None
             return True, self.throttle.write(group)
 
@@ -252,12 +263,12 @@ class Session:
                 continue
             if is_submitted or not may_grow():
                 break
-            await source.take_arrived(self, frames)
+            await source.wait_for_frames(self, frames)
             if not frames:
                 break
         if is_submitted:
             return rate_error
-        work.set(Work.LARGE_WRITE if group.largest > LARGE_WRITE_BYTES else Work.WRITE)
+        work_kind.set(WorkKind.LARGE_WRITE if group.largest_batch_bytes > LARGE_WRITE_BYTES else WorkKind.WRITE)
         return await asyncio.to_thread(self.throttle.write, group)
 
     def _is_acknowledged(self, request: Request, reply: Reply) -> bool:
@@ -271,7 +282,7 @@ class Session:
 
     def _answer_sasl_handshake(self, request: Request) -> Reply:
         code = Code.NONE
-        if self._client.authenticated or self._sasl_version is not None:
+        if self._client.is_authenticated or self._sasl_version is not None:
             code = Code.ILLEGAL_SASL_STATE
         elif request.body.mechanism != _MECHANISM:
             code = Code.UNSUPPORTED_SASL_MECHANISM
@@ -297,7 +308,7 @@ class Session:
         except Unauthorized as error:
             reason = f"{error.message}; the SASL password must be a jjq token"
             return {"error_code": Code.SASL_AUTHENTICATION_FAILED, "error_message": reason}
-        self.established = True
+        self.is_established = True
         self.has_failed = False
         return {"error_message": None}
 

@@ -20,7 +20,7 @@ _LOG_EVERY_S = 3600.0
 _MAX_TOPICS = 5
 
 
-class SmallBatches:
+class SmallBatchMonitor:
     """Counts small batches by topic in windows of time. Used from the event loop."""
 
     def __init__(self, store: Store) -> None:

@@ -18,19 +18,19 @@ from jjq.errors import Forbidden, JjqError, Unauthorized
 from jjq.format.sequences import Sequenced
 from jjq.model import PartitionOffsets, TopicOffsets, TopicRow
 from jjq.server.auth.guard import ANY, Caller, Guard
-from jjq.server.counters import Requests
+from jjq.server.counters import RequestCounters
 from jjq.server.kafka.codes import Code, KafkaError, code_of
-from jjq.server.kafka.refusals import Refusals
-from jjq.server.kafka.small_batches import SmallBatches
+from jjq.server.kafka.refusals import RefusalLog
+from jjq.server.kafka.small_batches import SmallBatchMonitor
 from jjq.server.kafka.writer import SharedWriter
 from jjq.server.memory import RequestMemory, Reservation
 from jjq.server.operations.internals import (
     Lock,
     cluster_of,
     internals,
-    keep_offsets,
     lock_address,
     owner_of,
+    stabilize_offsets,
     transactions_of,
 )
 from jjq.server.operations.redaction import without_paths
@@ -43,7 +43,7 @@ from jjq.wire import shorten_message
 
 log = logging.getLogger("jjq.server.kafka")
 
-CONVERSIONS = 4
+MAX_CONVERSIONS = 4
 _NODES_FRESH_S = 1.0
 _LOGGED_CODES = (Code.KAFKA_STORAGE_ERROR, Code.CORRUPT_MESSAGE)
 
@@ -66,20 +66,20 @@ class Node(NamedTuple):
     port: int
 
     @classmethod
-    def at(cls, host: str, port: int) -> Node:
+    def from_address(cls, host: str, port: int) -> Node:
         return cls(zlib.crc32(f"{host}:{port}".encode()) >> 2, host, port)
 
 
 class Nodes(NamedTuple):
-    own: Node
+    own_node: Node
     by_id: dict[str, Node]
     second_addresses: dict[int, Address]  # by node ID, for the brokers that have a second listener
-    replaced: bool = False  # another broker advertises the same address, and serves its groups
+    is_replaced: bool = False  # another broker advertises the same address, and serves its groups
 
     @property
     def controller(self) -> Node:
         """Any broker takes administrative requests, but clients look for this one in the list."""
-        return self.by_id.get(str(self.own.id)) or next(iter(self.by_id.values()))
+        return self.by_id.get(str(self.own_node.id)) or next(iter(self.by_id.values()))
 
     def owner(self, name: str) -> Node:
         """The leader of a partition or the coordinator of a group."""
@@ -89,13 +89,15 @@ class Nodes(NamedTuple):
         return self.owner(f"group {group}")
 
     def coordinates(self, group: str) -> bool:
-        return not self.replaced and self.coordinator(group) == self.own
+        return not self.is_replaced and self.coordinator(group) == self.own_node
 
 
 class ServerState:
     """The state that all connections share. Thread-safe. Its methods may block."""
 
-    def __init__(self, store: Store, settings: ServerSettings, guard: Guard, node: Node, requests: Requests) -> None:
+    def __init__(
+        self, store: Store, settings: ServerSettings, guard: Guard, node: Node, requests: RequestCounters
+    ) -> None:
         self.store = store
         self.settings = settings
         self.guard = guard
@@ -103,30 +105,30 @@ class ServerState:
         # Fetch responses have a budget of their own, so that slow consumers cannot delay producers.
         self.response_memory = RequestMemory(settings.request_memory_bytes)
         # A record is copied several times before its size is known and charged, so only a few fetches do that at once.
-        self.conversions = threading.Semaphore(CONVERSIONS)
-        self.refusals = Refusals(requests)
+        self.conversion_slots = threading.Semaphore(MAX_CONVERSIONS)
+        self.refusals = RefusalLog(requests)
         self._nodes = Nodes(node, {str(node.id): node}, {})
         self._nodes_read_at = float("-inf")
         self._mutex = threading.Lock()
         self._address_lock: Lock | None = None
         self._topics = TopicHandles(store.topic_on_first_use)
         self.forget_topic = self._topics.forget
-        self.recent_topic = self._topics.get_asked
+        self.recent_topic = self._topics.get_and_track
         self.writer = SharedWriter(store)
-        self.small_batches = SmallBatches(store)
+        self.small_batches = SmallBatchMonitor(store)
         self.polls = SharedPolls(store)
         self.transactions = transactions_of(store)
 
     def nodes(self) -> Nodes:
         """The brokers that serve Kafka's protocol. Any of them can serve any partition, so they need not agree."""
         if time.monotonic() - self._nodes_read_at > _NODES_FRESH_S:
-            own_node = self._nodes.own
+            own_node = self._nodes.own_node
             cluster = cluster_of(self.store)
             broker_ids = {}
             second_addresses = {}
             own_id = None if cluster is None else cluster.own_id
             for url, broker in ({} if cluster is None else cluster.brokers_serving("kafka")).items():
-                node = Node.at(*Address.of_url(url))
+                node = Node.from_address(*Address.of_url(url))
                 broker_ids[node] = broker.id
                 if "second_kafka" in broker.urls:
                     second_addresses[node.id] = Address.of_url(broker.urls["second_kafka"])
@@ -147,7 +149,7 @@ class ServerState:
         if self.store.read_only or not (self.settings.advertise_host or self.settings.advertise_kafka_port):
             return True
         with self._mutex:
-            self._address_lock = self._address_lock or lock_address(self.store, self._nodes.own.id)
+            self._address_lock = self._address_lock or lock_address(self.store, self._nodes.own_node.id)
             return self._address_lock is not None
 
     def close(self) -> None:
@@ -165,7 +167,7 @@ class ServerState:
         """
         stable_ids = set[str]()
         while True:
-            keep_offsets(self.store, topics := self.topics(names).values())
+            stabilize_offsets(self.store, topics := self.topics(names).values())
             stable_ids.update(topic.id for topic in topics)
             offsets_by_topic = self.store.offsets(names)
             if not (replacements := [offsets for offsets in offsets_by_topic.values() if offsets.id not in stable_ids]):
@@ -187,28 +189,28 @@ class ServerState:
         return self._topics.add(self.store.topic(name) if topic_id is None else self.store.topic_by_id(topic_id))
 
 
-class Served(NamedTuple):
+class FetchPosition(NamedTuple):
     """The end of the records that a connection last fetched from a partition."""
 
     topic_id: str
     lineage: int
     offset: int
     record_bytes: int  # their average size, or 0
-    turn: int  # the number of that fetch, or 0
+    fetch_number: int  # the number of that fetch, or 0
     row: TopicRow  # of that topic or one that it continues
 
 
-class Quiet(NamedTuple):
+class IdleReply(NamedTuple):
     """The encoded reply for a partition without new records, and all that it depends on."""
 
     version: int
-    asked: object
+    query: object
     topic: Topic
     offsets: PartitionOffsets
     reply: bytes
 
 
-class Failed(NamedTuple):
+class FailedBatches(NamedTuple):
     """The refused batches of a producer's latest attempt in a partition.
 
     A producer retries from its oldest pending batch, so any before `first` were stored elsewhere or given up.
@@ -226,26 +228,26 @@ class Client:
     host: str
     responses: Reservation  # the memory of those that are being built or sent
     second_address: Address | None = None  # this broker's, if the client came through the second listener
-    authenticated: bool = False
+    is_authenticated: bool = False
     _caller: Caller | None = None
-    served: dict[tuple[str, int], Served] = field(default_factory=dict)
+    fetch_positions: dict[tuple[str, int], FetchPosition] = field(default_factory=dict)
     # Each key is a topic, a partition and a producer.
-    failed_batches: dict[tuple[str, int, int], Failed] = field(default_factory=dict)
+    failed_batches: dict[tuple[str, int, int], FailedBatches] = field(default_factory=dict)
     id: str = field(default_factory=lambda: uuid.uuid4().hex)
     seen_transactions: dict[str, tuple[int, int, int]] = field(default_factory=dict)  # the last open one of each ID
-    asked_at: float = 0.0  # when the running request was first executed, on the monotonic clock
-    fetches: int = 0
+    request_started_at: float = 0.0  # when the running request was first executed, on the monotonic clock
+    fetch_count: int = 0
     needs_idle_epochs: bool = False
     fenced_epochs: dict[tuple[str, int], int] = field(default_factory=dict)  # see `idle_epochs.require_validation`
-    quiet: dict[tuple[str, int], Quiet] = field(default_factory=dict)
+    idle_replies: dict[tuple[str, int], IdleReply] = field(default_factory=dict)
     is_live: bool = False  # the last fetch reached the ends of its partitions
     # The IDs and creation times of the topics whose `new_topic_delay_s` has passed.
-    settled: set[tuple[str, int]] = field(default_factory=set)
+    settled_topics: set[tuple[str, int]] = field(default_factory=set)
     listener: Listener | None = None  # keeps `tailed_partitions` in the tail cache between fetches
     tailed_partitions: frozenset[tuple[str, int]] = frozenset()
     tail_until: float = 0.0
     # The topic, partition and offset of a record that waits for memory.
-    withheld: tuple[str, int, int] | None = None
+    withheld_position: tuple[str, int, int] | None = None
     # The start of the current hour of each group's audited commits, and their number.
     audited_commits: dict[str, tuple[float, int]] = field(default_factory=dict)
 
@@ -262,11 +264,11 @@ class Client:
 
     def authenticate(self, secret: str) -> None:
         self._caller = self.state.guard.caller(secret)
-        self.authenticated = True
+        self.is_authenticated = True
 
     def can_somewhere(self, action: str) -> bool:
         try:
-            self.caller.may_somewhere(action)
+            self.caller.require_somewhere(action)
         except Forbidden:
             return False
         return True
@@ -276,7 +278,7 @@ class Client:
         self.caller.can(ANY, None)
 
     @contextmanager
-    def translated(self, invalid: Code = Code.INVALID_REQUEST) -> Iterator[None]:
+    def translate_errors(self, invalid: Code = Code.INVALID_REQUEST) -> Iterator[None]:
         """Turn jjq's errors into KafkaError, except for an invalid token, which ends the connection."""
         try:
             yield

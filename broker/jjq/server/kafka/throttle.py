@@ -49,7 +49,7 @@ class Throttle:
     def announce(self, group: ProduceGroup) -> None:
         """Tell the client if its token is over its rate."""
         try:
-            self._client.caller.spend(0, 0)
+            self._client.caller.charge_rate_limit(0, 0)
         except TooManyRequests as error:  # most clients then pause by themselves
             for _, reply in group.replies:
                 reply["throttle_time_ms"] = math.ceil(min(error.retry_after, group.max_delay_s) * 1000)

@@ -10,7 +10,7 @@ from typing import Any
 from jjq.config import DEFAULT_COMPRESSION, MAX_PARTITIONS, TopicConfig
 from jjq.errors import JjqError, TopicExists, TopicNotFound
 from jjq.model import check_name
-from jjq.server.auth.guard import ANY, NEEDS
+from jjq.server.auth.guard import ANY, PERMISSION_FOR
 from jjq.server.kafka import configs, permissions, replicas
 from jjq.server.kafka.codes import Code, KafkaError, ProtocolError
 from jjq.server.kafka.epochs import epoch_of
@@ -69,7 +69,7 @@ def metadata(client: Client, request: Request) -> Reply:
     for name in names:
         reply: Reply = {"name": name, "partitions": []}
         try:
-            with client.translated():
+            with client.translate_errors():
                 caller.authorize("topic.describe", check_name(name, "topic"))
                 if request.body.include_topic_authorized_operations:
                     reply["authorized_operations"] = permissions.on_topic(caller, name)
@@ -103,7 +103,7 @@ def _describe_partition(
     nodes: Nodes, reachable_ids: Container[int], name: str, created_at: int, factor: int, partition: int, lineage: int
 ) -> Reply:
     leader = replicas.leader(nodes, name, partition)
-    replica_ids = replicas.listed(nodes, leader, factor)
+    replica_ids = replicas.list_replicas(nodes, leader, factor)
     is_reachable = leader in reachable_ids
     return {
         "error_code": Code.NONE if is_reachable else Code.LEADER_NOT_AVAILABLE,
@@ -116,33 +116,33 @@ def _describe_partition(
 
 
 def _create_on_first_use(client: Client, name: str) -> None:
-    if client.caller.can(NEEDS["push"], name):
+    if client.caller.can(PERMISSION_FOR["push"], name):
         with contextlib.suppress(TopicNotFound):  # the broker does not create topics
             client.state.store.topic_on_first_use(name, lambda _: None, **configs.DEFAULTS)
 
 
 @contextlib.contextmanager
-def outcome(client: Client, reply: Reply, invalid: Code, *, message: bool = True) -> Iterator[None]:
+def record_outcome(client: Client, reply: Reply, invalid: Code, *, with_message: bool = True) -> Iterator[None]:
     """Put the outcome of one administrative operation in `reply` and in the audit log."""
     caller = client.caller
-    caller.begun.clear()
-    if message:
+    caller.audited_operations.clear()
+    if with_message:
         reply["error_message"] = None
     try:
-        with client.translated(invalid):
+        with client.translate_errors(invalid):
             yield
     except KafkaError as error:
-        caller.failed(error.__cause__ if isinstance(error.__cause__, JjqError) else error)
+        caller.audit_failure(error.__cause__ if isinstance(error.__cause__, JjqError) else error)
         reply["error_code"] = error.code
-        if message:
+        if with_message:
             reply["error_message"] = error.message
     finally:
-        caller.begun.clear()
+        caller.audited_operations.clear()
 
 
 def _authorize(client: Client, operation: str, name: str, validate_only: bool = False) -> None:
     if validate_only:
-        client.caller.may(NEEDS[operation], name)
+        client.caller.require(PERMISSION_FOR[operation], name)
     else:
         client.caller.authorize(operation, name)
         client.state.forget_topic(name)
@@ -153,7 +153,7 @@ def create_topics(client: Client, request: Request) -> Reply:
     replies = []
     for new_topic in request.body.topics:
         replies.append({"name": new_topic.name})
-        with outcome(client, replies[-1], Code.INVALID_CONFIG):
+        with record_outcome(client, replies[-1], Code.INVALID_CONFIG):
             _authorize(client, "topic.create", check_name(new_topic.name, "topic"), request.body.validate_only)
             partitions, factor = replicas.check_placement(client.state, new_topic)
             _check_partition_count(partitions)
@@ -184,7 +184,7 @@ def delete_topics(client: Client, request: Request) -> Reply:
     replies = []
     for name in request.body.topic_names:
         replies.append({"name": name})
-        with outcome(client, replies[-1], Code.INVALID_REQUEST, message=False):
+        with record_outcome(client, replies[-1], Code.INVALID_REQUEST, with_message=False):
             _authorize(client, "topic.delete", name)
             client.state.store.delete_topic(name)
     return {"responses": replies}
@@ -195,7 +195,7 @@ def create_partitions(client: Client, request: Request) -> Reply:
     replies = []
     for change in request.body.topics:
         replies.append({"name": change.name})
-        with outcome(client, replies[-1], Code.INVALID_PARTITIONS):
+        with record_outcome(client, replies[-1], Code.INVALID_PARTITIONS):
             _authorize(client, "topic.alter", change.name, request.body.validate_only)
             topic = store.topic(change.name)
             _check_partition_count(change.count, topic.partitions + 1)
@@ -213,7 +213,7 @@ def describe_configs(client: Client, request: Request) -> Reply:
     replies = []
     for resource in request.body.resources:
         replies.append({"resource_type": resource.resource_type, "resource_name": resource.resource_name})
-        with outcome(client, replies[-1], Code.INVALID_REQUEST):
+        with record_outcome(client, replies[-1], Code.INVALID_REQUEST):
             replies[-1]["configs"] = [
                 _describe_setting(name, value, default, request)
                 | {"read_only": resource.resource_type == _BROKER_RESOURCE}
@@ -249,10 +249,10 @@ def _list_settings(client: Client, resource: Any) -> list[tuple[str, str, bool]]
     return _kafka_configs(client, client.state.store.topic(resource.resource_name).config).describe()
 
 
-def _kafka_configs(client: Client, config: TopicConfig | None = None) -> configs.Configs:
+def _kafka_configs(client: Client, config: TopicConfig | None = None) -> configs.KafkaConfigs:
     """Return a topic's configuration in Kafka's terms. Without `config`, return that of a new topic."""
     default = TopicConfig(compression=DEFAULT_COMPRESSION, **configs.DEFAULTS)
-    return configs.Configs(config or default, default)
+    return configs.KafkaConfigs(config or default, default)
 
 
 def _check_is_topic(resource: Any) -> None:
@@ -266,7 +266,7 @@ def alter_configs(client: Client, request: Request) -> Reply:
     replies = []
     for resource in request.body.resources:
         replies.append({"resource_type": resource.resource_type, "resource_name": resource.resource_name})
-        with outcome(client, replies[-1], Code.INVALID_CONFIG):
+        with record_outcome(client, replies[-1], Code.INVALID_CONFIG):
             _check_is_topic(resource)
             _authorize(client, "topic.alter", resource.resource_name, request.body.validate_only)
             if len({setting.name for setting in resource.configs}) < len(resource.configs):

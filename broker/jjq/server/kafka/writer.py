@@ -14,10 +14,10 @@ from jjq.api.topic import Topic
 from jjq.format.requests import Append, TopicAppend
 from jjq.server.operations.internals import internals
 from jjq.server.shared_core import record_batch_work
-from jjq.server.workers import Work, work
+from jjq.server.workers import WorkKind, work_kind
 from jjq.store import Store
 
-Requests = list[tuple[int, Append]]  # with their partitions
+PartitionAppends = list[tuple[int, Append]]  # with their partitions
 _TopicKey = tuple[str, str]  # a topic's ID and name; an append under an outdated name fails
 _PAUSE_SHARE = 1 / 3
 _MAX_PAUSE_S = 0.01
@@ -25,8 +25,8 @@ _MAX_PAUSE_S = 0.01
 
 @dataclass
 class _WriteRound:
-    requests: Requests = field(default_factory=list)
-    replies: int = 0  # the number of produce requests that it answers
+    requests: PartitionAppends = field(default_factory=list)
+    reply_count: int = 0  # the number of produce requests that it answers
     written: asyncio.Future[None] = field(default_factory=asyncio.Future)
 
 
@@ -38,26 +38,26 @@ class SharedWriter:
         self._waiting_rounds: dict[_TopicKey, _WriteRound] = {}
         self._latest_tasks: dict[_TopicKey, asyncio.Task[None]] = {}  # the waiting round, or else the running one
 
-    async def await_turn(self, topics: Iterable[Topic]) -> None:
+    async def wait_for_round(self, topics: Iterable[Topic]) -> None:
         """Wait until one of the topics can begin a round. Requests that arrive meanwhile can still join it."""
         keys = {(topic.id, topic.name) for topic in topics}
         if keys and all(key in self._latest_tasks and key not in self._waiting_rounds for key in keys):
             await asyncio.wait([self._latest_tasks[key] for key in keys], return_when=asyncio.FIRST_COMPLETED)
 
-    def submit(self, topic: Topic, requests: Requests, replies: int) -> asyncio.Future[None]:
+    def submit(self, topic: Topic, requests: PartitionAppends, reply_count: int) -> asyncio.Future[None]:
         """Add requests to the topic's next round. The future is done when each has its offset, refusal or error."""
         record_batch_work(len(requests))
         if (next_round := self._waiting_rounds.get(key := (topic.id, topic.name))) is None:
             next_round = self._waiting_rounds[key] = _WriteRound()
             self._latest_tasks[key] = asyncio.create_task(self._run_round(topic, key, self._latest_tasks.get(key)))
         next_round.requests += requests
-        next_round.replies += replies
+        next_round.reply_count += reply_count
         return asyncio.shield(next_round.written)
 
     async def _run_round(self, topic: Topic, key: _TopicKey, previous_task: asyncio.Task[None] | None) -> None:
         if previous_task is not None:
             await previous_task
-        work.set(Work.SHARED_WRITE)
+        work_kind.set(WorkKind.SHARED_WRITE)
         write_round = self._waiting_rounds.pop(key)
         start_time = time.monotonic()
         try:
@@ -65,12 +65,12 @@ class SharedWriter:
             write_round.written.set_result(None)
         except Exception as error:  # noqa: BLE001 - each connection reports it
             write_round.written.set_exception(error)
-        if write_round.replies > 1:  # without a pause, the answered producers would miss every other round
+        if write_round.reply_count > 1:  # without a pause, the answered producers would miss every other round
             await asyncio.sleep(min((time.monotonic() - start_time) * _PAUSE_SHARE, _MAX_PAUSE_S))
         if key not in self._waiting_rounds:
             del self._latest_tasks[key]
 
-    def _append(self, topic: Topic, requests: Requests) -> None:
+    def _append(self, topic: Topic, requests: PartitionAppends) -> None:
         """Append the requests. An append ends at the first partition that fails, so it is repeated for the others."""
         record_batch_work(0)
         while requests:

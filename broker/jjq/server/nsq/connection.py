@@ -13,8 +13,8 @@ from typing import cast
 
 from jjq.server.memory import CHECK_S, TOO_SLOW, Reservation
 from jjq.server.nsq.protocol import HEARTBEAT, OK
-from jjq.server.nsq.session import Session
-from jjq.server.workers import LARGE_WRITE_BYTES, Work, work
+from jjq.server.nsq.session import NsqSession
+from jjq.server.workers import LARGE_WRITE_BYTES, WorkKind, work_kind
 
 log = logging.getLogger("jjq.server.nsq")
 
@@ -27,14 +27,14 @@ _CONSUMER_S = 1.0  # between a consumer's steps, which notice a revoked token an
 _MAX_SLEEP_S = 60.0
 
 
-class Connection(asyncio.Protocol):
+class NsqConnection(asyncio.Protocol):
     """Passes input to a session, in a worker thread if it may block. Input that arrives meanwhile forms the next batch."""
 
     transport: asyncio.Transport
 
     def __init__(
         self,
-        on_connected: Callable[[Connection], None],
+        on_connected: Callable[[NsqConnection], None],
         tls: ssl.SSLContext | None,
         buffer_bytes: int,
         memory: Reservation,
@@ -84,7 +84,7 @@ class Connection(asyncio.Protocol):
         self._is_stopping = True
         self._state_changed.set()
 
-    async def serve(self, session: Session) -> None:
+    async def serve(self, session: NsqSession) -> None:
         loop = asyncio.get_running_loop()
 
         def wake() -> None:
@@ -98,7 +98,7 @@ class Connection(asyncio.Protocol):
                     await self._run_session(session)
                 finally:
                     self._memory.close()
-                    work.set(Work.OTHER)
+                    work_kind.set(WorkKind.OTHER)
                     await asyncio.to_thread(session.close)
                 await self._linger()
         except Exception:
@@ -108,7 +108,7 @@ class Connection(asyncio.Protocol):
                 self.transport.close()  # sends TLS's closing alert
             self._socket_transport.abort()
 
-    async def _run_session(self, session: Session) -> None:
+    async def _run_session(self, session: NsqSession) -> None:
         while True:
             is_last_step = self._input_ended or self._is_stopping
             data = self._take_input()
@@ -124,13 +124,13 @@ class Connection(asyncio.Protocol):
                 return
             await self._sleep(seconds if session.consumer is None else min(seconds, _CONSUMER_S))
 
-    async def _step(self, session: Session, data: bytes, deliver: bool) -> None:
+    async def _step(self, session: NsqSession, data: bytes, deliver: bool) -> None:
         started_at = time.monotonic()
         output, remaining_input = session.step_now(data, deliver)
         self._write(output)
         if remaining_input is not None:  # it may wait for a sync, a lock or a bucket, so it gets a thread of its own
-            write_work = Work.LARGE_WRITE if self._memory.size > LARGE_WRITE_BYTES else Work.WRITE
-            work.set(write_work if session.consumer is None else Work.READ)
+            write_work = WorkKind.LARGE_WRITE if self._memory.size > LARGE_WRITE_BYTES else WorkKind.WRITE
+            work_kind.set(write_work if session.consumer is None else WorkKind.READ)
             self._write(await asyncio.get_running_loop().run_in_executor(None, session.step, remaining_input, deliver))
         self._discount_broker_delay(started_at)
 
@@ -140,7 +140,7 @@ class Connection(asyncio.Protocol):
             self._read_at = min(now, self._read_at + now - started_at)
             self._memory.restart_clock()
 
-    async def _await_memory(self, session: Session) -> None:
+    async def _await_memory(self, session: NsqSession) -> None:
         """Give back the memory of executed commands, and continue reading once there is room."""
         memory = self._memory
         started_at = time.monotonic()
@@ -182,7 +182,7 @@ class Connection(asyncio.Protocol):
         self._pending_tls = None
         self._write(OK)
 
-    def _keep_alive(self, session: Session) -> float:
+    def _keep_alive(self, session: NsqSession) -> float:
         """Send a heartbeat if one is due. Return the seconds until the next check, or at most 0 after a timeout."""
         now = time.monotonic()
         interval_ms = session.options.heartbeat_interval
@@ -191,9 +191,9 @@ class Connection(asyncio.Protocol):
             self._heartbeat_at = now
             self._write(HEARTBEAT)
         deadlines = [now + _MAX_SLEEP_S, self._heartbeat_at + interval, self._read_at + 2 * interval]
-        if not session.established:
+        if not session.is_established:
             deadlines.append(self._connected_at + HANDSHAKE_S)
-        if session.parser.incomplete is not None or session.parser.unparsed_bytes:
+        if session.parser.incomplete_command is not None or session.parser.unparsed_bytes:
             deadlines.append(self._read_at + _COMMAND_PAUSE_S)
         if self._memory.is_large:
             deadlines.append(now + CHECK_S)

@@ -13,7 +13,7 @@ from jjq.api.consume.channel import Channel, Delivery
 from jjq.errors import ChannelNotFound, TopicNotFound
 from jjq.model import EPHEMERAL
 from jjq.server.auth.guard import Caller
-from jjq.server.nsq.identify import Options
+from jjq.server.nsq.identify import ClientOptions
 from jjq.server.nsq.protocol import MAX_READY, error_frame, id_of, message_frame
 from jjq.server.operations.deliveries import DeliveryTracker
 from jjq.server.operations.internals import Receive
@@ -25,13 +25,13 @@ ACTIONS = {"FIN": "ack", "REQ": "requeue", "TOUCH": "touch"}
 _LOOP_MESSAGES = 64  # more of them are encoded in a thread
 
 
-class Consumer:
+class NsqConsumer:
     """Delivers a channel's messages to one client. For one thread at a time.
 
     It waits in its channel's queue while RDY leaves room, and is woken through `wake`.
     """
 
-    def __init__(self, store: Store, caller: Caller, topic: str, name: str, options: Options, host: str) -> None:
+    def __init__(self, store: Store, caller: Caller, topic: str, name: str, options: ClientOptions, host: str) -> None:
         channel = _open_channel(store, caller, topic, name)
         try:
             channel.consume_for(host, 0)  # NSQ clients report no process ID
@@ -46,8 +46,8 @@ class Consumer:
         # These FINs are not yet committed, or not yet reported.
         self._pending_fins: deque[tuple[Future[None], dict[str, Delivery]]] = deque()
         self._sample_rate = options.sample_rate
-        self.ready = 0  # the latest RDY count
-        self.closing = False  # after CLS
+        self.ready_count = 0  # the latest RDY count
+        self.is_closing = False  # after CLS
         self.counts: Counter[str] = Counter()
 
     @property
@@ -59,7 +59,7 @@ class Consumer:
         """Return the frames of the messages that the channel has dispatched, and wait for as many more as RDY allows."""
         frames = self._report_fins(wait=False)
         receive = self._receive
-        room = max(0, self.ready - self._tracker.prune()) if max_bytes else 0
+        room = max(0, self.ready_count - self._tracker.prune()) if max_bytes else 0
         if receive is not None and (room < receive.max_records or receive.is_done):
             self._receive = None
             if room < receive.max_records:  # the client has lowered RDY or stopped reading

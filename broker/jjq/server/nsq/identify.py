@@ -18,7 +18,7 @@ _RANGES = {"heartbeat_interval": (1000, 60_000), "msg_timeout": (1000, _MAX_TIME
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
+class ClientOptions:
     """The options that jjq uses, under NSQ's names. Durations are milliseconds."""
 
     client_id: str = ""
@@ -31,7 +31,7 @@ class Options:
     sample_rate: int = 0  # the percentage to deliver; 0 delivers everything
 
 
-def parse_options(body: bytes) -> Options:
+def parse_options(body: bytes) -> ClientOptions:
     """Parse the body of IDENTIFY. Unknown options are ignored. Null and zero select the default."""
     try:
         request = json.loads(body)
@@ -40,10 +40,10 @@ def parse_options(body: bytes) -> Options:
     if not isinstance(request, dict):
         raise ProtocolError("E_BAD_BODY", "the body of IDENTIFY must be a JSON object")
     options: dict[str, Any] = {}
-    for field in fields(Options):
+    for field in fields(ClientOptions):
         name = field.name
         value = request.get(field.name)
-        kind = type(getattr(Options(), field.name))
+        kind = type(getattr(ClientOptions(), field.name))
         if value is not None and type(value) is not kind:
             raise ProtocolError("E_BAD_BODY", f"{name} must be of type {field.type}, not {short_repr(value)}")
         if not value:
@@ -55,10 +55,10 @@ def parse_options(body: bytes) -> Options:
         if isinstance(value, str):  # these labels are stored in the catalog and shown in terminals
             value = "".join(filter(str.isprintable, value[:_MAX_TEXT_LENGTH]))
         options[name] = value
-    return Options(**options)
+    return ClientOptions(**options)
 
 
-def features(options: Options, *, tls: bool, auth_required: bool) -> bytes:
+def encode_features(options: ClientOptions, *, tls: bool, auth_required: bool) -> bytes:
     """Encode the negotiated features. Output is neither compressed nor delayed."""
     reply = {
         "version": VERSION,

@@ -82,7 +82,7 @@ OK = response_frame(b"OK")
 HEARTBEAT = response_frame(b"_heartbeat_")
 
 
-class Parser:
+class CommandParser:
     """Parses one connection's input, however it is split. It cannot be used after raising ProtocolError.
 
     The private generators yield None whenever they need more input.
@@ -96,8 +96,8 @@ class Parser:
         self._new_input = bytearray()  # joined to `_data` only when there is enough, which keeps copying linear
         self._input_bytes = self._body_start = 0  # positions in the whole input
         self._commands = self._parse_commands()
-        self.started = False  # the version has arrived
-        self.incomplete: Command | None = None  # the command whose body is still arriving
+        self.has_started = False  # the version has arrived
+        self.incomplete_command: Command | None = None  # the command whose body is still arriving
 
     @property
     def unparsed_bytes(self) -> int:
@@ -106,7 +106,7 @@ class Parser:
     @property
     def buffered_bytes(self) -> int:
         """The input that has not become a command yet."""
-        return self.unparsed_bytes if self.incomplete is None else self._input_bytes - self._body_start
+        return self.unparsed_bytes if self.incomplete_command is None else self._input_bytes - self._body_start
 
     def feed(self, data: bytes) -> Iterator[Command]:
         """Add input and iterate over the commands that it completes."""
@@ -127,7 +127,7 @@ class Parser:
     def _parse_commands(self) -> Iterator[Command | None]:
         if (yield from self._read(len(MAGIC))) != MAGIC:
             raise ProtocolError("E_BAD_PROTOCOL", "")
-        self.started = True
+        self.has_started = True
         while True:
             start = self._position
             end = self._data.find(b"\n", start, start + _MAX_LINE_BYTES)
@@ -139,9 +139,9 @@ class Parser:
             self._position = end + 1
             command = _parse_command(self._data[start:end].decode("latin-1").removesuffix("\r"))
             if command.name in ("PUB", "MPUB", "DPUB", "IDENTIFY", "AUTH"):
-                self.incomplete, self._body_start = command, self._input_bytes - self.unparsed_bytes
+                self.incomplete_command, self._body_start = command, self._input_bytes - self.unparsed_bytes
                 command = command._replace(bodies=(yield from self._read_bodies(command.name)))
-                self.incomplete = None
+                self.incomplete_command = None
             yield command
             del command  # an idle connection must not keep its last bodies
 

@@ -11,9 +11,9 @@ from starlette.responses import Response
 from jjq.errors import JjqError, SchemaMismatch
 from jjq.server.http.errors import RequestError
 from jjq.server.http.requests import Request
-from jjq.server.http.routes.push import push_value, values_as_bytes
+from jjq.server.http.routes.push import explain_schema_mismatch, push_value
 from jjq.server.http.routing import BINARY, BYTES, TEXT, Parameter, RouteTable, query
-from jjq.server.nsq.protocol import MAX_DELAY_MS, Parser, ProtocolError, is_name
+from jjq.server.nsq.protocol import MAX_DELAY_MS, CommandParser, ProtocolError, is_name
 from jjq.server.operations.messages import push_bodies
 from jjq.server.operations.rights import get_channel
 from jjq.store import Store
@@ -85,7 +85,7 @@ async def pub(request: Request) -> Response:
     try:
         await push_value(request, topic, body, delay=delay)
     except SchemaMismatch:  # the topic has a schema, so the body must be a row
-        with values_as_bytes(topic):
+        with explain_schema_mismatch(topic):
             await request.run(request.state.push, topic, lambda handle: push_bodies(handle, [body], delay))
     return _ok_response()
 
@@ -112,7 +112,7 @@ def _parse_delay(text: str | None) -> float | None:
 @nsq_errors
 async def mpub(request: Request) -> Response:
     (topic,) = _read_names(request, "topic")
-    with values_as_bytes(topic):
+    with explain_schema_mismatch(topic):
         await request.run(_push_messages, request, topic, await request.body())
     return _ok_response()
 
@@ -125,15 +125,17 @@ def _push_messages(request: Request, topic: str, body: bytes) -> None:
     else:
         limit = request.state.settings.max_request_bytes
         try:
-            messages = Parser(limit, limit).split(body)
+            messages = CommandParser(limit, limit).split(body)
         except ProtocolError as error:
             raise RequestError(error.code.removeprefix("E_"), status=413) from error
-    request.check_record(max(map(len, messages), default=0))
-    request.caller.spend(len(messages), len(body))
+    request.check_record_size(max(map(len, messages), default=0))
+    request.caller.charge_rate_limit(len(messages), len(body))
     request.state.push(topic, lambda handle: push_bodies(handle, messages))
 
 
-def _admin_route(action: str, description: str, call: Callable[..., object], *, whole_request: bool = False) -> None:
+def _add_admin_route(
+    action: str, description: str, call: Callable[..., object], *, whole_request: bool = False
+) -> None:
     """Declare the route for an action. `call` receives the store (or request), the topic name and any channel name."""
     kind, verb = action.split(".")
     names = ["topic"] if kind == "topic" else ["topic", "channel"]
@@ -169,13 +171,15 @@ def _create_channel(request: Request, topic: str, channel: str) -> None:
     get_channel(request.store, request.caller, topic, channel, create=True, settings={})
 
 
-_admin_route("topic.create", "Create a topic if missing.", lambda store, name: store.create_topic(name, exist_ok=True))
-_admin_route("topic.delete", "Delete a topic.", Store.delete_topic)
-_admin_route("topic.empty", "Discard all records, unless the topic has channels.", _empty_topic)
-_admin_route("topic.pause", "Stop delivery on all channels.", lambda store, name: store.topic(name).pause())
-_admin_route("topic.unpause", "Resume delivery on all channels.", lambda store, name: store.topic(name).unpause())
-_admin_route("channel.create", "Create a channel, and its topic if missing.", _create_channel, whole_request=True)
-_admin_route("channel.delete", "Delete a channel.", Store.delete_channel)
-_admin_route("channel.empty", "Skip the backlog.", lambda store, *names: store.channel(*names).empty())
-_admin_route("channel.pause", "Stop delivery.", lambda store, *names: store.channel(*names).pause())
-_admin_route("channel.unpause", "Resume delivery.", lambda store, *names: store.channel(*names).unpause())
+_add_admin_route(
+    "topic.create", "Create a topic if missing.", lambda store, name: store.create_topic(name, exist_ok=True)
+)
+_add_admin_route("topic.delete", "Delete a topic.", Store.delete_topic)
+_add_admin_route("topic.empty", "Discard all records, unless the topic has channels.", _empty_topic)
+_add_admin_route("topic.pause", "Stop delivery on all channels.", lambda store, name: store.topic(name).pause())
+_add_admin_route("topic.unpause", "Resume delivery on all channels.", lambda store, name: store.topic(name).unpause())
+_add_admin_route("channel.create", "Create a channel, and its topic if missing.", _create_channel, whole_request=True)
+_add_admin_route("channel.delete", "Delete a channel.", Store.delete_channel)
+_add_admin_route("channel.empty", "Skip the backlog.", lambda store, *names: store.channel(*names).empty())
+_add_admin_route("channel.pause", "Stop delivery.", lambda store, *names: store.channel(*names).pause())
+_add_admin_route("channel.unpause", "Resume delivery.", lambda store, *names: store.channel(*names).unpause())

@@ -26,10 +26,10 @@ from jjq.errors import (
     Unauthorized,
 )
 from jjq.server.auth.guard import Caller, Guard
-from jjq.server.auth.tokens import hashed
-from jjq.server.nsq.consumer import ACTIONS, Consumer
-from jjq.server.nsq.identify import Options, features, parse_options
-from jjq.server.nsq.protocol import OK, Command, Parser, ProtocolError, error_frame, response_frame
+from jjq.server.auth.tokens import hash_secret
+from jjq.server.nsq.consumer import ACTIONS, NsqConsumer
+from jjq.server.nsq.identify import ClientOptions, encode_features, parse_options
+from jjq.server.nsq.protocol import OK, Command, CommandParser, ProtocolError, error_frame, response_frame
 from jjq.server.operations.internals import cluster_of
 from jjq.server.operations.limits import response_bytes
 from jjq.server.operations.messages import push_bodies
@@ -53,7 +53,7 @@ _SUBSCRIBED = 3
 _CLOSING = 4
 
 
-class Session:
+class NsqSession:
     """The state of one NSQ client.
 
     It is for one thread at a time, except for `describe` and `publish_counts`. `step` and `close` may block.
@@ -69,16 +69,16 @@ class Session:
         self._peer = peer
         self._token_caller: Caller | None = None
         self._resources = contextlib.ExitStack()
-        self.published: Counter[str] = Counter()
+        self.publish_counts: Counter[str] = Counter()
         self._connected_at = int(time.time())
         self._output: list[bytes] = []
-        self.parser = Parser(settings.max_record_bytes, settings.max_request_bytes)
+        self.parser = CommandParser(settings.max_record_bytes, settings.max_request_bytes)
         self._max_bytes = response_bytes(settings.buffer_bytes)
-        self.options = Options()
-        self.consumer: Consumer | None = None
+        self.options = ClientOptions()
+        self.consumer: NsqConsumer | None = None
         self.wake: Callable[[], object] = lambda: None  # called in any thread when the consumer needs a step
         self.tls = False  # once set, the connection must upgrade before it passes more input
-        self.established = False  # the client has completed every required handshake
+        self.is_established = False  # the client has completed every required handshake
         self.has_failed = False  # the output ended with a fatal error
 
     def step(self, data: bytes, deliver: bool) -> bytes:
@@ -88,8 +88,8 @@ class Session:
             self._deliver_messages(deliver)
         except ProtocolError as error:
             self._fail(error)
-        if not self.established and self.parser.started and self.tls == self._settings.tls:
-            self.established = self._token_caller is not None or not self._guard.needs_tokens
+        if not self.is_established and self.parser.has_started and self.tls == self._settings.tls:
+            self.is_established = self._token_caller is not None or not self._guard.needs_tokens
         return self._take_output()
 
     def _deliver_messages(self, deliver: bool) -> None:
@@ -117,7 +117,7 @@ class Session:
         return self._take_output(), None
 
     def _is_between_commands(self) -> bool:
-        return self.established and self.parser.incomplete is None and not self.parser.unparsed_bytes
+        return self.is_established and self.parser.incomplete_command is None and not self.parser.unparsed_bytes
 
     def _publish_now(self, data: bytes) -> tuple[bytes, bytes | None]:
         """Execute a few leading PUB commands."""
@@ -147,12 +147,12 @@ class Session:
             raise WouldBlock
         if topic.config.ephemeral or topic.config.sync == "always":
             raise WouldBlock
-        caller.may_push(name, 0, 0)  # it is charged afterwards, so that a repeated attempt is charged once
+        caller.admit_push(name, 0, 0)  # it is charged afterwards, so that a repeated attempt is charged once
         without_blocking(topic.push_many, [body if topic.schema is None else JsonRow(body)])
-        self.published[name] += 1
+        self.publish_counts[name] += 1
         self._output.append(OK)
         with contextlib.suppress(TooManyRequests):
-            caller.spend(1, len(body))
+            caller.charge_rate_limit(1, len(body))
 
     def _fail(self, error: ProtocolError) -> None:
         log.debug("closing the connection of %s: %s", self._peer[0], error.code)
@@ -180,7 +180,7 @@ class Session:
                     self._execute(ready_commands)
         finally:  # commands before a malformed one still take effect
             self._execute(commands)
-        if (partial_command := self.parser.incomplete) is not None and partial_command.topic:
+        if (partial_command := self.parser.incomplete_command) is not None and partial_command.topic:
             with self._translate_errors(partial_command.name):  # refuse before buffering a large body
                 self._check_tls(partial_command.name)
                 self._require_caller().authorize("push", partial_command.topic)
@@ -214,13 +214,13 @@ class Session:
             self._output.append(OK)
         elif name == "RDY":
             consumer = self._require_consumer(name)
-            consumer.ready = 0 if consumer.closing else command.number
+            consumer.ready_count = 0 if consumer.is_closing else command.number
         elif name == "CLS":
             consumer = self._require_consumer(name)
-            if consumer.closing:
+            if consumer.is_closing:
                 raise ProtocolError("E_INVALID", "CLS was already sent")
-            consumer.ready = 0
-            consumer.closing = True
+            consumer.ready_count = 0
+            consumer.is_closing = True
             self._output.append(response_frame(b"CLOSE_WAIT"))
 
     def _identify(self, body: bytes) -> bytes:
@@ -233,12 +233,12 @@ class Session:
         if self._settings.tls and not (upgrade or self.tls):
             self._check_tls("AUTH")  # refuse now, or the client would send its token unencrypted
         self.tls |= upgrade
-        return response_frame(features(options, tls=upgrade, auth_required=self._guard.needs_tokens))
+        return response_frame(encode_features(options, tls=upgrade, auth_required=self._guard.needs_tokens))
 
     def _authenticate(self, secret: str) -> bytes:
         if self._token_caller is not None:
             raise ProtocolError("E_INVALID", "AUTH was already sent")
-        token = self._guard.token(hashed(secret))
+        token = self._guard.token(hash_secret(secret))
         if token is None:
             raise ProtocolError("E_AUTH_DISABLED", "this broker has no tokens")
         self._token_caller = self._guard.caller(secret)
@@ -251,23 +251,23 @@ class Session:
             raise ProtocolError("E_INVALID", "SUB requires heartbeats")
         caller = self._require_caller()
         caller.authorize("channel.create", topic)
-        self._resources.enter_context(self._guard.subscription(caller))
+        self._resources.enter_context(self._guard.subscription_slot(caller))
         arguments = self._store, caller, topic, channel, self.options, self.options.hostname or self._peer[0]
         try:
-            self.consumer = Consumer(*arguments)
+            self.consumer = NsqConsumer(*arguments)
         except (ChannelNotFound, TopicDeleted):  # it was ephemeral, and its last consumer has just left
-            self.consumer = Consumer(*arguments)
+            self.consumer = NsqConsumer(*arguments)
         self.consumer.wake = self.wake
         self._resources.callback(self.consumer.close)
 
     def _publish(self, topic: str, requests: Sequence[Sequence[bytes]], delay: float | None) -> None:
         def push(bodies: Sequence[bytes], replies: int) -> None:
             self._topics.push(topic, lambda handle: push_bodies(handle, bodies, delay))
-            self.published[topic] += len(bodies)
+            self.publish_counts[topic] += len(bodies)
             self._output.append(OK * replies)
 
         all_bodies = list(itertools.chain.from_iterable(requests))
-        self._require_caller().may_push(topic, len(all_bodies), sum(map(len, all_bodies)))
+        self._require_caller().admit_push(topic, len(all_bodies), sum(map(len, all_bodies)))
         try:
             push(all_bodies, len(requests))
         except (SchemaMismatch, RecordTooLarge):
@@ -280,7 +280,7 @@ class Session:
         if self._settings.tls and not self.tls and name != "IDENTIFY":
             raise ProtocolError("E_INVALID", "this broker requires TLS; enable tls_v1 in the client")
 
-    def _require_consumer(self, name: str) -> Consumer:
+    def _require_consumer(self, name: str) -> NsqConsumer:
         if self.consumer is None:
             raise ProtocolError("E_INVALID", f"{name} is not allowed before SUB")
         return self.consumer
@@ -323,8 +323,8 @@ class Session:
             "version": "V2",
             "remote_address": f"[{host}]:{port}" if ":" in host else f"{host}:{port}",
             "connect_ts": self._connected_at,
-            "state": _INITIAL if consumer is None else _CLOSING if consumer.closing else _SUBSCRIBED,
-            "ready_count": 0 if consumer is None else consumer.ready,
+            "state": _INITIAL if consumer is None else _CLOSING if consumer.is_closing else _SUBSCRIBED,
+            "ready_count": 0 if consumer is None else consumer.ready_count,
             "message_count": counts["sent"],
             "finish_count": counts["FIN"],
             "requeue_count": counts["REQ"],

@@ -18,7 +18,7 @@ from jjq.server.nsq.identify import VERSION
 from jjq.server.nsq.protocol import is_name
 from jjq.server.nsq.routes import name_parameter
 from jjq.server.nsq.server import NsqServer
-from jjq.server.nsq.session import Session
+from jjq.server.nsq.session import NsqSession
 from jjq.server.operations.internals import DamageReports, internals
 
 table = RouteTable("NSQ")
@@ -120,7 +120,7 @@ def _describe_broker(host: str, tcp_port: int, http_port: int, version: str) -> 
     }
 
 
-def _sessions(request: Request) -> list[Session]:
+def _sessions(request: Request) -> list[NsqSession]:
     return [] if (server := _nsq_server(request)) is None else server.sessions()
 
 
@@ -197,7 +197,7 @@ def _list_publishers(request: Request) -> list[dict[str, Any]]:
     for session in _sessions(request):
         counts = [
             {"topic": topic, "count": count}
-            for topic, count in dict(session.published).items()
+            for topic, count in dict(session.publish_counts).items()
             if (not topic_filter or topic == topic_filter) and request.can_read(topic)
         ]
         if counts:
@@ -209,7 +209,7 @@ def _collect_stats(request: Request) -> tuple[list[dict[str, Any]], DamageReport
     topic_filter = request.arguments["topic"]
     channel_filter = request.arguments["channel"]
     if topic_filter:
-        request.allow("stats", topic_filter)
+        request.authorize("stats", topic_filter)
     try:
         stats = request.store.stats(topic_filter or None)
     except (TopicNotFound, InvalidName):

@@ -16,7 +16,7 @@ from jjq.server.operations.limits import RESPONSE_BYTES, bytes_of
 _MAX_READ_ROWS = 64
 
 
-class Page(NamedTuple):
+class RecordPage(NamedTuple):
     records: list[Record]
     next: dict[int, int]
     end: bool
@@ -29,7 +29,7 @@ def browse(
     *,
     backwards: bool,
     offset_ranges: Mapping[int, Sequence[OffsetInterval]] = {},
-) -> Page:
+) -> RecordPage:
     """Read the records from `positions` on, or those before them. Each partition's records stay in offset order.
 
     A partition in `offset_ranges` is limited to those ranges.
@@ -46,11 +46,11 @@ def browse(
     size = 0
     for record in heapq.merge(*partitions, key=attrgetter("timestamp"), reverse=backwards):
         if len(records) == limit or size >= RESPONSE_BYTES:
-            return Page(records, next_offsets, end=False)
+            return RecordPage(records, next_offsets, end=False)
         records.append(record)
         size += bytes_of(record)
         next_offsets[record.partition] = record.offset if backwards else record.offset + 1
-    return Page(records, next_offsets, end=True)
+    return RecordPage(records, next_offsets, end=True)
 
 
 def _scan(topic: Topic, partition: int, start: int, end: int, backwards: bool) -> Iterator[Record]:

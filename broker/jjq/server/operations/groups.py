@@ -6,18 +6,18 @@ from typing import Any
 
 from jjq.api.consume.groups import GroupInfo
 from jjq.errors import GroupNotFound
-from jjq.server.auth.guard import NEEDS, Caller
+from jjq.server.auth.guard import PERMISSION_FOR, Caller
 from jjq.server.operations.internals import transactions_of
 from jjq.store import Store
 
 
-def listed(store: Store, caller: Caller, topic: str | None) -> list[GroupInfo]:
+def list_groups(store: Store, caller: Caller, topic: str | None) -> list[GroupInfo]:
     if topic is not None:
         caller.authorize("group.list", topic)
     return [view for group in store.groups(topic) if (view := _limit_to_readable(caller, group)) is not None]
 
 
-def described(store: Store, caller: Caller, name: str) -> GroupInfo:
+def describe_group(store: Store, caller: Caller, name: str) -> GroupInfo:
     group = store.group(name)
     if (view := _limit_to_readable(caller, group)) is None:
         _authorize(caller, "group.list", group.topics)
@@ -46,9 +46,9 @@ def abort_transaction(store: Store, caller: Caller, name: str) -> bool:
 
 
 def _limit_to_readable(caller: Caller, group: GroupInfo) -> GroupInfo | None:
-    if caller.can(NEEDS["group.list"], None):
+    if caller.can(PERMISSION_FOR["group.list"], None):
         return group
-    readable_topics = {topic for topic in group.topics if caller.can(NEEDS["group.list"], topic)}
+    readable_topics = {topic for topic in group.topics if caller.can(PERMISSION_FOR["group.list"], topic)}
     return group.limited_to(readable_topics) if readable_topics else None
 
 

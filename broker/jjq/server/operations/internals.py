@@ -108,7 +108,6 @@ __all__ = [
     "first_records",
     "highest_times",
     "internals",
-    "keep_offsets",
     "listen_to",
     "lock_address",
     "may_have_bases",
@@ -117,6 +116,7 @@ __all__ = [
     "read_matching",
     "report_small_batches",
     "rewind_loss",
+    "stabilize_offsets",
     "store_failovers",
     "store_time_us",
     "tail_caches_of",
@@ -248,7 +248,7 @@ def background_work(store: Store, *, pipes: bool) -> BackgroundWork:
     return BackgroundWork(store.context, pipes=pipes)
 
 
-def maintaining(store: Store) -> Callable[[], bool]:
+def start_maintenance(store: Store) -> Callable[[], bool]:
     """Start background maintenance, and return a function that tells whether it is still running."""
     store.engine.begin_serving()
     store.begin_maintenance()
@@ -297,7 +297,7 @@ def physical_schema(topic: Topic, version: int) -> Any:
     return context_of(topic).metadata(topic.id).physical(version)
 
 
-def keep_offsets(store: Store, topics: Iterable[Topic]) -> None:
+def stabilize_offsets(store: Store, topics: Iterable[Topic]) -> None:
     """Make the offsets of many topics stable at once, so that no correction renumbers them."""
     require_stable_offsets(store.context, (topic.row for topic in topics))
 
@@ -366,7 +366,7 @@ class StoredTokens:
         return self._context.catalog.meta(self._key)
 
     @contextlib.contextmanager
-    def changing(self) -> Iterator[tuple[str | None, Callable[[str], object]]]:
+    def edit(self) -> Iterator[tuple[str | None, Callable[[str], object]]]:
         """Yield the text and a function that replaces it. The block is one durable transaction."""
         with self._context.catalog.driver.write(durable=True) as tx:
             text = next((value for (value,) in tx.rows("meta", key=self._key)), None)

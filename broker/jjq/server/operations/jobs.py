@@ -8,7 +8,7 @@ from typing import Any
 
 from jjq.api.jobs import JobStats, ReaderStats
 from jjq.model import EPHEMERAL
-from jjq.server.auth.guard import NEEDS, Caller
+from jjq.server.auth.guard import PERMISSION_FOR, Caller
 from jjq.server.operations.reports import hide_location
 from jjq.store import Store
 
@@ -20,11 +20,11 @@ def may_see_reader(caller: Caller, sources: Collection[str], targets: Collection
 
     The caller must be able to read all sources, and know of all targets, because even a name can reveal a topic.
     """
-    if not all(caller.can(NEEDS["stats"], name) for name in sources):
+    if not all(caller.can(PERMISSION_FOR["stats"], name) for name in sources):
         return False
-    if not all(caller.can(NEEDS["topic.list"], name) for name in targets):
+    if not all(caller.can(PERMISSION_FOR["topic.list"], name) for name in targets):
         return False
-    return bool(sources) or any(caller.can(NEEDS["stats"], name) for name in targets)
+    return bool(sources) or any(caller.can(PERMISSION_FOR["stats"], name) for name in targets)
 
 
 def hide_dead_letter(caller: Caller, description: Mapping[str, Any], default: str) -> dict[str, Any]:
@@ -32,7 +32,7 @@ def hide_dead_letter(caller: Caller, description: Mapping[str, Any], default: st
     name = description["dead_letter"]
     if name is None or re.fullmatch(rf"{re.escape(default)}(-\d+)?", name):
         return dict(description)
-    if caller.can(NEEDS["topic.list"], name):
+    if caller.can(PERMISSION_FOR["topic.list"], name):
         return dict(description)
     return {key: _without_name(value, name) for key, value in description.items()} | {"dead_letter": HIDDEN_TOPIC}
 
@@ -56,7 +56,7 @@ def _without_name(value: Any, topic: str) -> Any:
 
 def visible_jobs(caller: Caller, jobs: Iterable[JobStats | ReaderStats]) -> list[JobStats | ReaderStats]:
     """Keep the entries of `jobs` or `readers` that the caller may see."""
-    if caller.can(NEEDS["stats"], None):
+    if caller.can(PERMISSION_FOR["stats"], None):
         return list(jobs)
     return [hide_dead_letter(caller, job, f"{job['name']}.dead") for job in jobs if _is_visible(caller, job)]
 

@@ -6,7 +6,7 @@ from typing import IO
 
 from jjq.access import objects
 from jjq.model import Record
-from jjq.server.auth.guard import NEEDS, Caller
+from jjq.server.auth.guard import PERMISSION_FOR, Caller
 from jjq.server.operations.internals import internals
 from jjq.store import Store
 
@@ -20,9 +20,9 @@ def open_object(store: Store, caller: Caller, reference: Record | str) -> tuple[
 
 def check_readable(store: Store, caller: Caller, digest: str) -> None:
     """Require read access to a topic that the object was uploaded to. Any writer can forge a reference header."""
-    permission = NEEDS["read"]
+    permission = PERMISSION_FOR["read"]
     names = {topic.id: topic.name for topic in store.topics()}
     if not any(
         caller.can(permission, names[topic]) for topic in internals(store).object_topics(digest) if topic in names
     ):
-        caller.may(permission, None)  # only a caller who can read every topic learns that the object is missing
+        caller.require(permission, None)  # only a caller who can read every topic learns that the object is missing

@@ -14,7 +14,7 @@ from jjq.api.topic import Topic
 from jjq.errors import SchemaMismatch
 from jjq.model import check_name
 from jjq.pipe_settings import Decoding, PipeSettings
-from jjq.server.auth.guard import ANY, NEEDS, Caller
+from jjq.server.auth.guard import ANY, PERMISSION_FOR, Caller
 from jjq.server.operations.internals import internals
 from jjq.server.operations.jobs import hide_dead_letter, may_see_reader
 from jjq.server.operations.reports import hide_location
@@ -33,14 +33,14 @@ def create_pipe(
     """
     settings = PipeSettings.of(options | {key: check_name(options.get(key), "topic") for key in ("source", "target")})
     name = None if name is None else check_name(name, "pipe")
-    caller.may(NEEDS["read"], settings.source)
+    caller.require(PERMISSION_FOR["read"], settings.source)
     if settings.registry is not None:
-        caller.may(NEEDS["pipe.create"], None)
+        caller.require(PERMISSION_FOR["pipe.create"], None)
     caller.authorize("pipe.create", settings.target)
 
     def check_dead_letter(topic: str, is_own: bool) -> None:
         if not is_own:
-            caller.may(NEEDS["push"], topic)
+            caller.require(PERMISSION_FOR["push"], topic)
 
     pipe = internals(store).pipes.create(settings, name, start, exist_ok, check_dead_letter)
     forget_dead_letter_routes()
@@ -51,16 +51,16 @@ def _authorize_change(
     store: Store, caller: Caller, name: Any, changes: dict[str, Any], operation: str
 ) -> dict[str, Any]:
     pipe = _authorized_pipe(store, caller, name, operation)
-    caller.may(NEEDS["read"], pipe["source"], named=False)
+    caller.require(PERMISSION_FOR["read"], pipe["source"], named=False)
     if changes.get("registry") is not None:
-        caller.may(NEEDS[operation], None)
+        caller.require(PERMISSION_FOR[operation], None)
     return pipe
 
 
 def alter_pipe(store: Store, caller: Caller, name: Any, changes: dict[str, Any]) -> dict[str, Any]:
     """Change a pipe's settings. This needs the same permissions as creating the pipe."""
     _authorize_change(store, caller, name, changes, "pipe.alter")
-    pipe = internals(store).pipes.alter(name, changes, lambda topic, _: caller.may(NEEDS["push"], topic))
+    pipe = internals(store).pipes.alter(name, changes, lambda topic, _: caller.require(PERMISSION_FOR["push"], topic))
     forget_dead_letter_routes()
     return _redact_pipe(store, caller, pipe.to_dict())
 
@@ -73,7 +73,7 @@ def rebuild_pipe(store: Store, caller: Caller, name: Any, changes: dict[str, Any
     pipe = _authorize_change(store, caller, name, changes, "pipe.rebuild")
     pipes = internals(store).pipes
     if pipe["dead_letter"] not in pipes.dead_letter_routes():
-        caller.may(NEEDS["pipe.rebuild"], pipe["dead_letter"], named=False)
+        caller.require(PERMISSION_FOR["pipe.rebuild"], pipe["dead_letter"], named=False)
     pipes.rebuild(name, changes, accept_loss)
 
 
@@ -124,8 +124,8 @@ def _authorized_pipe(store: Store, caller: Caller, name: Any, operation: str | N
     if (pipe := pipes.get(check_name(name, "pipe"))) is None:
         raise pipe_not_found_error(name, [info["name"] for info in visible_pipes(store, caller, pipes.values())])
     if operation is None:
-        caller.may(NEEDS["pipe.list"], pipe["source"], named=False)
-        caller.may(ANY, pipe["target"], named=False)
+        caller.require(PERMISSION_FOR["pipe.list"], pipe["source"], named=False)
+        caller.require(ANY, pipe["target"], named=False)
     else:
         caller.authorize(operation, pipe["target"], named=False)
     return pipe

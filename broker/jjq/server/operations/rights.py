@@ -14,7 +14,7 @@ from jjq.errors import Forbidden, TopicDeleted
 from jjq.history.run_ids import RunId
 from jjq.history.versions import ANY_VERSION, Version
 from jjq.model import TopicRow, check_name, is_replaced
-from jjq.server.auth.guard import NEEDS, Caller
+from jjq.server.auth.guard import PERMISSION_FOR, Caller
 from jjq.server.operations.internals import AppendOnlyName, dead_letter_use, internals
 from jjq.server.operations.pipes import forget_dead_letter_routes
 from jjq.store import Store
@@ -24,7 +24,7 @@ def get_channel(
     store: Store, caller: Caller, topic: Any, name: Any, *, create: bool, settings: Mapping[str, Any]
 ) -> Channel:
     """Call `Store.channel`. Creating the topic or choosing a dead-letter topic requires write permission on it."""
-    permission = NEEDS["push"]
+    permission = PERMISSION_FOR["push"]
     if create and isinstance(topic, str) and not caller.can(permission, topic):
         store.topic(topic)
     if settings.get("dead_letter") is not None:
@@ -46,17 +46,19 @@ def _with_dead_letter(
     Any reader may have dead letters in a topic with a default name, if that topic is created for its channel.
     """
     use = dead_letter_use(store, topic, name, create, settings)
-    if use is None or caller.can(NEEDS["topic.alter"], use.topic):
+    if use is None or caller.can(PERMISSION_FOR["topic.alter"], use.topic):
         return settings
-    if not caller.can(NEEDS["push"], use.topic) and not (use.is_default and use.is_own()):
-        caller.may(NEEDS["push"], use.topic, named=use.is_default or settings.get("dead_letter") == use.topic)
+    if not caller.can(PERMISSION_FOR["push"], use.topic) and not (use.is_default and use.is_own()):
+        caller.require(
+            PERMISSION_FOR["push"], use.topic, named=use.is_default or settings.get("dead_letter") == use.topic
+        )
     return {**settings, "dead_letter": AppendOnlyName(use.topic)}
 
 
 def check_may_write_as(store: Store, caller: Caller, writer_id: Any) -> None:
     """Require write permission on all of a writer's topics, since a higher batch ID would block its owner."""
     topics = internals(store).writer_topics(writer_id) if isinstance(writer_id, str) else ()
-    if not all(caller.can(NEEDS["commit"], topic) for topic in topics):
+    if not all(caller.can(PERMISSION_FOR["commit"], topic) for topic in topics):
         raise Forbidden(
             f"token {caller.name!r} lacks write permission for topics of writer {writer_id!r}; use another writer_id"
         )
@@ -68,10 +70,10 @@ def check_may_resume(caller: Caller, writer_id: str, run_id: str) -> None:
     A commit without offsets has only IDs, and the reader needs it in order to explain why it cannot resume.
     """
     record = RunId.parse(run_id).query
-    if record is None or caller.can(NEEDS["writer.list"], None):
+    if record is None or caller.can(PERMISSION_FOR["writer.list"], None):
         return
     sources = record.info.sources
-    if not sources or not all(caller.can(NEEDS["read"], topic.name) for topic in sources):
+    if not sources or not all(caller.can(PERMISSION_FOR["read"], topic.name) for topic in sources):
         raise Forbidden(f"token {caller.name!r} lacks read permission for the sources of writer {writer_id!r}")
 
 
@@ -79,7 +81,7 @@ def check_former_name(caller: Caller, operation: str, topic: TopicRow) -> None:
     """For a replaced topic, also require the permission on its former name, so that a rename does not publish it."""
     if is_replaced(topic.name):
         try:
-            caller.may(NEEDS[operation], topic.last_visible_as, named=False)
+            caller.require(PERMISSION_FOR[operation], topic.last_visible_as, named=False)
         except Forbidden as error:
             raise Forbidden(f"the replaced topic keeps the permissions of its former name: {error.message}") from None
 
@@ -90,7 +92,7 @@ def visible_versions(store: Store, caller: Caller, topic: Topic, versions: list[
     Only a replaced topic that is still retained records a former name. Without one, the caller must be able to read
     every topic.
     """
-    if caller.can(NEEDS["read"], None) or not any(
+    if caller.can(PERMISSION_FOR["read"], None) or not any(
         v.writer or (v.readable and v.topic_id != topic.id) for v in versions
     ):
         return versions
@@ -101,7 +103,7 @@ def visible_versions(store: Store, caller: Caller, topic: Topic, versions: list[
     for topic_id in {version.topic_id for version in all_versions if version.readable}:
         with contextlib.suppress(TopicDeleted):
             if is_replaced((row := store.topic_by_id(topic_id).row).name):
-                may_read[topic_id] = caller.can(NEEDS["read"], row.last_visible_as)
+                may_read[topic_id] = caller.can(PERMISSION_FOR["read"], row.last_visible_as)
     visible_numbers = set()
     seen_topic_ids = set()
     is_shown = True
@@ -135,7 +137,7 @@ def revert_topic(store: Store, caller: Caller, name: Any, force: Any) -> Topic:
 def rename_topic(store: Store, caller: Caller, name: Any, new_name: Any) -> Topic:
     """Call `Store.rename_topic` with admin on both names."""
     for topic in (name, new_name):
-        caller.may(NEEDS["topic.rename"], topic if isinstance(topic, str) else None)
+        caller.require(PERMISSION_FOR["topic.rename"], topic if isinstance(topic, str) else None)
     caller.audit("topic.rename", check_name(name, "topic"), new_name=check_name(new_name, "topic"))
     caller.audit("topic.create", new_name)
     return store.rename_topic(name, new_name)

@@ -18,7 +18,7 @@ from jjq.columns.schema import RAW
 from jjq.errors import JjqError
 from jjq.model import Record, Slice
 from jjq.scans.backdated import OffsetInterval
-from jjq.server.operations.browsing import Page
+from jjq.server.operations.browsing import RecordPage
 from jjq.server.operations.limits import RESPONSE_BYTES, bytes_of
 
 _SEARCH_S = 2.0  # a search then returns its partial result
@@ -45,7 +45,7 @@ def search(
     ignore_case: bool,
     backwards: bool = False,
     offset_ranges: Mapping[int, Sequence[OffsetInterval]] = {},
-) -> Page:
+) -> RecordPage:
     """Find records from `start` on, one partition at a time. With `backwards`, find those before it, newest first.
 
     A backward search of a partition in `offset_ranges` is limited to those ranges.
@@ -76,14 +76,14 @@ def search(
                 matches.append(step.record)
                 size += bytes_of(step.record)
                 if len(matches) >= limit or size > RESPONSE_BYTES:
-                    return Page(matches, positions, end=False)
+                    return RecordPage(matches, positions, end=False)
             elif time.monotonic() > deadline:
-                return Page(matches, positions, end=positions == stop_offsets)
+                return RecordPage(matches, positions, end=positions == stop_offsets)
     except JjqError:
         if not matches:
             raise
-        return Page(matches, positions, end=False)  # the next request raises the error
-    return Page(matches, positions, end=True)
+        return RecordPage(matches, positions, end=False)  # the next request raises the error
+    return RecordPage(matches, positions, end=True)
 
 
 class _TextScan:

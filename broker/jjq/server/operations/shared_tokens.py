@@ -23,8 +23,8 @@ class SharedTokens(TokenFile):
         self._store = store
         self._read_clock()
         self._name = store.location
-        self._stored = StoredTokens(store)
-        self._text = self._stored.read()
+        self._stored_tokens = StoredTokens(store)
+        self._text = self._stored_tokens.read()
         self._thread: threading.Thread | None = None
 
     def _read_clock(self) -> None:
@@ -41,18 +41,18 @@ class SharedTokens(TokenFile):
         return self._text
 
     def _refresh(self) -> None:
-        while not self._stored.closed:
+        while not self._stored_tokens.closed:
             time.sleep(_REFRESH_S)
             with contextlib.suppress(JjqError):  # the known tokens stay in force during an outage
-                self._text = self._stored.read()
+                self._text = self._stored_tokens.read()
                 self._read_clock()
 
     def tokens(self) -> list[Token]:
         return [] if self._text is None else self._parse(self._text)
 
     @contextlib.contextmanager
-    def _changing(self) -> Iterator[dict[str, Token]]:
-        with self._stored.changing() as (text, write):
+    def _edit_tokens(self) -> Iterator[dict[str, Token]]:
+        with self._stored_tokens.edit() as (text, write):
             tokens = {token.name: token for token in ([] if text is None else self._parse(text))}
             yield tokens
             write(self._format(tokens))

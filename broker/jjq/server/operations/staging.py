@@ -16,7 +16,7 @@ from jjq.columns.declared_key import DELETED
 from jjq.columns.schema import SYSTEM_FIELDS, physical
 from jjq.errors import InvalidArgument, StagedFileMissing
 from jjq.model import MergingFile, StagedFile, StagedRows, check_named, is_hidden, visible_name
-from jjq.server.auth.guard import NEEDS, Caller
+from jjq.server.auth.guard import PERMISSION_FOR, Caller
 from jjq.server.operations.internals import internals, store_time_us
 from jjq.server.operations.rights import check_may_write_as
 from jjq.store import Store
@@ -56,30 +56,32 @@ def _check_inline_rows(topic: Topic, rows: StagedRows, now_us: int) -> None:
         raise StagedFileMissing(f"the staged rows {rows.uuid} have expired or were changed; write them again")
 
 
-def check_for_draft(store: Store, files: list[StagedFile], trusted: Mapping[str, StagedFile]) -> None:
+def check_for_draft(store: Store, files: list[StagedFile], trusted_files: Mapping[str, StagedFile]) -> None:
     """Verify the files of a correction's copy. `trusted_files` is as in `commit`."""
     for file in files:
         if type(file) is not StagedFile:
             raise InvalidArgument(f"{file.uuid} has its own rows or schema; add it to the draft with a commit")
-        if trusted.get(file.uuid) != file:
+        if trusted_files.get(file.uuid) != file:
             internals(store).check_staged(file)
 
 
 def commit(
-    store: Store, caller: Caller, files: list[StagedFile], trusted: Mapping[str, StagedFile], **options: Any
+    store: Store, caller: Caller, files: list[StagedFile], trusted_files: Mapping[str, StagedFile], **options: Any
 ) -> dict[str, Any]:
     """Verify and commit files. `trusted_files` has, by UUID, the fingerprints of files that this broker staged."""
     if not files:  # an empty batch still advances the writer
-        caller.may_somewhere(NEEDS["commit"])
+        caller.require_somewhere(PERMISSION_FOR["commit"])
     check_may_write_as(store, caller, options.get("writer_id"))
     for name in sorted({file.topic for file in files if isinstance(file, MergingFile)}):
         caller.authorize("topic.alter", name)
     checked_topic_ids = {point.topic_id for point in options.get("read_at") or ()}
     for name in sorted({file.topic for file in files if file.topic_id in checked_topic_ids}):
         caller.audit("topic.correct", name, records=sum(file.rows for file in files if file.topic == name))
-    untrusted_files = [file for file in files if trusted.get(file.uuid) != fingerprint(file)]
+    untrusted_files = [file for file in files if trusted_files.get(file.uuid) != fingerprint(file)]
     if inline_files := [file for file in untrusted_files if isinstance(file, StagedRows)]:
-        caller.spend(sum(max(0, file.rows) for file in inline_files), sum(len(file.data) for file in inline_files))
+        caller.charge_rate_limit(
+            sum(max(0, file.rows) for file in inline_files), sum(len(file.data) for file in inline_files)
+        )
     for file in untrusted_files:
         internals(store).check_staged(file)
     topics = {topic_id: store.topic_by_id(topic_id) for topic_id in {file.topic_id for file in inline_files}}

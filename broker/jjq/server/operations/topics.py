@@ -52,7 +52,7 @@ class TopicHandles:
         self._requested_names: set[str] = set()  # of `get_all`, since it last opened topics
         self._renewal_lock = threading.Lock()
 
-    def get_asked(self, name: str) -> Topic | None:
+    def get_and_track(self, name: str) -> Topic | None:
         """Like `get`, and the next renewal by `get_all` includes the topic."""
         self._requested_names.add(name)
         return self.get(name)

@@ -31,7 +31,7 @@ def check_archived(objects: ObjectStore, key: str, digest: str, consume: Callabl
 
 def download(objects: ObjectStore, key: str, digest: str, create: Callable[[], IO[bytes]], location: str) -> IO[bytes]:
     """Copies an object to a temporary file from `create`, and verifies it. `location` names that file's disk."""
-    with files.translated("download an object to", location), contextlib.ExitStack() as stack:
+    with files.translate_errors("download an object to", location), contextlib.ExitStack() as stack:
         stream = stack.enter_context(create())
         check_archived(objects, key, digest, stream.write)
         stream.seek(0)

@@ -307,7 +307,7 @@ def check_object(objects: ObjectStore, segment: Segment, on_bytes: Callable[[int
         for chunk in file.chunks():
             crc = fmt.crc32c(chunk, crc)
             on_bytes(len(chunk))
-            with files.translated(USE_TEMPORARY, "TMPDIR"):
+            with files.translate_errors(USE_TEMPORARY, "TMPDIR"):
                 copy.write(chunk)
                 copy.flush()
         if (file.size, crc) == (segment.length, segment.crc):

@@ -11,9 +11,9 @@ from typing import Any
 from jjq.api.consume.channel import Channel, Delivery
 from jjq.errors import ChannelNotFound, JjqError, TopicDeleted
 from jjq.server.http.bodies import TOPIC_NAME, ChannelSettings, DeliveryIds, Reject, Requeue
-from jjq.server.http.cursors import checked_start
+from jjq.server.http.cursors import convert_start
 from jjq.server.http.parameters import MAX_BYTES, TIMEOUT, TOPIC, TOPIC_FILTER, max_records
-from jjq.server.http.records import instant, record_json
+from jjq.server.http.records import format_instant, record_json
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import CHANNEL, DAMAGE, DELIVERY, shape
 from jjq.server.http.routing import RouteTable, path, query
@@ -28,12 +28,12 @@ _PATH = "/api/topics/{topic}/channels/{channel}"
 _NAMES = [TOPIC, path("channel", "Channel name.", pattern=TOPIC_NAME)]
 
 
-def _described(request: Request, channel: Channel) -> dict[str, Any]:
+def _channel_json(request: Request, channel: Channel) -> dict[str, Any]:
     info = visible_channel(request.caller, channel.describe())
     del info["id"], info["topic_paused"]
-    consumers = [consumer | {"started_at": instant(consumer["started_at"])} for consumer in info["consumers"]]
+    consumers = [consumer | {"started_at": format_instant(consumer["started_at"])} for consumer in info["consumers"]]
     lag = {"lag": channel.fetch_lag(), "seconds": channel.oldest_seconds()}
-    return info | {"created_at": instant(info["created_at"]), "consumers": consumers, **lag}
+    return info | {"created_at": format_instant(info["created_at"]), "consumers": consumers, **lag}
 
 
 def _open_channel(request: Request) -> Channel:
@@ -52,7 +52,7 @@ def _open_channel(request: Request) -> Channel:
 async def list_channels(request: Request) -> dict[str, Any]:
     channels = await request.run(request.store.channels, request.topic_filter())
     visible_channels = (channel for channel in channels if request.can_read(channel.topic.name))
-    return await request.run(request.listing, "channels", visible_channels, functools.partial(_described, request))
+    return await request.run(request.listing, "channels", visible_channels, functools.partial(_channel_json, request))
 
 
 @table.operation(
@@ -65,13 +65,15 @@ async def list_channels(request: Request) -> dict[str, Any]:
     returns=CHANNEL,
 )
 async def put_channel(request: Request) -> dict[str, Any]:
-    body = await request.document()
+    body = await request.json_body()
     if "start" in body:
-        body["start"] = await request.run(checked_start, body["start"], request.topic)
+        body["start"] = await request.run(convert_start, body["start"], request.topic)
     topic = request.arguments["topic"]
     name = request.arguments["channel"]
     return await request.run(
-        lambda: _described(request, get_channel(request.store, request.caller, topic, name, create=True, settings=body))
+        lambda: _channel_json(
+            request, get_channel(request.store, request.caller, topic, name, create=True, settings=body)
+        )
     )
 
 
@@ -79,7 +81,7 @@ async def put_channel(request: Request) -> dict[str, Any]:
     "GET", _PATH, "channel.use", "Get a channel's settings, counts and consumers.", parameters=_NAMES, returns=CHANNEL
 )
 async def describe_channel(request: Request) -> dict[str, Any]:
-    return await request.run(lambda: _described(request, _open_channel(request)))
+    return await request.run(lambda: _channel_json(request, _open_channel(request)))
 
 
 @table.operation("DELETE", _PATH, "channel.delete", "Delete a channel. The topic keeps its records.", parameters=_NAMES)
@@ -87,7 +89,7 @@ async def delete_channel(request: Request) -> None:
     await request.run(request.store.delete_channel, request.arguments["topic"], request.arguments["channel"])
 
 
-def _control_route(method: str, about: str) -> None:
+def _add_control_route(method: str, about: str) -> None:
     async def control(request: Request) -> None:
         await request.run(lambda: getattr(_open_channel(request), method)())
 
@@ -95,9 +97,9 @@ def _control_route(method: str, about: str) -> None:
     table.operation("POST", f"{_PATH}/{method}", f"channel.{method}", about, parameters=_NAMES)(control)
 
 
-_control_route("pause", "Stop delivery.")
-_control_route("unpause", "Resume delivery.")
-_control_route("empty", "Skip the backlog.")
+_add_control_route("pause", "Stop delivery.")
+_add_control_route("unpause", "Resume delivery.")
+_add_control_route("empty", "Skip the backlog.")
 
 
 @table.operation(
@@ -138,7 +140,7 @@ async def receive(request: Request) -> Any:
         {"id": name, "attempts": delivery.attempts, "record": record_json(delivery.record)}
         for name, delivery in deliveries_by_id.items()
     ]
-    return await request.answer({"deliveries": deliveries})
+    return await request.json_response({"deliveries": deliveries})
 
 
 async def _receive(request: Request) -> dict[str, Delivery]:
@@ -150,7 +152,7 @@ async def _receive(request: Request) -> dict[str, Delivery]:
     )
     tracker = consumer.tracker
     timeout = arguments["timeout"]
-    consumer.waiting += 1
+    consumer.waiting_polls += 1
     try:
         if timeout <= 0:
             return await request.run(tracker.receive, arguments["max"], max_bytes)
@@ -161,7 +163,7 @@ async def _receive(request: Request) -> dict[str, Delivery]:
         raise
     finally:
         consumer.used_at = time.monotonic()
-        consumer.waiting -= 1
+        consumer.waiting_polls -= 1
 
 
 async def _await_batch(
@@ -169,7 +171,7 @@ async def _await_batch(
 ) -> list[Delivery]:
     """Wait in the channel's queue. A client that disconnects or loses its token uses no delivery attempt."""
     receive_task = asyncio.ensure_future(channel.areceive(limit, timeout, max_bytes=max_bytes))
-    client_gone = asyncio.ensure_future(request.gone())
+    client_gone = asyncio.ensure_future(request.wait_until_gone())
     is_answered = False
     try:
         while True:
@@ -186,9 +188,9 @@ async def _await_batch(
                 await request.run(channel.release_many, receive_task.result())
 
 
-def _settle_route(action: str, about: str, body: type[DeliveryIds]) -> None:
+def _add_settle_route(action: str, about: str, body: type[DeliveryIds]) -> None:
     async def settle(request: Request) -> dict[str, int]:
-        options = request.arguments | await request.document()
+        options = request.arguments | await request.json_body()
         return {"settled": await request.run(request.state.consumers.settle, action=action, **options)}
 
     settle.__name__ = f"{action}_deliveries"
@@ -203,8 +205,8 @@ def _settle_route(action: str, about: str, body: type[DeliveryIds]) -> None:
     )(settle)
 
 
-_settle_route("ack", "Acknowledge deliveries.", DeliveryIds)
-_settle_route("requeue", "Redeliver after `delay` seconds.", Requeue)
-_settle_route("release", "Redeliver at once, without using an attempt.", DeliveryIds)
-_settle_route("reject", "Make deliveries dead letters at once.", Reject)
-_settle_route("touch", "Restart the timeout of deliveries.", DeliveryIds)
+_add_settle_route("ack", "Acknowledge deliveries.", DeliveryIds)
+_add_settle_route("requeue", "Redeliver after `delay` seconds.", Requeue)
+_add_settle_route("release", "Redeliver at once, without using an attempt.", DeliveryIds)
+_add_settle_route("reject", "Make deliveries dead letters at once.", Reject)
+_add_settle_route("touch", "Restart the timeout of deliveries.", DeliveryIds)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import Any
 
-from jjq.server.http.records import instant
+from jjq.server.http.records import format_instant
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import OBJECTS, shape
 from jjq.server.http.routing import RouteTable
@@ -22,4 +22,8 @@ table = RouteTable("Cluster")
 )
 async def list_brokers(request: Request) -> dict[str, Any]:
     brokers = await request.run(request.store.brokers)
-    return {"brokers": [asdict(info) | {"urls": info.urls, "started_at": instant(info.started_at)} for info in brokers]}
+    return {
+        "brokers": [
+            asdict(info) | {"urls": info.urls, "started_at": format_instant(info.started_at)} for info in brokers
+        ]
+    }

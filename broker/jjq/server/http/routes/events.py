@@ -17,14 +17,14 @@ from starlette.responses import Response
 
 from jjq.api.topic import Topic
 from jjq.model import LogPosition, Record
-from jjq.server.http.batching import Item
+from jjq.server.http.batching import PendingRecord
 from jjq.server.http.errors import RequestError
 from jjq.server.http.event_ids import event_id, parse_event_id
 from jjq.server.http.parameters import LAST_EVENT_ID, TICKET
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import shape
 from jjq.server.http.routing import BINARY, BYTES, EVENTS, JSON, TEXT, RouteTable, as_integer, query
-from jjq.server.http.sse import Stream, TopicSource, field_lines
+from jjq.server.http.sse import EventStream, TopicSource, field_lines
 from jjq.server.operations.internals import store_time_us
 from jjq.store import Store
 
@@ -52,8 +52,8 @@ _BASE64_FIELD = b"encoding: base64\n"
 async def post_event(request: Request) -> Response:
     state = request.state
     name = state.settings.events_topic
-    request.allow("push", name)
-    event_type = checked_type(request.arguments["type"])
+    request.authorize("push", name)
+    event_type = check_event_type(request.arguments["type"])
     body = await request.body()
     headers = None
     if request.arguments["encoding"] == BASE64:
@@ -63,13 +63,15 @@ async def post_event(request: Request) -> Response:
     request.admit_record(len(body))
     if (cached_topic := state.cached_topic(name)) is None or cached_topic.schema is None:
         await request.run(state.open_events_topic)
-    position = await state.batcher.push(name, Item({"type": event_type, "body": body}, None, headers, len(body) + 64))
+    position = await state.batcher.push(
+        name, PendingRecord({"type": event_type, "body": body}, None, headers, len(body) + 64)
+    )
     assert position.timestamp is not None  # None only for a duplicate writer batch
     new_id = event_id(position.timestamp, position.partition, position.offset)
     return Response(b'{"id":"%b"}' % new_id.encode(), media_type=JSON)
 
 
-def checked_type(event_type: str) -> str:
+def check_event_type(event_type: str) -> str:
     if not event_type.isprintable() and any(unicodedata.category(character) == "Cc" for character in event_type):
         raise RequestError("the type must not contain control characters, such as line breaks")
     return event_type
@@ -87,12 +89,12 @@ class EventEncoding:
     """The format of the event bus: id, event and data."""
 
     name = "events"
-    own_ids = True
+    has_own_ids = True
 
     def encode(self, records: Sequence[Record]) -> list[bytes]:
         return [encode_event(record) for record in records]
 
-    def kinds(self, records: Sequence[Record]) -> list[str] | None:
+    def event_types(self, records: Sequence[Record]) -> list[str] | None:
         return [str(record.value["type"] or "") for record in records]
 
 
@@ -133,15 +135,15 @@ class TypeFilter:
     def _match(self, types: pa.Array) -> pa.Array:
         return pc.match_substring_regex(types, pattern=self.key)
 
-    def rows(self, kinds: Sequence[str]) -> list[int]:
+    def matching_rows(self, event_types: Sequence[str]) -> list[int]:
         match_cache = self._match_cache
-        new_types = [kind for kind in set(kinds) if kind not in match_cache]
+        new_types = [kind for kind in set(event_types) if kind not in match_cache]
         if new_types:
             if len(match_cache) + len(new_types) > _MAX_CACHED_TYPES:
                 match_cache.clear()
-                new_types = list(set(kinds))
+                new_types = list(set(event_types))
             match_cache.update(zip(new_types, self._match(pa.array(new_types, pa.string())).to_pylist(), strict=True))
-        return [i for i, kind in enumerate(kinds) if match_cache[kind]]
+        return [i for i, kind in enumerate(event_types) if match_cache[kind]]
 
     def mask(self, column: pa.Array) -> pa.Array:
         """Return a boolean array that marks the matching types. Each distinct type is matched only once."""
@@ -170,9 +172,9 @@ class TypeFilter:
     returns={EVENTS: str},
     scope="events",
 )
-async def follow_events(request: Request) -> Stream:
+async def follow_events(request: Request) -> EventStream:
     state = request.state
-    request.allow("read", state.settings.events_topic)
+    request.authorize("read", state.settings.events_topic)
     pattern = request.arguments["typematcher"]
     record_filter = None if not pattern else TypeFilter(pattern)
     topic = copy.copy(await request.run(state.open_events_topic)).stay()  # posts move the cached handle
@@ -181,8 +183,8 @@ async def follow_events(request: Request) -> Stream:
         start_offset, topic, request.arguments["last_event_id"] or None, request.arguments["start"]
     )
     first_id = await request.run(id_before, request.store, topic, position)
-    check = functools.partial(request.allow, "read", topic.name)
-    return Stream(
+    check = functools.partial(request.authorize, "read", topic.name)
+    return EventStream(
         request,
         TopicSource(topic, EventEncoding(), {0: LogPosition(position, lineage)}, record_filter),
         check,
@@ -193,15 +195,15 @@ async def follow_events(request: Request) -> Stream:
 def start_offset(topic: Topic, last_event_id: str | None, start: str) -> int:
     """Return the offset after the event ID `last_event_id` if given, or else the offset of `start`."""
     if last_event_id is not None:
-        offset = after_id(topic, last_event_id)
+        offset = offset_after_id(topic, last_event_id)
         if offset is None:
             raise RequestError("invalid Last-Event-ID: expected a version 6 UUID from this broker")
         return offset
-    offset = after_id(topic, start, including=True)
+    offset = offset_after_id(topic, start, including=True)
     return topic.resolve(as_integer(start))[0] if offset is None else offset
 
 
-def after_id(topic: Topic, text: str, *, including: bool = False) -> int | None:
+def offset_after_id(topic: Topic, text: str, *, including: bool = False) -> int | None:
     """Return the first offset after an ID, or at it with `including`.
 
     The event need not exist. Returns None if the text is not an ID.

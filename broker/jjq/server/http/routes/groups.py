@@ -7,7 +7,7 @@ from typing import Any
 from jjq.api.consume.groups import GroupInfo
 from jjq.server.http.bodies import Body, Start
 from jjq.server.http.parameters import TOPIC_FILTER
-from jjq.server.http.records import instant, start_in
+from jjq.server.http.records import format_instant, parse_start_json
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import OBJECTS, shape
 from jjq.server.http.routing import RouteTable, path, query
@@ -40,7 +40,7 @@ class GroupReset(Body):
 
 
 def _to_json(group: GroupInfo) -> dict[str, Any]:
-    return group.to_dict() | {"used_at": instant(group.used_at)}
+    return group.to_dict() | {"used_at": format_instant(group.used_at)}
 
 
 @table.operation(
@@ -54,7 +54,9 @@ def _to_json(group: GroupInfo) -> dict[str, Any]:
 )
 async def list_groups(request: Request) -> dict[str, Any]:
     topic = request.arguments["topic"]
-    return {"groups": await request.run(lambda: [*map(_to_json, groups.listed(request.store, request.caller, topic))])}
+    return {
+        "groups": await request.run(lambda: [*map(_to_json, groups.list_groups(request.store, request.caller, topic))])
+    }
 
 
 @table.operation(
@@ -67,7 +69,7 @@ async def list_groups(request: Request) -> dict[str, Any]:
     scope="group",
 )
 async def describe_group(request: Request) -> dict[str, Any]:
-    return _to_json(await request.run(groups.described, request.store, request.caller, request.arguments["group"]))
+    return _to_json(await request.run(groups.describe_group, request.store, request.caller, request.arguments["group"]))
 
 
 @table.operation(
@@ -81,9 +83,9 @@ async def describe_group(request: Request) -> dict[str, Any]:
     scope="group",
 )
 async def reset_group(request: Request) -> dict[str, Any]:
-    body = await request.document()
+    body = await request.json_body()
     name = request.arguments["group"]
-    start = start_in(body["start"])
+    start = parse_start_json(body["start"])
     topic = body.get("topic")
     create = body.get("create", False)
     return _to_json(await request.run(groups.reset, request.store, request.caller, name, start, topic, create))

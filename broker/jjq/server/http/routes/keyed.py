@@ -18,24 +18,24 @@ from jjq.scans.backdated import times_of
 from jjq.scans.past import replaced_ids, resolve_scan
 from jjq.scans.reading import open_scan
 from jjq.scans.scan import Part, Scan
-from jjq.server.http.bodies import Body, check, parse_json
+from jjq.server.http.bodies import Body, check_body, parse_json
 from jjq.server.http.cursors import (
-    checked_start,
+    convert_start,
     format_cursor,
-    moved,
     offsets_of,
     parse_cursor,
     positions_of,
     topic_key,
+    with_offsets,
 )
 from jjq.server.http.errors import RequestError
 from jjq.server.http.parameters import PARTITION_FILTER, TOPIC, max_records
-from jjq.server.http.records import plain_bytes, record_json
+from jjq.server.http.records import decode_bytes, record_json
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import PUSHED, RECORD, shape
-from jjq.server.http.routes.push import pushed
-from jjq.server.http.routes.read import names_in, topic_of_table
-from jjq.server.http.routes.topics import described_columns
+from jjq.server.http.routes.push import push_result_json
+from jjq.server.http.routes.read import split_names, topic_of_table
+from jjq.server.http.routes.topics import columns_json
 from jjq.server.http.routing import JSON, RouteTable, query
 from jjq.server.operations.json_rows import row_for
 from jjq.server.operations.limits import RESPONSE_BYTES, bytes_of
@@ -84,11 +84,13 @@ class DeletedKeys(Body):
 async def read_table(request: Request) -> Any:
     topic = await request.run(request.topic)
     if request.arguments["key"] is not None and topic.key:
-        return await request.answer(await request.run(_get_row, topic, request.arguments))
-    async with request.state.searches:  # reads every key
+        return await request.json_response(await request.run(_get_row, topic, request.arguments))
+    async with request.state.slow_request_slots:  # reads every key
         if request.arguments["key"] is not None:
-            return await request.answer(await request.read_topic(lambda handle: _get_row(handle, request.arguments)))
-        return await request.answer(await request.read_topic(lambda handle: _read_page(request, handle)))
+            return await request.json_response(
+                await request.read_topic(lambda handle: _get_row(handle, request.arguments))
+            )
+        return await request.json_response(await request.read_topic(lambda handle: _read_page(request, handle)))
 
 
 def _get_row(topic: Topic, arguments: dict[str, Any]) -> dict[str, Any]:
@@ -105,7 +107,7 @@ def _get_row(topic: Topic, arguments: dict[str, Any]) -> dict[str, Any]:
         )
     topic.refresh()
     key = from_text(topic, arguments["key"])
-    columns = names_in(arguments["columns"])
+    columns = split_names(arguments["columns"])
     policy = arguments["on_data_loss"] or "error"
     rows = topic.get_many([key], columns=columns, metadata=METADATA, on_data_loss=policy)
     batches = (to_records(topic.name, batch, topic.schema is None and columns != []) for batch in rows.to_batches())
@@ -113,7 +115,7 @@ def _get_row(topic: Topic, arguments: dict[str, Any]) -> dict[str, Any]:
 
 
 def _page_json(topic: Topic, records: list[Record], next_cursor: str | None) -> dict[str, Any]:
-    return {"records": list(map(record_json, records)), "next": next_cursor, "columns": described_columns(topic)}
+    return {"records": list(map(record_json, records)), "next": next_cursor, "columns": columns_json(topic)}
 
 
 def _read_page(request: Request, topic: Topic) -> dict[str, Any]:
@@ -132,10 +134,10 @@ def _read_page(request: Request, topic: Topic) -> dict[str, Any]:
             topic = topic_of_table(request, topic, next(matching_ids, topic.id))
     scan = Scan(
         topic,
-        start=start_time or checked_start(start, lambda: topic),
+        start=start_time or convert_start(start, lambda: topic),
         starts=offsets_of(positions_of(topic, start)) if start_time else {},
-        end=end_time or checked_start(end_cursor or arguments["end"] or "latest", lambda: topic),
-        columns=names_in(arguments["columns"]),
+        end=end_time or convert_start(end_cursor or arguments["end"] or "latest", lambda: topic),
+        columns=split_names(arguments["columns"]),
         metadata=METADATA,
         partitions=None if arguments["partition"] is None else [arguments["partition"]],
         where=arguments["where"],
@@ -166,7 +168,7 @@ def _read_page(request: Request, topic: Topic) -> dict[str, Any]:
 def _format_next_cursor(scan: Scan, tasks: list[Part], record: Record) -> str:
     end_positions = {task.rows.partition: LogPosition(task.rows.end, task.rows.lineage or 0) for task in tasks}
     unread_starts = {task.rows.partition: task.first for task in tasks if task.rows.partition > record.partition}
-    next_positions = end_positions | moved(end_positions, unread_starts | {record.partition: record.offset})
+    next_positions = end_positions | with_offsets(end_positions, unread_starts | {record.partition: record.offset})
     cursors = [format_cursor({tasks[0].topic_id: positions}) for positions in (next_positions, end_positions)]
     start_us = None
     end_us = tasks[0].rows.before  # a producer time, which is the same in all partitions
@@ -190,19 +192,19 @@ def _format_next_cursor(scan: Scan, tasks: list[Part], record: Record) -> str:
 async def delete_keys(request: Request) -> dict[str, Any]:
     if request.media_type != JSON:
         raise RequestError(f"the Content-Type header must be {JSON}", "unsupported_media_type")
-    return pushed(await request.run(functools.partial(_push_deletes, request, await request.body())))
+    return push_result_json(await request.run(functools.partial(_push_deletes, request, await request.body())))
 
 
 def _push_deletes(request: Request, data: bytes) -> Positions:
     body = parse_json(data, exact=True)  # a decimal key needs every digit
-    check(body, DeletedKeys)
-    request.caller.spend(len(body["keys"]), len(data))
+    check_body(body, DeletedKeys)
+    request.caller.charge_rate_limit(len(body["keys"]), len(data))
     topic = request.topic()
     keys: list[Any] = []
     for i, key in enumerate(body["keys"]):
         if topic.schema is not None:
             keys.append(row_for(topic, topic.deletion(key)[0], f"key {i}"))
         else:
-            keys.append(key if type(key) is int else plain_bytes(key, f"key {i}"))
-        request.check_record(size_of(keys[-1] or b""))
+            keys.append(key if type(key) is int else decode_bytes(key, f"key {i}"))
+        request.check_record_size(size_of(keys[-1] or b""))
     return topic.delete_many(keys, atomic=body.get("atomic", False))

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from jjq.api.redaction import check_request, run_steps
-from jjq.server.auth.guard import NEEDS
+from jjq.server.auth.guard import PERMISSION_FOR
 from jjq.server.http.bodies import Redaction
 from jjq.server.http.parameters import TOPIC
 from jjq.server.http.requests import Request
@@ -46,14 +46,16 @@ async def verify_store(request: Request) -> dict[str, Any]:
     returns=shape("Redacted", "`copies` names other topics that may have the values.", records=int, copies=list),
 )
 async def redact_records(request: Request) -> dict[str, Any]:
-    body = await request.document()
+    body = await request.json_body()
     selection = check_request(request.arguments["topic"], body["where"], body.get("columns"))
-    async with request.state.searches:
+    async with request.state.slow_request_slots:
         redaction = await request.run(lambda: run_steps(internals(request.store).redact(*selection, False), None))
-    copies = [copy for copy in redaction.copies or () if request.caller.can(NEEDS["topic.list"], copy["topic"])]
+    copies = [
+        copy for copy in redaction.copies or () if request.caller.can(PERMISSION_FOR["topic.list"], copy["topic"])
+    ]
     return {"records": redaction.records, "copies": copies}
 
 
 async def _run_and_report(request: Request, act: Callable[[], dict[str, Any]]) -> dict[str, Any]:
-    async with request.state.searches:
+    async with request.state.slow_request_slots:
         return hide_location(request.store, await request.run(act))

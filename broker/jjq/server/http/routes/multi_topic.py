@@ -22,14 +22,14 @@ from jjq.scans.planning import omitted_base_rows
 from jjq.server.http import cursors
 from jjq.server.http.cursors import LogPositions, format_cursor
 from jjq.server.http.errors import RequestError
-from jjq.server.http.feeds import Chunk, TopicBroadcaster
+from jjq.server.http.feeds import EventChunk, TopicBroadcaster
 from jjq.server.http.long_poll import poll_listener
 from jjq.server.http.parameters import LAST_EVENT_ID, TICKET, TIMEOUT, max_records
-from jjq.server.http.records import RecordEncoding, record_json, start_of
+from jjq.server.http.records import RecordEncoding, parse_start_text, record_json
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import MULTI_PAGE
 from jjq.server.http.routing import EVENTS, RouteTable, query
-from jjq.server.http.sse import Stream, TopicSource
+from jjq.server.http.sse import EventStream, TopicSource
 from jjq.server.operations.internals import Fetcher, TopicHolder, internals
 from jjq.server.operations.limits import RESPONSE_BYTES, bytes_of
 from jjq.store import Store
@@ -74,7 +74,7 @@ class TopicSelection:
     def check(self, request: Request) -> None:
         """Raise unless the token is still valid and may read every named topic."""
         for name in sorted(self.names):
-            request.allow("read", name)
+            request.authorize("read", name)
         request.caller.can("read", None)
 
     def matching_topics(self, request: Request) -> dict[str, TopicOffsets]:
@@ -98,7 +98,7 @@ class TopicSelection:
         client_cursors = cursors.parse_cursor(start)
         if client_cursors is not None:
             return across_replacements(lambda: self._resume_cursor(request, client_cursors))
-        position = start_of(start)
+        position = parse_start_text(start)
         if isinstance(position, dict) or (isinstance(position, int) and position >= 0):
             raise RequestError(f"start {start!r} applies to a single topic; use {_START_FORMS}")
         starts_by_id: dict[
@@ -125,7 +125,7 @@ class TopicSelection:
             opener = functools.cache(functools.partial(request.store.topic_by_id, topic_id))
             cursor = client_cursors.get(cursors.topic_key(topic_id))
             if cursor is None and orphan_cursors:
-                cursor = cursors.continued(opener(), orphan_cursors) or _translate_cursor(
+                cursor = cursors.continued_cursor(opener(), orphan_cursors) or _translate_cursor(
                     opener().row, offsets, orphan_cursors
                 )
             cursor = cursor or cursors.TopicCursor({}, {})
@@ -142,7 +142,7 @@ def _resolve_start(request: Request, topic_offsets: TopicOffsets, start: Any) ->
     offsets = topic.resolve(start, partitions=list(first_positions))
     if any(bounds.start for bounds in topic_offsets.partitions):
         request.omitted_base_rows += omitted_base_rows(topic, start)
-    return cursors.moved(first_positions, offsets)
+    return cursors.with_offsets(first_positions, offsets)
 
 
 def _translate_cursor(
@@ -170,7 +170,7 @@ def _check_range(topic: TopicOffsets, offsets: Mapping[int, int]) -> None:
             )
 
 
-class _Member(TopicSource):
+class _MemberSource(TopicSource):
     """One topic of a multi-topic stream. Its event IDs include the positions of all topics."""
 
     def __init__(self, parent: _MultiTopicSource, topic: Topic, positions: LogPositions) -> None:
@@ -180,13 +180,13 @@ class _Member(TopicSource):
         self.holder: TopicHolder | None = None
 
     def cursor(self) -> str:
-        return cursors.offsets_text(self.positions).join(self._frame)
+        return cursors.offsets_text(self.positions).join(self._cursor_affixes)
 
-    def open(self, store: Store) -> None:
+    def keep_topic_alive(self, store: Store) -> None:
         if self.topic.config.ephemeral and not store.read_only:
             self.holder = internals(store).hold_topic(self.topic)
 
-    async def start(self, stream: Stream) -> None:
+    async def start(self, stream: EventStream) -> None:
         await self.enter(stream)
         self._broadcaster = stream.request.state.hub.broadcaster_for(self.topic, self._encoding)
         await self._broadcaster.start(self)
@@ -196,19 +196,19 @@ class _Member(TopicSource):
         assert self._broadcaster is not None
         return self._broadcaster
 
-    def again(self) -> None:
-        self._parent.again()
+    def restart_catch_up(self) -> None:
+        self._parent.restart_catch_up()
 
-    def taken(self, chunk: Chunk) -> bytes:
-        data = super().taken(chunk)
-        self._parent.moved(self)
+    def render_and_advance(self, chunk: EventChunk) -> bytes:
+        data = super().render_and_advance(chunk)
+        self._parent.update_cursor(self)
         if self.holder is not None:
             self.holder.advance_to(self.positions)
         return data
 
-    def _around(self) -> tuple[str, str]:
-        prefix, suffix = self._parent.around(self)
-        return prefix + self._frame[0], self._frame[1] + suffix
+    def _id_affixes(self) -> tuple[str, str]:
+        prefix, suffix = self._parent.id_affixes(self)
+        return prefix + self._cursor_affixes[0], self._cursor_affixes[1] + suffix
 
 
 class _MultiTopicSource:
@@ -221,29 +221,29 @@ class _MultiTopicSource:
     def __init__(self, request: Request, selection: TopicSelection, positions: dict[str, LogPositions]) -> None:
         self._request = request
         self._selection = selection
-        self._begins_at = positions
+        self._start_positions = positions
         self._former_topics: dict[
             str, tuple[TopicRow, LogPositions]
         ] = {}  # by name, the topics that may have a successor
         self._subscription = internals(request.store).subscription()
-        self._members: dict[str, _Member] = {}  # by topic id
+        self._members: dict[str, _MemberSource] = {}  # by topic id
         self._cursors: dict[str, str] = {}  # rendered positions, in event ID order
-        self._stream: Stream | None = None
-        self._stale = False  # the topic list has changed since it was read
+        self._stream: EventStream | None = None
+        self._is_stale = False  # the topic list has changed since it was read
         self._first_index = 0  # the index of the topic that begins each pass over the history
 
-    async def enter(self, stream: Stream) -> None:
-        self._stream, self._first_index = stream, stream.first_turn("topics", len(self._begins_at))
+    async def enter(self, stream: EventStream) -> None:
+        self._stream, self._first_index = stream, stream.choose_first_index("topics", len(self._start_positions))
         if not self._request.store.read_only:
             await self._request.run(self._subscription.announce, self._selection.names, self._selection.patterns)
         await self._request.state.hub.watcher.start(self)
 
-    async def begin(self, stream: Stream) -> None:
+    async def begin(self, stream: EventStream) -> None:
         self._suspend_live_delivery()
-        self._stale = True
-        while stream.outbox.end is None and (self._stale or not self._join_broadcasters()):
-            if self._stale:
-                self._stale = False
+        self._is_stale = True
+        while stream.outbox.end_reason is None and (self._is_stale or not self._join_broadcasters()):
+            if self._is_stale:
+                self._is_stale = False
                 await self._refresh_topics(stream)
             members = list(self._members.values())
             for member in members[self._first_index :] + members[: self._first_index]:
@@ -252,7 +252,7 @@ class _MultiTopicSource:
                 except TopicDeleted:
                     await self._request.run(_release, [self._forget(member.topic.id)])
 
-    async def _refresh_topics(self, stream: Stream) -> None:
+    async def _refresh_topics(self, stream: EventStream) -> None:
         topics = await self._request.run(self._selection.matching_topics, self._request)
         gone_ids = [
             key for key, member in self._members.items() if key not in topics or topics[key].name != member.topic.name
@@ -261,28 +261,28 @@ class _MultiTopicSource:
         for topic_id, offsets in topics.items():
             if topic_id not in self._members:
                 with contextlib.suppress(TopicDeleted):
-                    positions = self._begins_at.get(topic_id)
+                    positions = self._start_positions.get(topic_id)
                     if not positions:
                         predecessor = self._former_topics.get(offsets.name)
                         positions = await self._request.run(
-                            _begin, self._request, offsets, self._begins_at, predecessor
+                            _find_start_positions, self._request, offsets, self._start_positions, predecessor
                         )
-                    self._members[topic_id] = await self._opened(stream, topic_id, positions)
-                    self._begins_at.pop(topic_id, None)
+                    self._members[topic_id] = await self._open_member(stream, topic_id, positions)
+                    self._start_positions.pop(topic_id, None)
         # These topics were corrected again before they could be opened.
         missed_names = {topic.name for topic_id, topic in topics.items() if topic_id not in self._members}
         if not missed_names:
-            self._begins_at.clear()
+            self._start_positions.clear()
         self._former_topics = {name: state for name, state in self._former_topics.items() if name in missed_names}
         self._members = dict(sorted(self._members.items()))
         self._cursors = {topic_id: member.cursor() for topic_id, member in self._members.items()}
 
-    async def _opened(self, stream: Stream, topic_id: str, positions: LogPositions) -> _Member:
+    async def _open_member(self, stream: EventStream, topic_id: str, positions: LogPositions) -> _MemberSource:
         store = self._request.store
-        member = _Member(self, await self._request.run(lambda: store.topic_by_id(topic_id)), positions)
+        member = _MemberSource(self, await self._request.run(lambda: store.topic_by_id(topic_id)), positions)
         try:
             await member.start(stream)
-            await self._request.run(member.open, store)
+            await self._request.run(member.keep_topic_alive, store)
         except BaseException:
             member.leave(stream)
             raise
@@ -290,7 +290,7 @@ class _MultiTopicSource:
 
     def _join_broadcasters(self) -> bool:
         """Join all broadcasters or none. No record can arrive in between, because this never yields."""
-        if not all(member.broadcaster.reached(member) for member in self._members.values()):
+        if not all(member.broadcaster.is_caught_up(member) for member in self._members.values()):
             return False
         return all(member.broadcaster.join(member) for member in self._members.values())
 
@@ -298,20 +298,20 @@ class _MultiTopicSource:
         for member in self._members.values():
             member.broadcaster.suspend(member)
 
-    def again(self) -> None:
+    def restart_catch_up(self) -> None:
         assert self._stream is not None
-        self._stale = True
+        self._is_stale = True
         self._suspend_live_delivery()
         self._stream.begin_again()
 
     def topics_changed(self, created: Collection[str], deleted: Collection[str]) -> None:
         if any(topic_id in self._members for topic_id in deleted) or any(map(self._selection.matches, created)):
-            self.again()
+            self.restart_catch_up()
 
-    def moved(self, member: _Member) -> None:
+    def update_cursor(self, member: _MemberSource) -> None:
         self._cursors[member.topic.id] = member.cursor()
 
-    def around(self, member: _Member) -> tuple[str, str]:
+    def id_affixes(self, member: _MemberSource) -> tuple[str, str]:
         """Return the text of an event ID before and after one topic's cursor."""
         topic_cursors = list(self._cursors.values())
         index = list(self._cursors).index(member.topic.id)
@@ -323,16 +323,16 @@ class _MultiTopicSource:
         """Raise if the caller has lost access to any streamed topic."""
         self._selection.check(self._request)
         for member in self._members.values():
-            self._request.allow("read", member.topic.name)
+            self._request.authorize("read", member.topic.name)
 
     def finish(self, reason: dict[str, Any]) -> None:
         if self._stream is not None:
             self._stream.outbox.finish(reason)
 
-    def leave(self, stream: Stream) -> None:
+    def leave(self, stream: EventStream) -> None:
         self._request.state.hub.watcher.leave(self)
         holders = [self._forget(topic_id) for topic_id in list(self._members)]
-        self._request.state.calls.submit(_release, holders, self._subscription.withdraw)
+        self._request.state.executor.submit(_release, holders, self._subscription.withdraw)
 
     def _forget(self, topic_id: str) -> TopicHolder | None:
         assert self._stream is not None
@@ -344,7 +344,7 @@ class _MultiTopicSource:
         return member.holder
 
 
-def _begin(
+def _find_start_positions(
     request: Request,
     topic: TopicOffsets,
     old_positions: Mapping[str, LogPositions],
@@ -382,16 +382,16 @@ def _release(holders: Iterable[TopicHolder | None], withdraw: Callable[[], None]
     returns={EVENTS: str},
     scope="list",
 )
-async def follow_several(request: Request) -> Stream:
+async def follow_several(request: Request) -> EventStream:
     arguments = request.arguments
     selection = TopicSelection(arguments["topics"])
     start = arguments["last_event_id"] or arguments["start"] or "latest"
     positions = await request.run(selection.start_positions, request, start)
     source = _MultiTopicSource(request, selection, positions)
-    return Stream(request, source, source.check, format_cursor(positions))
+    return EventStream(request, source, source.check, format_cursor(positions))
 
 
-class _Page:
+class _MultiTopicPage:
     """Collects one response. Used by one worker thread at a time."""
 
     def __init__(self, request: Request, selection: TopicSelection, start: str, limit: int) -> None:
@@ -402,7 +402,7 @@ class _Page:
         self._topics: dict[str, Topic] = {}
         self._fetchers: dict[str, Fetcher] = {}
         self.records: list[Record] = []
-        self.lost: list[dict[str, Any]] = []
+        self.losses: list[dict[str, Any]] = []
 
     def poll(self) -> bool:
         """Take the available records, and return whether there is anything to report."""
@@ -422,7 +422,7 @@ class _Page:
             ready_ids
         )
         self._fetch_shares(ready_ids[first_index:] + ready_ids[:first_index], topics)
-        return bool(self.records or self.lost)
+        return bool(self.records or self.losses)
 
     def _list_topics(self) -> dict[str, TopicOffsets]:
         return across_replacements(self._update_positions)
@@ -431,7 +431,7 @@ class _Page:
         """Give each matching topic its positions, and return the topics' offsets. Raises TopicDeleted."""
         topics = self._selection.matching_topics(self._request)
         self.positions = {
-            topic_id: self.positions.get(topic_id) or _begin(self._request, offsets, self.positions)
+            topic_id: self.positions.get(topic_id) or _find_start_positions(self._request, offsets, self.positions)
             for topic_id, offsets in topics.items()
         }
         return topics
@@ -457,7 +457,7 @@ class _Page:
                     ready_ids.remove(topic_id)
                 self.records += records
                 size += sum(map(bytes_of, records))
-        if failure is not None and not self.records and not self.lost:
+        if failure is not None and not self.records and not self.losses:
             raise failure
 
     def _fetch_skipping_expired(self, topic: TopicOffsets, limit: int, byte_limit: int) -> list[Record]:
@@ -469,7 +469,7 @@ class _Page:
                 if loss.earliest < loss.asked:  # the log was truncated
                     raise
                 fetcher.move(loss.partition, LogPosition(loss.earliest, fetcher.position(loss.partition).lineage))
-                self.lost.append(
+                self.losses.append(
                     {"topic": topic.name, "partition": loss.partition, "lost": loss.lost, "earliest": loss.earliest}
                 )
             finally:
@@ -525,9 +525,13 @@ class _Page:
 async def read_several(request: Request) -> Any:
     arguments = request.arguments
     page = await request.run(
-        _Page, request, TopicSelection(arguments["topics"]), arguments["start"] or "earliest", arguments["max"]
+        _MultiTopicPage,
+        request,
+        TopicSelection(arguments["topics"]),
+        arguments["start"] or "earliest",
+        arguments["max"],
     )
     if not await request.run(page.poll) and arguments["timeout"]:
         await page.wait(arguments["timeout"])
-    body = {"records": list(map(record_json, page.records)), "next": format_cursor(page.positions), "lost": page.lost}
-    return await request.answer(body)
+    body = {"records": list(map(record_json, page.records)), "next": format_cursor(page.positions), "lost": page.losses}
+    return await request.json_response(body)

@@ -9,12 +9,12 @@ from starlette.responses import Response
 from jjq.base.clock import iso
 from jjq.model import check_name
 from jjq.scans.listing import list_versions as versions_of
-from jjq.server.auth.guard import ANY, NEEDS
+from jjq.server.auth.guard import ANY, PERMISSION_FOR
 from jjq.server.http.bodies import TOPIC_NAME, NewDraft, Rename
 from jjq.server.http.parameters import TOPIC
 from jjq.server.http.requests import Json, Request
 from jjq.server.http.responses import TOPIC_INFO, shape
-from jjq.server.http.routes.topics import columns_of, described, described_after_change
+from jjq.server.http.routes.topics import parse_columns, topic_json, topic_json_with_warning
 from jjq.server.http.routing import RouteTable, path, query
 from jjq.server.operations import rights
 
@@ -33,11 +33,11 @@ _NAMESPACE = path("name", "A prefix of topic names.", pattern=TOPIC_NAME)
     statuses=[201],
 )
 async def draft_topic(request: Request) -> Response:
-    body = await request.document()
+    body = await request.json_body()
     if "schema" in body:
-        body["schema"] = columns_of(body["schema"])
+        body["schema"] = parse_columns(body["schema"])
     draft = await request.run(request.store.draft_topic, request.arguments["topic"], **body)
-    return Json(await request.run(described_after_change, draft, body), 201)
+    return Json(await request.run(topic_json_with_warning, draft, body), 201)
 
 
 @table.operation(
@@ -49,7 +49,7 @@ async def draft_topic(request: Request) -> Response:
     returns=TOPIC_INFO,
 )
 async def swap_topic(request: Request) -> dict[str, Any]:
-    return await request.run(lambda: described(request.store.swap_topic(request.arguments["topic"])))
+    return await request.run(lambda: topic_json(request.store.swap_topic(request.arguments["topic"])))
 
 
 @table.operation(
@@ -65,7 +65,7 @@ async def revert_topic(request: Request) -> dict[str, Any]:
     topic = await request.run(
         rights.revert_topic, request.store, request.caller, arguments["topic"], bool(arguments["force"])
     )
-    return await request.run(described, topic)
+    return await request.run(topic_json, topic)
 
 
 _VERSION = shape(
@@ -103,7 +103,7 @@ async def list_versions(request: Request) -> dict[str, Any]:
 def _describe_versions(request: Request) -> dict[str, Any]:
     topic = request.topic()
     limit = request.arguments["limit"]
-    record = request.arguments["record"] is not False and request.caller.can(NEEDS["push"], topic.name)
+    record = request.arguments["record"] is not False and request.caller.can(PERMISSION_FOR["push"], topic.name)
     versions, newer_records = versions_of(topic, limit, record=record)
     versions = rights.visible_versions(request.store, request.caller, topic, versions)
     documents = [version.to_dict() | {"timestamp": iso(version.timestamp)} for version in versions]
@@ -132,10 +132,10 @@ async def erase_replaced(request: Request) -> None:
     returns=TOPIC_INFO,
 )
 async def rename_topic(request: Request) -> dict[str, Any]:
-    request.caller.may(NEEDS["topic.rename"], request.arguments["topic"])
-    name = (await request.document())["name"]
+    request.caller.require(PERMISSION_FOR["topic.rename"], request.arguments["topic"])
+    name = (await request.json_body())["name"]
     topic = await request.run(rights.rename_topic, request.store, request.caller, request.arguments["topic"], name)
-    return await request.run(described, topic)
+    return await request.run(topic_json, topic)
 
 
 @table.operation(
@@ -177,5 +177,5 @@ async def delete_namespace(request: Request) -> None:
 
 def _authorize_namespace(request: Request) -> str:
     name = check_name(request.arguments["name"], "topic")
-    request.allow("namespace.alter", f"{name}.*")
+    request.authorize("namespace.alter", f"{name}.*")
     return name

@@ -16,12 +16,12 @@ from jjq.base.checks import counted
 from jjq.errors import InvalidArgument, StoreReadOnly
 from jjq.model import Position
 from jjq.server.http.bodies import parse_json
-from jjq.server.http.errors import RequestError, body_of
+from jjq.server.http.errors import RequestError, error_body
 from jjq.server.http.parameters import OFFSET, PARTITION, TARGET_PARTITION, TOPIC
-from jjq.server.http.records import instant, record_json, value_for
+from jjq.server.http.records import format_instant, record_json, value_for
 from jjq.server.http.requests import Json, Receive, Request, Scope, Send
 from jjq.server.http.responses import OBJECTS, RECORD, shape
-from jjq.server.http.routes.read import one_record
+from jjq.server.http.routes.read import read_one_record
 from jjq.server.http.routing import BINARY, BYTES, RouteTable, header, query
 from jjq.server.operations.internals import internals
 from jjq.server.operations.objects import open_object
@@ -55,7 +55,7 @@ async def push_object(request: Request) -> Json:
     if store.read_only:
         raise StoreReadOnly("the store is read-only")
     length = request.headers.get("content-length", "")
-    request.caller.spend(1, int(length) if length.isdecimal() else 0)
+    request.caller.charge_rate_limit(1, int(length) if length.isdecimal() else 0)
     file = await request.run(_call_file_io, internals(store).temporary_file)
     try:
         size = 0
@@ -63,7 +63,7 @@ async def push_object(request: Request) -> Json:
             size += len(chunk)
             await request.run(_call_file_io, file.write, chunk)
         if not length.isdecimal():
-            request.caller.spend(0, size)
+            request.caller.charge_rate_limit(0, size)
 
         def push(topic: Topic) -> tuple[Topic, Position]:
             _call_file_io(file.seek, 0)  # also flushes
@@ -76,12 +76,12 @@ async def push_object(request: Request) -> Json:
         topic, position = await request.run(request.state.push, arguments["topic"], push)
     finally:
         await request.run(_close, file)
-    record = await request.run(one_record, topic, position.partition, position.offset)
+    record = await request.run(read_one_record, topic, position.partition, position.offset)
     return Json(record_json(record), 201)
 
 
 def _call_file_io(call: Callable[..., Any], *arguments: Any) -> Any:
-    with files.translated("write an object to", "the store"):
+    with files.translate_errors("write an object to", "the store"):
         return call(*arguments)
 
 
@@ -109,19 +109,19 @@ async def read_object(request: Request) -> Any:
     arguments = request.arguments
 
     def open_file() -> tuple[str, int, IO[bytes]]:
-        record = one_record(request.topic(), arguments["partition"], arguments["offset"])
+        record = read_one_record(request.topic(), arguments["partition"], arguments["offset"])
         if arguments["reference"] is not None and digest_of(arguments["reference"]) != digest_of(record):
             raise RequestError("this offset has another object now, so the topic was corrected", "record_not_found")
         digest, file = open_object(request.store, request.caller, record)
         return digest, file.seek(0, 2), file
 
-    async with request.state.searches:  # verifying a large object is slow
+    async with request.state.slow_request_slots:  # verifying a large object is slow
         digest, size, file = await request.run(open_file)
     try:
         start, end = _parse_range(arguments["range"], size)
     except RequestError as error:
         await request.run(file.close)
-        return Json(body_of(error, request.store), 416, {"content-range": f"bytes */{size}"})
+        return Json(error_body(error, request.store), 416, {"content-range": f"bytes */{size}"})
     headers = {
         "content-type": BYTES,
         "content-length": str(end - start),
@@ -164,7 +164,7 @@ async def _send_range(
     send: Send,
 ) -> None:
     """Send part of a file as an ASGI response, then close the file."""
-    disconnected = asyncio.ensure_future(request.disconnected())  # sending to a closed connection does not raise
+    disconnected = asyncio.ensure_future(request.wait_for_disconnect())  # sending to a closed connection does not raise
     try:
         await send(
             {
@@ -176,7 +176,7 @@ async def _send_range(
         await request.run(file.seek, byte_range.start)
         remaining_bytes = 0 if scope["method"] == "HEAD" else len(byte_range)
         while remaining_bytes > 0:
-            request.allow("read", request.arguments["topic"])  # permission can be revoked during a download
+            request.authorize("read", request.arguments["topic"])  # permission can be revoked during a download
             chunk = await request.run(file.read, min(remaining_bytes, _CHUNK_BYTES))
             if disconnected.done():
                 return
@@ -199,6 +199,6 @@ async def _send_range(
 )
 async def list_objects(request: Request) -> Any:
     def describe_objects() -> list[dict[str, Any]]:
-        return [asdict(info) | {"created_at": instant(info.created_at)} for info in request.store.list_objects()]
+        return [asdict(info) | {"created_at": format_instant(info.created_at)} for info in request.store.list_objects()]
 
-    return await request.answer({"objects": await request.run(describe_objects)})
+    return await request.json_response({"objects": await request.run(describe_objects)})

@@ -13,7 +13,7 @@ from starlette.routing import compile_path
 import jjq
 from jjq.base.clock import iso
 from jjq.errors import Unauthorized
-from jjq.server.auth.tokens import ACTIONS, hashed
+from jjq.server.auth.tokens import ACTIONS, hash_secret
 from jjq.server.http import tickets
 from jjq.server.http.bodies import Login, NewTicket
 from jjq.server.http.errors import RequestError
@@ -82,13 +82,13 @@ async def static(request: Request) -> Response:
     returns=shape("Identity", "The token's name.", name=str),
 )
 async def log_in(request: Request) -> Response:
-    token = (await request.document(_LOGIN_BYTES))["token"]
+    token = (await request.json_body(_LOGIN_BYTES))["token"]
     if not (token.isascii() and token.isprintable()) or set(token) & set(' ",;\\'):
         raise Unauthorized("unknown token")
     caller = request.state.guard.caller(token)
     response = Json({"name": caller.name})
     response.set_cookie(
-        request.state.cookie,
+        request.state.cookie_name,
         token,
         httponly=True,
         samesite="strict",
@@ -101,7 +101,7 @@ async def log_in(request: Request) -> Response:
 @table.operation("DELETE", "/api/session", None, "Log out.")
 async def log_out(request: Request) -> Response:
     response = Response(status_code=204)
-    response.delete_cookie(request.state.cookie, httponly=True, samesite="strict", path="/")
+    response.delete_cookie(request.state.cookie_name, httponly=True, samesite="strict", path="/")
     with contextlib.suppress(Unauthorized):  # a token that this broker does not know belongs to another
         if token := request.cookies.get(SHARED_COOKIE):
             request.state.guard.caller(token)
@@ -158,7 +158,7 @@ async def who(request: Request) -> dict[str, Any]:
     scope="list",
 )
 async def create_ticket(request: Request) -> dict[str, Any]:
-    body = await request.document()
+    body = await request.json_body()
     url = body["url"]
     route, _, parameters = url.partition("?")
     streams = [operation.path for operation in request.state.operations if TICKET in operation.parameters]
@@ -167,5 +167,5 @@ async def create_ticket(request: Request) -> dict[str, Any]:
     if not (url.isascii() and url.isprintable()) or "#" in url or TICKET.name in dict(parse_qsl(parameters)):
         raise RequestError("url must be percent-encoded, and have no fragment or ticket")
     expires_s = request.state.guard.now_us() // 1_000_000 + body.get("seconds", NewTicket(url).seconds) + 1
-    ticket = tickets.sign(hashed(request.token() or ""), route, parameters, expires_s)
+    ticket = tickets.sign(hash_secret(request.token() or ""), route, parameters, expires_s)
     return {"url": f"{route}?{parameters}{parameters and '&'}ticket={ticket}", "expires_at": iso(expires_s * 1_000_000)}

@@ -9,12 +9,12 @@ from starlette.responses import Response
 
 from jjq.columns.evolution import schema_to_text
 from jjq.server.http.bodies import NAME, Body, Columns, Start, TopicName
-from jjq.server.http.cursors import checked_start
+from jjq.server.http.cursors import convert_start
 from jjq.server.http.parameters import TOPIC
-from jjq.server.http.records import instant
+from jjq.server.http.records import format_instant
 from jjq.server.http.requests import Json, Request
 from jjq.server.http.responses import OBJECTS, shape
-from jjq.server.http.routes.topics import columns_of
+from jjq.server.http.routes.topics import parse_columns
 from jjq.server.http.routing import RouteTable, path, query
 from jjq.server.operations import pipes
 
@@ -88,14 +88,14 @@ class NewPipe(_PipeSettings, kw_only=True):
 
 
 async def _read_settings(request: Request) -> dict[str, Any]:
-    settings: dict[str, Any] = await request.document()
+    settings: dict[str, Any] = await request.json_body()
     if settings.get("schema") is not None:
-        settings["schema"] = schema_to_text(columns_of(settings["schema"]))
+        settings["schema"] = schema_to_text(parse_columns(settings["schema"]))
     return settings
 
 
-def with_instant(pipe: dict[str, Any]) -> dict[str, Any]:
-    return pipe | {"created_at": instant(pipe["created_at"])}
+def pipe_json(pipe: dict[str, Any]) -> dict[str, Any]:
+    return pipe | {"created_at": format_instant(pipe["created_at"])}
 
 
 @table.operation(
@@ -107,7 +107,7 @@ def with_instant(pipe: dict[str, Any]) -> dict[str, Any]:
     scope="list",
 )
 async def list_pipes(request: Request) -> dict[str, Any]:
-    return {"pipes": list(map(with_instant, await request.run(pipes.list_pipes, request.store, request.caller)))}
+    return {"pipes": list(map(pipe_json, await request.run(pipes.list_pipes, request.store, request.caller)))}
 
 
 @table.operation(
@@ -127,11 +127,11 @@ async def create_pipe(request: Request) -> Response:
     exist_ok = settings.pop("exist_ok", False)
 
     def create() -> dict[str, Any]:
-        request.caller.may("read", settings["source"])
-        position = checked_start(start, lambda: request.store.topic(settings["source"]))
+        request.caller.require("read", settings["source"])
+        position = convert_start(start, lambda: request.store.topic(settings["source"]))
         return pipes.create_pipe(request.store, request.caller, settings, name, position, exist_ok)
 
-    return Json(with_instant(await request.run(create)), 201)
+    return Json(pipe_json(await request.run(create)), 201)
 
 
 async def _find_pipe(request: Request, operation: str | None = None) -> dict[str, Any]:
@@ -142,7 +142,7 @@ async def _find_pipe(request: Request, operation: str | None = None) -> dict[str
     "GET", "/api/pipes/{pipe}", "pipe.list", "Describe a pipe.", parameters=[_PIPE], returns=_PIPE_INFO, scope="pipe"
 )
 async def describe_pipe(request: Request) -> dict[str, Any]:
-    return with_instant(await _find_pipe(request))
+    return pipe_json(await _find_pipe(request))
 
 
 @table.operation(
@@ -158,7 +158,7 @@ async def describe_pipe(request: Request) -> dict[str, Any]:
 async def alter_pipe(request: Request) -> dict[str, Any]:
     name = request.arguments["pipe"]
     settings = await _read_settings(request)
-    return with_instant(await request.run(pipes.alter_pipe, request.store, request.caller, name, settings))
+    return pipe_json(await request.run(pipes.alter_pipe, request.store, request.caller, name, settings))
 
 
 @table.operation(

@@ -18,15 +18,15 @@ from jjq.columns.views import buffer_bytes
 from jjq.errors import JjqError, RecordTooLarge, SchemaMismatch
 from jjq.format import flatbuffers
 from jjq.model import Position, Positions
-from jjq.server.http.batching import Item
-from jjq.server.http.bodies import NewRecord, NewRecords, check, parse_json
+from jjq.server.http.batching import PendingRecord
+from jjq.server.http.bodies import NewRecord, NewRecords, check_body, parse_json
 from jjq.server.http.errors import RequestError
 from jjq.server.http.parameters import TARGET_PARTITION, TOPIC
-from jjq.server.http.records import headers_for, plain_bytes, position_json, timestamp_for, value_for
+from jjq.server.http.records import decode_bytes, headers_for, position_json, timestamp_for, value_for
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import PUSHED, shape
 from jjq.server.http.routing import ARROW, BINARY, BYTES, JSON, LINES, TEXT, RouteTable, query
-from jjq.server.http.state import if_any
+from jjq.server.http.state import unless_all_none
 from jjq.server.operations.batches import check_batch, check_rows
 from jjq.server.operations.internals import store_time_us
 from jjq.server.operations.rights import check_may_write_as
@@ -69,14 +69,14 @@ async def push_records(request: Request) -> dict[str, Any]:
     if media_type == JSON:
         if arguments["key"] is not None:
             raise RequestError("the key parameter does not apply to JSON; set `key` in each record")
-        return pushed(await request.run(_push_document, request, await request.body()))
+        return push_result_json(await request.run(_push_document, request, await request.body()))
     if media_type == LINES:
-        return pushed(await request.run(_push_lines, request, await request.body()))
+        return push_result_json(await request.run(_push_lines, request, await request.body()))
     key = None if arguments["key"] is None else arguments["key"].encode()
     position = await push_value(
         request, arguments["topic"], await request.body(), key, arguments["partition"], arguments["delay"]
     )
-    return pushed([position])
+    return push_result_json([position])
 
 
 async def push_value(
@@ -90,16 +90,16 @@ async def push_value(
     """Push one raw value, batched with concurrent requests where possible."""
     size = len(value) + len(key or b"")
     request.admit_record(size)
-    with values_as_bytes(name):
+    with explain_schema_mismatch(name):
         if partition is None and delay is None:
-            return await request.state.batcher.push(name, Item(value, key, None, size))
+            return await request.state.batcher.push(name, PendingRecord(value, key, None, size))
         return await request.run(
             request.state.push, name, lambda topic: topic.push(value, key=key, partition=partition, delay=delay)
         )
 
 
 @contextlib.contextmanager
-def values_as_bytes(topic: str) -> Iterator[None]:
+def explain_schema_mismatch(topic: str) -> Iterator[None]:
     """Explain how to send JSON if a raw value is pushed to a topic with a schema."""
     try:
         yield
@@ -119,9 +119,9 @@ def _push_document(request: Request, data: bytes) -> Positions:
             f'the body must be {{"value": ...}} or {{"records": [{{"value": ...}}, ...]}}, not {short_repr(body)}; '
             "for a topic with a schema, the value is the row"
         )
-    check(body, NewRecords if is_batch else NewRecord)
+    check_body(body, NewRecords if is_batch else NewRecord)
     records = body["records"] if is_batch else [body]
-    request.caller.spend(len(records), len(data))
+    request.caller.charge_rate_limit(len(records), len(data))
     push = functools.partial(_push_documents, request, records, bool(is_batch and body.get("atomic", False)))
     return request.state.push(request.arguments["topic"], push)
 
@@ -137,15 +137,15 @@ def _push_documents(request: Request, records: Sequence[Any], atomic: bool, topi
         label = f"record {i}"
         values.append(value_for(topic, record["value"], label))
         key = record.get("key")
-        keys.append(key_to_bytes(key) if type(key) is int else plain_bytes(key, f"the key of {label}"))
+        keys.append(key_to_bytes(key) if type(key) is int else decode_bytes(key, f"the key of {label}"))
         headers.append(headers_for(record.get("headers"), label))
         stamps.append(timestamp_for(record.get("timestamp"), label, now))
-        request.check_record(size_of(values[-1]) + size_of(keys[-1] or b"") + size_of(headers[-1] or b""))
+        request.check_record_size(size_of(values[-1]) + size_of(keys[-1] or b"") + size_of(headers[-1] or b""))
     return topic.push_many(
         values,
-        keys=if_any(keys),
-        headers=if_any(headers),
-        timestamps=if_any(stamps),
+        keys=unless_all_none(keys),
+        headers=unless_all_none(headers),
+        timestamps=unless_all_none(stamps),
         partition=request.arguments["partition"],
         atomic=atomic,
         delay=request.arguments["delay"],
@@ -156,8 +156,8 @@ def _push_lines(request: Request, data: bytes) -> Positions:
     lines = {number: line for number, line in enumerate(data.split(b"\n"), 1) if line.strip(b"\r \t")}
     if not lines:
         raise RequestError("the body has no lines")
-    request.check_record(max(map(len, lines.values())))
-    request.caller.spend(len(lines), len(data))
+    request.check_record_size(max(map(len, lines.values())))
+    request.caller.charge_rate_limit(len(lines), len(data))
     return request.state.push(request.arguments["topic"], functools.partial(_push_each_line, request, lines))
 
 
@@ -204,7 +204,7 @@ async def arrow_body(request: Request) -> pa.Table:
         raise
     except (pa.ArrowException, OSError, ValueError) as error:
         raise RequestError(f"invalid Arrow stream: {str(error).splitlines()[0]}") from error
-    request.caller.spend(rows.num_rows, buffer_bytes(rows))
+    request.caller.charge_rate_limit(rows.num_rows, buffer_bytes(rows))
     return rows
 
 
@@ -225,7 +225,7 @@ async def _push_arrow(request: Request) -> dict[str, Any]:
             batch_id=arguments["batch_id"],
         )
 
-    return pushed(await request.run(request.state.push, arguments["topic"], push))
+    return push_result_json(await request.run(request.state.push, arguments["topic"], push))
 
 
 def _unpacked_bytes(data: bytes, limit: int) -> int:
@@ -246,7 +246,7 @@ def _arrow_table(data: bytes, settings: ServerSettings) -> tuple[pa.Table, int]:
     return rows, sum(check_batch(batch, *limits) for batch in rows.to_batches())
 
 
-def pushed(positions: Sequence[Position]) -> dict[str, Any]:
+def push_result_json(positions: Sequence[Position]) -> dict[str, Any]:
     if isinstance(positions, Positions):
         ranges = [(r.partition, r.start, r.end) for r in positions.ranges]
     else:
@@ -272,5 +272,5 @@ async def publish(request: Request) -> dict[str, Any]:
     body = await request.body()
     request.admit_record(len(body))
     topic = request.arguments["topic"]
-    with values_as_bytes(topic):
+    with explain_schema_mismatch(topic):
         return {"receivers": await request.run(request.store.publish, topic, body)}

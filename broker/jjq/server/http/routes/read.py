@@ -24,23 +24,23 @@ from jjq.scans.reading import open_scan
 from jjq.scans.scan import Scan
 from jjq.server.http.cursors import (
     LogPositions,
-    checked_start,
+    convert_start,
     format_cursor,
-    moved,
     offsets_of,
     parse_cursor,
     positions_of,
+    with_offsets,
 )
 from jjq.server.http.errors import RequestError
 from jjq.server.http.long_poll import long_poll
 from jjq.server.http.parameters import LAST_EVENT_ID, OFFSET, PARTITION, PARTITION_FILTER, TICKET, TOPIC, max_records
-from jjq.server.http.records import RecordEncoding, record_json, start_of
+from jjq.server.http.records import RecordEncoding, parse_start_text, record_json
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import PAGE, RECORD, SEARCH
 from jjq.server.http.routing import ARROW, BINARY, BYTES, EVENTS, JSON, RouteTable, query
-from jjq.server.http.sse import Stream, TopicSource
+from jjq.server.http.sse import EventStream, TopicSource
 from jjq.server.operations.avro_values import decoded_values
-from jjq.server.operations.browsing import Page, browse
+from jjq.server.operations.browsing import RecordPage, browse
 from jjq.server.operations.internals import Fetcher
 from jjq.server.operations.limits import RESPONSE_BYTES
 from jjq.server.operations.rights import check_former_name
@@ -94,7 +94,7 @@ async def read_records(request: Request) -> Any:
     if arguments["latest_by_key"]:
         raise RequestError("latest_by_key applies only to Arrow streams; for JSON, get /api/topics/TOPIC/table")
     records, next_cursor = await _next_page(request)
-    return await request.answer({"records": await _to_json(request, records), "next": next_cursor})
+    return await request.json_response({"records": await _to_json(request, records), "next": next_cursor})
 
 
 async def _next_page(request: Request) -> tuple[list[Record], str]:
@@ -134,7 +134,7 @@ def _resolve_start(request: Request, topic: Topic, start: str, partition: int | 
 def _count_omitted_base_rows(request: Request, topic: Topic, start: str, partition: int | None) -> None:
     if parse_cursor(start) is None:
         request.omitted_base_rows = omitted_base_rows(
-            topic, start_of(start), None if partition is None else [partition]
+            topic, parse_start_text(start), None if partition is None else [partition]
         )
 
 
@@ -153,15 +153,15 @@ def _open_fetcher(request: Request, start: str, topic: Topic) -> tuple[Topic, Fe
 )
 async def read_record(request: Request) -> Any:
     arguments = request.arguments
-    record = await request.read_topic(lambda topic: one_record(topic, arguments["partition"], arguments["offset"]))
+    record = await request.read_topic(lambda topic: read_one_record(topic, arguments["partition"], arguments["offset"]))
     if not request.accepts(BYTES):
-        return await request.answer(record_json(record))
+        return await request.json_response(record_json(record))
     if isinstance(record.value, dict):
         raise RequestError("this topic has a schema, so its records have no raw value; request JSON")
     return Response(record.value or b"", media_type=BYTES, headers={"content-disposition": "attachment"})
 
 
-def one_record(topic: Topic, partition: int, offset: int) -> Record:
+def read_one_record(topic: Topic, partition: int, offset: int) -> Record:
     """Read one record, or raise RequestError if the offset is out of range."""
     topic.check_partition(partition)
     bounds = next(offsets for offsets in topic.offsets() if offsets.partition == partition)
@@ -218,19 +218,19 @@ async def browse_records(request: Request) -> Any:
 async def search_records(request: Request) -> Any:
     arguments = request.arguments
     find = functools.partial(search, ignore_case=bool(arguments["ignore_case"]))
-    async with request.state.searches:
+    async with request.state.slow_request_slots:
         return await _answer_page(
             request, find, arguments["contains"], arguments["max"], backwards=arguments["order"] == "newest"
         )
 
 
-async def _answer_page(request: Request, find: Callable[..., Page], *arguments: object, backwards: bool) -> Any:
+async def _answer_page(request: Request, find: Callable[..., RecordPage], *arguments: object, backwards: bool) -> Any:
     start = request.arguments["start"] or ("latest" if backwards else "earliest")
     before = request.arguments["before"]
     if before and not backwards:
         raise RequestError("before needs order=newest")
 
-    def read(topic: Topic) -> tuple[Page, dict[str, str]]:
+    def read(topic: Topic) -> tuple[RecordPage, dict[str, str]]:
         positions = _resolve_start(request, topic, start, request.arguments["partition"])
         offsets = offsets_of(positions)
         start_us = _time_of(topic, start) if backwards and topic.row.swap.backdated else None
@@ -243,18 +243,20 @@ async def _answer_page(request: Request, find: Callable[..., Page], *arguments: 
             offsets |= {partition: backdated.end_of(ranges) for partition, ranges in offset_ranges.items() if ranges}
             continuation["before"] = iso(before_us)
         page = find(topic, offsets, *arguments, backwards=backwards, offset_ranges=offset_ranges)
-        continuation["next"] = format_cursor({topic.id: moved(positions, page.next)})
+        continuation["next"] = format_cursor({topic.id: with_offsets(positions, page.next)})
         return page, continuation
 
     page, continuation = await request.read_topic(read)
-    return await request.answer({"records": await _to_json(request, page.records), **continuation, "end": page.end})
+    return await request.json_response(
+        {"records": await _to_json(request, page.records), **continuation, "end": page.end}
+    )
 
 
 def _time_of(topic: Topic, position: str) -> int | None:
     """Return a position in microseconds, if it is a time."""
     if parse_cursor(position) is not None:
         return None
-    return min(backdated.times_of(topic, start_of(position)).values(), default=None)
+    return min(backdated.times_of(topic, parse_start_text(position)).values(), default=None)
 
 
 def _time_limit(topic: Topic, before: str | None, start_us: int | None) -> int | None:
@@ -275,17 +277,17 @@ async def _read_arrow(request: Request) -> StreamingResponse:
         raise RequestError("change_feed cannot be combined with latest_by_key; remove one of them")
     topic, reader = await request.read_topic(lambda topic: (topic, _open_rows(request, topic)))
     # Permission can be revoked during a long read.
-    check = functools.partial(request.allow, "read", topic.name)
+    check = functools.partial(request.authorize, "read", topic.name)
     chunks: Iterator[bytes] = iter(()) if request.scope["method"] == "HEAD" else _encode_arrow_stream(reader, check)
     return StreamingResponse(chunks, media_type=ARROW, headers={"cache-control": "no-store"})
 
 
 def _open_rows(request: Request, topic: Topic) -> pa.RecordBatchReader:
     arguments = request.arguments
-    start = checked_start(arguments["start"] or "earliest", lambda: topic)
-    end = checked_start(arguments["end"] or "latest", lambda: topic)
-    columns = names_in(arguments["columns"])
-    metadata = names_in(arguments["metadata"])
+    start = convert_start(arguments["start"] or "earliest", lambda: topic)
+    end = convert_start(arguments["end"] or "latest", lambda: topic)
+    columns = split_names(arguments["columns"])
+    metadata = split_names(arguments["metadata"])
     where = arguments["where"]
     partitions = None if arguments["partition"] is None else [arguments["partition"]]
     policy = arguments["on_data_loss"] or "error"
@@ -310,7 +312,7 @@ def topic_of_table(request: Request, topic: Topic, topic_id: str) -> Topic:
     return topic.pinned(topic_id)
 
 
-def names_in(text: str | None) -> Sequence[str] | None:
+def split_names(text: str | None) -> Sequence[str] | None:
     return None if text is None else [name for name in text.split(",") if name]
 
 
@@ -331,12 +333,12 @@ def _encode_arrow_stream(reader: pa.RecordBatchReader, check: Callable[[], objec
     parameters=[TOPIC, query("start", _START_FORMS, default="latest"), LAST_EVENT_ID, TICKET],
     returns={EVENTS: str},
 )
-async def follow_records(request: Request) -> Stream:
+async def follow_records(request: Request) -> EventStream:
     arguments = request.arguments
     start = arguments["last_event_id"] or arguments["start"] or "latest"
     topic, start_positions = await request.read_topic(lambda topic: (topic, _resolve_start(request, topic, start)))
-    check = functools.partial(request.allow, "read", topic.name)
-    return Stream(
+    check = functools.partial(request.authorize, "read", topic.name)
+    return EventStream(
         request,
         TopicSource(topic, RecordEncoding(), start_positions),
         check,

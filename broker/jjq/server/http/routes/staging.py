@@ -75,7 +75,7 @@ def _timestamp_column(rows: pa.Table, name: str) -> pa.ChunkedArray:
     scope="body",
 )
 async def commit_staged(request: Request) -> dict[str, Any]:
-    body = await request.document()
+    body = await request.json_body()
     files = await request.run(_parse_files, request, body.pop("staged"))
     receipt = await request.run(staging.commit, request.store, request.caller, files, {}, **body)
     positions = {
@@ -86,7 +86,7 @@ async def commit_staged(request: Request) -> dict[str, Any]:
 
 @table.operation("POST", "/api/discard", "commit", "Remove uncommitted staged files.", body=StagedFiles, scope="body")
 async def discard_staged(request: Request) -> None:
-    staged = (await request.document())["staged"]
+    staged = (await request.json_body())["staged"]
     await request.run(lambda: request.store.discard(_parse_files(request, staged)))
 
 
@@ -95,7 +95,7 @@ def _parse_files(request: Request, documents: Sequence[Any]) -> list[StagedFile]
     for name in {document.get("topic") for document in documents}:
         if not isinstance(name, str):
             raise RequestError("each staged file needs its `topic`; pass the files as the stage route returned them")
-        request.allow("commit", name)
+        request.authorize("commit", name)
     files = [StagedFile.from_json(json.dumps(document)) for document in documents]
     for file in files:
         staging.check_target(request.store.topic(file.topic), file)

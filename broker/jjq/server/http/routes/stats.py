@@ -11,16 +11,16 @@ from typing import Any, TypeVar
 from starlette.responses import Response
 
 from jjq.errors import JjqError
-from jjq.server.http.errors import body_of
+from jjq.server.http.errors import error_body
 from jjq.server.http.metrics import Scrape
 from jjq.server.http.parameters import TICKET, TOPIC_FILTER
-from jjq.server.http.records import instant
+from jjq.server.http.records import format_instant
 from jjq.server.http.requests import Json, Request
 from jjq.server.http.responses import DAMAGE, HEALTH, OBJECTS, shape
-from jjq.server.http.routes.pipes import with_instant
+from jjq.server.http.routes.pipes import pipe_json
 from jjq.server.http.routing import EVENTS, TEXT, RouteTable, query
 from jjq.server.http.shared_call import in_own_thread
-from jjq.server.http.sse import Stream
+from jjq.server.http.sse import EventStream
 from jjq.server.operations.jobs import visible_jobs, visible_readers
 from jjq.server.operations.json_rows import encode_json
 from jjq.server.operations.pipes import visible_pipes
@@ -35,7 +35,7 @@ _SCRAPE_TIMEOUT_S = 10.0  # Prometheus's default
 _SCRAPE_SHARE = 0.75  # the share of the timeout spent collecting; the rest is for rendering and sending
 
 
-def visible(request: Request, stats: dict[str, Any]) -> dict[str, Any]:
+def visible_stats(request: Request, stats: dict[str, Any]) -> dict[str, Any]:
     """Add the broker's counters to store statistics, and remove what the caller may not see."""
     store = {name: value for name, value in stats["store"].items() if name != "path"}
     jobs = visible_jobs(request.caller, stats["jobs"])
@@ -43,12 +43,14 @@ def visible(request: Request, stats: dict[str, Any]) -> dict[str, Any]:
         **stats,
         "store": store,
         "cold": hide_location(request.store, stats["cold"]),
-        "at": instant(stats["at"]),
-        "hidden": [row | {"at": instant(row["at"])} for row in stats["hidden"] if request.can_read(row["topic"])],
+        "at": format_instant(stats["at"]),
+        "hidden": [
+            row | {"at": format_instant(row["at"])} for row in stats["hidden"] if request.can_read(row["topic"])
+        ],
         "retired": [row for row in stats["retired"] if request.can_read(row["topic"])],
         "damaged": request.visible_damage(stats["damaged"]),
-        "pipes": visible_pipes(request.store, request.caller, map(with_instant, stats["pipes"])),
-        "jobs": [job | {"committed_at": instant(job["committed_at"])} for job in jobs],
+        "pipes": visible_pipes(request.store, request.caller, map(pipe_json, stats["pipes"])),
+        "jobs": [job | {"committed_at": format_instant(job["committed_at"])} for job in jobs],
         "readers": visible_readers(request.store, request.caller, stats["readers"]),
         "broker": request.state.broker_stats() | {"urls": request.state.tcp_urls()},
     }
@@ -102,7 +104,7 @@ async def read_stats(request: Request) -> Json:
         stats = await request.state.store_stats()
     else:
         stats = await request.run(request.store.stats, topic)
-    return await request.run(lambda: Json(visible(request, stats)))
+    return await request.run(lambda: Json(visible_stats(request, stats)))
 
 
 class _StatsSource:
@@ -110,29 +112,29 @@ class _StatsSource:
 
     _task: asyncio.Task[None] | None = None
 
-    async def enter(self, stream: Stream) -> None:
+    async def enter(self, stream: EventStream) -> None:
         pass
 
-    async def begin(self, stream: Stream) -> None:
+    async def begin(self, stream: EventStream) -> None:
         self._task = asyncio.ensure_future(self._send_periodically(stream))
 
-    def leave(self, stream: Stream) -> None:
+    def leave(self, stream: EventStream) -> None:
         if self._task is not None:
             self._task.cancel()
 
-    async def _send_periodically(self, stream: Stream) -> None:
+    async def _send_periodically(self, stream: EventStream) -> None:
         request = stream.request
         try:
-            while stream.outbox.end is None:
+            while stream.outbox.end_reason is None:
                 stream.put(await request.run(_encode_event, request, await request.state.store_stats()))
                 await asyncio.sleep(_STREAM_INTERVAL_S)
         except Exception as error:  # noqa: BLE001 - reported to the client
-            stream.outbox.finish(body_of(error, request.store, streaming=True))
+            stream.outbox.finish(error_body(error, request.store, streaming=True))
 
 
 def _encode_event(request: Request, stats: dict[str, Any]) -> bytes:
     """Encode the visible statistics as an event. Run it in a thread, because encoding thousands of topics is slow."""
-    return b"event: stats\ndata: %b\n\n" % encode_json(visible(request, stats))
+    return b"event: stats\ndata: %b\n\n" % encode_json(visible_stats(request, stats))
 
 
 @table.operation(
@@ -144,8 +146,8 @@ def _encode_event(request: Request, stats: dict[str, Any]) -> bytes:
     returns={EVENTS: str},
     scope="list",
 )
-async def follow_stats(request: Request) -> Stream:
-    return Stream(request, _StatsSource(), functools.partial(request.caller.can, "read", None))
+async def follow_stats(request: Request) -> EventStream:
+    return EventStream(request, _StatsSource(), functools.partial(request.caller.can, "read", None))
 
 
 @table.operation(

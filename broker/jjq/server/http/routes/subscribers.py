@@ -13,11 +13,11 @@ from jjq.base.checks import short_repr
 from jjq.errors import TopicDeleted
 from jjq.model import LogPosition, Record
 from jjq.server.http.bodies import NAME, NewSubscriber, PollCommit, Seek
-from jjq.server.http.cursors import checked_start, format_cursor, resumed
+from jjq.server.http.cursors import convert_start, format_cursor, resume_cursor
 from jjq.server.http.errors import RequestError
 from jjq.server.http.long_poll import long_poll
 from jjq.server.http.parameters import MAX_BYTES, TIMEOUT, TOPIC_FILTER, max_records
-from jjq.server.http.records import instant, record_json
+from jjq.server.http.records import format_instant, record_json
 from jjq.server.http.requests import Json, Request
 from jjq.server.http.responses import DAMAGE, PAGE, RECORDS, SUBSCRIBER, shape
 from jjq.server.http.routing import RouteTable, path, query
@@ -30,10 +30,10 @@ SUBSCRIBER_NAME = path("subscriber", "Subscriber name.", pattern=NAME)
 _LEGACY_CURSOR = re.compile(r"\d{1,4}:\d{1,19}:\d{1,19}(,\d{1,4}:\d{1,19}:\d{1,19})*", re.ASCII)  # up to 0.2.0
 
 
-def _described(subscriber: Subscriber) -> dict[str, Any]:
+def _subscriber_json(subscriber: Subscriber) -> dict[str, Any]:
     info = subscriber.describe()
     fields = {key: info[key] for key in ("name", "id", "topic", "on_data_loss", "positions")}
-    return fields | {"created_at": instant(info["created_at"]), "lag": info["partitions"]}
+    return fields | {"created_at": format_instant(info["created_at"]), "lag": info["partitions"]}
 
 
 def _open_subscriber(request: Request, action: str) -> EngineSubscriber:
@@ -56,7 +56,7 @@ def _open_subscriber(request: Request, action: str) -> EngineSubscriber:
 async def list_subscribers(request: Request) -> dict[str, Any]:
     subscribers = await request.run(request.store.subscribers, request.topic_filter())
     visible_subscribers = (subscriber for subscriber in subscribers if request.can_read(subscriber.topic.name))
-    return await request.run(request.listing, "subscribers", visible_subscribers, _described)
+    return await request.run(request.listing, "subscribers", visible_subscribers, _subscriber_json)
 
 
 @table.operation(
@@ -70,12 +70,12 @@ async def list_subscribers(request: Request) -> dict[str, Any]:
     scope="body",
 )
 async def create_subscriber(request: Request) -> Response:
-    body = await request.document()
+    body = await request.json_body()
     topic = body.pop("topic")
-    request.allow("subscriber.create", topic)
-    start = await request.run(checked_start, body.pop("start", "earliest"), lambda: request.store.topic(topic))
+    request.authorize("subscriber.create", topic)
+    start = await request.run(convert_start, body.pop("start", "earliest"), lambda: request.store.topic(topic))
     subscriber = await request.run(request.store.create_subscriber, topic, start=start, **body)
-    return Json(await request.run(_described, subscriber), 201)
+    return Json(await request.run(_subscriber_json, subscriber), 201)
 
 
 @table.operation(
@@ -88,7 +88,7 @@ async def create_subscriber(request: Request) -> Response:
     scope="subscriber",
 )
 async def describe_subscriber(request: Request) -> dict[str, Any]:
-    return await request.run(lambda: _described(_open_subscriber(request, "subscriber.list")))
+    return await request.run(lambda: _subscriber_json(_open_subscriber(request, "subscriber.list")))
 
 
 @table.operation(
@@ -116,7 +116,7 @@ async def delete_subscriber(request: Request) -> None:
 async def pop_records(request: Request) -> Any:
     subscriber = await request.run(_open_subscriber, request, "subscriber.use")
     records = await _poll_and_close(request, subscriber, lambda: pop_many(subscriber.pop, request.arguments["max"]))
-    return await request.answer({"records": list(map(record_json, records))})
+    return await request.json_response({"records": list(map(record_json, records))})
 
 
 @table.operation(
@@ -131,7 +131,7 @@ async def pop_records(request: Request) -> Any:
 async def peek_record(request: Request) -> Any:
     subscriber = await request.run(_open_subscriber, request, "subscriber.use")
     records = await _poll_and_close(request, subscriber, lambda: pop_many(subscriber.peek, 1))
-    return await request.answer({"records": list(map(record_json, records))})
+    return await request.json_response({"records": list(map(record_json, records))})
 
 
 @table.operation(
@@ -166,7 +166,7 @@ async def poll_records(request: Request) -> Any:
         await request.run(_resume, subscriber, arguments["after"])
     records = await _poll_and_close(request, subscriber, poll)
     cursor = format_cursor({subscriber.topic.id: positions}) + (f"~{subscriber.seeks}" if subscriber.seeks else "")
-    return await request.answer({"records": list(map(record_json, records)), "next": cursor})
+    return await request.json_response({"records": list(map(record_json, records)), "next": cursor})
 
 
 @table.operation(
@@ -180,12 +180,12 @@ async def poll_records(request: Request) -> Any:
     scope="subscriber",
 )
 async def commit_subscriber(request: Request) -> dict[str, Any]:
-    text = (await request.document())["next"]
+    text = (await request.json_body())["next"]
 
     def commit() -> dict[str, Any]:
         with _open_subscriber(request, "subscriber.use") as subscriber:
             subscriber.commit_to(_resume(subscriber, text))
-            return _described(subscriber)
+            return _subscriber_json(subscriber)
 
     return await request.run(commit)
 
@@ -200,7 +200,7 @@ def _resume(subscriber: EngineSubscriber, text: str) -> dict[int, LogPosition]:
 
 def _parse_positions(subscriber: Subscriber, text: str) -> dict[int, LogPosition]:
     """Parse a poll's `next` value and check it against the topic."""
-    if (positions := resumed(subscriber.topic, text)) is not None:
+    if (positions := resume_cursor(subscriber.topic, text)) is not None:
         return positions
     bounds_by_partition = {bounds.partition: bounds for bounds in subscriber.topic.offsets()}
     positions = {}
@@ -239,11 +239,11 @@ async def _poll_and_close(request: Request, subscriber: Subscriber, poll: Callab
     scope="subscriber",
 )
 async def seek_subscriber(request: Request) -> dict[str, Any]:
-    start = (await request.document())["start"]
+    start = (await request.json_body())["start"]
 
     def seek() -> dict[str, Any]:
         with _open_subscriber(request, "subscriber.use") as subscriber:
-            subscriber.seek(checked_start(start, lambda: subscriber.topic))
-            return _described(subscriber)
+            subscriber.seek(convert_start(start, lambda: subscriber.topic))
+            return _subscriber_json(subscriber)
 
     return await request.run(seek)

@@ -18,10 +18,10 @@ from jjq.errors import DamagedSegment, InvalidArgument, StoreError
 from jjq.model import SegmentInfo, TopicOffsets, visible_name
 from jjq.server.auth.guard import ANY
 from jjq.server.http.bodies import NewTopic, TopicChanges, Trim
-from jjq.server.http.cursors import checked_start
+from jjq.server.http.cursors import convert_start
 from jjq.server.http.errors import RequestError
 from jjq.server.http.parameters import TOPIC
-from jjq.server.http.records import instant
+from jjq.server.http.records import format_instant
 from jjq.server.http.requests import Json, Request
 from jjq.server.http.responses import DAMAGE, OBJECTS, TOPIC_INFO, shape
 from jjq.server.http.routing import RouteTable, query
@@ -30,7 +30,7 @@ from jjq.store import Store
 table = RouteTable("Topics")
 
 
-def columns_of(columns: dict[str, str]) -> pa.Schema:
+def parse_columns(columns: dict[str, str]) -> pa.Schema:
     try:
         return pa.schema([pa.field(name, _type_of(name, text)) for name, text in columns.items()])
     except UnicodeEncodeError as error:
@@ -85,36 +85,36 @@ def _list_visible_topics(request: Request) -> dict[str, Any]:
     scope="body",
 )
 async def create_topic(request: Request) -> Response:
-    body = await request.document()
+    body = await request.json_body()
     name = body.pop("name")
-    request.allow("topic.create", name)
+    request.authorize("topic.create", name)
     columns = body.pop("schema", None)
-    schema = None if columns is None else columns_of(columns)
+    schema = None if columns is None else parse_columns(columns)
     topic = await request.run(request.store.create_topic, name, schema=schema, **body)
-    return Json(await request.run(described_after_change, topic, body), 201)
+    return Json(await request.run(topic_json_with_warning, topic, body), 201)
 
 
-def described(topic: Topic) -> dict[str, Any]:
+def topic_json(topic: Topic) -> dict[str, Any]:
     info = topic.describe()
     for old_topic in filter(None, (info.get("replaced"), *info.get("replaced_earlier", ()))):
-        old_topic.update({name: instant(old_topic[name]) for name in ("at", "kept_until")})
+        old_topic.update({name: format_instant(old_topic[name]) for name in ("at", "kept_until")})
     for draft in info.get("drafts", ()):
-        draft["at"] = instant(draft["at"])
+        draft["at"] = format_instant(draft["at"])
     if "redacted_at" in info:
-        info["redacted_at"] = instant(info["redacted_at"])
-    columns = described_columns(topic)
-    return {**info, "created_at": instant(info["created_at"]), "paused": topic.paused, "columns": columns}
+        info["redacted_at"] = format_instant(info["redacted_at"])
+    columns = columns_json(topic)
+    return {**info, "created_at": format_instant(info["created_at"]), "paused": topic.paused, "columns": columns}
 
 
-def described_after_change(topic: Topic, settings: dict[str, Any]) -> dict[str, Any]:
+def topic_json_with_warning(topic: Topic, settings: dict[str, Any]) -> dict[str, Any]:
     """Describe a topic, with any warning about the settings that it has just been given."""
-    description = described(topic)
+    description = topic_json(topic)
     if warning := retention_warning(visible_name(topic.name), topic.config, settings):
         description["warning"] = warning
     return description
 
 
-def described_columns(topic: Topic) -> list[dict[str, Any]] | None:
+def columns_json(topic: Topic) -> list[dict[str, Any]] | None:
     """Describe the columns as a list, because JavaScript reorders the keys of an object that look like numbers."""
     fields = topic.schema or ()
     return [{"name": field.name, "type": str(field.type), "nullable": field.nullable} for field in fields] or None
@@ -124,7 +124,7 @@ def described_columns(topic: Topic) -> list[dict[str, Any]] | None:
     "GET", "/api/topics/{topic}", "topic.describe", "Describe a topic.", parameters=[TOPIC], returns=TOPIC_INFO
 )
 async def describe_topic(request: Request) -> dict[str, Any]:
-    return await request.run(lambda: described(request.topic()))
+    return await request.run(lambda: topic_json(request.topic()))
 
 
 @table.operation(
@@ -145,7 +145,7 @@ async def read_offsets(request: Request) -> dict[str, Any]:
     def offsets(topic: Topic) -> dict[str, Any]:
         response: dict[str, Any] = {"partitions": [asdict(bounds) for bounds in topic.offsets()]}
         if arguments["at"] is not None:
-            offsets_at = topic.resolve(checked_start(arguments["at"], lambda: topic), end=bool(arguments["as_end"]))
+            offsets_at = topic.resolve(convert_start(arguments["at"], lambda: topic), end=bool(arguments["as_end"]))
             response["at"] = {str(partition): offset for partition, offset in sorted(offsets_at.items())}
         return response
 
@@ -163,15 +163,17 @@ async def read_offsets(request: Request) -> dict[str, Any]:
     scope="body",
 )
 async def alter_topic(request: Request) -> dict[str, Any]:
-    body = await request.document()
+    body = await request.json_body()
     if not body:
         raise RequestError(f"the body is empty; expected any of {', '.join(TopicChanges.__struct_fields__)}")
-    request.allow("topic.alter", request.arguments["topic"])  # after the body, so that invalid requests are not audited
+    request.authorize(
+        "topic.alter", request.arguments["topic"]
+    )  # after the body, so that invalid requests are not audited
     columns = body.pop("add_columns", None)
-    schema = None if columns is None else columns_of(columns)
+    schema = None if columns is None else parse_columns(columns)
     topic = await request.run(request.store.alter_topic, request.arguments["topic"], add_columns=schema, **body)
     request.state.topics.forget(topic.name)
-    return await request.run(described_after_change, topic, body)
+    return await request.run(topic_json_with_warning, topic, body)
 
 
 @table.operation(
@@ -206,10 +208,10 @@ async def empty_topic(request: Request) -> None:
     returns=shape("Trimmed", "The first offset of each partition.", starts=dict),
 )
 async def trim_topic(request: Request) -> dict[str, Any]:
-    before = (await request.document())["before"]
+    before = (await request.json_body())["before"]
 
     def trim() -> dict[str, Any]:
-        start_offsets = request.topic().trim(checked_start(before, request.topic))
+        start_offsets = request.topic().trim(convert_start(before, request.topic))
         return {"starts": {str(partition): offset for partition, offset in start_offsets.items()}}
 
     return await request.run(trim)
@@ -251,5 +253,5 @@ def _segment_json(segment: SegmentInfo, hot_ids: set[str]) -> dict[str, Any]:
     document = segment.to_dict()
     del document["path"]
     for name in ("min_timestamp", "max_timestamp", "appended_at"):
-        document[name] = instant(document[name] or None)
+        document[name] = format_instant(document[name] or None)
     return document | {"hot": segment.id in hot_ids}

@@ -7,7 +7,7 @@ from typing import Any
 
 from jjq.base.checks import short_repr
 from jjq.server.http.errors import RequestError
-from jjq.server.http.records import instant
+from jjq.server.http.records import format_instant
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import OBJECTS, shape
 from jjq.server.http.routing import RouteTable, path
@@ -24,7 +24,7 @@ table = RouteTable("Writers")
 )
 async def list_writers(request: Request) -> dict[str, Any]:
     writers = [asdict(writer) for writer in await request.run(request.store.writers)]
-    return {"writers": [writer | {"updated_at": instant(writer["updated_at"])} for writer in writers]}
+    return {"writers": [writer | {"updated_at": format_instant(writer["updated_at"])} for writer in writers]}
 
 
 @table.operation(

@@ -30,7 +30,7 @@ def _subscribers_by_topic(topics: Topics, subscriptions: Subscriptions) -> dict[
     return {name: members for name, members in subscribers.items() if members}
 
 
-def ranges(topics: Topics, subscriptions: Subscriptions, previous: Assignment) -> Assignment:
+def assign_ranges(topics: Topics, subscriptions: Subscriptions, previous: Assignment) -> Assignment:
     """Give each member a range of each topic.
 
     Topics with the same size and subscribers are divided alike, so that a member can join them by key.
@@ -44,7 +44,7 @@ def ranges(topics: Topics, subscriptions: Subscriptions, previous: Assignment) -
     return {member: frozenset(partitions) for member, partitions in assignment.items()}
 
 
-def uniform(topics: Topics, subscriptions: Subscriptions, previous: Assignment) -> Assignment:
+def assign_uniformly(topics: Topics, subscriptions: Subscriptions, previous: Assignment) -> Assignment:
     """Balance the members' partition counts. A partition moves only if that improves the balance."""
     shares = {member: _MemberShare(names) for member, names in subscriptions.items()}
     owners = {(name, number): member for member, partitions in previous.items() for name, _, number in partitions}
@@ -54,7 +54,7 @@ def uniform(topics: Topics, subscriptions: Subscriptions, previous: Assignment) 
         for number in range(topics[name].partitions):
             partition = Partition(name, topics[name].id, number)
             share = shares.get(owners.get((name, number), ""))
-            if share is not None and name in share.subscribed:
+            if share is not None and name in share.subscribed_topics:
                 share.add(partition)
             else:
                 unowned_partitions.setdefault(name, []).append(partition)
@@ -72,8 +72,8 @@ def uniform(topics: Topics, subscriptions: Subscriptions, previous: Assignment) 
 class _MemberShare:
     """One member's partitions while they are being balanced."""
 
-    def __init__(self, subscribed: frozenset[str]) -> None:
-        self.subscribed = subscribed
+    def __init__(self, subscribed_topics: frozenset[str]) -> None:
+        self.subscribed_topics = subscribed_topics
         self.size = 0
         self.by_topic: dict[str, list[Partition]] = {}
 
@@ -86,7 +86,7 @@ class _MemberShare:
 
         Successive calls take from different topics, so that each topic is spread over the members.
         """
-        if (name := next(filter(recipient.subscribed.__contains__, self.by_topic), None)) is None:
+        if (name := next(filter(recipient.subscribed_topics.__contains__, self.by_topic), None)) is None:
             return False
         partitions = self.by_topic.pop(name)
         recipient.add(partitions.pop())
@@ -109,5 +109,8 @@ def _balance_shares(shares: list[_MemberShare]) -> bool:
     return has_moved
 
 
-DEFAULT = "uniform"
-ASSIGNORS: dict[str, Callable[[Topics, Subscriptions, Assignment], Assignment]] = {DEFAULT: uniform, "range": ranges}
+DEFAULT_ASSIGNOR = "uniform"
+ASSIGNORS: dict[str, Callable[[Topics, Subscriptions, Assignment], Assignment]] = {
+    DEFAULT_ASSIGNOR: assign_uniformly,
+    "range": assign_ranges,
+}

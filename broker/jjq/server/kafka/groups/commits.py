@@ -9,17 +9,17 @@ from typing import Any, NoReturn
 
 from jjq.errors import JjqError
 from jjq.model import GroupOffset
-from jjq.server.auth.guard import NEEDS
+from jjq.server.auth.guard import PERMISSION_FOR
 from jjq.server.kafka.codes import Code, KafkaError
-from jjq.server.kafka.epochs import NO_EPOCH, epoch_of, is_own
+from jjq.server.kafka.epochs import NO_EPOCH, epoch_of, is_jjq_epoch
 from jjq.server.kafka.messages import Reply
-from jjq.server.kafka.offsets import Partitions
+from jjq.server.kafka.offsets import PartitionLookup
 from jjq.server.kafka.state import Client
 from jjq.server.kafka.transactions.coordinator import add_pending_offsets
 from jjq.server.operations.internals import internals
 
-USE = NEEDS["subscriber.use"]
-Codes = dict[tuple[str, int], Code]  # errors by topic and partition
+USE_PERMISSION = PERMISSION_FOR["subscriber.use"]
+PartitionErrors = dict[tuple[str, int], Code]  # errors by topic and partition
 
 _MAX_METADATA = 4096  # per committed offset, as in Kafka
 _AUDITED_PER_HOUR = 10
@@ -28,7 +28,7 @@ _MAX_AUDITED_GROUPS = 1000  # the most groups whose audit counts one connection 
 
 def check_topics(client: Client, group: str, topics: Collection[str]) -> None:
     """Require read permission on all of these topics. Tokens have no permissions on groups themselves."""
-    if not (client.can_somewhere(USE) and all(client.caller.can(USE, name) for name in topics)):
+    if not (client.can_somewhere(USE_PERMISSION) and all(client.caller.can(USE_PERMISSION, name) for name in topics)):
         _refuse_group_access(client, group, "all of the topics that the request concerns", topics)
 
 
@@ -38,7 +38,7 @@ def check_newcomer(client: Client, group: str, subscribed_topics: Collection[str
     It need not read them all, because the releases of a service can have different topics and tokens.
     """
     topics = committed_topics(client, group).union(subscribed_topics)
-    if topics and not any(client.caller.can(USE, name) for name in topics):
+    if topics and not any(client.caller.can(USE_PERMISSION, name) for name in topics):
         _refuse_group_access(client, group, "any of the group's topics", topics)
 
 
@@ -50,13 +50,15 @@ def _refuse_group_access(client: Client, group: str, topics_phrase: str, topics:
 
 def committed_topics(client: Client, group: str) -> set[str]:
     """Return the topics in which a group has offsets. A token that may read every topic needs no check, and gets none."""
-    if client.caller.can(USE, None):
+    if client.caller.can(USE_PERMISSION, None):
         return set()
     return {offset.topic for offset in internals(client.state.store).groups.offsets(group)}
 
 
 def has_epochs(body: Any) -> bool:
-    return any(is_own(partition.committed_leader_epoch) for topic in body.topics for partition in topic.partitions)
+    return any(
+        is_jjq_epoch(partition.committed_leader_epoch) for topic in body.topics for partition in topic.partitions
+    )
 
 
 def is_transactional(body: Any) -> bool:
@@ -67,7 +69,7 @@ def generation_of(body: Any) -> int:
     return int(body.generation_id if is_transactional(body) else body.generation_id_or_member_epoch)
 
 
-def commit(client: Client, body: Any, generation: int | None) -> Codes | None:
+def commit(client: Client, body: Any, generation: int | None) -> PartitionErrors | None:
     """Commit offsets, or add them to a transaction.
 
     Returns the errors of single partitions, or None if the generation is stale.
@@ -76,12 +78,12 @@ def commit(client: Client, body: Any, generation: int | None) -> Codes | None:
         group_topics = committed_topics(client, body.group_id)
         if any(topic.name not in group_topics for topic in body.topics):
             check_topics(client, body.group_id, group_topics)
-    partitions = Partitions(client, (topic.name for topic in body.topics), "subscriber.use")
-    codes: Codes = {}
+    partitions = PartitionLookup(client, (topic.name for topic in body.topics), "subscriber.use")
+    codes: PartitionErrors = {}
     offsets = []
     for name, partition in [(topic.name, partition) for topic in body.topics for partition in topic.partitions]:
         try:
-            with client.translated():
+            with client.translate_errors():
                 topic, log_offsets = partitions.find(name, partition.partition_index)
                 lineage = partitions.lineage_of(topic, log_offsets, partition.committed_leader_epoch)
             metadata = (partition.committed_metadata or "").encode()
@@ -136,13 +138,13 @@ def _audit_action(
     try:
         yield
     except JjqError as error:
-        caller.failed(error)
+        caller.audit_failure(error)
         raise
     finally:
-        caller.begun.clear()
+        caller.audited_operations.clear()
 
 
-def committed(client: Client, body: Any, with_epochs: bool, only_stable: bool) -> list[Reply]:
+def fetch_offsets(client: Client, body: Any, with_epochs: bool, only_stable: bool) -> list[Reply]:
     """Return a group's offsets. As in Kafka, they have leader epochs only if the group commits epochs.
 
     Sarama repeats a fetched epoch in all later commits. After a failover, these would seem to refer to lost records.
@@ -156,15 +158,17 @@ def committed(client: Client, body: Any, with_epochs: bool, only_stable: bool) -
     }
     requested_partitions: dict[str, list[int]] = {topic.name: topic.partition_indexes for topic in body.topics or ()}
     for name, partition in sorted(group_offsets) if body.topics is None else ():
-        if caller.can(USE, name):
+        if caller.can(USE_PERMISSION, name):
             requested_partitions.setdefault(name, []).append(partition)
-    partitions = Partitions(client, requested_partitions.keys() & {name for name, _ in group_offsets}, "subscriber.use")
+    partitions = PartitionLookup(
+        client, requested_partitions.keys() & {name for name, _ in group_offsets}, "subscriber.use"
+    )
 
     def answer(name: str, partition: int) -> Reply:
         reply: Reply = {"partition_index": partition, "committed_offset": -1}
         try:
-            with client.translated():
-                caller.may(USE, name)
+            with client.translate_errors():
+                caller.require(USE_PERMISSION, name)
                 if (name, partition) in unstable_partitions:
                     raise KafkaError(Code.UNSTABLE_OFFSET_COMMIT)
                 if (group_offset := group_offsets.get((name, partition))) is None:
@@ -191,14 +195,14 @@ def committed(client: Client, body: Any, with_epochs: bool, only_stable: bool) -
     ]
 
 
-def delete(client: Client, body: Any, subscribed_topics: Collection[str]) -> Codes:
+def delete_offsets(client: Client, body: Any, subscribed_topics: Collection[str]) -> PartitionErrors:
     catalog = internals(client.state.store).groups
     if catalog.protocol_type(body.group_id) is None:
         raise KafkaError(Code.GROUP_ID_NOT_FOUND)
     codes = {}
     deletable_partitions = []
     for key in [(topic.name, partition.partition_index) for topic in body.topics for partition in topic.partitions]:
-        if not client.caller.can(USE, key[0]):
+        if not client.caller.can(USE_PERMISSION, key[0]):
             codes[key] = Code.TOPIC_AUTHORIZATION_FAILED
         elif key[0] in subscribed_topics:
             codes[key] = Code.GROUP_SUBSCRIBED_TO_TOPIC
@@ -222,7 +226,7 @@ def delete_group(client: Client, group: str) -> None:
         catalog.drop(group)
 
 
-def reply_with(topics: list[Any], codes: Codes, default: Code = Code.NONE) -> Reply:
+def build_reply(topics: list[Any], codes: PartitionErrors, default: Code = Code.NONE) -> Reply:
     def partition_reply(name: str, number: int) -> Reply:
         return {"partition_index": number, "error_code": codes.get((name, number), default)}
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from jjq.server.kafka.codes import Code, KafkaError
-from jjq.server.kafka.groups.assignors import ASSIGNORS, DEFAULT, Partition, Topics
+from jjq.server.kafka.groups.assignors import ASSIGNORS, DEFAULT_ASSIGNOR, Partition, Topics
 from jjq.server.kafka.groups.group import EMPTY, STABLE
 
 # Special epochs in a heartbeat. A static member sends AWAY when it stops, and keeps its target until it returns.
@@ -26,7 +26,7 @@ AWAY = -2
 RECONCILING = "Reconciling"
 
 
-class Profile(NamedTuple):
+class MemberProfile(NamedTuple):
     """A member's settings. `topics` has the `names`, and the readable topics that match the `pattern`."""
 
     instance_id: str | None = None
@@ -44,38 +44,40 @@ class Profile(NamedTuple):
 class Heartbeat(NamedTuple):
     member_id: str
     epoch: int
-    profile: Profile
-    owned: frozenset[tuple[bytes, int]] | None  # topic IDs and partition numbers, if the member reports them
+    profile: MemberProfile
+    owned_partitions: frozenset[tuple[bytes, int]] | None  # topic IDs and partition numbers, if the member reports them
     # Returns which of the given partitions have offsets in open transactions; see `handover.py`.
-    unstable: Callable[[set[tuple[str, int]]], Collection[tuple[str, int]]] = lambda _: ()
+    find_unstable: Callable[[set[tuple[str, int]]], Collection[tuple[str, int]]] = lambda _: ()
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class ConsumerMember:
     """One member's state. Fields with `compare=False` are kept only in memory, so changing them needs no save."""
 
     id: str
-    profile: Profile
+    profile: MemberProfile
     epoch: int = JOIN
     previous_epoch: int = JOIN
     target: frozenset[Partition] = frozenset()
     grant_epochs: Mapping[Partition, int] = field(default_factory=dict)  # the epoch in which it got each partition
-    revoking: frozenset[Partition] = frozenset()  # owned until the member confirms their release
+    revoking_partitions: frozenset[Partition] = frozenset()  # owned until the member confirms their release
     seen_epoch: int = field(default=JOIN, compare=False)  # the highest epoch in its heartbeats
     session_deadline: float = field(default=math.inf, compare=False)
     revocation_deadline: float = field(default=math.inf, compare=False)
 
     @property
-    def assigned(self) -> set[Partition]:
-        return self.grant_epochs.keys() - self.revoking
+    def assigned_partitions(self) -> set[Partition]:
+        return self.grant_epochs.keys() - self.revoking_partitions
 
     @property
     def is_settled(self) -> bool:
-        return self.epoch == AWAY or (not self.revoking and self.grant_epochs.keys() == self.target)
+        return self.epoch == AWAY or (not self.revoking_partitions and self.grant_epochs.keys() == self.target)
 
     @property
     def deadline(self) -> float:
-        return min(self.session_deadline, self.revocation_deadline) if self.revoking else self.session_deadline
+        return (
+            min(self.session_deadline, self.revocation_deadline) if self.revoking_partitions else self.session_deadline
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +85,7 @@ class ConsumerGroup:
     """A group's state. `topics` has the topics as they were when the targets were computed. Methods raise KafkaError."""
 
     epoch: int = 0
-    members: Mapping[str, Member] = field(default_factory=dict)
+    members: Mapping[str, ConsumerMember] = field(default_factory=dict)
     topics: Topics = field(default_factory=dict)
 
     @property
@@ -93,20 +95,20 @@ class ConsumerGroup:
         return STABLE if all(member.is_settled for member in self.members.values()) else RECONCILING
 
     @property
-    def subscribed(self) -> frozenset[str]:
+    def subscribed_topics(self) -> frozenset[str]:
         return frozenset().union(*(member.profile.topics for member in self.members.values()))
 
     @property
     def assignor(self) -> str:
         votes = Counter(member.profile.assignor for member in self.members.values())
-        return max(ASSIGNORS, key=lambda name: (votes[name], name == DEFAULT))
+        return max(ASSIGNORS, key=lambda name: (votes[name], name == DEFAULT_ASSIGNOR))
 
-    def find(self, member_id: str, instance_id: str | None) -> Member | None:
+    def find(self, member_id: str, instance_id: str | None) -> ConsumerMember | None:
         if instance_id is None:
             return self.members.get(member_id)
         return next((member for member in self.members.values() if member.profile.instance_id == instance_id), None)
 
-    def member(self, member_id: str, instance_id: str | None = None) -> Member:
+    def member(self, member_id: str, instance_id: str | None = None) -> ConsumerMember:
         """Return a member. With an empty `member_id`, as from an administrator, the instance ID is enough."""
         member = self.find(member_id, instance_id)
         if member is None:
@@ -154,7 +156,7 @@ class ConsumerGroup:
         members = {key: member for key, member in self.members.items() if key not in member_ids}
         return _bump_epoch_if_changed(self, _assign_targets(replace(self, members=members), self.topics))
 
-    def remove_away(self, instance_id: str) -> ConsumerGroup:
+    def remove_if_away(self, instance_id: str) -> ConsumerGroup:
         """Remove a static member if it has stopped, because it has restarted with the classic protocol."""
         member = self.find("", instance_id)
         return self.remove({member.id}) if member is not None and member.epoch == AWAY else self
@@ -163,7 +165,7 @@ class ConsumerGroup:
         return self.remove({member.id for member in self.members.values() if member.deadline <= now})
 
 
-def _with_member(group: ConsumerGroup, member: Member) -> ConsumerGroup:
+def _with_member(group: ConsumerGroup, member: ConsumerMember) -> ConsumerGroup:
     return replace(group, members={**group.members, member.id: member})
 
 
@@ -175,14 +177,14 @@ def _apply_join(group: ConsumerGroup, beat: Heartbeat) -> ConsumerGroup:
     instance_id = beat.profile.instance_id
     old_member = group.find(beat.member_id, instance_id) or group.members.get(beat.member_id)
     if old_member is None:
-        return _with_member(group, Member(beat.member_id, beat.profile))
+        return _with_member(group, ConsumerMember(beat.member_id, beat.profile))
     if old_member.id != beat.member_id and (old_member.epoch != AWAY or beat.member_id in group.members):
         raise KafkaError(Code.UNRELEASED_INSTANCE_ID, f"another member still has the instance ID {instance_id!r}")
     if old_member.epoch != AWAY:
         return group
     other_members = {key: member for key, member in group.members.items() if member is not old_member}
     return _with_member(
-        replace(group, members=other_members), Member(beat.member_id, beat.profile, target=old_member.target)
+        replace(group, members=other_members), ConsumerMember(beat.member_id, beat.profile, target=old_member.target)
     )
 
 
@@ -190,7 +192,7 @@ def _apply_leave(group: ConsumerGroup, beat: Heartbeat, now: float) -> ConsumerG
     member = group.member(beat.member_id, beat.profile.instance_id)
     if beat.epoch == LEAVE or member.profile.instance_id is None:
         return group.remove({member.id})
-    absent_member = Member(
+    absent_member = ConsumerMember(
         member.id, member.profile, AWAY, AWAY, member.target, session_deadline=now + member.profile.session_s
     )
     return _bump_epoch_if_changed(group, _with_member(group, absent_member))
@@ -199,27 +201,31 @@ def _apply_leave(group: ConsumerGroup, beat: Heartbeat, now: float) -> ConsumerG
 def _assign_targets(group: ConsumerGroup, topics: Topics) -> ConsumerGroup:
     """Compute the targets. Members are sorted by instance ID, so that a static one keeps its range after a restart."""
     members = sorted(group.members.values(), key=lambda member: (member.profile.instance_id or "", member.id))
-    topics = {name: topics[name] for name in group.subscribed if name in topics}
+    topics = {name: topics[name] for name in group.subscribed_topics if name in topics}
     subscriptions = {member.id: member.profile.topics for member in members}
     targets = ASSIGNORS[group.assignor](topics, subscriptions, {member.id: member.target for member in members})
     updated_members = {member.id: replace(member, target=targets[member.id]) for member in members}
     return replace(group, members=updated_members, topics=topics)
 
 
-def _reconcile_member(group: ConsumerGroup, member: Member, beat: Heartbeat, now: float) -> Member:
+def _reconcile_member(group: ConsumerGroup, member: ConsumerMember, beat: Heartbeat, now: float) -> ConsumerMember:
     """Move a member that knows its latest assignment towards its target."""
-    if member.revoking:
-        if beat.owned is None or any((topic_id, number) in beat.owned for _, topic_id, number in member.revoking):
+    if member.revoking_partitions:
+        if beat.owned_partitions is None or any(
+            (topic_id, number) in beat.owned_partitions for _, topic_id, number in member.revoking_partitions
+        ):
             return member
-        grant_epochs = {partition: member.grant_epochs[partition] for partition in member.assigned}
-        member = replace(member, grant_epochs=grant_epochs, revoking=frozenset())
+        grant_epochs = {partition: member.grant_epochs[partition] for partition in member.assigned_partitions}
+        member = replace(member, grant_epochs=grant_epochs, revoking_partitions=frozenset())
     next_state = replace(member, epoch=group.epoch + 1, previous_epoch=member.epoch)
     surplus = frozenset(member.grant_epochs.keys() - member.target)
     if surplus:
-        return replace(next_state, revoking=surplus, revocation_deadline=now + member.profile.rebalance_s)
+        return replace(next_state, revoking_partitions=surplus, revocation_deadline=now + member.profile.rebalance_s)
     free_partitions = _find_unowned_partitions(group, member.target.difference(member.grant_epochs))
     unstable_keys = (
-        beat.unstable({(partition.topic, partition.number) for partition in free_partitions}) if free_partitions else ()
+        beat.find_unstable({(partition.topic, partition.number) for partition in free_partitions})
+        if free_partitions
+        else ()
     )
     grants = {
         partition: next_state.epoch

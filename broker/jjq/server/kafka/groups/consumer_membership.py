@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from jjq.server.kafka.groups.assignors import ListedTopic, Partition
-from jjq.server.kafka.groups.consumer_group import ConsumerGroup, Member, Profile
+from jjq.server.kafka.groups.consumer_group import ConsumerGroup, ConsumerMember, MemberProfile
 from jjq.server.operations.internals import GroupState, Membership, SavedMember
 
 # `Profile` and `SavedMember` both have these fields.
@@ -31,7 +31,7 @@ def from_state(state: GroupState, now: float) -> ConsumerGroup:
     return ConsumerGroup(state.generation, {member.id: _load_member(member, now) for member in state.members}, topics)
 
 
-def _to_saved_member(member: Member) -> SavedMember:
+def _to_saved_member(member: ConsumerMember) -> SavedMember:
     profile = member.profile
     owned_partitions = _pack_partitions(member.grant_epochs)
     progress = {name: getattr(profile, name) for name in _PROGRESS_FIELDS} | {
@@ -41,7 +41,7 @@ def _to_saved_member(member: Member) -> SavedMember:
         "target": _pack_partitions(member.target),
         "held": owned_partitions,
         "granted_in": [epoch for _, epoch in sorted(member.grant_epochs.items())],
-        "revoking": _pack_partitions(member.revoking),
+        "revoking": _pack_partitions(member.revoking_partitions),
     }
     return SavedMember(
         id=member.id,
@@ -54,13 +54,13 @@ def _to_saved_member(member: Member) -> SavedMember:
     )
 
 
-def _load_member(saved_member: SavedMember, now: float) -> Member:
+def _load_member(saved_member: SavedMember, now: float) -> ConsumerMember:
     progress = saved_member.progress or {}
     settings = {name: getattr(saved_member, name) for name in _COMMON_FIELDS}
     settings |= {name: progress[name] for name in _PROGRESS_FIELDS}
-    return Member(
+    return ConsumerMember(
         saved_member.id,
-        Profile(names=frozenset(progress["names"]), topics=frozenset(saved_member.topics), **settings),
+        MemberProfile(names=frozenset(progress["names"]), topics=frozenset(saved_member.topics), **settings),
         progress["epoch"],
         progress["previous_epoch"],
         _unpack_partitions(progress["target"]),

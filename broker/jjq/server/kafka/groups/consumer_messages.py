@@ -9,9 +9,9 @@ from jjq.api.consume.groups import MAX_NAME
 from jjq.base.checks import short_repr
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.groups.assignors import ASSIGNORS, Partition, Topics
-from jjq.server.kafka.groups.commits import USE
-from jjq.server.kafka.groups.consumer_group import AWAY, JOIN, ConsumerGroup, Heartbeat, Profile
-from jjq.server.kafka.groups.subscriptions import check_size, matching
+from jjq.server.kafka.groups.commits import USE_PERMISSION
+from jjq.server.kafka.groups.consumer_group import AWAY, JOIN, ConsumerGroup, Heartbeat, MemberProfile
+from jjq.server.kafka.groups.subscriptions import check_size, match_topics
 from jjq.server.kafka.messages import Reply, Request
 from jjq.server.kafka.state import Client
 
@@ -57,15 +57,17 @@ def read_heartbeat(client: Client, request: Request, group: ConsumerGroup, topic
         "pattern": body.subscribed_topic_regex,
         "names": None if names is None else frozenset(names),
     }
-    profile = Profile() if member is None else member.profile
+    profile = MemberProfile() if member is None else member.profile
     profile = profile._replace(**{name: value for name, value in sent_settings.items() if value is not None})
     if body.member_epoch >= JOIN:
         texts = (*profile.names, profile.pattern, profile.rack_id or "")
         check_size(client, body.group_id, sum(len(text.encode()) + 1 for text in texts))
-        with client.translated():
+        with client.translate_errors():
             for name in names or ():
-                client.caller.may(USE, name)
-        matching_topics = (name for name in matching(profile.pattern, topics) if client.caller.can(USE, name))
+                client.caller.require(USE_PERMISSION, name)
+        matching_topics = (
+            name for name in match_topics(profile.pattern, topics) if client.caller.can(USE_PERMISSION, name)
+        )
         profile = profile._replace(topics=profile.names.union(matching_topics))
     owned_keys = frozenset(
         (topic.topic_id, number) for topic in body.topic_partitions or () for number in topic.partitions
@@ -86,11 +88,13 @@ def heartbeat_reply(body: Any, group: ConsumerGroup) -> Reply:
         "member_id": member.id,
         "member_epoch": member.epoch,
         "heartbeat_interval_ms": int(1000 * min(_INTERVAL_S, member.profile.session_s / _MIN_BEATS_PER_SESSION)),
-        "assignment": _encode_assignment(member.assigned) if is_full or member.epoch != body.member_epoch else None,
+        "assignment": _encode_assignment(member.assigned_partitions)
+        if is_full or member.epoch != body.member_epoch
+        else None,
     }
 
 
-def description(group: ConsumerGroup) -> Reply:
+def describe_group(group: ConsumerGroup) -> Reply:
     members = [
         {
             "member_id": member.id,
@@ -101,7 +105,7 @@ def description(group: ConsumerGroup) -> Reply:
             "client_host": f"/{member.profile.host}",
             "subscribed_topic_names": sorted(member.profile.names),
             "subscribed_topic_regex": member.profile.pattern,
-            "assignment": _encode_assignment(member.target if member.epoch == AWAY else member.assigned),
+            "assignment": _encode_assignment(member.target if member.epoch == AWAY else member.assigned_partitions),
             "target_assignment": _encode_assignment(member.target),
             "member_type": _CONSUMER,
         }

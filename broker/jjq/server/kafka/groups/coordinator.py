@@ -18,10 +18,10 @@ from jjq.server.kafka import permissions
 from jjq.server.kafka.codes import Code, KafkaError, ProtocolError
 from jjq.server.kafka.groups import commits, consumer_messages, handover
 from jjq.server.kafka.groups.assignors import Subscriptions
-from jjq.server.kafka.groups.commits import USE
+from jjq.server.kafka.groups.commits import USE_PERMISSION
 from jjq.server.kafka.groups.consumer_group import JOIN, ConsumerGroup
-from jjq.server.kafka.groups.group import EMPTY, STABLE, Application
-from jjq.server.kafka.groups.saved_groups import AnyGroup, SavedConsumerGroup, SavedGroup, SavedGroups
+from jjq.server.kafka.groups.group import EMPTY, STABLE, JoinRequest
+from jjq.server.kafka.groups.saved_groups import AnyGroup, SavedClassicGroup, SavedConsumerGroup, SavedGroups
 from jjq.server.kafka.groups.subscriptions import TopicList, check_size
 from jjq.server.kafka.listeners import broker_addresses
 from jjq.server.kafka.messages import Reply, Request, assigned_partitions, subscribed_topics
@@ -50,7 +50,7 @@ def find_coordinator(client: Client, request: Request) -> Reply:
     return {"error_message": None, "node_id": node_id, "host": address.host, "port": address.port}
 
 
-class Coordinator:
+class GroupCoordinator:
     """Answers the requests about groups. Used from the event loop."""
 
     def __init__(self, state: ServerState) -> None:
@@ -69,7 +69,7 @@ class Coordinator:
             group = await self._access_group(client, body.group_id, [body.member_id], join_request.topics)
             instance_id = join_request.instance_id if join_request.protocol_type == "consumer" else None
             if isinstance(group, SavedConsumerGroup) and instance_id is not None:
-                await group.change(lambda state: state.remove_away(instance_id))
+                await group.change(lambda state: state.remove_if_away(instance_id))
                 group = await self._access_group(client, body.group_id, [body.member_id], join_request.topics)
             if isinstance(group, SavedConsumerGroup):
                 if join_request.protocol_type != "consumer":
@@ -88,7 +88,7 @@ class Coordinator:
                 member_id, new_id = "", member_id
             if not member_id:
                 self._check_member_limit()
-                self._groups.keep(group)
+                self._groups.activate(group)
             join_result = await group.join(member_id, join_request, new_id)
             # Save a static member's new ID. A coordinator that had the old one would fence the member.
             if join_request.instance_id is not None:
@@ -114,21 +114,24 @@ class Coordinator:
             "members": [
                 {
                     "member_id": member.id,
-                    "group_instance_id": member.application.instance_id,
-                    "metadata": member.application.protocols.get(join_result.protocol, b""),
+                    "group_instance_id": member.join_request.instance_id,
+                    "metadata": member.join_request.protocols.get(join_result.protocol, b""),
                 }
                 for member in join_result.members
             ],
         }
 
     def _check_member_limit(self) -> None:
-        if sum(len(group.members) for group in self._groups.active.values()) >= self._state.settings.max_subscriptions:
+        if (
+            sum(len(group.members) for group in self._groups.active_groups.values())
+            >= self._state.settings.max_subscriptions
+        ):
             raise KafkaError(Code.GROUP_MAX_SIZE_REACHED)
 
-    def _offer_member_id(self, group: str, application: Application) -> str:
+    def _offer_member_id(self, group: str, join_request: JoinRequest) -> str:
         if len(self._offered_ids) >= _MAX_OFFERED_IDS:
             del self._offered_ids[next(iter(self._offered_ids))]
-        member_id = application.new_member_id()
+        member_id = join_request.new_member_id()
         self._offered_ids[group, member_id] = True
         return member_id
 
@@ -145,7 +148,7 @@ class Coordinator:
             return {"error_code": error.code}
         return {"assignment": assignment, "protocol_type": group.protocol_type, "protocol_name": group.protocol}
 
-    async def _hand_over_partitions(self, group: SavedGroup, body: Any, assignment: bytes) -> None:
+    async def _hand_over_partitions(self, group: SavedClassicGroup, body: Any, assignment: bytes) -> None:
         """Wait until no transaction has offsets in a member's new partitions, and then record it as their owner.
 
         See `handover`. The generation is saved, so the former owners can add no further offsets.
@@ -163,7 +166,7 @@ class Coordinator:
         ):
             await asyncio.sleep(handover.POLL_S)
             group.heartbeat(body.member_id, body.group_instance_id, body.generation_id)
-            session_s = group.members[body.member_id].application.session_s
+            session_s = group.members[body.member_id].join_request.session_s
             is_overdue = time.monotonic() - start_time > min(handover.WAIT_S, session_s / 2)
         if grants and group.generation == body.generation_id:
             await group.set_owners(grants)
@@ -187,16 +190,18 @@ class Coordinator:
             topics = self._topics.get(fresh=is_join)
             beat = consumer_messages.read_heartbeat(client, request, state, topics)
             find_unstable = functools.partial(
-                handover.withheld, self._state, saved_group.name, saved_group.withheld_since
+                handover.withhold_partitions, self._state, saved_group.name, saved_group.withheld_since
             )
-            return state.heartbeat(beat._replace(unstable=find_unstable), topics, time.monotonic())
+            return state.heartbeat(beat._replace(find_unstable=find_unstable), topics, time.monotonic())
 
         try:
             consumer_messages.check_heartbeat(body)
             group = await self._access_group(client, body.group_id, [body.member_id], frozenset() if is_join else None)
-            if is_join and (isinstance(group, SavedGroup) or not group.value.find(body.member_id, body.instance_id)):
+            if is_join and (
+                isinstance(group, SavedClassicGroup) or not group.value.find(body.member_id, body.instance_id)
+            ):
                 self._check_member_limit()
-            if isinstance(group, SavedGroup):
+            if isinstance(group, SavedClassicGroup):
                 if not is_join:
                     raise KafkaError(Code.UNKNOWN_MEMBER_ID)
                 if group.members and group.protocol_type != "consumer":
@@ -231,7 +236,7 @@ class Coordinator:
             group = await self._access_group(client, body.group_id, ids if all(ids) else None)
             members = [await remove_member(member.member_id, member.group_instance_id) for member in body.members]
             reply = await remove_member(body.member_id, None) if request.version < 3 else {"members": members}
-            if isinstance(group, SavedGroup):
+            if isinstance(group, SavedClassicGroup):
                 await group.save()
         except KafkaError as error:
             return {"error_code": error.code}
@@ -259,11 +264,11 @@ class Coordinator:
         except KafkaError as error:
             if is_transactional and error.code in (Code.STALE_MEMBER_EPOCH, Code.REBALANCE_IN_PROGRESS):
                 error.code = Code.ILLEGAL_GENERATION  # producers abort after this one, and fail after the others
-            return commits.reply_with(body.topics, {}, error.code)
+            return commits.build_reply(body.topics, {}, error.code)
         group.has_epochs = commits.has_epochs(body)
-        return commits.reply_with(body.topics, codes)
+        return commits.build_reply(body.topics, codes)
 
-    async def _commit_classic(self, client: Client, body: Any, group: SavedGroup) -> commits.Codes:
+    async def _commit_classic(self, client: Client, body: Any, group: SavedClassicGroup) -> commits.PartitionErrors:
         generation = commits.generation_of(body)
         if generation >= 0 or group.members:  # otherwise the client assigns its own partitions
             group.check_commit(body.member_id, body.group_instance_id, generation)
@@ -283,7 +288,7 @@ class Coordinator:
                 if isinstance(group, SavedConsumerGroup) and member_id and epoch > JOIN:
                     group.value.check_epoch(member_id, epoch)
                 topics = await self._call(
-                    commits.committed, client, query, group.has_epochs, request.body.require_stable
+                    commits.fetch_offsets, client, query, group.has_epochs, request.body.require_stable
                 )
             except KafkaError as error:
                 failure = {"committed_offset": -1, "error_code": error.code}
@@ -305,7 +310,9 @@ class Coordinator:
         body = request.body
         try:
             group = await self._access_group(client, body.group_id)
-            return commits.reply_with(body.topics, await self._call(commits.delete, client, body, group.topics))
+            return commits.build_reply(
+                body.topics, await self._call(commits.delete_offsets, client, body, group.topics)
+            )
         except KafkaError as error:
             return {"error_code": error.code}
 
@@ -333,7 +340,7 @@ class Coordinator:
                     state = ConsumerGroup(group.saved_generation)
                 else:
                     raise KafkaError(Code.GROUP_ID_NOT_FOUND, "the group does not use group.protocol=consumer")
-                replies.append({"group_id": name} | consumer_messages.description(state))
+                replies.append({"group_id": name} | consumer_messages.describe_group(state))
                 if request.body.include_authorized_operations:
                     replies[-1]["authorized_operations"] = permissions.ON_GROUP
             except KafkaError as error:
@@ -343,7 +350,7 @@ class Coordinator:
     async def list_groups(self, client: Client, request: Request) -> Reply:
         """List only the groups that this broker coordinates, because clients ask every broker."""
         active_groups = {
-            name: (group.state, group.kind, set(group.topics)) for name, group in self._groups.active.items()
+            name: (group.state, group.kind, set(group.topics)) for name, group in self._groups.active_groups.items()
         }
         states = set(map(str.lower, request.body.states_filter))
         kinds = set(map(str.lower, request.body.types_filter))
@@ -358,12 +365,16 @@ class Coordinator:
             }
             for name, protocol_type in self._catalog.protocol_types().items():
                 state, kind, topics = (
-                    active_groups.get(name) or saved_groups.get(name) or (EMPTY, SavedGroup.kind, set())
+                    active_groups.get(name) or saved_groups.get(name) or (EMPTY, SavedClassicGroup.kind, set())
                 )
                 topics |= {offset.topic for offset in offsets.get(name, ())}
                 matches_filters = (not states or state.lower() in states) and (not kinds or kind in kinds)
-                is_listed = matches_filters and nodes.coordinator(name) == nodes.own
-                if is_listed and client.can_somewhere(USE) and all(client.caller.can(USE, topic) for topic in topics):
+                is_listed = matches_filters and nodes.coordinator(name) == nodes.own_node
+                if (
+                    is_listed
+                    and client.can_somewhere(USE_PERMISSION)
+                    and all(client.caller.can(USE_PERMISSION, topic) for topic in topics)
+                ):
                     replies.append(
                         {"group_id": name, "protocol_type": protocol_type, "group_state": state, "group_type": kind}
                     )
@@ -413,22 +424,24 @@ class Coordinator:
                 commits.check_newcomer(client, name, frozenset[str]().union(*members.values()))
             return nodes, saved_state
 
-        active_group = self._groups.active.get(name)
+        active_group = self._groups.active_groups.get(name)
         nodes, saved_state = await self._call(
             check_access, None if active_group is None else active_group.subscriptions
         )
         if nodes.coordinates(name):
             if active_group is not None and active_group.is_stale:
                 active_group.close(Code.NOT_COORDINATOR)
-            if active_group is not None and name not in self._groups.active:  # it has just been emptied or closed
+            if (
+                active_group is not None and name not in self._groups.active_groups
+            ):  # it has just been emptied or closed
                 return await self._access_group(client, name, member_ids, join_topics)
             return self._groups.get(name, saved_state)
-        if (active_group := self._groups.active.get(name)) is not None:
+        if (active_group := self._groups.active_groups.get(name)) is not None:
             active_group.close(Code.NOT_COORDINATOR)
         # NOT_COORDINATOR would send the client back to this address, on the same connection. Close that instead.
-        if nodes.replaced:
+        if nodes.is_replaced:
             message = (
-                f"another broker also advertises {nodes.own.host}:{nodes.own.port}, so this one serves no "
+                f"another broker also advertises {nodes.own_node.host}:{nodes.own_node.port}, so this one serves no "
                 "consumer groups; give each broker its own advertise_host or advertise_kafka_port"
             )
             self._state.refusals.warn("replaced", message)
@@ -436,7 +449,7 @@ class Coordinator:
         raise KafkaError(Code.NOT_COORDINATOR)
 
 
-def _require_classic(group: AnyGroup) -> SavedGroup:
+def _require_classic(group: AnyGroup) -> SavedClassicGroup:
     if isinstance(group, SavedConsumerGroup):
         raise KafkaError(Code.UNKNOWN_MEMBER_ID)
     return group
@@ -454,12 +467,12 @@ def _wait_for_other_protocol(client: Client, group: AnyGroup) -> KafkaError:
 
 def _is_granted(client: Client, topic: str) -> bool:
     try:
-        return client.caller.is_granted(USE, topic)
+        return client.caller.is_granted(USE_PERMISSION, topic)
     except Unauthorized:  # the token was revoked while its member waited for the others
         return False
 
 
-def _parse_join_request(client: Client, request: Request) -> Application:
+def _parse_join_request(client: Client, request: Request) -> JoinRequest:
     body = request.body
     if body.session_timeout_ms not in _SESSION_MS:
         raise KafkaError(Code.INVALID_SESSION_TIMEOUT)
@@ -474,7 +487,7 @@ def _parse_join_request(client: Client, request: Request) -> Application:
         raise KafkaError(Code.INCONSISTENT_GROUP_PROTOCOL) from error
     session_s = body.session_timeout_ms / 1000
     rebalance_s = body.rebalance_timeout_ms / 1000 if body.rebalance_timeout_ms > 0 else session_s
-    return Application(
+    return JoinRequest(
         body.group_instance_id,
         request.client_id[:_MAX_NAME],
         client.host,
@@ -499,10 +512,10 @@ def _describe_classic_group(group: AnyGroup, stored_type: str | None) -> Reply:
         "members": [
             {
                 "member_id": member.id,
-                "group_instance_id": member.application.instance_id,
-                "client_id": member.application.client_id,
-                "client_host": f"/{member.application.host}",
-                "member_metadata": member.application.protocols[group.protocol] if is_stable else b"",
+                "group_instance_id": member.join_request.instance_id,
+                "client_id": member.join_request.client_id,
+                "client_host": f"/{member.join_request.host}",
+                "member_metadata": member.join_request.protocols[group.protocol] if is_stable else b"",
                 "member_assignment": member.assignment if is_stable else b"",
             }
             for member in group.members.values()

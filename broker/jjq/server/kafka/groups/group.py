@@ -27,7 +27,7 @@ _NO_PARTITIONS = bytes(6) + b"\xff" * 4  # a consumer's empty assignment; Java f
 
 
 @dataclass(frozen=True, slots=True)
-class Application:
+class JoinRequest:
     """A client's request to join. `protocols` maps names to metadata, in order of preference.
 
     `is_granted` tells, without blocking, whether the client's token may read a topic other than its own `topics`.
@@ -51,35 +51,35 @@ class Application:
 
 
 @dataclass(eq=False, slots=True)
-class Member:
+class ClassicMember:
     id: str
-    application: Application
+    join_request: JoinRequest
     assignment: bytes = b""
-    joining: asyncio.Future[Joined] | None = field(default=None, repr=False)
-    syncing: asyncio.Future[bytes] | None = field(default=None, repr=False)
+    join_future: asyncio.Future[JoinResult] | None = field(default=None, repr=False)
+    sync_future: asyncio.Future[bytes] | None = field(default=None, repr=False)
     expiry: asyncio.TimerHandle | None = field(default=None, repr=False)
 
 
-class Joined(NamedTuple):
+class JoinResult(NamedTuple):
     generation: int
     protocol: str
     leader: str
     member_id: str
-    members: list[Member]  # only for the leader
+    members: list[ClassicMember]  # only for the leader
     skip_assignment: bool = False  # a static leader has restarted, and must keep the current assignments
 
 
-class Group:
+class ClassicGroup:
     """The members of a classic group, and the state of its rebalance.
 
     `next_generation` saves and returns a new generation, or raises KafkaError.
     `on_change` is called when a member has been removed or replaced, and when the assignments have arrived.
     """
 
-    def __init__(self, next_generation: Callable[[], Awaitable[int]], changed: Callable[[], object]) -> None:
+    def __init__(self, next_generation: Callable[[], Awaitable[int]], on_change: Callable[[], object]) -> None:
         self._next_generation = next_generation
-        self._on_change = changed
-        self.members: dict[str, Member] = {}
+        self._on_change = on_change
+        self.members: dict[str, ClassicMember] = {}
         self.state = EMPTY
         self.generation = -1
         self.protocol_type = self.protocol = self.leader = ""
@@ -90,33 +90,33 @@ class Group:
 
     @property
     def topics(self) -> frozenset[str]:
-        return frozenset().union(*(member.application.topics for member in self.members.values()))
+        return frozenset().union(*(member.join_request.topics for member in self.members.values()))
 
-    def resume(self, generation: int, members: Iterable[Member], *, stable: bool) -> None:
+    def resume(self, generation: int, members: Iterable[ClassicMember], *, stable: bool) -> None:
         """Take over the members of an earlier coordinator."""
         self.generation, self.members = generation, {member.id: member for member in members}
         for member in self.members.values():
             self._keep_alive(member)
         self._enter_state(STABLE if stable else JOINING)
 
-    async def join(self, member_id: str, application: Application, new_id: str = "") -> Joined:
+    async def join(self, member_id: str, join_request: JoinRequest, new_id: str = "") -> JoinResult:
         """Wait for the next generation. A client without a `member_id` gets `new_id`, or a random one."""
         old_member = (
-            self._require_member(member_id, application.instance_id)
+            self._require_member(member_id, join_request.instance_id)
             if member_id
-            else self._find_static_member(application.instance_id)
+            else self._find_static_member(join_request.instance_id)
         )
-        self._check_protocols(application, old_member)
-        self.protocol_type = application.protocol_type
+        self._check_protocols(join_request, old_member)
+        self.protocol_type = join_request.protocol_type
         if old_member is not None and member_id:
             member = old_member
             # A member that rejoins unchanged has only missed a reply, so it needs no rebalance. The leader of a stable
             # group is the exception: it rejoins in order to change the assignments.
             is_settled = self.state == SYNCING or (self.state == STABLE and member.id != self.leader)
-            is_unchanged = is_settled and application.protocols == member.application.protocols
-            member.application = application
+            is_unchanged = is_settled and join_request.protocols == member.join_request.protocols
+            member.join_request = join_request
         else:
-            member = Member(new_id or application.new_member_id(), application)
+            member = ClassicMember(new_id or join_request.new_member_id(), join_request)
             is_unchanged = old_member is not None and self._replace_static_member(old_member, member)
             self.members[member.id] = member
         if is_unchanged:
@@ -124,14 +124,14 @@ class Group:
             return self._build_join_result(member)._replace(
                 skip_assignment=self.state == STABLE and member.id == self.leader
             )
-        _fail_waiter(member.joining, Code.REBALANCE_IN_PROGRESS)
-        join_future = member.joining = asyncio.Future[Joined]()
+        _fail_waiter(member.join_future, Code.REBALANCE_IN_PROGRESS)
+        join_future = member.join_future = asyncio.Future[JoinResult]()
         self.rebalance()
         try:
             return await join_future
         except asyncio.CancelledError:  # the client has disconnected
-            if member.joining is join_future:
-                member.joining = None
+            if member.join_future is join_future:
+                member.join_future = None
                 self._keep_alive(member)
             if not member_id:  # a new member has no partitions, so the group need not wait for it
                 self._remove_and_rebalance(member)
@@ -149,17 +149,17 @@ class Group:
         if self.state == SYNCING and member.id == self.leader and not self._revoking_ids:
             self._enter_state(STABLE)
             for assignee in self.members.values():
-                is_listed = member.application.can_read(assignee.application.topics)
+                is_listed = member.join_request.can_read(assignee.join_request.topics)
                 assignee.assignment = assignments.get(assignee.id, b"") if is_listed else _NO_PARTITIONS
-                if assignee.syncing is not None and not assignee.syncing.done():
-                    assignee.syncing.set_result(assignee.assignment)
+                if assignee.sync_future is not None and not assignee.sync_future.done():
+                    assignee.sync_future.set_result(assignee.assignment)
             self._on_change()
         if self.state == STABLE:
             return member.assignment
-        _fail_waiter(member.syncing, Code.REBALANCE_IN_PROGRESS)
-        member.syncing = asyncio.get_running_loop().create_future()
+        _fail_waiter(member.sync_future, Code.REBALANCE_IN_PROGRESS)
+        member.sync_future = asyncio.get_running_loop().create_future()
         try:
-            return await member.syncing
+            return await member.sync_future
         finally:
             self._keep_alive(member)
 
@@ -206,12 +206,12 @@ class Group:
         if self.state != JOINING:
             self._enter_state(JOINING)
             for member in self.members.values():
-                _fail_waiter(member.syncing, Code.REBALANCE_IN_PROGRESS)
+                _fail_waiter(member.sync_future, Code.REBALANCE_IN_PROGRESS)
         if self._completion_task is None and self._all_joined():
             self._completion_task = asyncio.create_task(self._complete_join(delay))
 
     def _all_joined(self) -> bool:
-        return self.state == JOINING and all(_is_waiting(member.joining) for member in self.members.values())
+        return self.state == JOINING and all(_is_waiting(member.join_future) for member in self.members.values())
 
     async def _complete_join(self, delay: float) -> None:
         try:
@@ -231,9 +231,9 @@ class Group:
         self._revoking_ids = self._find_hidden_owners()
         self._enter_state(SYNCING)
         for member in self.members.values():
-            assert member.joining is not None
-            member.joining.set_result(self._build_join_result(member))
-            member.joining = None
+            assert member.join_future is not None
+            member.join_future.set_result(self._build_join_result(member))
+            member.join_future = None
             member.assignment = b""
             self._keep_alive(member)
 
@@ -242,11 +242,11 @@ class Group:
 
         The leader assigns the partitions, and cannot assign those of a topic that its token hides from it.
         """
-        subscriptions = {member.application.topics for member in self.members.values()}
+        subscriptions = {member.join_request.topics for member in self.members.values()}
         leader = ""
         leader_coverage = set[frozenset[str]]()
         for member in sorted(self.members.values(), key=lambda member: member.id != self.leader):
-            if (member_coverage := set(filter(member.application.can_read, subscriptions))) > leader_coverage:
+            if (member_coverage := set(filter(member.join_request.can_read, subscriptions))) > leader_coverage:
                 leader = member.id
                 leader_coverage = member_coverage
             if leader_coverage == subscriptions:
@@ -259,33 +259,33 @@ class Group:
         The leader would give their partitions to others too early, so its assignments are not used. These members
         get an empty one, give up their partitions and rejoin, which starts the next generation.
         """
-        leader = self.members[self.leader].application
+        leader = self.members[self.leader].join_request
         members = self.members.values() if self.protocol == _COOPERATIVE else ()
-        hidden_members = (member for member in members if not leader.can_read(member.application.topics))
-        return {member.id for member in hidden_members if owns_partitions(member.application.protocols[_COOPERATIVE])}
+        hidden_members = (member for member in members if not leader.can_read(member.join_request.topics))
+        return {member.id for member in hidden_members if owns_partitions(member.join_request.protocols[_COOPERATIVE])}
 
-    def _build_join_result(self, member: Member) -> Joined:
+    def _build_join_result(self, member: ClassicMember) -> JoinResult:
         """Build the reply to a member's join.
 
         The leader is told only of the members whose topics it may read. Any others get no partitions.
         """
         candidates = self.members.values() if member.id == self.leader else ()
-        members = [other for other in candidates if member.application.can_read(other.application.topics)]
-        return Joined(self.generation, self.protocol, self.leader, member.id, members)
+        members = [other for other in candidates if member.join_request.can_read(other.join_request.topics)]
+        return JoinResult(self.generation, self.protocol, self.leader, member.id, members)
 
     def _choose_protocol(self) -> str:
         """Choose the protocol that most members prefer, among those that all support."""
-        offers = [member.application.protocols for member in self.members.values()]
+        offers = [member.join_request.protocols for member in self.members.values()]
         candidates = set(offers[0]).intersection(*offers)
         return Counter(next(name for name in offer if name in candidates) for offer in offers).most_common(1)[0][0]
 
-    def _check_protocols(self, application: Application, old_member: Member | None) -> None:
-        other_offers = [member.application.protocols for member in self.members.values() if member is not old_member]
-        same_type = application.protocol_type == self.protocol_type or not other_offers
-        if not (application.protocol_type and same_type and set(application.protocols).intersection(*other_offers)):
+    def _check_protocols(self, join_request: JoinRequest, old_member: ClassicMember | None) -> None:
+        other_offers = [member.join_request.protocols for member in self.members.values() if member is not old_member]
+        same_type = join_request.protocol_type == self.protocol_type or not other_offers
+        if not (join_request.protocol_type and same_type and set(join_request.protocols).intersection(*other_offers)):
             raise KafkaError(Code.INCONSISTENT_GROUP_PROTOCOL)
 
-    def _replace_static_member(self, old_member: Member, new_member: Member) -> bool:
+    def _replace_static_member(self, old_member: ClassicMember, new_member: ClassicMember) -> bool:
         """Replace a restarted static member. Returns whether it can keep its assignment without a rebalance."""
         self._drop_member(old_member, Code.FENCED_INSTANCE_ID)
         new_member.assignment = old_member.assignment
@@ -294,8 +294,8 @@ class Group:
             self.leader = new_member.id
         self._on_change()
         is_compatible = (
-            new_member.application.topics == old_member.application.topics
-            and self.protocol in new_member.application.protocols
+            new_member.join_request.topics == old_member.join_request.topics
+            and self.protocol in new_member.join_request.protocols
         )
         return is_compatible and self.state == STABLE and self.protocol_type == "consumer"
 
@@ -304,22 +304,24 @@ class Group:
         if self._deadline is not None:
             self._deadline.cancel()
         if state in (JOINING, SYNCING):
-            seconds = max(member.application.rebalance_s for member in self.members.values())
+            seconds = max(member.join_request.rebalance_s for member in self.members.values())
             self._deadline = asyncio.get_running_loop().call_later(seconds, self._drop_late_members)
 
     def _drop_late_members(self) -> None:
         for member in list(self.members.values()):
-            if not _is_waiting(member.joining if self.state == JOINING else member.syncing):
+            if not _is_waiting(member.join_future if self.state == JOINING else member.sync_future):
                 self._drop_member(member, Code.UNKNOWN_MEMBER_ID)
         self.rebalance()
         self._on_change()
 
-    def _find_static_member(self, instance_id: str | None) -> Member | None:
+    def _find_static_member(self, instance_id: str | None) -> ClassicMember | None:
         if instance_id is None:
             return None
-        return next((member for member in self.members.values() if member.application.instance_id == instance_id), None)
+        return next(
+            (member for member in self.members.values() if member.join_request.instance_id == instance_id), None
+        )
 
-    def _require_member(self, member_id: str, instance_id: str | None) -> Member:
+    def _require_member(self, member_id: str, instance_id: str | None) -> ClassicMember:
         member = self.members.get(member_id)
         if member is None:
             raise KafkaError(
@@ -327,37 +329,39 @@ class Group:
             )
         return member
 
-    def _validate_member(self, member_id: str, instance_id: str | None, generation: int) -> Member:
+    def _validate_member(self, member_id: str, instance_id: str | None, generation: int) -> ClassicMember:
         member = self._require_member(member_id, instance_id)
         if generation != self.generation:
             raise KafkaError(Code.ILLEGAL_GENERATION)
         self._keep_alive(member)
         return member
 
-    def _keep_alive(self, member: Member) -> None:
+    def _keep_alive(self, member: ClassicMember) -> None:
         if member.expiry is not None:
             member.expiry.cancel()
         if member.id in self.members:
             member.expiry = asyncio.get_running_loop().call_later(
-                member.application.session_s, self._expire_member, member
+                member.join_request.session_s, self._expire_member, member
             )
 
-    def _expire_member(self, member: Member) -> None:
-        if not (_is_waiting(member.joining) or _is_waiting(member.syncing)):  # a waiting client sends no heartbeats
+    def _expire_member(self, member: ClassicMember) -> None:
+        if not (
+            _is_waiting(member.join_future) or _is_waiting(member.sync_future)
+        ):  # a waiting client sends no heartbeats
             self._remove_and_rebalance(member)
 
-    def _remove_and_rebalance(self, member: Member) -> None:
+    def _remove_and_rebalance(self, member: ClassicMember) -> None:
         if member.id in self.members:
             self._drop_member(member, Code.UNKNOWN_MEMBER_ID)
             self.rebalance()
             self._on_change()
 
-    def _drop_member(self, member: Member, code: Code) -> None:
+    def _drop_member(self, member: ClassicMember, code: Code) -> None:
         del self.members[member.id]
         if member.expiry is not None:
             member.expiry.cancel()
-        _fail_waiter(member.joining, code)
-        _fail_waiter(member.syncing, code)
+        _fail_waiter(member.join_future, code)
+        _fail_waiter(member.sync_future, code)
 
 
 def _is_waiting(future: asyncio.Future[Any] | None) -> bool:

@@ -42,7 +42,7 @@ def has_pending_offsets(
     return bool(pending_ids)
 
 
-def withheld(
+def withhold_partitions(
     state: ServerState, group: str, withheld_since: dict[tuple[str, int], float], free_partitions: set[tuple[str, int]]
 ) -> set[tuple[str, int]]:
     """Return the partitions that the consumer protocol must grant later, and record when each began to wait."""

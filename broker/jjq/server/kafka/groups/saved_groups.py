@@ -18,7 +18,7 @@ from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.groups.assignors import Subscriptions
 from jjq.server.kafka.groups.consumer_group import ConsumerGroup
 from jjq.server.kafka.groups.consumer_membership import from_state, to_membership
-from jjq.server.kafka.groups.group import STABLE, Application, Group, Member
+from jjq.server.kafka.groups.group import STABLE, ClassicGroup, ClassicMember, JoinRequest
 from jjq.server.kafka.messages import assigned_partitions
 from jjq.server.kafka.state import ServerState
 from jjq.server.operations.internals import GroupState, Membership, SavedMember, cluster_of, internals
@@ -63,7 +63,7 @@ def _lifetime_s(sessions_s: Iterable[float]) -> float:
     return max(sessions_s, default=0) + 2 * RENEW_S
 
 
-class SavedGroup(Group, _PersistentGroup):
+class SavedClassicGroup(ClassicGroup, _PersistentGroup):
     """A classic or empty group.
 
     A new generation is saved first, as `saved_generation`. It becomes `generation` when the members' joins are answered.
@@ -72,7 +72,7 @@ class SavedGroup(Group, _PersistentGroup):
     kind = "classic"
 
     def __init__(self, owner: SavedGroups, name: str, saved_state: GroupState) -> None:
-        Group.__init__(self, self._start_generation, self._save_soon)
+        ClassicGroup.__init__(self, self._start_generation, self._save_soon)
         _PersistentGroup.__init__(self, owner, name, saved_state)
         self._has_unsaved_changes = False
         self.loaded_kind = saved_state.kind
@@ -89,11 +89,11 @@ class SavedGroup(Group, _PersistentGroup):
 
     @property
     def subscriptions(self) -> Subscriptions:
-        return {member.id: member.application.topics for member in self.members.values()}
+        return {member.id: member.join_request.topics for member in self.members.values()}
 
     @property
     def lifetime_s(self) -> float:
-        return _lifetime_s(member.application.session_s for member in self.members.values())
+        return _lifetime_s(member.join_request.session_s for member in self.members.values())
 
     async def set_owners(self, new_owners: Mapping[tuple[str, int], str]) -> None:
         """Save who has received these partitions, so that the next coordinator knows too. Raises KafkaError."""
@@ -120,7 +120,7 @@ class SavedGroup(Group, _PersistentGroup):
 
     def _save_soon(self) -> None:
         self._has_unsaved_changes = True
-        self._owner.start(self.save())
+        self._owner.start_task(self.save())
 
     async def _start_generation(self) -> int:
         async with self._save_lock:
@@ -156,7 +156,7 @@ class SavedConsumerGroup(_PersistentGroup):
     def __init__(self, owner: SavedGroups, name: str, saved_state: GroupState) -> None:
         super().__init__(owner, name, saved_state)
         self.value = from_state(saved_state, time.monotonic())
-        self.topics = self.value.subscribed
+        self.topics = self.value.subscribed_topics
         self.state = self.value.state
         self.withheld_since: dict[tuple[str, int], float] = {}  # see `handover.withhold_partitions`
         self._timer: asyncio.TimerHandle | None = None
@@ -222,7 +222,7 @@ class SavedConsumerGroup(_PersistentGroup):
             self.close(error.code)
             raise
         self.revision, self.saved_generation = new_version
-        self.topics, self.state = group.subscribed, group.state
+        self.topics, self.state = group.subscribed_topics, group.state
 
     def _set_timer(self) -> None:
         if self._timer is not None:
@@ -233,10 +233,10 @@ class SavedConsumerGroup(_PersistentGroup):
 
     def _expire_members(self) -> None:
         now = time.monotonic()  # heartbeats that have arrived by now are applied first
-        self._owner.start(self.change(lambda value: value.expire(now)))
+        self._owner.start_task(self.change(lambda value: value.expire(now)))
 
 
-AnyGroup = SavedGroup | SavedConsumerGroup
+AnyGroup = SavedClassicGroup | SavedConsumerGroup
 
 
 class SavedGroups:
@@ -245,37 +245,39 @@ class SavedGroups:
     def __init__(self, state: ServerState) -> None:
         self.state = state
         self.catalog = internals(state.store).groups
-        self.active: dict[str, AnyGroup] = {}
+        self.active_groups: dict[str, AnyGroup] = {}
         self._tasks: set[asyncio.Task[object]] = set()
         self._is_renewing = False
 
     def get(self, name: str, saved_state: GroupState) -> AnyGroup:
         """Return the group from memory, or else create it from its saved state."""
-        is_classic = saved_state.membership is None or saved_state.membership.kind == SavedGroup.kind
-        group = self.active.get(name) or (SavedGroup if is_classic else SavedConsumerGroup)(self, name, saved_state)
+        is_classic = saved_state.membership is None or saved_state.membership.kind == SavedClassicGroup.kind
+        group = self.active_groups.get(name) or (SavedClassicGroup if is_classic else SavedConsumerGroup)(
+            self, name, saved_state
+        )
         if group.members:
-            self.keep(group)
+            self.activate(group)
         return group
 
-    def convert(self, empty_group: SavedGroup) -> SavedConsumerGroup:
+    def convert(self, empty_group: SavedClassicGroup) -> SavedConsumerGroup:
         """Change the protocol of a group without members. Raises KafkaError."""
-        if empty_group.name in self.active:  # the departure of its last member is still being saved
+        if empty_group.name in self.active_groups:  # the departure of its last member is still being saved
             raise KafkaError(Code.COORDINATOR_NOT_AVAILABLE)
         saved_state = GroupState(empty_group.revision, empty_group.saved_generation, has_epochs=empty_group.has_epochs)
-        self.keep(group := SavedConsumerGroup(self, empty_group.name, saved_state))
+        self.activate(group := SavedConsumerGroup(self, empty_group.name, saved_state))
         return group
 
-    def keep(self, group: AnyGroup) -> None:
-        self.active[group.name] = group
+    def activate(self, group: AnyGroup) -> None:
+        self.active_groups[group.name] = group
         if not self._is_renewing:
             self._is_renewing = True
-            self.start(self._renew_while_active())
+            self.start_task(self._renew_while_active())
 
     def forget(self, group: AnyGroup) -> None:
-        if self.active.get(group.name) is group:
-            del self.active[group.name]
+        if self.active_groups.get(group.name) is group:
+            del self.active_groups[group.name]
 
-    def start(self, work: Coroutine[Any, Any, object]) -> None:
+    def start_task(self, work: Coroutine[Any, Any, object]) -> None:
         """Run in the background. The next renewal repeats a save that fails."""
         task = asyncio.create_task(work)
         self._tasks.add(task)
@@ -288,13 +290,13 @@ class SavedGroups:
 
     async def _renew_while_active(self) -> None:
         try:
-            while self.active:
+            while self.active_groups:
                 await asyncio.sleep(RENEW_S)
                 with contextlib.suppress(KafkaError):
                     await self._renew_groups()
         except asyncio.CancelledError:
             # The server is stopping. Cancel the members' timers, because an expiry could no longer be saved.
-            for group in list(self.active.values()):
+            for group in list(self.active_groups.values()):
                 group.close(Code.NOT_COORDINATOR)
             raise
         finally:
@@ -302,12 +304,12 @@ class SavedGroups:
 
     async def _renew_groups(self) -> None:
         nodes = await self.call(self.state.nodes)
-        for group in list(self.active.values()):
+        for group in list(self.active_groups.values()):
             if not nodes.coordinates(group.name):
                 group.close(Code.NOT_COORDINATOR)
-            elif isinstance(group, SavedGroup):
-                self.start(group.save())
-        if renewals := [(group.name, group.revision, group.lifetime_s) for group in self.active.values()]:
+            elif isinstance(group, SavedClassicGroup):
+                self.start_task(group.save())
+        if renewals := [(group.name, group.revision, group.lifetime_s) for group in self.active_groups.values()]:
             await self.call(self.catalog.renew, renewals)
 
     async def call(self, function: Callable[..., Result], *arguments: Any) -> Result:
@@ -322,8 +324,8 @@ class SavedGroups:
             raise KafkaError(Code.GROUP_AUTHORIZATION_FAILED if is_final else Code.COORDINATOR_NOT_AVAILABLE) from error
 
 
-def _to_saved_member(member: Member) -> SavedMember:
-    join_request = member.application
+def _to_saved_member(member: ClassicMember) -> SavedMember:
+    join_request = member.join_request
     return SavedMember(
         member.id,
         join_request.instance_id,
@@ -338,8 +340,8 @@ def _to_saved_member(member: Member) -> SavedMember:
     )
 
 
-def _load_member(saved_member: SavedMember, protocol_type: str) -> Member:
-    join_request = Application(
+def _load_member(saved_member: SavedMember, protocol_type: str) -> ClassicMember:
+    join_request = JoinRequest(
         saved_member.instance_id,
         saved_member.client_id,
         saved_member.host,
@@ -349,4 +351,4 @@ def _load_member(saved_member: SavedMember, protocol_type: str) -> Member:
         {name: base64.b64decode(metadata) for name, metadata in (saved_member.protocols or {}).items()},
         frozenset(saved_member.topics),
     )
-    return Member(saved_member.id, join_request, base64.b64decode(saved_member.assignment))
+    return ClassicMember(saved_member.id, join_request, base64.b64decode(saved_member.assignment))

@@ -55,7 +55,7 @@ def check_size(client: Client, group: str, size: int) -> None:
         raise KafkaError(Code.INVALID_REQUEST, message)
 
 
-def matching(pattern: str, topics: Topics) -> frozenset[str]:
+def match_topics(pattern: str, topics: Topics) -> frozenset[str]:
     """Return the topics whose whole name matches. Raises KafkaError."""
     matches = _match_names(pattern, " ".join(topics)) if pattern else frozenset[str]()
     if isinstance(matches, str):

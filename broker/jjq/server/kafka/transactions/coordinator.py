@@ -17,12 +17,12 @@ from typing import Any, TypeVar
 from jjq.errors import JjqError, Unauthorized
 from jjq.format.sequences import ID_BITS
 from jjq.model import GroupOffset
-from jjq.server.auth.guard import NEEDS
+from jjq.server.auth.guard import PERMISSION_FOR
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.messages import Reply, Request
 from jjq.server.kafka.state import Client, check_partition
 from jjq.server.kafka.transactions import retries
-from jjq.server.kafka.transactions.transaction import Partition, Producer, Serial, Transaction, Unconfirmed
+from jjq.server.kafka.transactions.transaction import Partition, Producer, Serial, Transaction, UnconfirmedRequest
 from jjq.server.operations.internals import (
     Phase,
     StaleGeneration,
@@ -44,16 +44,18 @@ def may_use(client: Client, transaction: Transaction) -> bool:
     Tokens name topics, so the right to an ID follows from the topics that it writes to. Until it has any, a token must
     share a writable topic with the ID's last token, and be allowed to read the topics of its offsets.
     """
-    write = NEEDS["push"]
-    read = NEEDS["subscriber.use"]
+    write = PERMISSION_FOR["push"]
+    read = PERMISSION_FOR["subscriber.use"]
     caller = client.caller
     if transaction.topics:
         return all(caller.can(write, topic) for topic in transaction.topics)
-    is_related = caller.shares(write, transaction.writable) if transaction.writable else client.can_somewhere(write)
+    is_related = (
+        caller.shares_pattern(write, transaction.writable) if transaction.writable else client.can_somewhere(write)
+    )
     return is_related and all(caller.can(read, topic) for topic in transaction.sources)
 
 
-def load(client: Client, name: str) -> tuple[TransactionRow, Transaction]:
+def load_transaction(client: Client, name: str) -> tuple[TransactionRow, Transaction]:
     if not 0 < len(name.encode()) <= _MAX_ID_BYTES or "\0" in name:
         raise KafkaError(Code.INVALID_REQUEST, f"a transactional ID must have 1 to {_MAX_ID_BYTES} bytes")
     row = client.state.transactions.find(name)
@@ -64,11 +66,11 @@ def load(client: Client, name: str) -> tuple[TransactionRow, Transaction]:
     return row, transaction
 
 
-def change(client: Client, name: str, step: Callable[[TransactionRow, Transaction], Result]) -> Result:
+def change_transaction(client: Client, name: str, step: Callable[[TransactionRow, Transaction], Result]) -> Result:
     """Run `step` on the current state, after dealing with a timeout, a failover or an interrupted commit."""
     transactions = client.state.transactions
     while True:
-        row, transaction = load(client, name)
+        row, transaction = load_transaction(client, name)
         try:
             if row.phase == Phase.OPEN != transaction.phase:
                 transactions.end_if_due(row)
@@ -78,9 +80,11 @@ def change(client: Client, name: str, step: Callable[[TransactionRow, Transactio
                 return step(row, transaction)
         except TransactionConflict:
             continue
-        except Unconfirmed as refusal:
+        except UnconfirmedRequest as refusal:
             age_s = (store_time_us(client.state.store) - transaction.began_at) / 1e6
-            if time.monotonic() - client.asked_at <= age_s + retries.CLOCK_ERROR_S:  # or the request is the older one
+            if (
+                time.monotonic() - client.request_started_at <= age_s + retries.CLOCK_ERROR_S
+            ):  # or the request is the older one
                 _remember_transaction(client, name, refusal.serial)
             raise
 
@@ -114,15 +118,15 @@ def init_producer_id(client: Client, request: Request) -> Reply:
             _sender_of(body), body.transaction_timeout_ms * 1000, secrets.randbits(ID_BITS), server
         )
         if not new_state.topics:
-            new_state = replace(new_state, writable=client.caller.patterns(NEEDS["push"]))
+            new_state = replace(new_state, writable=client.caller.patterns(PERMISSION_FOR["push"]))
         if new_state != old_state:
             client.state.transactions.save(new_state.to_row(row))
         return new_state
 
-    with answering(client, request, reply):
+    with report_errors(client, request, reply):
         if (body.producer_id == -1) != (body.producer_epoch == -1):
             raise KafkaError(Code.INVALID_REQUEST)
-        transaction = change(client, name, start_epoch)
+        transaction = change_transaction(client, name, start_epoch)
         reply |= {"producer_id": transaction.producer, "producer_epoch": transaction.epoch}
     return reply
 
@@ -132,7 +136,7 @@ def add_partitions(client: Client, request: Request) -> Reply:
     request_outcome = {"error_code": 0}
     codes = dict[Partition, Code]()
     partitions = [(topic.name, partition) for topic in body.v3_and_below_topics for partition in topic.partitions]
-    with answering(client, request, request_outcome):
+    with report_errors(client, request, request_outcome):
         codes = {key: code for key in partitions if (code := _partition_error_code(client, *key))}
         if codes:
             raise KafkaError(Code.OPERATION_NOT_ATTEMPTED)
@@ -152,7 +156,7 @@ def add_partitions(client: Client, request: Request) -> Reply:
 
 def _partition_error_code(client: Client, name: str, partition: int) -> Code:
     try:
-        with client.translated():
+        with client.translate_errors():
             client.caller.authorize("push", name)
             if partition >= (topic := client.state.topic(name)).partitions:
                 topic.catch_up()
@@ -167,7 +171,7 @@ def add_offsets(client: Client, request: Request) -> Reply:
 
     The group is checked when its offsets arrive, so an open transaction needs no write.
     """
-    with answering(client, request, reply := Reply()):
+    with report_errors(client, request, reply := Reply()):
         _begin_transaction(client, request.body.transactional_id, _sender_of(request.body), ())
     return reply
 
@@ -185,11 +189,11 @@ def _begin_transaction(client: Client, name: str, sender: Producer, partitions: 
             client.state.transactions.save(new_state.to_row(row))
         _remember_transaction(client, name, new_state.serial)
 
-    change(client, name, begin)
+    change_transaction(client, name, begin)
 
 
 def add_pending_offsets(
-    client: Client, body: Any, generation: int | None, offsets: Sequence[GroupOffset], epochs: bool
+    client: Client, body: Any, generation: int | None, offsets: Sequence[GroupOffset], has_epochs: bool
 ) -> bool:
     """Add offsets to a transaction after the group's checks. Returns False if the generation is stale."""
 
@@ -200,10 +204,10 @@ def add_pending_offsets(
         if not new_state.topics:
             new_state = replace(new_state, sources=sorted({offset.topic for offset in offsets}))
         _check_brokers(client, row.id, Code.COORDINATOR_NOT_AVAILABLE)
-        client.state.transactions.add_offsets(new_state.to_row(row), body.group_id, generation, offsets, epochs)
+        client.state.transactions.add_offsets(new_state.to_row(row), body.group_id, generation, offsets, has_epochs)
 
     try:
-        change(client, body.transactional_id, buffer_offsets)
+        change_transaction(client, body.transactional_id, buffer_offsets)
     except StaleGeneration:
         return False
     return True
@@ -240,13 +244,13 @@ def end(client: Client, request: Request) -> Reply:
             if transactions.find(row.id).phase == Phase.CANCELLED:
                 raise
 
-    with answering(client, request, reply := Reply()):
-        change(client, body.transactional_id, end_transaction)
+    with report_errors(client, request, reply := Reply()):
+        change_transaction(client, body.transactional_id, end_transaction)
     return reply
 
 
 @contextlib.contextmanager
-def answering(client: Client, request: Request, reply: Reply) -> Iterator[None]:
+def report_errors(client: Client, request: Request, reply: Reply) -> Iterator[None]:
     """Put an error into the reply. A failure of the store is never final, because Flink skips a refused commit."""
     try:
         yield

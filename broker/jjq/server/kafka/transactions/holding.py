@@ -12,7 +12,7 @@ from jjq.format.requests import Append
 from jjq.format.sequences import Sequenced
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.state import Client
-from jjq.server.kafka.transactions.coordinator import change, fence_after_failover
+from jjq.server.kafka.transactions.coordinator import change_transaction, fence_after_failover
 from jjq.server.kafka.transactions.transaction import BufferedBatch, Transaction, TransactionBatch
 from jjq.server.operations.internals import SpilledChunk, StaleSpill, TransactionRow, store_time_us
 
@@ -26,7 +26,7 @@ def buffer_in_transaction(client: Client, name: str, writes: Sequence[Write]) ->
     """
     topics = [topic for topic, _, _ in writes]
     try:
-        with client.translated(Code.INVALID_RECORD):
+        with client.translate_errors(Code.INVALID_RECORD):
             return by_name(client.state.store.topic, lambda _: _buffer_writes(client, name, writes), also_uses=topics)
     except KafkaError as error:
         for topic, _, _ in writes:
@@ -75,7 +75,7 @@ def _buffer_writes(client: Client, name: str, writes: Sequence[Write]) -> list[K
         return outcomes
 
     with contextlib.ExitStack() as uploads:
-        outcomes = change(client, name, buffer_batches)
+        outcomes = change_transaction(client, name, buffer_batches)
     for (topic, partition, request), outcome in zip(writes, outcomes, strict=True):
         if isinstance(outcome, BufferedBatch):
             request.offset = topic_offsets[topic.name].partitions[partition].end + outcome.position

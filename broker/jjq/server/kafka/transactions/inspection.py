@@ -6,9 +6,9 @@ from collections.abc import Iterable
 
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.messages import Reply, Request
-from jjq.server.kafka.offsets import Partitions
+from jjq.server.kafka.offsets import PartitionLookup
 from jjq.server.kafka.state import Client
-from jjq.server.kafka.transactions.coordinator import answering, load, may_use
+from jjq.server.kafka.transactions.coordinator import load_transaction, may_use, report_errors
 from jjq.server.kafka.transactions.transaction import Partition, Transaction
 from jjq.server.operations.internals import Phase, TransactionRow, store_time_us
 
@@ -21,7 +21,7 @@ def list_transactions(client: Client, request: Request) -> Reply:
     now = store_time_us(client.state.store)
     states = set(body.state_filters)
     producers = set(body.producer_id_filters)
-    with answering(client, request, reply := {"unknown_state_filters": sorted(states - _KAFKA_STATES)}):
+    with report_errors(client, request, reply := {"unknown_state_filters": sorted(states - _KAFKA_STATES)}):
         rows = client.state.transactions.all(only_open=bool(states) and states <= {Phase.OPEN, Phase.COMMITTING})
         nodes = client.state.nodes()
         reply["transaction_states"] = [
@@ -30,7 +30,7 @@ def list_transactions(client: Client, request: Request) -> Reply:
             if (not states or transaction.phase in states)
             and (not producers or transaction.producer in producers)
             and (body.duration_filter < 0 or now - transaction.began_at > body.duration_filter * 1000)
-            and nodes.coordinator(name) == nodes.own
+            and nodes.coordinator(name) == nodes.own_node
             and may_use(client, transaction)
         ]
     return reply
@@ -39,8 +39,8 @@ def list_transactions(client: Client, request: Request) -> Reply:
 def describe_transactions(client: Client, request: Request) -> Reply:
     replies: list[Reply] = [{"transactional_id": name} for name in request.body.transactional_ids]
     for reply in replies:
-        with answering(client, request, reply):
-            row, transaction = load(client, reply["transactional_id"])
+        with report_errors(client, request, reply):
+            row, transaction = load_transaction(client, reply["transactional_id"])
             if not row.revision:
                 raise KafkaError(Code.TRANSACTIONAL_ID_NOT_FOUND)
             topics: dict[str, list[int]] = {}
@@ -75,7 +75,7 @@ def describe_producers(client: Client, request: Request) -> Reply:
     def answer(name: str, partitions: list[int]) -> Iterable[Reply]:
         for partition in partitions:
             try:
-                with client.translated():
+                with client.translate_errors():
                     _, offsets = current_offsets.find(name, partition)
             except KafkaError as error:
                 yield {"partition_index": partition, "error_code": error.code, "error_message": error.message}
@@ -85,7 +85,7 @@ def describe_producers(client: Client, request: Request) -> Reply:
                 yield {"partition_index": partition, "active_producers": producers}
 
     topics = request.body.topics
-    current_offsets = Partitions(client, (topic.name for topic in topics), "topic.list")
+    current_offsets = PartitionLookup(client, (topic.name for topic in topics), "topic.list")
     return {"topics": [{"name": t.name, "partitions": list(answer(t.name, t.partition_indexes))} for t in topics]}
 
 

@@ -14,13 +14,13 @@ from jjq.server.kafka.codes import Code
 from jjq.server.kafka.messages import Request
 
 REQUESTS = ("InitProducerId", "AddPartitionsToTxn", "AddOffsetsToTxn", "TxnOffsetCommit", "EndTxn")
-TEMPORARY = (Code.CONCURRENT_TRANSACTIONS, Code.COORDINATOR_LOAD_IN_PROGRESS, Code.COORDINATOR_NOT_AVAILABLE)
+TEMPORARY_CODES = (Code.CONCURRENT_TRANSACTIONS, Code.COORDINATOR_LOAD_IN_PROGRESS, Code.COORDINATOR_NOT_AVAILABLE)
 PAUSE_S = 0.25  # longer than a round trip, so that the end of an abandoned connection follows its last request
 CLOCK_ERROR_S = 0.25  # allowed between two brokers' estimates of the store's time
 WAIT_S = 20.0  # clients wait 30 s for a response
-_PATIENT_CLIENTS = ("apache-kafka-java", "librdkafka", "confluent-kafka", "kafka-python")
+_RETRYING_CLIENTS = ("apache-kafka-java", "librdkafka", "confluent-kafka", "kafka-python")
 
 
-def is_patient(api_versions: Request) -> bool:
+def client_retries(api_versions: Request) -> bool:
     """Whether the client is known to retry until its own timeout. Its retry is the safer proof that it still waits."""
-    return bool(api_versions.body and api_versions.body.client_software_name.startswith(_PATIENT_CLIENTS))
+    return bool(api_versions.body and api_versions.body.client_software_name.startswith(_RETRYING_CLIENTS))

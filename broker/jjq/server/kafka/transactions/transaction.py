@@ -37,7 +37,7 @@ class BufferedBatch(NamedTuple):
     is_new: bool
 
 
-class Unconfirmed(KafkaError):
+class UnconfirmedRequest(KafkaError):
     """The request may have been meant for an earlier transaction, on a connection that its client has abandoned.
 
     Requests do not say which transaction they belong to, but only a client that still waits will repeat one.
@@ -236,4 +236,4 @@ class Transaction:
         if self.phase != Phase.OPEN:
             raise KafkaError(Code.INVALID_TXN_STATE)
         if seen_serial != self.serial and self.number > 1:
-            raise Unconfirmed(retry_code, self.serial)
+            raise UnconfirmedRequest(retry_code, self.serial)

@@ -62,7 +62,7 @@ from jjq.filters.pruning import Filter, intersect
 from jjq.format.fields import leaf_paths, name_of, narrowed
 from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.format.statistics import Bounds
-from jjq.history.queries import QueryInfo, QueryRecord, WrittenTopic, topics_in, unselected_in
+from jjq.history.queries import QueryInfo, QueryRecord, WrittenTopic, topics_in, unselected_topics_in
 from jjq.history.run_ids import PER_TABLE, RunId, run_with_call
 from jjq.history.sink_letters import POSITION_HEADER, TRUNCATED_HEADER, TargetPosition
 from jjq.history.versions import ANY_VERSION, Change
@@ -293,7 +293,7 @@ __all__ = [
     "topics_in",
     "translate",
     "unique",
-    "unselected_in",
+    "unselected_topics_in",
     "version_of",
     "versions_after",
     "visible_name",

@@ -33,7 +33,7 @@ from jjq.storage.bucket.object_url import check_url
 from jjq.storage.cache import HotStore
 from jjq.storage.context import Context
 from jjq.system import files
-from jjq.system.scratch import Scratch
+from jjq.system.scratch import ScratchDirectory
 
 if TYPE_CHECKING:
     from jjq.postgres.importing import StoreImport
@@ -199,7 +199,7 @@ def _local_copy(file: _FileToCopy, cold: ObjectStore | None, key: str | None) ->
     if cold is None or key is None:
         yield file.path
         return
-    with Scratch() as directory, (directory / file.subject).open("xb") as copy:
+    with ScratchDirectory() as directory, (directory / file.subject).open("xb") as copy:
         with contextlib.suppress(FileNotFoundError):  # the empty copy fails verification
             copy.writelines(cold.open(key).chunks())
         copy.flush()

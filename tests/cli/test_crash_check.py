@@ -9,7 +9,7 @@ import pytest
 
 import jjq
 from jjq.cli import crash_check
-from jjq.cli.crash_check import CheckReport, OffsetTracker, check, mismatches, value
+from jjq.cli.crash_check import CheckReport, OffsetTracker, check, describe_mismatches, record_value
 from jjq.model import Record
 from tests.support.stores import assert_intact, roll_log
 
@@ -23,7 +23,7 @@ def test_consecutive_reports_pass() -> None:
     for partition, first, count in ((0, 0, 5), (1, 0, 2), (0, 5, 1), (1, 2, 100)):
         marks.read(partition, first, count)
     assert marks.problems == []
-    assert marks.next == {0: 6, 1: 102}
+    assert marks.next_offsets == {0: 6, 1: 102}
 
 
 @pytest.mark.parametrize(("first", "what"), [(3, "duplicate"), (9, "gap")])
@@ -32,12 +32,12 @@ def test_duplicates_and_gaps_are_detected(first: int, what: str) -> None:
     marks.read(0, 0, 5)
     marks.read(0, first, 10)
     assert marks.problems == [f"c: partition 0: {what}: got offset {first}, expected 5"]
-    assert marks.next == {0: first + 10}
+    assert marks.next_offsets == {0: first + 10}
 
 
 def test_record_at_the_wrong_offset_is_detected() -> None:
-    assert mismatches([record(7, value(7)), record(8, value(8))]) == []
-    assert mismatches([record(7, value(8))]) == [f"partition 0: offset 7 holds {value(8)!r}"]
+    assert describe_mismatches([record(7, record_value(7)), record(8, record_value(8))]) == []
+    assert describe_mismatches([record(7, record_value(8))]) == [f"partition 0: offset 7 holds {record_value(8)!r}"]
 
 
 def test_a_report_starts_with_its_verdict() -> None:

@@ -48,10 +48,10 @@ def test_show_prints_no_offsets_that_would_be_wrong(cli):
 def test_stats_divide_the_space_and_give_a_shared_store_no_disk(store):
     stats = store.stats()
     uses = dict(zip(stats["store"]["disk"], (1, 2, 3, 4, 5), strict=True))
-    assert f"disk: {sized(stats['store']['disk_bytes'])} used" in output.render(overview.blocks(stats))
+    assert f"disk: {sized(stats['store']['disk_bytes'])} used" in output.render(overview.stats_blocks(stats))
 
     stats["store"] |= {"path": "shared", "disk": None, "disk_bytes": None, "bucket": uses, "bucket_bytes": 15}
-    text = output.render(overview.blocks(stats))
+    text = output.render(overview.stats_blocks(stats))
     assert (
         "bucket: 15 B used; 1 B records, 2 B snapshots, 3 B replaced topics, 4 B awaiting deletion, 5 B other" in text
     )

@@ -3,13 +3,13 @@
 from typing import Any
 
 from jjq.cli.output import render
-from jjq.cli.overview import blocks, per_second, with_rates
+from jjq.cli.overview import format_rate, stats_blocks, with_rates
 
 S = 1_000_000
 
 
 def lines(snapshot: dict[str, Any], **options: bool) -> list[str]:
-    return render(blocks(snapshot, **options)).splitlines()
+    return render(stats_blocks(snapshot, **options)).splitlines()
 
 
 def topic(name: str, pushed: int, **others: Any) -> dict[str, Any]:
@@ -64,7 +64,7 @@ def test_new_items_have_no_rate_and_rates_are_never_negative() -> None:
 
 
 def test_rates_are_abbreviated() -> None:
-    assert [per_second(value) for value in (None, 0, 0.25, 9.94, 12.6, 123456.7)] == [
+    assert [format_rate(value) for value in (None, 0, 0.25, 9.94, 12.6, 123456.7)] == [
         "-", "0", "0.2", "9.9", "13", "123,457",
     ]  # fmt: skip
 

@@ -15,7 +15,7 @@ from pyarrow import flight
 
 import jjq
 from jjq import wire
-from jjq.client.address import known_error
+from jjq.client.address import broker_error_of
 from jjq.directory.sink import DirectorySink
 from jjq.format.sealed import SealedWriter
 from jjq.server.auth.guard import Guard
@@ -404,4 +404,4 @@ def test_invalid_table_tickets_are_refused(store: jjq.Store, network: Proxy, cha
         assert client.do_get(flight.Ticket(wire.encode(ticket))).read_all().num_rows == 0
         with pytest.raises(flight.FlightError) as raised:
             client.do_get(flight.Ticket(wire.encode(ticket | change))).read_all()
-    assert isinstance(known_error(raised.value), jjq.InvalidArgument)
+    assert isinstance(broker_error_of(raised.value), jjq.InvalidArgument)

@@ -6,7 +6,7 @@ import pytest
 from pyarrow import flight
 
 import jjq
-from jjq.client.log import _Stream
+from jjq.client.log import _PutStream
 from jjq.server.run import Broker
 from jjq.server.settings import load
 from tests.support.cold import values
@@ -27,7 +27,7 @@ def broker(location, port):
 @pytest.mark.parametrize("kind", ["directory", "shared"])
 def test_resent_pushes_are_stored_once_and_consumers_reconnect(tmp_path, request, monkeypatch, kind):
     location = request.getfixturevalue("shared").url if kind == "shared" else tmp_path / "store"
-    port, send, faults = free_port(), _Stream.send, []
+    port, send, faults = free_port(), _PutStream.send, []
     with jjq.open(location, maintenance=False) as store, contextlib.ExitStack() as running:
         store.create_topic("t", partitions=2).push_many([b"old", b"older"], partition=0)
 
@@ -41,7 +41,7 @@ def test_resent_pushes_are_stored_once_and_consumers_reconnect(tmp_path, request
             running.enter_context(broker(location, port))
             raise flight.FlightUnavailableError("the connection was lost")
 
-        monkeypatch.setattr(_Stream, "send", send_or_fail)
+        monkeypatch.setattr(_PutStream, "send", send_or_fail)
         with jjq.connect(running.enter_context(broker(location, port))) as client:
             topic, subscriber = client.topic("t"), client.create_subscriber("t", "s", start="latest")
             channel = client.channel("t", "c", create=True, start="latest")

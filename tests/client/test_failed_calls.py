@@ -6,7 +6,7 @@ import pytest
 
 import jjq
 from jjq import wire
-from jjq.client.brokers import Link
+from jjq.client.brokers import BrokerLink
 from jjq.client.consumer_streams import ConsumerStreams
 from jjq.server.auth.guard import Guard
 from jjq.server.flight.server import FlightServer
@@ -63,7 +63,7 @@ def fail(request, network, remote, monkeypatch):
         with monkeypatch.context() as patch:
             if request.param == "interrupt":
                 error = KeyboardInterrupt
-                patch.setattr(Link, "action", interrupted(Link.action))
+                patch.setattr(BrokerLink, "action", interrupted(BrokerLink.action))
                 patch.setattr(ConsumerStreams, "send", interrupted(ConsumerStreams.send))
             with pytest.raises(error):
                 call()

@@ -45,17 +45,17 @@ assert topic.read().read_all().num_rows == 1
 """,
     "new streams to a silent broker": """
 import io, os, socket
-from jjq.client.brokers import Link
+from jjq.client.brokers import BrokerLink
 subscriber = store.create_subscriber("jobs")
 topic.push(b"job")
 connection = store.backend._session.connection
 silent = socket.create_server(("127.0.0.1", 0))
-link = connection._flight = Link(connection.address.parse_list(f"jjq://127.0.0.1:{silent.getsockname()[1]}")[0], {})
+link = connection._link = BrokerLink(connection.address.parse_list(f"jjq://127.0.0.1:{silent.getsockname()[1]}")[0], {})
 for call in (lambda: topic.push(b"job"), lambda: subscriber.poll(1, None), lambda: topic.push_file(io.BytesIO(bytes(1 << 22)))):
     with gevent.Timeout(0.1, False):
         call()
         sys.exit("no timeout")
-    assert connection._flight is link  # a blocked program outlasts its attempt to connect
+    assert connection._link is link  # a blocked program outlasts its attempt to connect
 os._exit(0)
 """,
     "large object": """

@@ -50,7 +50,7 @@ def waiting(store, count):
     with ThreadPoolExecutor(count) as pool:
         polls = [pool.submit(subscriber.poll, 1, 120) for subscriber in subscribers]
         try:
-            wait_until(lambda: sum(calls_of(client._flight)) >= count or any(poll.done() for poll in polls))
+            wait_until(lambda: sum(calls_of(client._link)) >= count or any(poll.done() for poll in polls))
             yield
         finally:
             topic.push(b"tick")
@@ -67,7 +67,7 @@ def test_each_connection_carries_a_limited_number_of_consumers(start, monkeypatc
     with proxy(start()[1]) as relay, jjq.connect(relay.url) as store:
         store.backend.connection._streams.is_offered = has_streams
         with waiting(store, 5):
-            assert calls_of(link := store.backend.connection._flight) == [2, 2, 1]
+            assert calls_of(link := store.backend.connection._link) == [2, 2, 1]
         assert relay.connections == 3
     assert calls_of(link) == [0, 0, 0]
 
@@ -75,9 +75,9 @@ def test_each_connection_carries_a_limited_number_of_consumers(start, monkeypatc
 def test_pushes_to_many_topics_leave_room_for_calls_on_the_connection(start, monkeypatch):  # noqa: F811
     monkeypatch.setattr(brokers, "_CONSUMER_CALLS", 2)
     monkeypatch.setattr(brokers, "_PUSH_CALLS", 1)
-    monkeypatch.setattr("jjq.client.log.Streams.sweep.__defaults__", (600,))
+    monkeypatch.setattr("jjq.client.log.AppendStreams.close_idle.__defaults__", (600,))
     with proxy(start()[1]) as relay, jjq.connect(relay.url) as store:
-        topics, link = [store.create_topic(name, sync="none") for name in "abcd"], store.backend.connection._flight
+        topics, link = [store.create_topic(name, sync="none") for name in "abcd"], store.backend.connection._link
         assert [topic.push(b"x").offset for topic in topics * 2] == [0] * 4 + [1] * 4
         assert (len(link.push_calls), calls_of(link), relay.connections) == (1, [2, 1], 2)
     assert (len(link.push_calls), calls_of(link)) == (0, [0, 0])
@@ -109,14 +109,14 @@ def test_further_connections_through_a_load_balancer_reach_the_same_broker(
 ):
     monkeypatch.setattr(brokers, "_CONSUMER_CALLS", 2)
     with running_cluster(database, bucket, tmp_path, size=2) as cluster, proxy(cluster.nodes[0].port) as balancer:
-        action, states = brokers.Link.action, []
+        action, states = brokers.BrokerLink.action, []
 
         def balanced(link, name, *arguments):
             balancer.target = cluster.nodes[0 < balancer.connections <= strays].port
             return action(link, name, *arguments)
 
-        monkeypatch.setattr(brokers.Link, "action", balanced)
+        monkeypatch.setattr(brokers.BrokerLink, "action", balanced)
         with jjq.connect(balancer.url, on_state=states.append) as store:
             with waiting(store, 3):
-                assert calls_of(store.backend.connection._flight) == ([2, 1] if strays == 1 else [3])
+                assert calls_of(store.backend.connection._link) == ([2, 1] if strays == 1 else [3])
             assert states == ["connected"]

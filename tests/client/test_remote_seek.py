@@ -35,7 +35,7 @@ def test_records_polled_during_a_seek_are_not_polled_again(tmp_path: Path, monke
     ):
         store.create_topic("t").push_many([b"%d" % i for i in range(20)])
         subscriber: Any = store.create_subscriber("t", "s")
-        subscriber._seeking = noting = Noting()
+        subscriber._seek_lock = noting = Noting()
         connection = subscriber._session.connection
         act = connection.act
 

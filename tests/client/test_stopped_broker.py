@@ -43,8 +43,8 @@ def test_publish_that_was_never_sent_reaches_the_restarted_broker(start):
         topic = store.create_topic("t")
         stop(server, store)
         connection = store.backend.connection
-        lose, restarted = connection.lose, []
-        connection.lose = lambda link: (restarted or restarted.append(start(port)), lose(link))
+        lose, restarted = connection.drop_link, []
+        connection.drop_link = lambda link: (restarted or restarted.append(start(port)), lose(link))
         assert store.publish("t", b"once") == 0
         assert restarted
         assert topic.read().read_all()["value"].to_pylist() == [b"once"]
@@ -77,7 +77,7 @@ def test_cancelled_receives_do_not_accumulate_during_an_outage(start):
             for _ in range(40):
                 with pytest.raises(TimeoutError):
                     await asyncio.wait_for(channel.areceive(timeout=None), 0.01)
-            assert len(store.backend.connection._outstanding) < 10
+            assert len(store.backend.connection._unanswered_numbers) < 10
             start(port)
             return await channel.areceive(timeout=30)
 
@@ -92,7 +92,7 @@ def test_producer_close_stops_retrying_at_the_delivery_timeout(start):
         producer.push("t", b"first").result()
         stop(server, store)
         producer.push("t", b"second")
-        while not store.backend.connection._outstanding:  # the retries begin before the close
+        while not store.backend.connection._unanswered_numbers:  # the retries begin before the close
             time.sleep(0.001)
         producer.close()
         assert [(type(each.exception()), each.exception().outcome) for each in failed] == [

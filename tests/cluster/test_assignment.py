@@ -6,7 +6,7 @@ import pytest
 
 import jjq
 from jjq.client.address import Address
-from jjq.client.brokers import Brokers
+from jjq.client.brokers import KnownBrokers
 from jjq.storage.cluster import owner_of
 
 
@@ -23,7 +23,7 @@ def test_a_change_of_brokers_moves_only_that_brokers_share(count):
 def test_a_url_lists_brokers():
     expected = [Address("a", 1, True), Address("b", 4750, True), Address("[::1]", 3, True)]
     assert Address.parse_list("jjq+tls://a:1, b,jjq+tls://[::1]:3,a:1/") == expected
-    assert str(Brokers(expected, {})) == "jjq+tls://a:1,b:4750,[::1]:3"
+    assert str(KnownBrokers(expected, {})) == "jjq+tls://a:1,b:4750,[::1]:3"
 
 
 @pytest.mark.parametrize("url", ["a,b", "jjq://a,", "jjq://a,,b", "jjq://a,b:70000", "jjq+tls://a,jjq://b"])
@@ -34,6 +34,6 @@ def test_a_malformed_list_is_rejected(url):
 
 def test_discovery_keeps_tls_and_ignores_another_machines_loopback():
     seed = Address("a", 1, True)
-    brokers = Brokers([seed], {})
-    brokers.learn(seed, {"cluster": ["jjq://b:2", "jjq://127.0.0.1:3", "nonsense"]})
-    assert list(brokers._announced.values()) == [Address("b", 2, True)]
+    brokers = KnownBrokers([seed], {})
+    brokers.update_cluster(seed, {"cluster": ["jjq://b:2", "jjq://127.0.0.1:3", "nonsense"]})
+    assert list(brokers._announced_addresses.values()) == [Address("b", 2, True)]

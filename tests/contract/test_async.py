@@ -47,11 +47,13 @@ def sleeps(*handles: Any) -> Callable[[], bool]:
 
     def asleep() -> bool:
         if isinstance(handles[0], RemoteSubscriber | RemoteChannel | RemotePubSub):
-            live = sum(getattr(each, "_live", None) is not None and each._fetching.locked() for each in handles)
-            return live + len(handles[0]._session.connection._outstanding) >= len(handles)  # a credit has no number
+            live = sum(getattr(each, "_live_epoch", None) is not None and each._fetch_lock.locked() for each in handles)
+            return live + len(handles[0]._session.connection._unanswered_numbers) >= len(
+                handles
+            )  # a credit has no number
         if isinstance(handles[0], jjq.Channel):
             return all(each._receives and not each._owner._dispatch_state.may_have_more for each in handles)
-        return all(each._listener._bells for each in handles)
+        return all(each._listener._wake_callbacks for each in handles)
 
     return asleep
 
@@ -151,7 +153,7 @@ def polled(subscriber: jjq.Subscriber) -> Callable[[], bool]:
         return lambda: True
     connection = subscriber._session.connection
     before = repr(connection._numbers)
-    return lambda: repr(connection._numbers) != before and not connection._outstanding
+    return lambda: repr(connection._numbers) != before and not connection._unanswered_numbers
 
 
 @pytest.mark.slow
@@ -213,7 +215,9 @@ def test_cancellation_that_coincides_with_a_record_ends_the_task(store: jjq.Stor
             task = asyncio.ensure_future(first(handle, 1_000_000))
             while not sleeps(handle)():
                 await asyncio.sleep(0)
-            (bell,) = [each.wake for each in handle._receives] if kind == "channel" else handle._listener._bells
+            (bell,) = (
+                [each.wake for each in handle._receives] if kind == "channel" else handle._listener._wake_callbacks
+            )
             bell()  # notify as a push would
             await asyncio.sleep(0)
             task.cancel()

@@ -322,7 +322,7 @@ def test_waiting_consumer_is_woken_by_a_record_in_a_new_partition(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A notification must wake it, not periodic polling."""
-    monkeypatch.setattr("jjq.system.notification._SAFETY_S", 3600.0)
+    monkeypatch.setattr("jjq.system.notification._SAFETY_POLL_S", 3600.0)
     monkeypatch.setattr("jjq.engine.channels.leaser.CHECK_S", 3600.0)
     waiting = begin(store)
     for count in range(3, 15):

@@ -197,4 +197,4 @@ def test_permanent_errors_are_not_retryable(place: Path) -> None:
     with pytest.raises(StoreError, match="directory") as caught:
         jjq.open(place / "file" / "store")
     assert not caught.value.retryable
-    assert files.translate(OSError(28, "No space left on device"), "append to", place).retryable
+    assert files.to_store_error(OSError(28, "No space left on device"), "append to", place).retryable

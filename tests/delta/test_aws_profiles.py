@@ -7,7 +7,7 @@ import obstore.store
 import pytest
 
 from jjq.storage.bucket import aws
-from jjq.store.delta.location import Location
+from jjq.store.delta.location import DeltaLocation
 from tests.support.services import ACCESS_KEY, SECRET_KEY
 
 KEYS = {"aws_access_key_id": ACCESS_KEY, "aws_secret_access_key": SECRET_KEY}
@@ -27,7 +27,7 @@ def use_profile(monkeypatch, folder, settings, variable="AWS_CONFIG_FILE", secti
 
 @pytest.mark.slow
 def test_commit_is_signed_with_the_keys_of_the_profile(minio, monkeypatch, tmp_path):
-    location = Location(minio.new_bucket().url)
+    location = DeltaLocation(minio.new_bucket().url)
     from_url = obstore.store.from_url
 
     def connect_with_keys(url, config, **options):

@@ -7,8 +7,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from jjq.store.delta import changed_keys, export, file_writer, pacing
-from jjq.store.delta.location import Location
-from jjq.store.delta.update import Update
+from jjq.store.delta.location import DeltaLocation
+from jjq.store.delta.update import TableUpdate
 from tests.support.delta import Clock, assert_equal, exported, files_with, opened
 
 
@@ -26,8 +26,8 @@ def test_update_reads_and_rewrites_only_the_file_with_its_key(store, lake, accou
     before = set(opened(lake).file_uris())
     assert len(before) >= 8
     read = set()
-    real_open = Location.open
-    monkeypatch.setattr(Location, "open", lambda location, path: read.add(path) or real_open(location, path))
+    real_open = DeltaLocation.open
+    monkeypatch.setattr(DeltaLocation, "open", lambda location, path: read.add(path) or real_open(location, path))
     accounts.push({"id": "key0999", "cents": 1})
     exported(store, lake)
     assert len(before - set(opened(lake).file_uris())) == 1
@@ -37,7 +37,7 @@ def test_update_reads_and_rewrites_only_the_file_with_its_key(store, lake, accou
 
 
 def test_changed_keys_are_not_hashed_again_for_each_file(store, lake, monkeypatch):
-    monkeypatch.delattr(Update, "_reconcile")  # which would hide a wrong count
+    monkeypatch.delattr(TableUpdate, "_reconcile")  # which would hide a wrong count
     monkeypatch.setattr("jjq.store.delta.table._BATCH_BYTES", 100)
     topic = store.create_topic("t", schema={"id": int, "day": int, "n": int}, key="id", sync="none")
     topic.push_many([{"id": number, "day": number % 21, "n": 0} for number in range(420)])
@@ -72,7 +72,7 @@ def test_too_many_changed_keys_rewrite_the_table(store, lake, accounts, monkeypa
 @pytest.mark.sampled(3, fast=1)
 @pytest.mark.parametrize("seed", range(6))
 def test_merged_changes_equal_the_table(store, lake, monkeypatch, seed):
-    monkeypatch.delattr(Update, "_reconcile")  # which would hide a wrong count
+    monkeypatch.delattr(TableUpdate, "_reconcile")  # which would hide a wrong count
     chance = random.Random(seed)
     schema = {"a": int, "b.c": {"x": str}, "day": int, "n": int}
     sequence_by = "n" if seed % 2 else None

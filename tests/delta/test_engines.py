@@ -12,7 +12,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from jjq.loading.options import InputError
-from jjq.store.delta.location import Location
+from jjq.store.delta.location import DeltaLocation
 from tests.bench.delta import delta_environment
 from tests.bench.run import CACHE
 from tests.support import services
@@ -50,7 +50,7 @@ def assert_rows(found, expected=ROWS):
 
 @pytest.mark.slow
 def test_polars_reads_every_type(exports):
-    for place in map(Location, exports):
+    for place in map(DeltaLocation, exports):
         assert_rows(pl.read_delta(place.uri, storage_options=place.options or None).to_arrow())
 
 

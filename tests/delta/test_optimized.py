@@ -7,13 +7,13 @@ import pytest
 
 import jjq
 from jjq.loading.delta_files import list_files
-from jjq.store.delta.location import Location
+from jjq.store.delta.location import DeltaLocation
 from tests.support.delta import age, assert_equal, commits, copied, exported, files_with, opened, streamed
 
 
 def commit(lake, actions):
     path = f"_delta_log/{opened(lake).version() + 1:020}.json"
-    Location(lake).replace(path, "\n".join(map(json.dumps, actions)).encode())
+    DeltaLocation(lake).replace(path, "\n".join(map(json.dumps, actions)).encode())
 
 
 def optimized_topic(store, lake, key="id"):
@@ -21,7 +21,7 @@ def optimized_topic(store, lake, key="id"):
     topic = store.create_topic("t", schema={"id": int, "city": str, "text": str}, key=key, sync="none")
     topic.push_many([{"id": number, "city": "Zürich", "text": f"text {number}"} for number in (1, 2, 3)])
     exported(store, lake, partition_by="city")
-    location = Location(lake)
+    location = DeltaLocation(lake)
     (file,) = list_files(opened(lake))
     path = f"city=Zürich/part-00000-{uuid.uuid4()}.c000.snappy.parquet"
     with location.open(file.path) as content:

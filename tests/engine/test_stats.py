@@ -16,7 +16,7 @@ from jjq.api.damage import describe_existing
 from jjq.base.clock import now_us
 from jjq.engine.maintenance import scheduler
 from jjq.engine.maintenance.run import Maintenance
-from jjq.system.files import translate
+from jjq.system.files import to_store_error
 from tests.support.stores import assert_intact, roll, without_active_file
 
 
@@ -209,7 +209,7 @@ def test_store_and_process_failures_are_raised(store: jjq.Store, code: int) -> N
     path = store.path / "catalog.db" if code == errno.EIO else made.directory(0) / "x.arrows"
 
     def describe(topic: jjq.Topic) -> None:
-        raise translate(OSError(code, os.strerror(code)), "read", path)
+        raise to_store_error(OSError(code, os.strerror(code)), "read", path)
 
     with pytest.raises(jjq.StoreError):
         describe_existing([made], describe, [])

@@ -264,7 +264,7 @@ def test_interrupt_at_any_function_entry_leaves_no_file_locked(write: str, tmp_p
         while traced(lambda: WRITES[write](store, n), at_call(n := next(numbers))):
             for fd in locks:
                 assert files.lock(fd, wait=False), n
-                files.set_lock(fd, files.FREE)
+                files.set_lock(fd, files.UNLOCK)
         assert n > 10
         for fd in locks:
             files.close(fd)
@@ -327,7 +327,7 @@ def test_interrupt_at_the_end_of_a_statement_leaves_no_lock_held_by_its_tracebac
 
         while traced(run, at_exit(len(held))):
             assert files.lock(lock, wait=False)
-            files.set_lock(lock, files.FREE)
+            files.set_lock(lock, files.UNLOCK)
         assert held
         files.close(lock)
 
@@ -345,7 +345,7 @@ def test_kernel_notifications_are_still_read_after_an_interrupt(
     watcher = notification._get_watcher()
     assert watcher is not None
     interrupted = 0
-    for code, line in places(notification._Watcher._leave):
+    for code, line in places(notification._Watcher._hand_over_reading):
         other = None if led else object()
         watcher._reader_token = other
         interrupted += is_interrupted(lambda: wait_for_records(lambda _: None, 0.001, listener), code, line)

@@ -65,7 +65,7 @@ def test_process_that_writes_its_own_value_withdraws_its_request_before_unlockin
 
     def unlocked(fd: int, how: int) -> None:
         set_lock(fd, how)
-        if fd == one.log._lock_fd and how == files.FREE and other.offset is None:
+        if fd == one.log._lock_fd and how == files.UNLOCK and other.offset is None:
             other.offset = other.topic.push(b"other").offset
 
     with partition_lock_held(path):

@@ -321,11 +321,11 @@ def test_a_restarted_broker_writes_only_the_missing_parts(store, monkeypatch, wr
     """The first attempt writes some parts, and its reply and session are lost."""
     from pyarrow import flight
 
-    from jjq.client.log import Streams
-    from jjq.server.flight.sessions import Sessions
+    from jjq.client.log import AppendStreams
+    from jjq.server.flight.sessions import FlightSessions
 
     topic = store.create_topic("t", partitions=4)
-    send, once, attempts = Streams._send, Sessions.once, []
+    send, once, attempts = AppendStreams._send, FlightSessions.run_once, []
 
     def lose_reply(*arguments):
         attempts.append(None)
@@ -342,8 +342,8 @@ def test_a_restarted_broker_writes_only_the_missing_parts(store, monkeypatch, wr
 
     with connected(store) as client:
         first = push(client.topic("t"))
-        monkeypatch.setattr(Streams, "_send", lose_reply)
-        monkeypatch.setattr(Sessions, "once", forgetful)
+        monkeypatch.setattr(AppendStreams, "_send", lose_reply)
+        monkeypatch.setattr(FlightSessions, "run_once", forgetful)
         second = push(client.topic("t"))
     assert len(attempts) == 2
     assert [(each.start, each.end) for each in second.ranges] == [(each.end, 2 * each.end) for each in first.ranges]
@@ -357,12 +357,12 @@ def test_wide_pushes_continue_after_the_broker_is_rolled_back(store, monkeypatch
     from pyarrow import flight
 
     from jjq.api.features import Features
-    from jjq.client.log import Streams
+    from jjq.client.log import AppendStreams
 
-    topic, send = store.create_topic("t", partitions=4), Streams._send
+    topic, send = store.create_topic("t", partitions=4), AppendStreams._send
 
     def lose_reply(*arguments):
-        monkeypatch.setattr(Streams, "_send", send)
+        monkeypatch.setattr(AppendStreams, "_send", send)
         raise flight.FlightUnavailableError("lost")
 
     def refuse(_):
@@ -374,7 +374,7 @@ def test_wide_pushes_continue_after_the_broker_is_rolled_back(store, monkeypatch
         monkeypatch.setattr("jjq.server.flight.streams._parse_row_counts", refuse)
         monkeypatch.setattr("jjq.server.flight.actions.Features", lambda: Features(resumes_parts=False))
         if is_reply_lost:  # the newer broker may have written it, so it must not be sent again in another form
-            monkeypatch.setattr(Streams, "_send", lose_reply)
+            monkeypatch.setattr(AppendStreams, "_send", lose_reply)
             with pytest.raises(jjq.errors.InvalidArgument) as raised:
                 push(remote)
             assert raised.value.outcome == "unknown"

@@ -46,7 +46,7 @@ def test_push_is_not_routed_again_once_it_has_started(store, monkeypatch):
             other.alter_topic("t", partitions=4)
         write(logs[1:])
 
-    monkeypatch.setattr(descriptors, "in_groups", add_partitions_in_between)
+    monkeypatch.setattr(descriptors, "run_in_groups", add_partitions_in_between)
     topic.push_many(KEYS, keys=KEYS)
     assert (values(topic), len(topic.offsets())) == (sorted(KEYS), 4)
 

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from jjq.cli.serve import shown_default
+from jjq.cli.serve import format_default
 from jjq.server.auth.guard import PERMISSION_FOR
 from jjq.server.http.app import all_operations
 from jjq.server.settings import FIELDS, load
@@ -52,7 +52,7 @@ def routes() -> str:
 def settings() -> str:
     defaults = load({}, {})
     rows = (
-        f"| `{name}` | `{shown_default(getattr(defaults, name))}` | {field.metadata['about']} |\n"
+        f"| `{name}` | `{format_default(getattr(defaults, name))}` | {field.metadata['about']} |\n"
         for name, field in FIELDS.items()
     )
     return (

@@ -103,10 +103,10 @@ def test_batched_requests_each_get_their_own_result(topic, monkeypatch, uncertai
 
 def lose_reply(monkeypatch, refusals):
     """The broker drops its next reply to a stream, and then refuses one stream with each of these errors."""
-    tell, sending, pending = streams.Upload.tell, FlightState.sending, []
+    tell, sending, pending = streams.FlightUpload.send_reply, FlightState.upload_slot, []
 
     def lose(*args):
-        monkeypatch.setattr(streams.Upload, "tell", tell)
+        monkeypatch.setattr(streams.FlightUpload, "send_reply", tell)
         pending.extend(refusals)
         raise flight.FlightUnavailableError("connection lost")
 
@@ -115,8 +115,8 @@ def lose_reply(monkeypatch, refusals):
             raise pending.pop()
         return sending(served)
 
-    monkeypatch.setattr(streams.Upload, "tell", lose)
-    monkeypatch.setattr(FlightState, "sending", refuse)
+    monkeypatch.setattr(streams.FlightUpload, "send_reply", lose)
+    monkeypatch.setattr(FlightState, "upload_slot", refuse)
 
 
 def test_producer_resends_after_a_lost_reply_and_a_refusal(topic, flight_port, monkeypatch):

@@ -20,7 +20,7 @@ DOCKER_S = 10  # after which it kills a container
 
 @pytest.mark.parametrize("value", [b"plain", {"id": 1}, pa.table({"id": range(5000)})], ids=["value", "row", "table"])
 def test_open_stream_takes_no_push_after_the_stop_has_begun(start, tmp_path, monkeypatch, value):  # noqa: F811
-    monkeypatch.setattr("jjq.client.log.Streams.sweep", lambda *_, **__: None)
+    monkeypatch.setattr("jjq.client.log.AppendStreams.close_idle", lambda *_, **__: None)
     server, port = start()
     with jjq.connect(f"jjq://127.0.0.1:{port}", retry_s=0) as store, jjq.open(tmp_path, maintenance=False) as embedded:
         topic = store.create_topic("t", schema=None if isinstance(value, bytes) else {"id": "int64"})

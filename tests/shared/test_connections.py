@@ -75,7 +75,9 @@ def test_a_notification_wakes_a_reader_of_another_handle(shared, monkeypatch):
     monkeypatch.setattr(notifications, "SAFETY_POLL_S", 3600.0)
     topic, reading = shared.open().create_topic("t"), shared.open()
     listener = reading.engine.listen(lambda: [topic])
-    assert listener.sleep(armed := listener.arm(), 0) or wait_until(lambda: listener.woken(armed))  # LISTEN is active
+    assert listener.sleep(armed := listener.arm(), 0) or wait_until(
+        lambda: listener.was_woken(armed)
+    )  # LISTEN is active
     for value in (b"a", LARGE):
         armed = listener.arm()
         topic.push(value)

@@ -49,7 +49,7 @@ def test_directories_in_use_are_kept(temporary):
     older_version = scratch.path_of("a" * 32)
     older_version.mkdir()
     (older_version / f"{'a' * 32}.arrow").touch()
-    with scratch.Scratch() as path:
+    with scratch.ScratchDirectory() as path:
         (path / "rows").touch()
         assert scratch.remove_abandoned() == 0
         for each in (path, older_version):

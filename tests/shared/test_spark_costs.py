@@ -106,7 +106,7 @@ def test_a_broker_keeps_no_staged_rows(store, broker):
         stage.write("t", pa.table({"value": [b"x" * 10_000]}))
         [rows] = stage.finish()
         assert len(rows.data) > 10_000
-        assert [len(each.data) for each in broker._state.staged.values()] == [32]
+        assert [len(each.data) for each in broker._state.staged_files.values()] == [32]
         assert remote.commit([rows]).rows == 1
 
 

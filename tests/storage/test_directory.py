@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import jjq
-from jjq.system.platform import file_system, type_at
+from jjq.system.platform import file_system, file_system_at
 from tests.support.brokers import COMMAND, environment
 
 pytestmark = pytest.mark.slow
@@ -40,7 +40,7 @@ server:/export /twice nfs rw 0 0
     ],
 )  # fmt: skip
 def test_path_belongs_to_the_nearest_and_latest_mount(where: str, kind: str) -> None:
-    assert type_at(where, MOUNTS) == kind
+    assert file_system_at(where, MOUNTS) == kind
 
 
 def on_tmpfs(point: bytes | Path, options: str, *command: str | Path) -> subprocess.CompletedProcess[str]:

@@ -23,7 +23,7 @@ every_form = pytest.mark.parametrize("until", FORMS.values(), ids=FORMS)
 
 @pytest.fixture
 def store(tmp_path, monkeypatch):
-    monkeypatch.setattr(notification, "_SAFETY_S", 3600.0)  # no timer makes up for a lost wake-up
+    monkeypatch.setattr(notification, "_SAFETY_POLL_S", 3600.0)  # no timer makes up for a lost wake-up
     with jjq.open(tmp_path, maintenance=False) as opened:
         yield opened
 

@@ -10,11 +10,11 @@ import pyarrow.parquet as pq
 from deltalake import DeltaTable
 
 from jjq.columns.schema import METADATA_TYPES
-from jjq.store.delta.location import Location
+from jjq.store.delta.location import DeltaLocation
 
 
 def opened(location, version=None):
-    place = Location(location)
+    place = DeltaLocation(location)
     return DeltaTable(place.uri, version, storage_options=place.options)
 
 

@@ -27,7 +27,7 @@ KINDS = {
     "begin_writing": "writeback", "link": "link",
 }  # fmt: skip
 PLAIN = {
-    "size", "identity", "is_named", "read", "wake_watchers", "write_small", "move", "lock", "lock_fairly", "try_fair_lock", "translate_errors", "translate", "reading",
+    "size", "identity", "is_named", "read", "wake_watchers", "write_small", "move", "lock", "lock_fairly", "try_fair_lock", "translate_errors", "to_store_error", "translate_read_errors",
     "wait_written",
 }  # fmt: skip
 # Transaction steps. A failure at `begin` or `commit` rolls back; at `committed` the change is already applied.

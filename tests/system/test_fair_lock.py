@@ -62,17 +62,17 @@ def test_waiter_goes_before_the_previous_holder(path: Path) -> None:
     def once() -> None:
         files.lock_fairly(other)
         order.append("who waited")
-        files.set_lock(other, files.FREE)
+        files.set_lock(other, files.UNLOCK)
 
     for _ in range(200):
         files.lock_fairly(mine)
         waiting = threading.Thread(target=once)
         waiting.start()
         wait_until_somebody_waits(path)
-        files.set_lock(mine, files.FREE)
+        files.set_lock(mine, files.UNLOCK)
         files.lock_fairly(mine)
         order.append("who let go")
-        files.set_lock(mine, files.FREE)
+        files.set_lock(mine, files.UNLOCK)
         waiting.join()
     assert order == ["who waited", "who let go"] * 200
     files.close(mine)
@@ -87,7 +87,7 @@ def test_queue_position_is_released_when_its_process_dies(path: Path) -> None:
     wait_until_somebody_waits(path)
     child.kill()
     assert child.wait() == -signal.SIGKILL
-    files.set_lock(mine, files.FREE)
+    files.set_lock(mine, files.UNLOCK)
     files.lock_fairly(mine)
     assert not somebody_waits(path)
     files.close(mine)
@@ -116,8 +116,8 @@ def test_interrupt_before_the_lock_releases_the_queue_position(path: Path) -> No
             interrupted += 1
         finally:
             sys.settrace(before)
-        files.set_lock(mine, files.FREE)
-        fcntl.fcntl(other, fcntl.F_OFD_SETLK, files._FRONT)  # raises if the queue position is held
+        files.set_lock(mine, files.UNLOCK)
+        fcntl.fcntl(other, fcntl.F_OFD_SETLK, files._TAKE_WAITER_LOCK)  # raises if the queue position is held
         files.close(mine)
         files.close(other)
     assert interrupted >= 3
@@ -128,7 +128,7 @@ def test_lock_still_excludes_without_ofd_locks(path: Path, monkeypatch: pytest.M
     mine, other = files.open_rw(path), files.open_rw(path)
     files.lock_fairly(mine)
     assert not files.lock(other, wait=False)
-    files.set_lock(mine, files.FREE)
+    files.set_lock(mine, files.UNLOCK)
     assert files.lock(other, wait=False)
     files.close(mine)
     files.close(other)

@@ -66,7 +66,7 @@ def test_wait_is_not_a_busy_loop(bell: Path, watched: bool, most: int) -> None:
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="inotify is Linux's")
 def test_a_write_by_another_process_ends_a_sleep(bell: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(notification, "_SAFETY_S", 60.0)  # only a kernel notification can end the sleep in time
+    monkeypatch.setattr(notification, "_SAFETY_POLL_S", 60.0)  # only a kernel notification can end the sleep in time
     listener = Listener(lambda: [bell])
     armed = listener.arm()
     assert listener.is_notified
@@ -133,7 +133,7 @@ def test_write_while_the_watch_list_is_computed_ends_the_sleep(bell: Path) -> No
 def test_remaining_waiters_are_woken_after_the_reading_thread_leaves(
     tmp_path: Path, first: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(notification, "_SAFETY_S", 60.0)  # only a kernel notification can end a wait in time
+    monkeypatch.setattr(notification, "_SAFETY_POLL_S", 60.0)  # only a kernel notification can end a wait in time
     bells = [tmp_path / str(i) for i in range(4)]
     for bell in bells:
         bell.touch()
@@ -174,7 +174,9 @@ def test_threads_are_woken_after_a_loop_stops_reading_events(bell, alone, start)
 
     def start_waiting():
         waits.append(pool.submit(listeners[len(waits)].sleep, listeners[len(waits)].arm(), 30))
-        while not waits[-1].done() and any(each._bells for each in listeners) + len(watcher._waiters) < len(waits):
+        while not waits[-1].done() and any(each._wake_callbacks for each in listeners) + len(watcher._waiters) < len(
+            waits
+        ):
             time.sleep(0.001)
 
     with contextlib.closing(asyncio.new_event_loop()) as loop, ThreadPoolExecutor(2) as pool:
@@ -223,9 +225,9 @@ def test_unread_event_of_a_lone_waiter_is_delivered_when_it_listens_again(tmp_pa
     for bell in bells:
         bell.write_bytes(b"x")
     assert mine.sleep(armed, 60)
-    assert not other.woken(heard)  # no thread waits on it, so it can be notified later
+    assert not other.was_woken(heard)  # no thread waits on it, so it can be notified later
     armed = mine.arm()
-    assert other.woken(heard)
+    assert other.was_woken(heard)
     assert not mine.sleep(armed, 0.05)
     bells[0].write_bytes(b"y")
     assert mine.sleep(armed, 60)

@@ -7,13 +7,13 @@ import logging
 from collections.abc import Callable, Mapping
 
 from jjq.errors import OffsetOutOfRange
-from jjq.history.continuation import Moved
+from jjq.history.continuation import TranslatedPosition
 from jjq.model import TopicRow
 
 _log = logging.getLogger("jjq.topic")
 
 
-def translate(row: TopicRow, old_topic: TopicRow | str | None, partition: int, offset: int) -> Moved:
+def translate(row: TopicRow, old_topic: TopicRow | str | None, partition: int, offset: int) -> TranslatedPosition:
     """Maps an offset from before one or more corrections to its position in the corrected topic `row`.
 
     `old_topic` is the row or ID of the topic that the offset came from. If the caller does not know that, it passes
@@ -22,7 +22,7 @@ def translate(row: TopicRow, old_topic: TopicRow | str | None, partition: int, o
     old_id = old_topic.id if isinstance(old_topic, TopicRow) else old_topic
     continuation = row.swap.continuation
     if continuation is None or old_id == row.id:
-        return Moved(offset, is_exact=True, is_past_removals=True, end=offset)
+        return TranslatedPosition(offset, is_exact=True, is_past_removals=True, end=offset)
     if isinstance(old_topic, TopicRow):
         return continuation.translate(old_id, partition, offset, old_topic.swap.continuation)
     return continuation.translate(old_id, partition, offset)

@@ -15,9 +15,9 @@ from jjq.errors import JjqError
 from jjq.filters.probe import Probe
 from jjq.format.requests import Append, TopicAppend
 from jjq.format.statistics import Bounds, Outline, Test
-from jjq.history.continuation import Copied
+from jjq.history.continuation import CopiedPartition
 from jjq.history.failovers import Failover
-from jjq.history.swap_record import Backdated
+from jjq.history.swap_record import BackdatedRange
 from jjq.history.versions import FeedPage, Version
 from jjq.model import (
     Commit,
@@ -192,10 +192,10 @@ class TopicLog(DefinitionSource, Protocol):
         """Wakes this process's waiting consumers of the topic, so that they listen to its successor."""
         return
 
-    def begin_copy(self, copied_partitions: Sequence[Copied], removed: int | None, is_strict: bool) -> None:
+    def begin_copy(self, copied_partitions: Sequence[CopiedPartition], removed: int | None, is_strict: bool) -> None:
         """Tells the empty draft of a correction what it will hold. `removed` is that of the read point."""
 
-    def note_backdated(self, offset_ranges: Sequence[Backdated], if_carried: bool) -> None:
+    def note_backdated(self, offset_ranges: Sequence[BackdatedRange], if_carried: bool) -> None:
         """Tells a draft which of its rows will be backdated. The offsets count back from its ends at the swap.
 
         With `if_carried`, a partition's range applies only if the swap carries over records, which go before it.

@@ -41,8 +41,8 @@ from jjq.errors import InvalidArgument, TopicDeleted
 from jjq.format.projection import output_schema
 from jjq.format.requests import MorePartitions
 from jjq.format.sealed import BATCH_BYTES
-from jjq.history.continuation import Copied
-from jjq.history.swap_record import Backdated
+from jjq.history.continuation import CopiedPartition
+from jjq.history.swap_record import BackdatedRange
 from jjq.history.versions import Version
 from jjq.model import (
     LogPosition,
@@ -453,10 +453,10 @@ class Topic(HidesInternals, TableSource):
         warn_of_newer_records(self.name, newer_count)
         return versions
 
-    def begin_copy(self, copied: Sequence[Copied], removed: int | None, is_strict: bool) -> None:
+    def begin_copy(self, copied: Sequence[CopiedPartition], removed: int | None, is_strict: bool) -> None:
         self._log.begin_copy(copied, removed, is_strict)
 
-    def note_backdated(self, spans: Sequence[Backdated], if_carried: bool = False) -> None:
+    def note_backdated(self, spans: Sequence[BackdatedRange], if_carried: bool = False) -> None:
         self._log.note_backdated(spans, if_carried)
 
     def keep_offsets(self) -> None:

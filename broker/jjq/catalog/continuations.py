@@ -11,7 +11,7 @@ from jjq.catalog.meta_keys import Meta, MetaKey
 from jjq.catalog.pipes import PipeProgress, PipeRow
 from jjq.catalog.rows import Driver, Statements, topic_row
 from jjq.errors import TopicInUse
-from jjq.history.continuation import Copied
+from jjq.history.continuation import CopiedPartition
 from jjq.history.swap_record import SwapRecord
 from jjq.model import DRAFT, SWAP, PartitionOffsets, TopicRow, visible_name
 
@@ -120,7 +120,9 @@ def move_writers(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, offse
     tx.run_many("copy_producer_batches", parameters)
 
 
-def move_consumers(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, mappings: Sequence[Copied]) -> None:
+def move_consumers(
+    tx: Statements, old_topic: TopicRow, new_topic: TopicRow, mappings: Sequence[CopiedPartition]
+) -> None:
     """Moves consumers to a successor with the same offsets.
 
     It also moves the positions up to which dead letters have been revived or retried.
@@ -147,7 +149,7 @@ def move_consumers(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, map
         tx.run("set_pipe_position", id=route.replace(old_topic.id, new_topic.id), partition=partition, **position)
 
 
-def _translate_offset(mapping: Copied, offset: int) -> int | None:
+def _translate_offset(mapping: CopiedPartition, offset: int) -> int | None:
     if offset >= mapping.floor:
         return offset
     return offset + mapping.removed if offset <= mapping.first_removed else None

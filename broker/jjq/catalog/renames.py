@@ -19,7 +19,7 @@ from jjq.catalog.meta_keys import Meta
 from jjq.catalog.rows import Driver, Statements
 from jjq.history.epochs import epoch_s, last_epoch_s
 from jjq.history.swap_record import SwapRecord
-from jjq.history.versions import EARLIER_USE, FORMER_NAMES, TOOK_NAME_AT, EarlierUse
+from jjq.history.versions import EARLIER_USE, FORMER_NAMES, TOOK_NAME_AT, EarlierNameUse
 from jjq.model import SWAP, TopicRow, is_hidden
 
 _MAX_FORMER_NAMES = 8
@@ -55,15 +55,15 @@ def _uses_of(reads: Statements | Driver, name: str, except_table_id: str | None 
     return [use for use in freed_names if use.name == name]
 
 
-def earlier_use(reads: Statements | Driver, name: str) -> EarlierUse:
+def earlier_use(reads: Statements | Driver, name: str) -> EarlierNameUse:
     """Returns the highest version and epoch of the topics that are known to have had a free name."""
     uses = _uses_of(reads, name)
     next_version = max((use.version for use in uses), default=0)
     issued_s = max((use.epoch_s for use in uses), default=0)
-    return EarlierUse(name, next_version, issued_s)
+    return EarlierNameUse(name, next_version, issued_s)
 
 
-def with_earlier_use(topic: TopicRow, use: EarlierUse) -> TopicRow:
+def with_earlier_use(topic: TopicRow, use: EarlierNameUse) -> TopicRow:
     """Records in a new topic that its name has been used, if it has."""
     if not (use.next_version or use.epoch_s):
         return topic
@@ -72,7 +72,7 @@ def with_earlier_use(topic: TopicRow, use: EarlierUse) -> TopicRow:
 
 def first_lineage(topic: TopicRow) -> int:
     """Returns the lineage of a new topic. It is 0, unless that would repeat an epoch of the name's earlier topic."""
-    issued_s = EarlierUse.load(topic.config).epoch_s
+    issued_s = EarlierNameUse.load(topic.config).epoch_s
     if issued_s < epoch_s(topic.created_at, 0):
         return 0
     return issued_s

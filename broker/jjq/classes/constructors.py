@@ -21,14 +21,14 @@ from typing import Any, get_args
 
 from jjq.base.checks import short_repr
 
-Values = dict[str, Any]
+FieldValues = dict[str, Any]
 # What a validator raises for input that it does not expect.
-REFUSALS = (TypeError, ValueError, AttributeError, LookupError)
+VALIDATION_ERRORS = (TypeError, ValueError, AttributeError, LookupError)
 _ROUND_TRIP = {"round_trip": True, "warnings": False}
 PUSHED_AS: ContextVar[str | None] = ContextVar("pushed_as", default=None)  # the argument of the running `Record.to`
 
 
-class Ambiguous(Exception):
+class AmbiguousValue(Exception):
     """The stored fields could stand for different objects."""
 
 
@@ -46,7 +46,7 @@ def _warn_of_guess(kind: type, names: Collection[str], guess: str) -> None:
         )
 
 
-def construct(kind: Any, copy_values: Callable[[], Values]) -> Any:
+def construct(kind: Any, copy_values: Callable[[], FieldValues]) -> Any:
     """Creates a dataclass or pydantic model. `copy_values` returns a new copy each time, as validators may modify it."""
     field_values = copy_values()
     if PUSHED_AS.get() == "dict":
@@ -64,7 +64,7 @@ def construct(kind: Any, copy_values: Callable[[], Values]) -> Any:
     converted_fields = set() if instance is None else wrong_fields  # the fields that are also valid as input
     modes: dict[str, str] = {}  # of the fields that are passed in serialised form
 
-    def build_inputs() -> Values:
+    def build_inputs() -> FieldValues:
         return _serialize_fields(kind, copy_values(), modes)
 
     if hasattr(kind, "__pydantic_serializer__"):  # a serializer may undo what its validator does
@@ -80,7 +80,7 @@ def construct(kind: Any, copy_values: Callable[[], Values]) -> Any:
         if instance is not None and not wrong_fields:
             _warn_of_guess(kind, converted_fields, "object")
             return instance
-        with contextlib.suppress(*REFUSALS):
+        with contextlib.suppress(*VALIDATION_ERRORS):
             text = kind.__pydantic_serializer__.to_json(
                 _build_unvalidated(kind, copy_values()), by_alias=True, **_ROUND_TRIP
             )
@@ -104,12 +104,12 @@ def _json_fields(kind: Any) -> list[str]:
 
 
 def _try_instantiate(
-    kind: Any, inputs: Values, stored_values: Values, serialized_fields: Collection[str]
+    kind: Any, inputs: FieldValues, stored_values: FieldValues, serialized_fields: Collection[str]
 ) -> tuple[Any, set[str]]:
     """Returns the instance or None, and the fields that were changed or refused."""
     try:
         instance = _instantiate(kind, inputs)
-    except REFUSALS as error:
+    except VALIDATION_ERRORS as error:
         return None, _refused_fields(kind, error) & stored_values.keys() or set(stored_values)
     changed_fields = {
         name for name, value in stored_values.items() if _is_changed(value, _snapshot_field(instance, name))
@@ -118,7 +118,7 @@ def _try_instantiate(
     return instance, changed_fields | unequal_fields
 
 
-def _accept_normalization(kind: Any, build_inputs: Callable[[], Values], stored_values: Values) -> Any:
+def _accept_normalization(kind: Any, build_inputs: Callable[[], FieldValues], stored_values: FieldValues) -> Any:
     """Accepts changes that a second validation does not repeat, such as stripping spaces from a pushed dict's text."""
     instance = _instantiate(kind, build_inputs())
     changed_values = {
@@ -128,14 +128,14 @@ def _accept_normalization(kind: Any, build_inputs: Callable[[], Values], stored_
     }
     wrong_fields = list(changed_values)
     if PUSHED_AS.get() != "object":
-        with contextlib.suppress(*REFUSALS):
+        with contextlib.suppress(*VALIDATION_ERRORS):
             wrong_fields = _find_repeated_changes(kind, build_inputs(), instance, changed_values)
         # Repeated division ends at 0 or -1, which then looks normalised. A larger number shows the difference.
         suspects = [
-            name for name, value in changed_values.items() if family(type(value)) is Number and value in (0, -1)
+            name for name, value in changed_values.items() if type_family(type(value)) is Number and value in (0, -1)
         ]
         for name in suspects:
-            with contextlib.suppress(*REFUSALS, ArithmeticError):
+            with contextlib.suppress(*VALIDATION_ERRORS, ArithmeticError):
                 scaled_instance = _instantiate(kind, build_inputs() | {name: stored_values[name] * 10**12})
                 wrong_fields += _find_repeated_changes(kind, build_inputs(), scaled_instance, [name])
     if not wrong_fields:
@@ -143,14 +143,14 @@ def _accept_normalization(kind: Any, build_inputs: Callable[[], Values], stored_
         return instance
     name = wrong_fields[0]
     advice = ", or add a field_serializer that undoes the change" if hasattr(kind, "__pydantic_validator__") else ""
-    raise Ambiguous(
+    raise AmbiguousValue(
         f"{kind.__name__} changes {name!r} each time it is created, here from {short_repr(stored_values[name])} to "
         f"{short_repr(changed_values[name])}; if the record was pushed as a dict or as JSON, pass pushed_as='dict'; "
         f"otherwise convert the value before you create the object{advice}"
     )
 
 
-def _find_repeated_changes(kind: Any, inputs: Values, instance: Any, names: Collection[str]) -> list[str]:
+def _find_repeated_changes(kind: Any, inputs: FieldValues, instance: Any, names: Collection[str]) -> list[str]:
     first_values = {name: _snapshot_field(instance, name) for name in names}
     second_instance = _instantiate(kind, inputs | {name: getattr(instance, name) for name in names})
     return [name for name, value in first_values.items() if _is_changed(value, _snapshot_field(second_instance, name))]
@@ -178,7 +178,7 @@ def _snapshot_field(instance: Any, name: str) -> Any:
     return snapshot(getattr(instance, name, None))
 
 
-def family(kind: type) -> type:
+def type_family(kind: type) -> type:
     """Returns str, bytes or Number for their subclasses, which can share a column. Otherwise returns `kind`."""
     return next((base for base in (str, bytes, Number) if issubclass(kind, base)), kind)
 
@@ -190,7 +190,7 @@ def _is_changed(old_value: Any, new_value: Any) -> bool:
     """
     if old_value is new_value:
         return False
-    if type(old_value) is not type(new_value) and family(type(old_value)) is not family(type(new_value)):
+    if type(old_value) is not type(new_value) and type_family(type(old_value)) is not type_family(type(new_value)):
         return new_value is None or (type(old_value) is str and PUSHED_AS.get() == "object")
     if isinstance(old_value, dict):
         if old_value.keys() != new_value.keys():
@@ -209,19 +209,19 @@ def _refused_fields(kind: Any, error: Any) -> set[str]:
     return error_names | {name for name, info in fields for path in alias_paths(info) if path[0] in error_names}
 
 
-def _build_unvalidated(kind: Any, values: Values) -> Any:
+def _build_unvalidated(kind: Any, values: FieldValues) -> Any:
     instance = kind.model_construct(**values) if hasattr(kind, "model_construct") else object.__new__(kind)
     for name in values.keys() & pydantic_fields(kind):  # model_construct would prefer another field's alias
         object.__setattr__(instance, name, values[name])
     return instance
 
 
-def _serialize_fields(kind: Any, values: Values, modes: Mapping[str, str]) -> Values:
+def _serialize_fields(kind: Any, values: FieldValues, modes: Mapping[str, str]) -> FieldValues:
     """Replaces fields with the output of their serializers, unless those fail or exclude them."""
     serialized_values = {}
     is_root = getattr(kind, "__pydantic_root_model__", False)
     for name, mode in modes.items():
-        with contextlib.suppress(*REFUSALS):
+        with contextlib.suppress(*VALIDATION_ERRORS):
             options = {"mode": mode, "include": None if is_root else {name}, "by_alias": False, **_ROUND_TRIP}
             output = kind.__pydantic_serializer__.to_python(_build_unvalidated(kind, values), **options)
             serialized_values[name] = output if is_root else output[name]
@@ -243,7 +243,7 @@ def alias_paths(info: Any) -> list[Sequence[Any]]:
     return [] if alias is None else [getattr(choice, "path", [choice]) for choice in getattr(alias, "choices", [alias])]
 
 
-def _instantiate(kind: Any, values: Values) -> Any:
+def _instantiate(kind: Any, values: FieldValues) -> Any:
     if getattr(kind, "__pydantic_root_model__", False):
         return kind(*values.values())
     fields = dataclasses.fields(kind) if hasattr(kind, "__dataclass_fields__") else ()
@@ -256,7 +256,7 @@ def _instantiate(kind: Any, values: Values) -> Any:
     return instance
 
 
-def _validate_model(kind: Any, values: Values) -> Any:
+def _validate_model(kind: Any, values: FieldValues) -> Any:
     has_init = getattr(kind, "__pydantic_custom_init__", False)
     validator = kind.__pydantic_validator__
     if not has_init and tuple(map(int, sys.modules["pydantic"].VERSION.split(".")[:2])) >= (2, 11):
@@ -275,5 +275,5 @@ def _validate_model(kind: Any, values: Values) -> Any:
     instance = validator.validate_python(inputs)
     for name in values.keys() & fields.keys() - instance.model_fields_set if has_init else ():
         if getattr(instance, name) != values[name]:
-            raise Ambiguous(f"{kind.__name__}.__init__ drops {name!r}; pass it on, under its alias if it has one")
+            raise AmbiguousValue(f"{kind.__name__}.__init__ drops {name!r}; pass it on, under its alias if it has one")
     return instance

@@ -19,15 +19,15 @@ from jjq.base.checks import short_repr
 from jjq.classes.annotations import aliased_type, is_path_or_url
 from jjq.classes.constructors import (
     PUSHED_AS,
-    REFUSALS,
-    Ambiguous,
-    Values,
+    VALIDATION_ERRORS,
+    AmbiguousValue,
+    FieldValues,
     alias_paths,
     construct,
-    family,
     pydantic_config,
     pydantic_fields,
     snapshot,
+    type_family,
     warn_once,
 )
 from jjq.errors import InvalidArgument, SchemaMismatch
@@ -59,7 +59,7 @@ def to_instance(kind: Any, value: Any, subject: str, pushed_as: str | None = Non
     token = PUSHED_AS.set(pushed_as)
     try:
         return _convert_value(kind, {name: cell for name, cell in value.items() if name != "_deleted"})
-    except (*REFUSALS, Ambiguous) as error:
+    except (*VALIDATION_ERRORS, AmbiguousValue) as error:
         raise SchemaMismatch(f"{subject} does not fit {kind.__name__}: {error}") from error
     finally:
         PUSHED_AS.reset(token)
@@ -164,7 +164,7 @@ def _convert_value(kind: Any, value: Any, exact: bool = False) -> Any:
     if isinstance(value, list | dict) and origin not in _SCALARS:
         return _convert_collection(origin, arguments, value, exact)
     checks_family = exact and (is_text or arguments or origin in _SCALARS)
-    if checks_family and family(origin) is not family(type(value)):
+    if checks_family and type_family(origin) is not type_family(type(value)):
         raise ValueError(f"{short_repr(value)} is not {origin.__name__}")
     return value
 
@@ -172,7 +172,7 @@ def _convert_value(kind: Any, value: Any, exact: bool = False) -> Any:
 def _tagged_member(kind: Any, metadata: Sequence[Any], value: Any) -> Any:
     """The member of a union that a discriminator function chooses, or else `kind` itself."""
     for choose in filter(None, map(_discriminator, metadata)):
-        with contextlib.suppress(*REFUSALS):
+        with contextlib.suppress(*VALIDATION_ERRORS):
             tag = choose(_convert_value(Any, value))
             for member in typing.get_args(kind) if tag else ():
                 if any(getattr(item, "tag", None) == tag for item in getattr(member, "__metadata__", ())):
@@ -188,7 +188,7 @@ def _convert_union(members: Sequence[Any], value: Any, exact: bool) -> Any:
         for member in members:
             try:
                 candidates.append(_convert_value(member, value, is_exact))
-            except REFUSALS as error:
+            except VALIDATION_ERRORS as error:
                 errors.append(error)
         for candidate in candidates[1:]:
             _check_unambiguous(value, candidates[0], candidate)
@@ -207,7 +207,7 @@ def _check_unambiguous(value: Any, first_value: Any, other_value: Any) -> None:
     is_text = all(kind in (str, UUID) or is_path_or_url(kind) for kind in kinds)
     is_sequence = set(kinds) == {list, tuple} and snapshot(list(first_value)) == snapshot(list(other_value))
     if PUSHED_AS.get() == "object" or not (is_text or is_sequence):
-        raise Ambiguous(
+        raise AmbiguousValue(
             f"{short_repr(value)} {problem}; use one type, or give each class of the union a tag such as "
             "kind: Literal['refund']"
         )
@@ -242,7 +242,7 @@ def _allows_none(kind: Any) -> bool:
     return kind in (None, NoneType, Any, object)
 
 
-def _field_values(kind: Any, fields: Mapping[str, _Field], row: Values, exact: bool) -> Values:
+def _field_values(kind: Any, fields: Mapping[str, _Field], row: FieldValues, exact: bool) -> FieldValues:
     """The arguments for a class, by field name."""
     extra_values = {name: value for name, value in row.items() if name not in fields}
     extra_spellings = {name.lower(): name for name in extra_values}
@@ -279,6 +279,6 @@ def _value_at_path(value: Any, path: Sequence[Any]) -> Any:
     try:
         for step in path:
             value = (value if isinstance(step, int) else dict(value))[step]
-    except REFUSALS:
+    except VALIDATION_ERRORS:
         return None
     return value

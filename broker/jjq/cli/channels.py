@@ -12,10 +12,10 @@ from jjq.base.checks import byte_limit
 from jjq.base.clock import format_duration, parse_duration
 from jjq.base.suggestions import command_line
 from jjq.cli import arguments, output
-from jjq.cli.exits import NOTHING, OK
+from jjq.cli.exits import NO_RECORDS, OK
 from jjq.cli.invocation import Invocation, confirm
 from jjq.cli.overview import channel_counts
-from jjq.cli.parsing import Group, Setting, option, settings
+from jjq.cli.parsing import Group, SettingOption, option, setting_options
 from jjq.cli.records import output_option, record_printer
 from jjq.cli.usage import UsageError
 from jjq.errors import InvalidArgument, JjqError
@@ -55,8 +55,8 @@ class ChannelExists(JjqError):
 @_topic
 @_name
 @arguments.start_option
-@option("--ordered", "Deliver records with the same key one at a time, in order.", cls=Setting)
-@settings(_SETTINGS)
+@option("--ordered", "Deliver records with the same key one at a time, in order.", cls=SettingOption)
+@setting_options(_SETTINGS)
 @arguments.exist_ok_option
 def create(cli: Invocation, topic: str, name: str, start: Any, exist_ok: bool, **options: Any) -> None:
     """Create a channel on a topic."""
@@ -94,7 +94,7 @@ def _check_settings(channel: jjq.Channel, options: dict[str, Any]) -> None:
 @group.command(examples=["jjq channel alter orders billing --max-attempts none"])
 @_topic
 @_name
-@settings(_SETTINGS, show_defaults=False)
+@setting_options(_SETTINGS, show_defaults=False)
 def alter(cli: Invocation, topic: str, name: str, **options: Any) -> None:
     """Change a channel's settings for all its consumers.
 
@@ -160,7 +160,7 @@ def show(cli: Invocation, topic: str, name: str) -> None:
         }
         for consumer in info["consumers"]
     ]
-    cli.show(info, output.pairs(summary), output.Table(rows))
+    cli.show(info, output.format_pairs(summary), output.Table(rows))
 
 
 @group.command(examples=["jjq channel receive orders billing -n 100 --timeout 5 --json"])
@@ -205,7 +205,7 @@ def receive(
             if max_bytes is not None:
                 break  # another call would return a record even if it exceeded the limit
         channel.requeue_many(unacked_deliveries)
-    return NOTHING if records_left == count else OK
+    return NO_RECORDS if records_left == count else OK
 
 
 @group.command(examples=["jjq channel pause orders billing"])

@@ -86,7 +86,7 @@ def restore(cli: Invocation, url: str, adopt: bool) -> int:
         raise InvalidArgument("a bucket alone cannot restore a shared store; restore its PostgreSQL backup instead")
     with progress_bar("restore", quiet=cli.json) as progress:
         report = recovery.restore(url, cli.store_path(), progress, adopt=adopt)
-    cli.show(report.to_dict(), "\n".join(map(output.plain, str(report).splitlines())))
+    cli.show(report.to_dict(), "\n".join(map(output.printable_text, str(report).splitlines())))
     return DAMAGE if report.lost or report.skipped else OK
 
 
@@ -111,5 +111,5 @@ def _show_status(cli: Invocation, cold_status: dict[str, Any]) -> int:
         }
         for topic in cold_status["topics"]
     ]
-    cli.show(cold_status, output.pairs(summary), output.Table(rows, "no topics"))
+    cli.show(cold_status, output.format_pairs(summary), output.Table(rows, "no topics"))
     return ERROR if cold_status["warning"] else OK

@@ -18,9 +18,9 @@ from jjq.cli import arguments, output
 from jjq.cli.exits import interrupt_on_sigterm
 from jjq.cli.file_options import file_options, notifier, open_sources
 from jjq.cli.invocation import Invocation, confirm
-from jjq.cli.parsing import Command, Parsed, option
+from jjq.cli.parsing import Command, ParsedType, option
 from jjq.cli.progress import progress_bar
-from jjq.cli.push import Load
+from jjq.cli.push import TopicLoad
 from jjq.cli.round_trip import RoundTripCheck
 from jjq.cli.usage import UsageError
 from jjq.columns.declared_key import without_deleted
@@ -132,7 +132,7 @@ def overwrite(
                 f"This overwrites {output.count(count, 'row')} of topic {topic}.", replaces=not only_appends
             )
         with progress_bar(f"overwrite {topic}", quiet=cli.json, in_bytes=False) as report:
-            load = Load(handle, sources, Conventions(sources), report, key, None, None, (), False)
+            load = TopicLoad(handle, sources, Conventions(sources), report, key, None, None, (), False)
             is_piped = any(source.size is None for source in sources)
             correction.overwrite(tables(), row_filter, None if handle.schema is None else key, report, is_lazy=is_piped)
     cli.show(
@@ -142,7 +142,7 @@ def overwrite(
 
 @click.command(cls=Command, examples=["jjq topic restore flights '-10 minutes'"])
 @_name
-@click.argument("time", type=Parsed(arguments.position), required=False)
+@click.argument("time", type=ParsedType(arguments.position), required=False)
 @click.option("--version", type=int, metavar="N", help="A version from `jjq topic versions`, in place of TIME.")
 @arguments.yes_option
 def restore(cli: Invocation, topic: str, time: Any, version: int | None, yes: bool) -> None:

@@ -73,29 +73,29 @@ class OffsetTracker:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.next: dict[int, int] = {}
+        self.next_offsets: dict[int, int] = {}
         self.problems: list[str] = []
 
     def read(self, partition: int, first_offset: int, count: int) -> None:
-        expected_offset = self.next.get(partition, 0)
+        expected_offset = self.next_offsets.get(partition, 0)
         if first_offset != expected_offset:
             fault = "duplicate" if first_offset < expected_offset else "gap"
             self.problems.append(
                 f"{self.name}: partition {partition}: {fault}: got offset {first_offset}, expected {expected_offset}"
             )
-        self.next[partition] = max(expected_offset, first_offset + count)
+        self.next_offsets[partition] = max(expected_offset, first_offset + count)
 
 
-def value(number: int) -> bytes:
+def record_value(number: int) -> bytes:
     return b"%0*d" % (_VALUE_BYTES, number)
 
 
-def mismatches(records: Iterator[Record] | list[Record]) -> list[str]:
+def describe_mismatches(records: Iterator[Record] | list[Record]) -> list[str]:
     """Describe each record whose value does not match its offset."""
     return [
         f"partition {record.partition}: offset {record.offset} holds {record.value[:120]!r}"
         for record in records
-        if record.value != value(record.offset)
+        if record.value != record_value(record.offset)
     ]
 
 
@@ -154,12 +154,12 @@ def _run(
         last_positions = None
         deadline = 0.0
         while any(worker.has_lag(end_offsets) for worker in consumers) and not any(worker.failed for worker in workers):
-            positions = [dict(consumer.offsets.next) for consumer in consumers]
+            positions = [dict(consumer.offsets.next_offsets) for consumer in consumers]
             if positions != last_positions:
                 last_positions, deadline = positions, time.monotonic() + _STALL_S
             if time.monotonic() > deadline:
                 report.problems += [
-                    f"{consumer.offsets.name} is stuck at {consumer.offsets.next}; the end offsets are {end_offsets}"
+                    f"{consumer.offsets.name} is stuck at {consumer.offsets.next_offsets}; the end offsets are {end_offsets}"
                     for consumer in consumers
                     if consumer.has_lag(end_offsets)
                 ]
@@ -171,7 +171,7 @@ def _run(
     for worker in workers:
         report.problems += worker.problems()
     report.acknowledged = sum(producer.acknowledged for producer in producers)
-    report.read = sum(sum(consumer.offsets.next.values()) for consumer in consumers)
+    report.read = sum(sum(consumer.offsets.next_offsets.values()) for consumer in consumers)
     report.problems += [
         f"producer {producer.partition}: {counted(producer.acknowledged, 'record was', 'records were')} acknowledged, "
         f"{end_offsets[producer.partition]:,} are stored"
@@ -184,7 +184,7 @@ def _verify_log(store: Store, topic: Topic, report: CheckReport) -> None:
     for bounds in topic.offsets():
         report.records += bounds.end
         column = topic.read(partitions=[bounds.partition], columns=["value"], metadata=()).read_all().column("value")
-        expected_values = pa.array([value(number) for number in range(bounds.end)], pa.binary())
+        expected_values = pa.array([record_value(number) for number in range(bounds.end)], pa.binary())
         if not column.combine_chunks().equals(expected_values):
             report.problems.append(f"partition {bounds.partition}: the log differs from the pushed records")
     report.problems += [problem.message for problem in store.verify().problems]
@@ -280,7 +280,7 @@ class _Consumer(_Worker):
         self.start()
 
     def task(self) -> dict[str, Any]:
-        return {**self._task, "from": self.offsets.next}
+        return {**self._task, "from": self.offsets.next_offsets}
 
     def handle(self, report: Any) -> None:
         if isinstance(report, str):
@@ -289,7 +289,7 @@ class _Consumer(_Worker):
             self.offsets.read(*report)
 
     def has_lag(self, end_offsets: Mapping[int, int]) -> bool:
-        return any(self.offsets.next.get(partition, 0) < end for partition, end in end_offsets.items())
+        return any(self.offsets.next_offsets.get(partition, 0) < end for partition, end in end_offsets.items())
 
     def problems(self) -> list[str]:
         return [*self._errors, *self.offsets.problems]
@@ -315,7 +315,9 @@ def _push_forever(store: Store, task: Mapping[str, Any]) -> Iterator[int | None]
     if partition % 2:
         number = task["acknowledged"]
         while True:
-            table = pa.table({"value": pa.array([value(n) for n in range(number, number + _BATCH)], pa.binary())})
+            table = pa.table(
+                {"value": pa.array([record_value(n) for n in range(number, number + _BATCH)], pa.binary())}
+            )
             topic.push_table(
                 table, partition=partition, writer_id=f"{topic.name}-{partition}", batch_id=number // _BATCH
             )
@@ -325,11 +327,11 @@ def _push_forever(store: Store, task: Mapping[str, Any]) -> Iterator[int | None]
     rng = random.Random(number)  # noqa: S311
     while True:
         if rng.random() < 0.5:
-            topic.push(value(number), partition=partition)
+            topic.push(record_value(number), partition=partition)
             number += 1
         else:
             count = rng.randrange(1, 100)
-            topic.push_many([value(n) for n in range(number, number + count)], partition=partition)
+            topic.push_many([record_value(n) for n in range(number, number + count)], partition=partition)
             number += count
         yield number
 
@@ -351,7 +353,7 @@ def _poll_subscriber(store: Store, task: Mapping[str, Any]) -> Iterator[list[int
             records = subscriber.poll(500, timeout=1.0)
             if not records:
                 yield None
-            yield from mismatches(records)
+            yield from describe_mismatches(records)
             for partition in sorted({record.partition for record in records}):
                 offsets = [record.offset for record in records if record.partition == partition]
                 first_offset = offsets[0]

@@ -12,7 +12,7 @@ from jjq.cli import output
 from jjq.cli.exits import Terminated, interrupt_on_sigterm
 from jjq.cli.file_options import notifier, warnings_to
 from jjq.cli.invocation import Invocation
-from jjq.cli.progress import Report, progress_bar
+from jjq.cli.progress import ReportProgress, progress_bar
 from jjq.reports import DeltaExport
 
 _REPORT_EVERY_S = 30.0
@@ -25,7 +25,7 @@ class _Progress:
         self._title = title
         self._as_json = as_json
         self._stack = contextlib.ExitStack()
-        self._bar: Report | None = None
+        self._bar: ReportProgress | None = None
         self._reported_at = 0.0
 
     def __call__(self, done: int, total: int, step: str) -> None:

@@ -54,7 +54,7 @@ def check(cli: Invocation, no_kills: bool, **options: Any) -> int:
 
     with _test_store(cli) as path:
         report = crash_check.check(path, kills=not no_kills, **options)
-    cli.show(report.to_dict(), "\n".join(map(output.plain, str(report).splitlines())))
+    cli.show(report.to_dict(), "\n".join(map(output.printable_text, str(report).splitlines())))
     return OK if report.ok else DAMAGE
 
 
@@ -73,8 +73,8 @@ def bench(cli: Invocation, **options: Any) -> None:
     rows = [
         {
             "TEST": figure.what,
-            "RESULT": output.amount(figure.value, figure.unit),
-            "BASELINE": figure.peer and output.amount(figure.peer, figure.unit),
+            "RESULT": output.format_measurement(figure.value, figure.unit),
+            "BASELINE": figure.peer and output.format_measurement(figure.peer, figure.unit),
             "RATIO": figure.peer and f"{figure.value / figure.peer:.2f}",
             "BASELINE METHOD": figure.peer_is,
         }

@@ -118,7 +118,7 @@ def export(
         export_delta(cli, topic, file, follow=follow, on_data_loss=selection["on_data_loss"], **options)
         return
     _refuse_options("needs --format delta", "follow", "interval", "partition_by", "grace_hours")
-    target = Export(None if file is None else Path(file), file_format, raw=raw, overwrite=overwrite)
+    target = FileExport(None if file is None else Path(file), file_format, raw=raw, overwrite=overwrite)
     with interrupt_on_sigterm(), warnings_to(notifier(as_json=cli.json)), cli.open() as store:
         source = store.topic(topic)
         reader = source.read(partitions=None if partition is None else [partition], **selection)
@@ -137,7 +137,7 @@ def _refuse_options(reason: str, *names: str) -> None:
             raise UsageError(f"--{name.replace('_', '-')} {reason}")
 
 
-class Export:
+class FileExport:
     """A checked destination and format for rows."""
 
     def __init__(self, file: Path | None, file_format: str | None, *, raw: bool, overwrite: bool) -> None:
@@ -155,7 +155,7 @@ class Export:
         self._encoder = _CsvEncoder("\t" if suffix == ".tsv" else ",", raw=raw)
 
     def write(
-        self, cli: Invocation, reader: pa.RecordBatchReader, integers: Sequence[str] = (), **summary_fields: str
+        self, cli: Invocation, reader: pa.RecordBatchReader, integer_columns: Sequence[str] = (), **summary_fields: str
     ) -> None:
         """Write the rows and print a summary that includes `summary_fields`.
 
@@ -173,14 +173,14 @@ class Export:
                     output.write_data(stream, encoder.header(reader.schema.names))
                 for batch in _slice_batches(reader):
                     output.write_data(
-                        stream, encoder.rows(batch) if file_format == "csv" else _json_lines(batch, integers)
+                        stream, encoder.rows(batch) if file_format == "csv" else _json_lines(batch, integer_columns)
                     )
                     records += len(batch)
-        if encoder.escaped:
-            cells = output.count(encoder.escaped, "cell")
+        if encoder.escaped_cells:
+            cells = output.count(encoder.escaped_cells, "cell")
             notifier(as_json=cli.json)(f"prefixed {cells} with ' to prevent spreadsheet formulas; --raw disables this")
-        if encoder.emptied:
-            nulls = output.count(encoder.emptied, "null")
+        if encoder.emptied_nulls:
+            nulls = output.count(encoder.emptied_nulls, "null")
             notifier(as_json=cli.json)(f"wrote {nulls} of the only column as empty text; --raw writes blank lines")
         if file is not None:
             summary = {**summary_fields, "file": str(file), "format": file_format, "records": records}
@@ -262,8 +262,8 @@ class _CsvEncoder:
     def __init__(self, delimiter: str, *, raw: bool) -> None:
         self._delimiter = delimiter
         self._raw = raw
-        self.escaped = 0
-        self.emptied = 0  # nulls that were written as empty text
+        self.escaped_cells = 0
+        self.emptied_nulls = 0  # nulls that were written as empty text
 
     def header(self, names: list[str]) -> bytes:
         return self.rows(pa.record_batch({name: [name] for name in names}))
@@ -276,7 +276,7 @@ class _CsvEncoder:
             # Most readers skip a blank line, but in a text column only that can tell null from empty text.
             is_text = batch.schema.types[0] in (pa.string(), pa.binary())
             if not (is_text and self._raw):
-                self.emptied += columns[0].null_count if is_text else 0
+                self.emptied_nulls += columns[0].null_count if is_text else 0
                 columns = [columns[0].cast(pa.string()).fill_null("")]
         buffer = pa.BufferOutputStream()
         options = csv.WriteOptions(include_header=False, delimiter=self._delimiter)
@@ -296,5 +296,5 @@ class _CsvEncoder:
         if self._raw:
             return column
         formulas = pc.match_substring_regex(column, f"^{FORMULA_START}")
-        self.escaped += formulas.true_count
+        self.escaped_cells += formulas.true_count
         return pc.if_else(formulas, pc.binary_join_element_wise("'", column, ""), column)

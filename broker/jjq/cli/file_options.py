@@ -130,9 +130,9 @@ def _could_be_a_value(path: Path | str) -> bool:
 
 def _delta_table_at(url: str) -> TableFolder:
     require_deltalake()
-    from jjq.store.delta.location import Location
+    from jjq.store.delta.location import DeltaLocation
 
-    location = Location(url)
+    location = DeltaLocation(url)
     try:
         has_log = bool(location.log_entries())
     except OSError as error:

@@ -9,7 +9,7 @@ import click
 import jjq
 from jjq.cli import arguments, output
 from jjq.cli.invocation import Invocation, confirm
-from jjq.cli.parsing import Group, Parsed, option
+from jjq.cli.parsing import Group, ParsedType, option
 
 group = Group("group", "Inspect, reset and delete Kafka consumer groups.")
 _name = click.argument("name", metavar="GROUP")
@@ -79,7 +79,7 @@ def show(cli: Invocation, name: str) -> None:
         }
         for partition in info.partitions
     ]
-    cli.show(_to_document(info), output.pairs(summary), output.Table(members), output.Table(partitions))
+    cli.show(_to_document(info), output.format_pairs(summary), output.Table(members), output.Table(partitions))
 
 
 @group.command(
@@ -87,13 +87,15 @@ def show(cli: Invocation, name: str) -> None:
     examples=["jjq group reset billing earliest", "jjq group reset billing '-1 hour' --topic orders"],
 )
 @_name
-@click.argument("start", type=Parsed(arguments.position))
+@click.argument("start", type=ParsedType(arguments.position))
 @option("--topic TOPIC", "Reset only this topic, which may be new to the group.  [default: all of its topics]")
 @option("--create", "Create the group if it does not exist; needs --topic.")
 def reset(cli: Invocation, name: str, start: Any, topic: str | None, create: bool) -> None:
     with cli.open() as store:
         info = store.reset_group(name, start, topic=topic, create=create)
-    cli.show(_to_document(info), f"group {output.plain(name)} reset; {output.count(info.records, 'record')} to read")
+    cli.show(
+        _to_document(info), f"group {output.printable_text(name)} reset; {output.count(info.records, 'record')} to read"
+    )
 
 
 @group.command(examples=["jjq group delete billing --yes", "jjq group delete billing --topic orders --yes"])
@@ -102,7 +104,7 @@ def reset(cli: Invocation, name: str, start: Any, topic: str | None, create: boo
 @arguments.yes_option
 def delete(cli: Invocation, name: str, topic: str | None, yes: bool) -> None:
     """Delete a group whose consumers have stopped; the topics keep their records."""
-    subject = output.plain(f"group {name}" if topic is None else f"offsets of group {name} in topic {topic}")
+    subject = output.printable_text(f"group {name}" if topic is None else f"offsets of group {name} in topic {topic}")
     with cli.open() as store:
         info = store.group(name)
         confirm(yes, f"This deletes the {subject}.")

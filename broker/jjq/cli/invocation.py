@@ -98,6 +98,6 @@ def confirm(yes: bool, consequence: str) -> None:
         return
     if not (sys.stdin.isatty() and sys.stderr.isatty()):
         raise UsageError(f"{consequence} Nothing was changed; add --yes to confirm")
-    print(f"{output.plain(consequence)} Continue? [y/N] ", end="", file=sys.stderr, flush=True)
+    print(f"{output.printable_text(consequence)} Continue? [y/N] ", end="", file=sys.stderr, flush=True)
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
         raise UsageError("nothing was changed")

@@ -25,7 +25,7 @@ def job_blocks(jobs: Sequence[JobStats]) -> list[output.Block]:
     ]
 
 
-def reader_blocks(readers: Sequence[ReaderStats], empty: str) -> list[output.Block]:
+def reader_blocks(readers: Sequence[ReaderStats], empty_message: str) -> list[output.Block]:
     """Lay out a table of readers of any kind, and a line for each problem."""
     rows = [
         {
@@ -44,7 +44,7 @@ def reader_blocks(readers: Sequence[ReaderStats], empty: str) -> list[output.Blo
         for reader in readers
         for problem in reader["problems"]
     ]
-    return [output.Table(rows, empty), "\n".join(map(output.plain, problems))]
+    return [output.Table(rows, empty_message), "\n".join(map(output.printable_text, problems))]
 
 
 def job_warnings(jobs: Sequence[JobStats]) -> str:
@@ -55,7 +55,7 @@ def job_warnings(jobs: Sequence[JobStats]) -> str:
             lines.append(f"warning: {lost_records} deleted before query {job['name']} read them")
         if job["outdated"]:
             lines.append(f"warning: {job['location']} has rows that were since corrected or erased; export it again")
-    return "\n".join(map(output.plain, lines))
+    return "\n".join(map(output.printable_text, lines))
 
 
 def source_name(source: Mapping[str, Any]) -> str:

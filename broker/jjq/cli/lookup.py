@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import click
 
 from jjq.access.row_keys import from_text
-from jjq.cli.exits import NOTHING, OK
+from jjq.cli.exits import NO_RECORDS, OK
 from jjq.cli.invocation import Invocation
 from jjq.cli.parsing import Command, option
 from jjq.cli.records import output_option, record_printer
@@ -35,4 +35,4 @@ def get(
         parsed_keys = [from_text(handle, key) for key in keys]
         rows = handle.get_many(parsed_keys, columns=columns, metadata=METADATA, on_data_loss=on_data_loss)
     print_records(row for batch in rows.to_batches() for row in to_records(topic, batch, handle.schema is None))
-    return OK if len(rows) else NOTHING
+    return OK if len(rows) else NO_RECORDS

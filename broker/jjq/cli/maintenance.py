@@ -40,7 +40,7 @@ def backup(cli: Invocation, directory: str, check: bool, accept_loss: bool) -> N
 
     with progress_bar("backup", quiet=cli.json) as progress:
         report = recovery.backup(cli.store_path(), directory, progress, check=check, accept_loss=accept_loss)
-    cli.show(report.to_dict(), "\n".join(map(output.plain, str(report).splitlines())))
+    cli.show(report.to_dict(), "\n".join(map(output.printable_text, str(report).splitlines())))
 
 
 @click.command(cls=Command, local_only=True, examples=["jjq restore /mnt/backup/jjq --store /srv/jjq"])
@@ -54,7 +54,7 @@ def restore(cli: Invocation, backup: str) -> None:
 
     with progress_bar("restore", quiet=cli.json) as progress:
         report = recovery.restore_backup(backup, cli.store_path(), progress)
-    cli.show(report.to_dict(), "\n".join(map(output.plain, str(report).splitlines())))
+    cli.show(report.to_dict(), "\n".join(map(output.printable_text, str(report).splitlines())))
 
 
 @click.command(cls=Command, examples=["jjq verify", "jjq verify --sample 10% --json"])
@@ -137,7 +137,7 @@ def maintain(cli: Invocation, grace: int | None, follow: bool, metrics_port: int
         *(f"failed: {error}" for error in report.errors),
         *(f"left alone: {path}" for path in report.kept),
     ]
-    cli.show(report.to_dict(), "\n".join(map(output.plain, lines)))
+    cli.show(report.to_dict(), "\n".join(map(output.printable_text, lines)))
     return ERROR if report.errors else OK
 
 
@@ -166,6 +166,6 @@ def _run_service(cli: Invocation, host: str, port: int | None) -> None:
     metrics = contextlib.nullcontext() if port is None else maintainer.serve_metrics(host, port)
     with contextlib.suppress(KeyboardInterrupt), interrupt_on_sigterm(), metrics as url, cli.open() as store:
         text = f"maintaining {settings.location}" + (f", with metrics at {url}" if url else "")
-        cli.show({"store": settings.location, "metrics": url}, output.plain(text))
+        cli.show({"store": settings.location, "metrics": url}, output.printable_text(text))
         sys.stdout.flush()
         maintainer.run(store)

@@ -24,7 +24,7 @@ def size(count: float | None) -> str:
     return "-" if count is None else sized(count)
 
 
-def amount(value: float, unit: str) -> str:
+def format_measurement(value: float, unit: str) -> str:
     """Format a rate (`/s`) or a time (`s`) to three digits: `12.3k/s`, `45.6 us`."""
     if unit == "s":
         scale, name = next(((s, n) for s, n in ((1.0, "s"), (1e-3, "ms")) if value >= s), (1e-6, "us"))
@@ -68,7 +68,7 @@ def with_instants(document: Mapping[str, Any], *names: str) -> dict[str, Any]:
     return {**document, **{name: instant(document[name]) for name in names}}
 
 
-def plain(text: object) -> str:
+def printable_text(text: object) -> str:
     """Escape control characters, so that the text is safe to print on a terminal."""
     string = str(text)
     return string if string.isprintable() else "".join(c if c.isprintable() else repr(c)[1:-1] for c in string)
@@ -91,14 +91,14 @@ def warn(message: str) -> None:
     print(f"jjq: {safe(message)}", file=sys.stderr, flush=True)
 
 
-def pairs(values: Mapping[str, object]) -> str:
+def format_pairs(values: Mapping[str, object]) -> str:
     """Format one aligned name and value per line."""
-    width = max(len(plain(name)) for name in values)
-    return "\n".join(f"{plain(name):{width}}  {_format_cell(value)}" for name, value in values.items())
+    width = max(len(printable_text(name)) for name in values)
+    return "\n".join(f"{printable_text(name):{width}}  {_format_cell(value)}" for name, value in values.items())
 
 
 def _format_cell(value: object) -> str:
-    return "-" if value is None else plain(value)
+    return "-" if value is None else printable_text(value)
 
 
 @dataclass
@@ -106,7 +106,7 @@ class Table:
     """Rows keyed by heading. With no rows, `empty_message` goes to standard error, so that a pipe receives no lines."""
 
     rows: Sequence[Mapping[str, object]]
-    empty: str = ""
+    empty_message: str = ""
 
     def __bool__(self) -> bool:
         return bool(self.rows)
@@ -115,7 +115,7 @@ class Table:
         """Yield each column's heading and cells, and whether it is numeric."""
         for heading in self.rows[0]:
             cells = [_format_cell(row[heading]) for row in self.rows]
-            yield [plain(heading), *cells], all(cell[:1].isdigit() or cell == "-" for cell in cells)
+            yield [printable_text(heading), *cells], all(cell[:1].isdigit() or cell == "-" for cell in cells)
 
     def __str__(self) -> str:
         columns = []
@@ -162,13 +162,13 @@ def _render_styled(table: Table) -> str:
 def show(*blocks: Block) -> None:
     if text := render(blocks):
         print(text, flush=True)
-    elif isinstance(blocks[0], Table) and blocks[0].empty:
-        print(blocks[0].empty, file=sys.stderr)
+    elif isinstance(blocks[0], Table) and blocks[0].empty_message:
+        print(blocks[0].empty_message, file=sys.stderr)
 
 
 def describe_damage(damage: Mapping[str, Any]) -> str:
     topic = "" if damage["what"] == "topic" else f" of topic {damage['topic']}"
-    return plain(f"{damage['what']} {damage['name']}{topic} is left out: {damage['error']}")
+    return printable_text(f"{damage['what']} {damage['name']}{topic} is left out: {damage['error']}")
 
 
 def report_damage(damaged: Sequence[Mapping[str, Any]], *, as_json: bool) -> int:

@@ -60,7 +60,7 @@ def with_rates(stats: Stats, old_stats: Stats | None) -> dict[str, Any]:
     }
 
 
-def blocks(stats: Stats, *, busiest_first: bool = False) -> list[output.Block]:
+def stats_blocks(stats: Stats, *, busiest_first: bool = False) -> list[output.Block]:
     """Lay out a snapshot. `busiest_first` sorts topics by push rate and consumers by backlog."""
     topics = stats["topics"]
     subscribers = stats["subscribers"]
@@ -82,7 +82,7 @@ def blocks(stats: Stats, *, busiest_first: bool = False) -> list[output.Block]:
         output.Table(list(map(_transaction_row, stats.get("transactions", [])))),
         *pipe_blocks(stats.get("pipes", [])),
         *job_blocks(stats.get("jobs", [])),
-        "\n".join(f"subscribed: {output.plain(names)}" for names in subscriptions),
+        "\n".join(f"subscribed: {output.printable_text(names)}" for names in subscriptions),
         _describe_hot_store(stats["hot"]),
     ]
 
@@ -96,7 +96,7 @@ def _restart_advice(pipe: str) -> str:
     )
 
 
-def pipe_blocks(pipes: Sequence[Stats], empty: str = "") -> list[output.Block]:
+def pipe_blocks(pipes: Sequence[Stats], empty_message: str = "") -> list[output.Block]:
     """A table of pipes, and the reason for each one that is stopped or delayed."""
     rows = [
         {"PIPE": pipe["name"], **{name.upper(): pipe[name] for name in ("source", "target", "format", "state")}}
@@ -109,7 +109,7 @@ def pipe_blocks(pipes: Sequence[Stats], empty: str = "") -> list[output.Block]:
     for name, rebuild in ((pipe["name"], pipe["rebuild"]) for pipe in pipes if pipe.get("rebuild")):
         detail = rebuild["problem"] or f"its lag is {output.number(rebuild['lag'])}"
         problems.append(f"the rebuild of pipe {name} is {rebuild['state']}: {detail}")
-    return [output.Table(rows, empty), "\n".join(map(output.plain, problems))]
+    return [output.Table(rows, empty_message), "\n".join(map(output.printable_text, problems))]
 
 
 def _heading_lines(stats: Stats) -> list[str]:
@@ -140,7 +140,7 @@ def _heading_lines(stats: Stats) -> list[str]:
         )
         wait_reasons = last_run["did"].get("waiting", [])
         lines += [f"retention of {reason}" for reason in wait_reasons]
-    return [output.plain(line) for line in lines]
+    return [output.printable_text(line) for line in lines]
 
 
 def _free_space(store: Stats) -> str:
@@ -160,7 +160,7 @@ def _format_count(value: Any) -> str:
     return str(len(value)) if isinstance(value, list) else output.number(value)
 
 
-def per_second(value: float | None) -> str:
+def format_rate(value: float | None) -> str:
     if value is None:
         return "-"
     return f"{value:,.0f}" if value >= 10 or value == 0 else f"{value:.1f}"
@@ -180,7 +180,7 @@ def _hidden_row(topic: Stats) -> dict[str, object]:
 def _topic_row(topic: Stats) -> dict[str, object]:
     return {
         "TOPIC": topic["name"],
-        "PER S": per_second(topic["records_per_s"]),
+        "PER S": format_rate(topic["records_per_s"]),
         "RECORDS": output.number(topic["records"]),
         "SIZE": output.size(topic["bytes"]),
         "PUSHED": output.number(topic["pushed_records"]),
@@ -212,7 +212,7 @@ def _subscriber_row(subscriber: Stats) -> dict[str, object]:
     return {
         "SUBSCRIBER": subscriber["name"],
         "TOPIC": subscriber["topic"],
-        "PER S": per_second(subscriber.get("read_per_s")),
+        "PER S": format_rate(subscriber.get("read_per_s")),
         **lag_columns(subscriber),
     }
 
@@ -241,7 +241,7 @@ def _channel_row(channel: Stats) -> dict[str, object]:
     return {
         "CHANNEL": channel["name"] + (" (paused)" if channel["paused"] else ""),
         "TOPIC": channel["topic"],
-        "PER S": per_second(channel.get("acked_per_s")),
+        "PER S": format_rate(channel.get("acked_per_s")),
         **channel_counts(channel, "depth", "in_flight", "deferred", "requeued", "timed_out", "dead", "lost"),
         "CONSUMERS": len(channel["consumers"]),
     }

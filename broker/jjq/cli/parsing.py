@@ -22,7 +22,7 @@ Handler = Callable[..., int | None]  # returns the exit code; None means success
 Decorator = Callable[[Handler], Handler]
 
 
-class Parsed(click.types.FuncParamType):  # type: ignore[type-arg]  # not generic in click 8.1
+class ParsedType(click.types.FuncParamType):  # type: ignore[type-arg]  # not generic in click 8.1
     """A parameter type backed by a function that raises InvalidArgument."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
@@ -42,7 +42,7 @@ class Choice(click.Choice):  # type: ignore[type-arg]  # not generic in click 8.
         return value
 
 
-class Setting(click.Option):
+class SettingOption(click.Option):
     """An option that reaches the command only when given, so that `none` differs from leaving it out."""
 
 
@@ -56,15 +56,15 @@ def option(spec: str, text: str, parse: Any = None, **attributes: Any) -> Decora
     if isinstance(parse, tuple):
         parse = Choice(parse)
     elif parse is not None and not isinstance(parse, click.ParamType):
-        parse = Parsed(parse)
+        parse = ParsedType(parse)
     type_attributes: dict[str, Any] = {"metavar": metavar, "type": parse} if metavar or parse else {"is_flag": True}
     return click.option(*names, help=text, show_default="default" in attributes, **type_attributes, **attributes)
 
 
-def settings(rows: Sequence[tuple[str, str, Any, str]], *, show_defaults: bool = True) -> Decorator:
+def setting_options(rows: Sequence[tuple[str, str, Any, str]], *, show_defaults: bool = True) -> Decorator:
     """Declare a `SettingOption` for each (spec, help, parse, default) row. The default is only for display."""
     options = [
-        option(spec, f"{text}  [default: {default}]" if show_defaults else text, parse, cls=Setting)
+        option(spec, f"{text}  [default: {default}]" if show_defaults else text, parse, cls=SettingOption)
         for spec, text, parse, default in rows
     ]
     return lambda handler: functools.reduce(lambda inner, add: add(inner), reversed(options), handler)
@@ -155,7 +155,7 @@ class Command(click.Command):
         return []
 
     def invoke(self, ctx: click.Context) -> Any:
-        for name in (str(param.name) for param in self.params if isinstance(param, Setting)):
+        for name in (str(param.name) for param in self.params if isinstance(param, SettingOption)):
             if ctx.get_parameter_source(name) is not ParameterSource.COMMANDLINE:
                 del ctx.params[name]
         assert self.callback is not None

@@ -6,13 +6,13 @@ import contextlib
 import sys
 from collections.abc import Callable, Iterator
 
-from jjq.cli.output import plain
+from jjq.cli.output import printable_text
 
-Report = Callable[[int, int | None, str], None]  # bytes done, total bytes if known, and a detail to display
+ReportProgress = Callable[[int, int | None, str], None]  # bytes done, total bytes if known, and a detail to display
 
 
 @contextlib.contextmanager
-def progress_bar(title: str, *, quiet: bool, in_bytes: bool = True) -> Iterator[Report]:
+def progress_bar(title: str, *, quiet: bool, in_bytes: bool = True) -> Iterator[ReportProgress]:
     """Yield a function that updates the bar. The bar is erased at the end."""
     if quiet or not sys.stderr.isatty():
         yield lambda *_: None
@@ -29,9 +29,9 @@ def progress_bar(title: str, *, quiet: bool, in_bytes: bool = True) -> Iterator[
         transient=True,
         redirect_stdout=False,
     )
-    task = bar.add_task(plain(title), total=None)
+    task = bar.add_task(printable_text(title), total=None)
     with bar:
         bar.console.show_cursor()  # a killed process could not restore a hidden cursor
         yield lambda done, total, detail: bar.update(
-            task, completed=done, total=total, description=plain(f"{title} {detail}")
+            task, completed=done, total=total, description=printable_text(f"{title} {detail}")
         )

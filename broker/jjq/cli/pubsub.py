@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from jjq.cli import arguments, output
-from jjq.cli.exits import NOTHING, OK
+from jjq.cli.exits import NO_RECORDS, OK
 from jjq.cli.invocation import Invocation
 from jjq.cli.parsing import Command, option
 from jjq.cli.usage import UsageError
@@ -62,10 +62,10 @@ def subscribe(
         while message_count != count and (message := subscription.get_message(timeout=timeout)):
             message_count += 1
             print(output.to_json(message) if cli.json else _format_message(message), flush=True)
-    return OK if message_count else NOTHING
+    return OK if message_count else NO_RECORDS
 
 
 def _format_message(message: dict[str, Any]) -> str:
     payload = message["data"]
     text = payload.decode(errors="backslashreplace") if isinstance(payload, bytes) else payload
-    return output.plain(f"{message['channel'].decode()}  {text}")
+    return output.printable_text(f"{message['channel'].decode()}  {text}")

@@ -23,7 +23,7 @@ from jjq.cli.exits import interrupt_on_sigterm
 from jjq.cli.file_options import file_options, notifier, open_sources, schema_for
 from jjq.cli.invocation import Invocation
 from jjq.cli.parsing import Command, option
-from jjq.cli.progress import Report, progress_bar
+from jjq.cli.progress import ReportProgress, progress_bar
 from jjq.cli.usage import UsageError
 from jjq.columns.declared_key import DELETED, without_deleted
 from jjq.columns.headers import check_headers, headers_array
@@ -137,7 +137,7 @@ def push(
             # The bar would overwrite input that is being typed.
             is_interactive = os.isatty(0) and any(source.input_file.path is None for source in sources)
             with progress_bar(f"push {target.name}", quiet=cli.json or is_interactive) as report:
-                load = Load(target, sources, conventions, report, **metadata)
+                load = TopicLoad(target, sources, conventions, report, **metadata)
                 totals = load.commit(store, writer, batch) if atomic or writer is not None else load.stream()
             if warning := unused_names(sources):
                 notify(warning)
@@ -201,13 +201,13 @@ def _find_topic(store: jjq.Store, name: str, files: Sequence[Path | str], *, cre
 
 
 @dataclass
-class Load:
+class TopicLoad:
     """Writes the inputs to a topic and counts the records."""
 
     topic: jjq.Topic
     sources: Sequence[Source]
     conventions: Conventions
-    report: Report
+    report: ReportProgress
     key: str | None
     partition: int | None
     timestamp: str | None

@@ -66,7 +66,13 @@ class _TablePrinter:
                 values = record.value if isinstance(record.value, dict) else {"value": record.value}
                 if not (self._widths or self._rows):
                     self._rows.append(
-                        ["PARTITION", "OFFSET", "TIMESTAMP", "KEY", *(output.plain(name.upper()) for name in values)]
+                        [
+                            "PARTITION",
+                            "OFFSET",
+                            "TIMESTAMP",
+                            "KEY",
+                            *(output.printable_text(name.upper()) for name in values),
+                        ]
                     )
                 cells = [
                     record.partition,
@@ -95,5 +101,7 @@ def _format_cell(value: Any) -> str:
     if value is None:
         return "-"
     json_value = output.jsonable(value)
-    text = output.plain(json_value if isinstance(json_value, str) else json.dumps(json_value, ensure_ascii=False))
+    text = output.printable_text(
+        json_value if isinstance(json_value, str) else json.dumps(json_value, ensure_ascii=False)
+    )
     return text if len(text) <= _MAX_CELL_CHARS else text[: _MAX_CELL_CHARS - 1] + "…"

@@ -21,8 +21,8 @@ class _CellChange(NamedTuple):
     """A kind of cell that a round trip changes, with tests for its stored form and its loaded form."""
 
     types: tuple[pa.DataType, ...]
-    stored: Callable[[pa.Array], pa.Array]
-    loaded: Callable[[pa.Array], pa.Array]
+    test_stored: Callable[[pa.Array], pa.Array]
+    test_loaded: Callable[[pa.Array], pa.Array]
     problem: str
 
 
@@ -67,15 +67,15 @@ class RoundTripCheck:
         self._changes = [_BYTES] + ([] if raw else [_FORMULA]) + ([] if reads_nulls else [_NULL, _NAN])
         self._suspects: dict[tuple[str, _CellChange], None] = {}
 
-    def record_suspects(self, loaded: pa.Table, names: Iterable[str]) -> None:
-        for name in filter(loaded.schema.names.__contains__, names):
+    def record_suspects(self, table: pa.Table, names: Iterable[str]) -> None:
+        for name in filter(table.schema.names.__contains__, names):
             for change in self._changes:
-                if loaded[name].type in change.types and pc.any(change.loaded(loaded[name])).as_py():
+                if table[name].type in change.types and pc.any(change.test_loaded(table[name])).as_py():
                     self._suspects[name, change] = None
 
     def check(self, read_stored: Callable[[list[str]], Iterable[pa.RecordBatch]]) -> None:
         with contextlib.suppress(Forbidden, DataLoss):  # rows that cannot be read can still be replaced
             for batch in read_stored([name for name, _ in self._suspects]) if self._suspects else ():
                 for name, change in self._suspects:
-                    if change.stored(batch[name]).true_count:
+                    if change.test_stored(batch[name]).true_count:
                         raise UsageError(f"nothing was changed, because column {name!r} would {change.problem}")

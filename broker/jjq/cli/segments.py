@@ -88,7 +88,7 @@ def show(cli: Invocation, segment: str, topic: str | None) -> int:
         "previous": info.previous,
         "next": info.next,
     }
-    cli.show(_to_document(info), output.pairs(summary))
+    cli.show(_to_document(info), output.format_pairs(summary))
     return code
 
 

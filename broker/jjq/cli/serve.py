@@ -11,7 +11,7 @@ import click
 
 from jjq.cli import arguments
 from jjq.cli.invocation import DEFAULT_STORE, NEEDS_DIRECTORY, Invocation
-from jjq.cli.parsing import Command, option, settings
+from jjq.cli.parsing import Command, option, setting_options
 from jjq.cli.usage import UsageError
 from jjq.server.settings import FIELDS, ServerSettings, is_size, load
 
@@ -20,7 +20,7 @@ _METAVARS = {"Path": "FILE", "int": "N", "float": "SECONDS", "str": "TEXT"}
 config_option = option("--config FILE", "TOML file of broker settings.  [default: $JJQ_CONFIG]", arguments.FILE)
 
 
-def shown_default(default: Any) -> str:
+def format_default(default: Any) -> str:
     """Format a default as a user would type it: `64MB`, `none`."""
     if default is None or default == ():
         return "none"
@@ -42,7 +42,7 @@ def _describe_setting(name: str) -> tuple[str, str, Any, str]:
         f"--{flag}/--no-{flag}" if type_name == "bool" else f"--{flag} {metavar}",
         f"{description[0].upper()}{description[1:].rstrip('.')}.",
         click.Path(readable=False) if type_name == "Path" else None,
-        shown_default(field.default),
+        format_default(field.default),
     )
 
 
@@ -66,7 +66,7 @@ def load_settings(cli: Invocation, config: Path | None, **flags: Any) -> ServerS
     ],
 )
 @config_option
-@settings([_describe_setting(name) for name in FIELDS if name != "store"])
+@setting_options([_describe_setting(name) for name in FIELDS if name != "store"])
 def serve(cli: Invocation, **flags: Any) -> None:
     """Serve a store over Arrow Flight, HTTP and any other protocol that is given a port.
 

@@ -13,7 +13,7 @@ import pyarrow as pa
 from jjq.access.data_loss import ON_DATA_LOSS
 from jjq.cli import arguments, output
 from jjq.cli.exits import interrupt_on_sigterm
-from jjq.cli.export import FORMATS, Export, rows_of
+from jjq.cli.export import FORMATS, FileExport, rows_of
 from jjq.cli.file_options import notifier, warnings_to
 from jjq.cli.invocation import Invocation
 from jjq.cli.parsing import Command, option
@@ -57,7 +57,7 @@ def sql(
     from jjq.store.sql.query import quote_name, require_duckdb
 
     duckdb = require_duckdb()
-    export = Export(file, file_format, raw=raw, overwrite=overwrite)
+    export = FileExport(file, file_format, raw=raw, overwrite=overwrite)
     with interrupt_on_sigterm(), warnings_to(notifier(as_json=cli.json)), cli.open() as store:
         relation = store.sql(query, on_data_loss=on_data_loss)
         names = relation.columns
@@ -105,7 +105,7 @@ def _print_table(batches: Iterator[pa.RecordBatch]) -> None:
     rows = [
         {name: _format_cell(value) for name, value in row.items()} for row in itertools.islice(all_rows, _TABLE_ROWS)
     ]
-    output.show(output.Table(rows, empty="no rows"))
+    output.show(output.Table(rows, empty_message="no rows"))
     if next(all_rows, None) is not None:
         output.warn(f"these are the first {_TABLE_ROWS:,} rows; add --format csv for all of them")
 

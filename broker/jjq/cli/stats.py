@@ -15,7 +15,7 @@ import jjq
 from jjq.cli import arguments, output
 from jjq.cli.invocation import Invocation
 from jjq.cli.job_tables import job_document
-from jjq.cli.overview import Stats, blocks, with_rates
+from jjq.cli.overview import Stats, stats_blocks, with_rates
 from jjq.cli.parsing import Command, option
 from jjq.system import posix
 
@@ -26,7 +26,7 @@ def stats(cli: Invocation, topic: str | None) -> int:
     """Print statistics for topics, consumers and maintenance."""
     with cli.open() as store:
         snapshot = store.stats(topic)
-    cli.show(_to_document(snapshot), *blocks(snapshot))
+    cli.show(_to_document(snapshot), *stats_blocks(snapshot))
     return output.report_damage(snapshot["damaged"], as_json=cli.json)
 
 
@@ -48,7 +48,9 @@ def top(cli: Invocation, topic: str | None, interval: float, once: bool) -> int:
             if cli.json:
                 print(output.to_json(_to_document(snapshot)), flush=True)
             else:
-                print(output.render(blocks(snapshot, busiest_first=True)), end="\n" if once else "\n\n", flush=True)
+                print(
+                    output.render(stats_blocks(snapshot, busiest_first=True)), end="\n" if once else "\n\n", flush=True
+                )
             code = output.report_damage(snapshot["damaged"], as_json=cli.json)
             if once:
                 return code
@@ -84,7 +86,7 @@ def _draw_until_quit(snapshots: Iterator[Stats], interval: float) -> Stats:
         while True:
             snapshot = next(snapshots)
             heading = [f"every {interval:g} s; press q to quit", *map(output.describe_damage, snapshot["damaged"])]
-            frame = output.render(["\n".join(heading), *blocks(snapshot, busiest_first=True)])
+            frame = output.render(["\n".join(heading), *stats_blocks(snapshot, busiest_first=True)])
             live.update(Text.from_ansi(frame, no_wrap=True, overflow="ellipsis"), refresh=True)
             deadline = time.monotonic() + interval
             while (wait_s := deadline - time.monotonic()) > 0 and select.select([sys.stdin], [], [], wait_s)[0]:

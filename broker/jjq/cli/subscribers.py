@@ -13,10 +13,10 @@ from jjq.api.damage import DamageReports, describe_existing
 from jjq.base.clock import is_unit
 from jjq.base.suggestions import command_line
 from jjq.cli import arguments, output
-from jjq.cli.exits import NOTHING, OK
+from jjq.cli.exits import NO_RECORDS, OK
 from jjq.cli.invocation import Invocation, confirm
 from jjq.cli.overview import lag_columns
-from jjq.cli.parsing import Command, Group, Parsed, option
+from jjq.cli.parsing import Command, Group, ParsedType, option
 from jjq.cli.records import output_option, record_printer
 from jjq.cli.usage import UsageError
 
@@ -34,7 +34,7 @@ _subscriber = click.argument("subscriber")
 def pop(cli: Invocation, subscriber: str, count: int, timeout: float | None, layout: str | None) -> int:
     """Take a subscriber's next records and advance its cursor."""
     print_records = record_printer(cli, layout)
-    code = NOTHING
+    code = NO_RECORDS
     with cli.open(wait_s=timeout) as store, store.subscriber(subscriber) as handle:
         records = itertools.islice(iter(lambda: handle.pop(timeout=timeout), None), min(count, sys.maxsize))
         for record in records:
@@ -52,7 +52,7 @@ def peek(cli: Invocation, subscriber: str, timeout: float | None, layout: str | 
     """Print a subscriber's next record without advancing its cursor."""
     with cli.open(wait_s=timeout) as store, store.subscriber(subscriber) as handle:
         if (record := handle.peek(timeout=timeout)) is None:
-            return NOTHING
+            return NO_RECORDS
         record_printer(cli, layout)([record])
     return OK
 
@@ -123,7 +123,7 @@ def show(cli: Invocation, subscriber: str) -> None:
         {"PARTITION": lag["partition"], "POSITION": lag["position"], "END": lag["end"], **lag_columns(lag)}
         for lag in info["partitions"]
     ]
-    cli.show(info, output.pairs(summary), output.Table(rows))
+    cli.show(info, output.format_pairs(summary), output.Table(rows))
 
 
 @group.command(
@@ -131,7 +131,7 @@ def show(cli: Invocation, subscriber: str) -> None:
     examples=["jjq subscriber seek billing earliest", "jjq subscriber seek billing -100"],
 )
 @_subscriber
-@click.argument("start", type=Parsed(arguments.position))
+@click.argument("start", type=ParsedType(arguments.position))
 def seek(cli: Invocation, subscriber: str, start: Any) -> None:
     with cli.open() as store, store.subscriber(subscriber) as handle:
         handle.seek(start)

@@ -17,7 +17,7 @@ from jjq.cli.arguments import integer, or_none, positive
 from jjq.cli.file_options import file_options, notifier, open_sources, schema_for, warnings_to
 from jjq.cli.invocation import Invocation, confirm
 from jjq.cli.job_tables import job_blocks, job_document
-from jjq.cli.parsing import Group, Parsed, Setting, option, settings
+from jjq.cli.parsing import Group, ParsedType, SettingOption, option, setting_options
 from jjq.cli.usage import UsageError
 from jjq.loading.options import ReadOptions
 from jjq.model import is_hidden
@@ -100,7 +100,7 @@ def _to_config(options: dict[str, Any]) -> dict[str, Any]:
     ]
 )
 @_name
-@option("--partitions N", "Number of partitions.  [default: 1]", positive, cls=Setting)
+@option("--partitions N", "Number of partitions.  [default: 1]", positive, cls=SettingOption)
 @option(
     "--column NAME:TYPE",
     "A column; repeatable. Types: string, binary, bool, int8 to int64, float, double, date, timestamp, "
@@ -117,11 +117,13 @@ def _to_config(options: dict[str, Any]) -> dict[str, Any]:
     "--key COLUMNS",
     "Comma-separated columns that identify a row. The key and the partitions cannot change later.",
     lambda text: [name.strip() for name in text.split(",")],
-    cls=Setting,
+    cls=SettingOption,
 )
-@option("--sequence-by COLUMN", "The change of a key with the highest value in this column wins.", str, cls=Setting)
+@option(
+    "--sequence-by COLUMN", "The change of a key with the highest value in this column wins.", str, cls=SettingOption
+)
 @arguments.exist_ok_option
-@settings(_SETTINGS)
+@setting_options(_SETTINGS)
 @file_options
 def create(
     cli: Invocation,
@@ -235,7 +237,7 @@ def describe(cli: Invocation, topic: str) -> None:
         {"DRAFT": draft["name"], "SIZE": output.size(draft["bytes"]), "CREATED": draft["at"]}
         for draft in info.get("drafts", ())
     ]
-    cli.show(info, output.pairs(summary), output.Table(rows), output.Table(drafts), *job_blocks(info["jobs"]))
+    cli.show(info, output.format_pairs(summary), output.Table(rows), output.Table(drafts), *job_blocks(info["jobs"]))
 
 
 @group.command(
@@ -246,8 +248,8 @@ def describe(cli: Invocation, topic: str) -> None:
 )
 @_name
 @option("--add-column NAME:TYPE", "Append a nullable column; repeatable.", arguments.column, multiple=True)
-@option("--partitions N", "Grow to N partitions. Keys are then spread over all of them.", positive, cls=Setting)
-@settings(_SETTINGS, show_defaults=False)
+@option("--partitions N", "Grow to N partitions. Keys are then spread over all of them.", positive, cls=SettingOption)
+@setting_options(_SETTINGS, show_defaults=False)
 def alter(cli: Invocation, topic: str, add_column: Sequence[pa.Field], **options: Any) -> None:
     """Change settings, or add columns or partitions.
 
@@ -290,7 +292,7 @@ def empty(cli: Invocation, topic: str, yes: bool) -> None:
     examples=["jjq topic trim greetings 0=1 --yes", "jjq topic trim greetings '-7 days' --yes"],
 )
 @_name
-@click.argument("before", type=Parsed(arguments.position))
+@click.argument("before", type=ParsedType(arguments.position))
 @arguments.yes_option
 def trim(cli: Invocation, topic: str, before: Any, yes: bool) -> None:
     with cli.open() as store:
@@ -392,7 +394,10 @@ def erase_replaced(cli: Invocation, topic: str, yes: bool) -> None:
     An overwrite or rebuild that is still running fails. To delete one draft, pass its name to `jjq topic delete`.
     """
     with cli.open() as store:
-        confirm(yes, f"This deletes every earlier topic {output.plain(topic)} and all drafts. It cannot be reverted.")
+        confirm(
+            yes,
+            f"This deletes every earlier topic {output.printable_text(topic)} and all drafts. It cannot be reverted.",
+        )
         erased = store.erase_replaced(topic)
     text = f"the earlier topic {topic} and any drafts were erased" if erased else f"no earlier topic {topic} is kept"
     cli.show({"topic": topic, "erased": erased}, text)
@@ -450,8 +455,10 @@ def _list_consumers(store: jjq.Store, topic: str) -> dict[str, Any]:
 
 
 def _show_outcome(cli: Invocation, topic: jjq.Topic, outcome: str) -> None:
-    columns = ", ".join(output.plain(f"{field.name} {field.type}") for field in topic.schema or ()) or "plain values"
-    columns += output.plain(f"; key {', '.join(topic.key)}") if topic.key else ""
+    columns = (
+        ", ".join(output.printable_text(f"{field.name} {field.type}") for field in topic.schema or ()) or "plain values"
+    )
+    columns += output.printable_text(f"; key {', '.join(topic.key)}") if topic.key else ""
     cli.show(
         _to_document(topic) if cli.json else None,  # describing reads every partition
         f"topic {topic.name} {outcome}: {output.count(topic.partitions, 'partition')}, {columns}; "

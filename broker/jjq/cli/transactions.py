@@ -19,7 +19,7 @@ def abort(cli: Invocation, name: str, yes: bool) -> None:
 
     Flink does not write the records again if a checkpoint includes them.
     """
-    subject = output.plain(f"transaction {name}")
+    subject = output.printable_text(f"transaction {name}")
     with cli.open() as store:
         confirm(yes, f"This discards the records of {subject}.")
         aborted = store.abort_transaction(name)

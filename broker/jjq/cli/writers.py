@@ -168,7 +168,7 @@ def _detail_blocks(writer: WriterInfo, job: JobStats | None) -> list[output.Bloc
     }
     query = writer.query
     if query is None:
-        return [output.pairs(summary)]
+        return [output.format_pairs(summary)]
     summary["name"] = query.name
     summary["application"] = query.application
     summary["application ID"] = query.application_id
@@ -176,12 +176,12 @@ def _detail_blocks(writer: WriterInfo, job: JobStats | None) -> list[output.Bloc
     offsets = "\n".join(map(_offsets_line, query.source_offsets))
     if job is None:
         summary["state"] = "not listed"
-        return [output.pairs(summary), offsets]
+        return [output.format_pairs(summary), offsets]
     summary["dead-letter topic"] = job["dead_letter"]
     summary["targets"] = ", ".join(job["targets"]) or None
     summary["state"] = job["state"]
     sources = [{"SOURCE": source_name(source), "LAG": output.number(source["lag"])} for source in job["sources"]]
-    return [output.pairs(summary), output.Table(sources), job_warnings([job]), offsets]
+    return [output.format_pairs(summary), output.Table(sources), job_warnings([job]), offsets]
 
 
 def _why_unusable(source_offsets: str) -> str | None:
@@ -198,7 +198,7 @@ def _why_unusable(source_offsets: str) -> str | None:
 def _offsets_line(source_offsets: str) -> str:
     reason = _why_unusable(source_offsets)
     if reason is None:
-        return f"startingOffsets  {output.plain(source_offsets)}"
+        return f"startingOffsets  {output.printable_text(source_offsets)}"
     return f"one source has no startingOffsets: {reason}"
 
 

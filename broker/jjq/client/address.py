@@ -21,7 +21,7 @@ _URL = re.compile(r"(jjq(?:\+tls)?)://(\[[0-9A-Fa-f:.]+\]|[\w.-]+)(?::([0-9]{1,5
 _TLS_PROBE_S = 2.0  # timeout of the TLS probe
 _NO_FLIGHT_ADVICE = "this is not a Flight port; `jjq serve` prints the Flight address, by default jjq://host:4750"
 _NO_RESPONSE_PHRASES = ("before receiving SETTINGS frame", "Endpoint closing")
-GUESSES = {  # keyed by whether the address uses TLS
+UNREACHABLE_ADVICE = {  # keyed by whether the address uses TLS
     False: "is `jjq serve` running there? If it uses TLS, connect with jjq+tls://",
     True: "is `jjq serve` running there? It may require a client certificate",
 }
@@ -68,7 +68,7 @@ class Address:
         return f"jjq{'+tls' if self.tls else ''}://{self.host}:{self.port}"
 
 
-def known_error(error: Exception) -> JjqError | None:
+def broker_error_of(error: Exception) -> JjqError | None:
     """The error that the broker sent, or None for a connection failure."""
     reply = getattr(error, "extra_info", None)
     if reply:

@@ -8,6 +8,6 @@ READ_OPTIONS = (
 )
 
 
-def aligned(batch: pa.RecordBatch) -> pa.RecordBatch:
+def align_batch(batch: pa.RecordBatch) -> pa.RecordBatch:
     """Returns a batch with aligned buffers. It is copied if this version of pyarrow cannot align it on receipt."""
     return batch.copy_to(pa.default_cpu_memory_manager()) if READ_OPTIONS is None else batch

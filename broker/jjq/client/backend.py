@@ -27,11 +27,11 @@ from jjq.client.direct_read import LocalFiles
 from jjq.client.jobs import RemoteJobs
 from jjq.client.pipes import RemotePipes
 from jjq.client.pubsub import RemotePubSub
-from jjq.client.session import Session
+from jjq.client.session import ClientSession
 from jjq.client.subscriber import RemoteSubscriber
 from jjq.client.topic import RemoteReader, RemoteTopicLog, unpack_topic
 from jjq.client.views import RemoteViews
-from jjq.client.writer_positions import RemotePositions
+from jjq.client.writer_positions import RemoteWriterPositions
 from jjq.errors import InvalidArgument
 from jjq.history.queries import QueryInfo
 from jjq.model import (
@@ -56,7 +56,7 @@ _COPY_S = 3600.0  # the wait for an action that may copy records
 class Client(Backend):
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
-        self.state = self._session = Session(connection)
+        self.state = self._session = ClientSession(connection)
         self.create_topics, self.default_partitions = self._session.create_topics, self._session.default_partitions
 
     @property
@@ -213,14 +213,14 @@ class Client(Backend):
         self, slices: list[Slice], schema: pa.Schema, metadata: Sequence[str], target_bytes: int
     ) -> Iterator[pa.RecordBatch]:
         fetch = self.reader(slices[0].topic_id, slices[0].topic).read
-        if not self._session.direct.applies_to(slices):
+        if not self._session.direct_reader.applies_to(slices):
             return fetch(slices, schema, metadata, target_bytes)
-        return self._session.direct.read_all(fetch, slices, schema, metadata, target_bytes)
+        return self._session.direct_reader.read_all(fetch, slices, schema, metadata, target_bytes)
 
     def see_files(self, directory: Path) -> None:
         local_files = LocalFiles(directory, self.state.id)
-        local_files.available()
-        self._session.direct.files = local_files
+        local_files.is_available()
+        self._session.direct_reader.files = local_files
 
     def await_records(self, end_offsets: Sequence[tuple[str, int, int]], seconds: float) -> bool:
         return any(
@@ -289,8 +289,8 @@ class Client(Backend):
         run_id: str | None = self.connection.ask("last_run", writer_id=writer_id)
         return run_id
 
-    def writer_positions(self) -> RemotePositions:
-        return RemotePositions(self._session)
+    def writer_positions(self) -> RemoteWriterPositions:
+        return RemoteWriterPositions(self._session)
 
     def reset_writer(self, writer_id: str) -> bool:
         return bool(self.connection.act("reset_writer", once=True, writer_id=writer_id))
@@ -412,7 +412,7 @@ class Client(Backend):
         """Does nothing, because the broker's maintenance checks the cold store."""
 
     def see_cold_store(self) -> None:
-        self._session.direct.use_bucket = True
+        self._session.direct_reader.use_bucket = True
 
     def begin_maintenance(self) -> None:
         """Does nothing, because the broker runs maintenance."""

@@ -20,30 +20,30 @@ from jjq.base.awaiting import executor, in_thread, with_lock
 from jjq.base.backoff import retrying_until
 from jjq.base.clock import host
 from jjq.client.handle import RemoteHandle
-from jjq.client.session import Session
+from jjq.client.session import ClientSession
 from jjq.errors import InvalidArgument, JjqError
 from jjq.model import TAKE_BYTES, ChannelCounts, ConsumerInfo
 
 _CLOSING_S = 2.0  # how long `close` waits for the replies of other threads' receives
-_MOST_CANCELLED = 4  # a receive waits while this many cancelled requests still run, because each occupies threads
-_MOST_MISSES = 2  # a call keeps its records once it has lost them this often while no coroutine collected any
+_MAX_CANCELLED = 4  # a receive waits while this many cancelled requests still run, because each occupies threads
+_MAX_MISSES = 2  # a call keeps its records once it has lost them this often while no coroutine collected any
 
 
-class _Collections:
+class _CollectionCounter:
     """Counts how often this process's coroutines have collected records of one channel."""
 
     count = 0
 
 
-_collections: weakref.WeakValueDictionary[tuple[str, int], _Collections] = weakref.WeakValueDictionary()
+_collections: weakref.WeakValueDictionary[tuple[str, int], _CollectionCounter] = weakref.WeakValueDictionary()
 
 
 class RemoteChannel(RemoteHandle, Channel):
-    def __init__(self, session: Session, *args: Any) -> None:
+    def __init__(self, session: ClientSession, *args: Any) -> None:
         super().__init__(session, *args)
         self._busy_threads: set[int] = set()  # the threads that may hold deliveries which no caller has seen
         self._closing = False
-        self._collections = _collections.setdefault((session.identity, self.id), _Collections())
+        self._collections = _collections.setdefault((session.identity, self.id), _CollectionCounter())
         self._reclaim_lock = threading.Lock()  # held while uncollected records are released
         self._reclaims = 0
         self._requests: set[threading.Event] = set()  # an event for each running request, set if it was cancelled
@@ -52,7 +52,7 @@ class RemoteChannel(RemoteHandle, Channel):
     def _can_release(self) -> bool:
         return self._session.features.releases
 
-    def _about(self) -> dict[str, Any]:
+    def _counterpart_args(self) -> dict[str, Any]:
         process = self._process or (host(), os.getpid())
         return {"channel": [self._topic.id, self.name, self.id, self._max_in_flight, *process]}
 
@@ -74,7 +74,9 @@ class RemoteChannel(RemoteHandle, Channel):
         while wait is not None:
             reclaims = self._reclaims
             collections = self._collections.count
-            if deliveries := await self._await_fetch(max_records, wait, max_bytes, keeps=misses >= _MOST_MISSES):
+            if deliveries := await self._await_fetch(
+                max_records, wait, max_bytes, keeps_uncollected=misses >= _MAX_MISSES
+            ):
                 self._collections.count += 1
                 return deliveries
             is_reclaimed = self._reclaims != reclaims
@@ -82,11 +84,13 @@ class RemoteChannel(RemoteHandle, Channel):
             wait = next(waits, 0.0 if is_reclaimed else None)
         return []
 
-    async def _await_fetch(self, max_records: int, wait: float, max_bytes: int, *, keeps: bool) -> list[Delivery]:
+    async def _await_fetch(
+        self, max_records: int, wait: float, max_bytes: int, *, keeps_uncollected: bool
+    ) -> list[Delivery]:
         fetch = functools.partial(self._fetch, max_records, max_bytes=max_bytes)
         collected = threading.Event()
         deadline = time.monotonic() + wait
-        while wait and sum(request.is_set() for request in self._requests.copy()) >= _MOST_CANCELLED:
+        while wait and sum(request.is_set() for request in self._requests.copy()) >= _MAX_CANCELLED:
             await asyncio.sleep(min(wait, 0.02))
             wait = max(0.0, deadline - time.monotonic())
 
@@ -98,7 +102,7 @@ class RemoteChannel(RemoteHandle, Channel):
                 fetch(wait)
             finally:
                 self._requests.discard(collected)
-            if self._prefetched_deliveries and not keeps:
+            if self._prefetched_deliveries and not keeps_uncollected:
                 with contextlib.suppress(RuntimeError):  # the interpreter is exiting
                     executor().submit(self._reclaim_unless, collected)
 
@@ -140,7 +144,7 @@ class RemoteChannel(RemoteHandle, Channel):
         with self._marking_thread_busy():
             if self._closing:
                 raise self._closed_error()
-            while self._lost and not self._prefetched_deliveries:
+            while self._lost_replies and not self._prefetched_deliveries:
                 self._take("receive", 0.0, self._buffer_reply, max_records=max_records, **limit)
             if self._prefetched_deliveries:
                 return
@@ -154,7 +158,7 @@ class RemoteChannel(RemoteHandle, Channel):
 
     def _interrupt(self) -> None:
         if self._can_release and not self._closed:
-            self._session.connection.tell("interrupt_receive", handle=self._handle, **self._about())
+            self._session.connection.tell("interrupt_receive", handle=self._handle, **self._counterpart_args())
 
     def _return_ahead(self) -> None:
         """Releases the buffered deliveries. An older broker cannot do that, so they then stay for the next caller."""
@@ -182,7 +186,7 @@ class RemoteChannel(RemoteHandle, Channel):
         while self._busy_threads - {threading.get_ident()} and time.monotonic() < deadline:
             self._interrupt()  # repeated, because it can reach the broker before the receive
             time.sleep(pause := min(0.1, 2 * pause))
-        while self._lost:
+        while self._lost_replies:
             self._take("receive", 0.0, self._buffer_reply, max_records=1)
         self._return_ahead()
 

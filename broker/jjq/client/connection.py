@@ -23,19 +23,19 @@ from jjq.base.backoff import Backoff, retry_limit
 from jjq.base.checks import between
 from jjq.base.forks import register_at_fork
 from jjq.client.address import (
-    GUESSES,
+    UNREACHABLE_ADVICE,
     Address,
+    broker_error_of,
     client_options,
     failure_reason,
     is_unsent,
-    known_error,
     probe_tls,
     setting_hint,
 )
 from jjq.client.alignment import READ_OPTIONS
-from jjq.client.brokers import Brokers, Link, leak
+from jjq.client.brokers import BrokerLink, KnownBrokers, leak
 from jjq.client.consumer_streams import ConsumerStreams
-from jjq.client.greenlets import blocking, has_greenlets
+from jjq.client.greenlets import call_blocking, has_greenlets
 from jjq.errors import BrokerUnavailable, InvalidArgument, JjqError, StoreClosed, StoreError, TooManyRequests
 
 StateCallback = Callable[[str], object]
@@ -47,7 +47,7 @@ ANSWER_S = 60.0  # timeout of an action that does not wait for records
 _MARGIN_S = 15.0  # added to the timeout of one that does
 _PING_S = 7.0  # a broker drops a session after 30 s of silence
 _PING_ANSWER_S = 5.0
-_MOST_WAITING = 100  # the most unanswered requests to list in a request
+_MAX_WAITING_NUMBERS = 100  # the most unanswered requests to list in a request
 _WAIT_S = 5.0  # the longest wait of one request
 _WAIT_MAIN_S = 1.0  # shorter in the main thread, which handles signals only between requests
 _NO_FORKS = (
@@ -71,35 +71,37 @@ def _check_not_forked() -> None:
 class _RequestNumber:
     """Numbers a request for the duration of a `with` block. All requests below `done` have been answered."""
 
-    __slots__ = ("__weakref__", "_connection", "_first", "done", "id")
+    __slots__ = ("__weakref__", "_connection", "_first_attempt", "done", "id")
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self._first: tuple[str, str] | None = None  # the session and broker of the first attempt that may have run
+        self._first_attempt: tuple[str, str] | None = (
+            None  # the session and broker of the first attempt that may have run
+        )
 
-    def fields(self, client: Link, repeated: bool) -> dict[str, Any]:
+    def retry_fields(self, client: BrokerLink, repeated: bool) -> dict[str, Any]:
         """The retry fields of one attempt. An empty `broker` says that earlier attempts went to another session."""
-        if self._first is None or not repeated:
-            self._first = client.session, self._connection.broker
-        session, broker = self._first
+        if self._first_attempt is None or not repeated:
+            self._first_attempt = client.session, self._connection.broker
+        session, broker = self._first_attempt
         broker = broker if session == client.session else ""
         fields = {"session": client.session, "broker": broker, "id": self.id, "done": self.done, "again": repeated}
-        if self._connection._lost:
+        if self._connection._lost_replies:
             with self._connection._mutex:
-                return fields | {"lost": list(self._connection._lost)}
+                return fields | {"lost": list(self._connection._lost_replies)}
         return fields
 
     def __enter__(self) -> _RequestNumber:
         connection = self._connection
         with connection._mutex:
             self.id = next(connection._numbers)
-            connection._outstanding[self.id] = None
-            self.done = next(iter(connection._outstanding))
+            connection._unanswered_numbers[self.id] = None
+            self.done = next(iter(connection._unanswered_numbers))
         return self
 
     def __exit__(self, *_: object) -> None:
         with self._connection._mutex:
-            del self._connection._outstanding[self.id]
+            del self._connection._unanswered_numbers[self.id]
 
 
 class LostReply:
@@ -141,7 +143,7 @@ class Connection:
         self._headers = (
             [] if token is None else [(wire.TOKEN_HEADER.encode(), f"Bearer {_check_token(token)}".encode())]
         )
-        self.brokers = Brokers(seeds, client_options(self.address, tls_ca, tls_cert, tls_key))
+        self.brokers = KnownBrokers(seeds, client_options(self.address, tls_ca, tls_cert, tls_key))
         self.hello_options = self.options(_PING_ANSWER_S)  # for checking a further connection
         self._streams = ConsumerStreams(self._headers, self.hello_options)
         self.failed_over_at = float("-inf")
@@ -151,15 +153,15 @@ class Connection:
         self.broker = ""  # the ID of the broker instance that last replied; it changes on restart
         self._pid = os.getpid()
         self._mutex = threading.Lock()
-        self._flight: Link | None = None
+        self._link: BrokerLink | None = None
         self._state = ""
         self.ping_now = False
         self._closed = threading.Event()
         self._numbers = itertools.count(1)
-        self._outstanding: dict[int, None] = {}  # unanswered request numbers, ascending
-        self._lost: weakref.WeakValueDictionary[int, LostReply] = weakref.WeakValueDictionary()
-        self.idle: list[Callable[[], None]] = []  # called periodically to free unused resources
-        self.forked: list[Callable[[], None]] = []  # called in a forked child
+        self._unanswered_numbers: dict[int, None] = {}  # unanswered request numbers, ascending
+        self._lost_replies: weakref.WeakValueDictionary[int, LostReply] = weakref.WeakValueDictionary()
+        self.idle_callbacks: list[Callable[[], None]] = []  # called periodically to free unused resources
+        self.fork_callbacks: list[Callable[[], None]] = []  # called in a forked child
         _connections.add(self)
 
     def __repr__(self) -> str:
@@ -167,18 +169,18 @@ class Connection:
 
     def ask(self, name: str, /, *, answer_s: float = ANSWER_S, **args: Any) -> Any:
         """Runs a read-only action, which is safe to repeat."""
-        return self.persist(lambda client, _: client.action(name, {"args": args}, self.options(answer_s)))
+        return self.call_with_retries(lambda client, _: client.action(name, {"args": args}, self.options(answer_s)))
 
     def ask_on_stream(self, name: str, /, *, answer_s: float = ANSWER_S, **args: Any) -> Any:
         """Like `ask`, for a frequent action. It uses a consumer's stream if the broker offers one."""
 
-        def send(client: Link, _: bool) -> Any:
+        def send(client: BrokerLink, _: bool) -> Any:
             reply = self._streams.send(client, name, {"args": args}, answer_s)
             if reply is None:
                 return client.action(name, {"args": args}, self.options(answer_s))
             return wire.decode(reply)
 
-        return self.persist(send)
+        return self.call_with_retries(send)
 
     def act(
         self,
@@ -196,76 +198,81 @@ class Connection:
         A restarted broker cannot deduplicate a resent action. It runs it again or, with `once`, raises
         BrokerUnavailable. `envelope` has fields that an older broker may ignore.
         """
-        with self.numbered() as number:
+        with self.next_request_number() as number:
             body = {"args": args, "once": once, **(envelope or {})}
             return self._send(name, body, number, number.id, wait_s + _MARGIN_S if wait_s else answer_s)
 
     def take(
-        self, name: str, args: dict[str, Any], wait_s: float, keep: Callable[[Any], object], lost: list[LostReply]
+        self,
+        name: str,
+        args: dict[str, Any],
+        wait_s: float,
+        store_reply: Callable[[Any], object],
+        lost_replies: list[LostReply],
     ) -> None:
         """Like `act`, for an action that removes something from the broker. Its reply is passed to `store_reply`.
 
         If the call fails before that, the request joins `lost_replies`, and the next call fetches its reply instead.
         """
-        with self.numbered() as number:
+        with self.next_request_number() as number:
             with self._mutex:
-                request = lost.pop(0) if lost else LostReply(number.id)
+                request = lost_replies.pop(0) if lost_replies else LostReply(number.id)
             try:
                 answer_s = wait_s + _MARGIN_S if wait_s else ANSWER_S
-                keep(self._send(name, {"args": args}, number, request.number, answer_s))
+                store_reply(self._send(name, {"args": args}, number, request.number, answer_s))
             except BaseException as error:
                 # An older broker drops the reply, and then rejects its number as invalid.
                 if not (isinstance(error, JjqError) and (error._settled or isinstance(error, InvalidArgument))):
                     with self._mutex:
-                        self._lost[request.number] = request
-                        lost.append(request)
+                        self._lost_replies[request.number] = request
+                        lost_replies.append(request)
                 raise
             with self._mutex:
-                self._lost.pop(request.number, None)
+                self._lost_replies.pop(request.number, None)
 
     def _send(self, name: str, body: dict[str, Any], number: _RequestNumber, request: int, answer_s: float) -> Any:
-        if len(waiting_numbers := list(self._outstanding)) <= _MOST_WAITING:
+        if len(waiting_numbers := list(self._unanswered_numbers)) <= _MAX_WAITING_NUMBERS:
             body["waiting"] = waiting_numbers  # lets the broker drop other saved replies during a long wait
 
-        def send(client: Link, repeated: bool) -> Any:
-            message = body | number.fields(client, repeated) | {"id": request}
+        def send(client: BrokerLink, repeated: bool) -> Any:
+            message = body | number.retry_fields(client, repeated) | {"id": request}
             if name not in wire.STREAMED_ACTIONS:
                 return client.action(name, message, self.options(answer_s))
             if (reply := self._streams.send(client, name, message, answer_s)) is not None:
                 return wire.decode(reply)
-            call_link = client.carrier(number, self.hello_options)
+            call_link = client.link_for_consumer(number, self.hello_options)
             try:
                 return call_link.action(name, message, self.options(answer_s))
             finally:
                 call_link.consumer_calls.discard(number)
 
-        return self.persist(send, safe=False, repeatable=not body.get("once"))
+        return self.call_with_retries(send, read_only=False, repeatable=not body.get("once"))
 
-    def grant(self, credit: list[Any], wait_s: float) -> bytes | None:
+    def grant_credit(self, credit: list[Any], wait_s: float) -> bytes | None:
         """Grants credit for one live delivery, and returns its encoded records, or None if live delivery has ended."""
-        return self.persist(
+        return self.call_with_retries(
             lambda client, _: self._streams.send(client, wire.CREDIT, [client.session, *credit], wait_s + _MARGIN_S)
         )
 
     def tell(self, name: str, /, **args: Any) -> None:
         """Sends a cleanup action once and ignores failures; the broker also cleans up when the session expires."""
         with self._mutex:
-            client = self._flight
+            client = self._link
         if client is not None and not self.closed and os.getpid() == self._pid:
             self._send_once(client, name, args)
 
-    def _send_once(self, client: Link, name: str, args: dict[str, Any]) -> None:
+    def _send_once(self, client: BrokerLink, name: str, args: dict[str, Any]) -> None:
         with contextlib.suppress(flight.FlightError, pa.ArrowException, OSError):
             client.action(name, {"args": args, "session": client.session}, self.options(_PING_ANSWER_S))
 
-    def numbered(self) -> _RequestNumber:
+    def next_request_number(self) -> _RequestNumber:
         """Allocates the next request number."""
         return _RequestNumber(self)
 
-    def wait_s(self, left: float | None, *, in_thread: bool = False) -> float:
+    def wait_s(self, remaining_s: float | None, *, in_thread: bool = False) -> float:
         """Returns how long the next request may wait for records. With `in_thread`, another thread sends it."""
         max_s = _WAIT_S if in_thread or threading.current_thread() is not threading.main_thread() else _WAIT_MAIN_S
-        return max_s if left is None else min(max_s, left)
+        return max_s if remaining_s is None else min(max_s, remaining_s)
 
     def waits(self, seconds: float | None, *, in_thread: bool = False) -> Iterator[float]:
         """Splits a timeout into the waits of successive requests, which may end early. Yields at least once."""
@@ -278,7 +285,9 @@ class Connection:
     def options(self, timeout: float | None = None) -> flight.FlightCallOptions:
         return flight.FlightCallOptions(timeout=timeout, headers=self._headers, read_options=READ_OPTIONS)
 
-    def persist(self, act: Callable[[Link, bool], Answer], *, safe: bool = True, repeatable: bool = True) -> Answer:
+    def call_with_retries(
+        self, act: Callable[[BrokerLink, bool], Answer], *, read_only: bool = True, repeatable: bool = True
+    ) -> Answer:
         """Calls `act(client, repeated)`, retrying after connection failures. `read_only` means that it changes nothing.
 
         `repeated` means that an earlier attempt may have reached a broker.
@@ -289,7 +298,7 @@ class Connection:
         backoff = Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S, jitter=True)
         repeated = False
         while True:
-            self._check_open_after(sent=repeated and not safe)
+            self._check_open_after(sent=repeated and not read_only)
             client = None
             try:
                 client = self._get_link()
@@ -297,7 +306,7 @@ class Connection:
                 self._set_state("connected")
                 return answer
             except (flight.FlightError, pa.ArrowException, OSError) as error:
-                broker_error = known_error(error)
+                broker_error = broker_error_of(error)
                 is_retired = (
                     isinstance(broker_error, StoreClosed) and client is not None and client.session != self.session
                 )
@@ -310,7 +319,11 @@ class Connection:
                             self._closed.wait(pause)
                             self.ping()  # leaves the broker if it has dropped out of the cluster
                             continue
-                    if safe or broker_error._settled or not (repeated or isinstance(error, flight.FlightInternalError)):
+                    if (
+                        read_only
+                        or broker_error._settled
+                        or not (repeated or isinstance(error, flight.FlightInternalError))
+                    ):
                         raise broker_error from None
                     # This error says nothing about an attempt whose reply was lost. Only a resend under the same
                     # request number is safe, so the caller must not retry.
@@ -321,9 +334,9 @@ class Connection:
                         continue
                     raise outcomes.as_unknown_error(broker_error) from None
                 failure = error
-            self.lose(client)
+            self.drop_link(client)
             repeated = repeated or not (client is None or is_unsent(failure))
-            self._check_open_after(sent=repeated and not safe)
+            self._check_open_after(sent=repeated and not read_only)
             if isinstance(failure, pa.ArrowNotImplementedError):
                 raise BrokerUnavailable(f"the server at {self.address} is not a jjq broker") from failure
             now = time.monotonic()
@@ -333,13 +346,13 @@ class Connection:
                 hint = hint or ("" if self.broker else probe_tls(failure, self.address))
                 now = time.monotonic()
             pause = backoff.next()
-            may_have_run = repeated and not safe
+            may_have_run = repeated and not read_only
             is_misconfigured = hint and not self.broker  # retrying cannot fix a wrong setting
             if now + pause > min(deadline, retry_limit.deadline()) or is_misconfigured:
                 caveat = "; the request may have been executed" if may_have_run else ""
                 raise BrokerUnavailable(
                     f"the broker at {self.brokers} cannot be reached ({failure_reason(failure)}){caveat}; "
-                    f"{hint or GUESSES[self.address.tls]}",
+                    f"{hint or UNREACHABLE_ADVICE[self.address.tls]}",
                     outcome="unknown" if may_have_run else "not done",
                 ) from failure
             log.info(
@@ -364,34 +377,34 @@ class Connection:
         is_temporary = error.retryable or error.outcome == "unknown"
         return self.brokers.clustered and isinstance(error, StoreError) and is_temporary
 
-    def _get_link(self) -> Link:
+    def _get_link(self) -> BrokerLink:
         self.check_open()
-        if (client := self._flight) is not None:
+        if (client := self._link) is not None:
             return client
         if not self._connect_lock.acquire(blocking=False):
             with self._connect_lock:  # share another thread's attempt, so that timeouts do not add up
-                if (client := self._flight) is None and self.brokers.clustered:
+                if (client := self._link) is None and self.brokers.clustered:
                     raise flight.FlightUnavailableError("no broker responds")
             return client or self._get_link()
         try:
-            return self._flight or self._switch_to(*self.brokers.connect(self.options(_PING_ANSWER_S)))
+            return self._link or self._switch_to(*self.brokers.connect(self.options(_PING_ANSWER_S)))
         finally:
             self._connect_lock.release()
 
     def greet(self) -> dict[str, Any]:
         """Makes the first request, and returns the broker's description of itself."""
 
-        def hello(client: Link, _: bool) -> dict[str, Any]:
+        def hello(client: BrokerLink, _: bool) -> dict[str, Any]:
             reply: dict[str, Any] = client.action("hello", {"args": {}}, self.options(ANSWER_S))
             if reply["protocol"] == wire.PROTOCOL:
-                self.brokers.settle(client.address, reply)
+                self.brokers.record_first_broker(client.address, reply)
                 self._switch_to(client, reply["broker"])
                 self._streams.is_offered = "streams" in reply
             return reply
 
-        return self.persist(hello)
+        return self.call_with_retries(hello)
 
-    def _switch_to(self, client: Link, broker: str | None) -> Link:
+    def _switch_to(self, client: BrokerLink, broker: str | None) -> BrokerLink:
         """Switches to a client. Each change of broker starts a session, because an earlier one has stale positions."""
         if self.brokers.clustered and broker is not None and not self.session.startswith(broker):
             if ":" in self.session:
@@ -402,15 +415,15 @@ class Connection:
         client.session, self.address, self.broker = self.session, client.address, broker or self.broker
         if self._old_sessions:  # their brokers may still run, and hold this client's subscribers and deliveries
             self._send_once(client, "retire_sessions", {"sessions": self._old_sessions})
-        self._flight = client
+        self._link = client
         return client
 
-    def lose(self, client: Link | None) -> None:
+    def drop_link(self, client: BrokerLink | None) -> None:
         """Discards a failed link, so that the next request reconnects."""
         with self._mutex:
-            if self._flight is not client:
+            if self._link is not client:
                 return
-            self._flight = None
+            self._link = None
         self._set_state("reconnecting")
 
     def _set_state(self, state: str) -> None:
@@ -430,20 +443,20 @@ class Connection:
 
     def _after_fork(self) -> None:
         self._mutex = threading.Lock()
-        client = self._flight
-        self._flight = None
+        client = self._link
+        self._link = None
         leak((client, self.brokers))
-        for callback in self.forked:
+        for callback in self.fork_callbacks:
             callback()
 
-    def start(self) -> None:
+    def start_heartbeat(self) -> None:
         """Starts the heartbeat that keeps the session alive and detects a lost broker."""
         threading.Thread(
             target=_keep_alive, args=(weakref.ref(self), self._closed), name="jjq-alive", daemon=True
         ).start()
 
     def ping(self) -> None:
-        for callback in self.idle:
+        for callback in self.idle_callbacks:
             callback()
         client = None
         try:
@@ -452,15 +465,15 @@ class Connection:
             self._streams.is_offered = "streams" in reply
             if not self.brokers.clustered:
                 self.broker = reply["broker"]
-            elif not self.brokers.learn(client.address, reply):
-                self.lose(client)
+            elif not self.brokers.update_cluster(client.address, reply):
+                self.drop_link(client)
                 return
             self._set_state("connected")
         except JjqError:
             return
         except (flight.FlightError, pa.ArrowException, OSError) as error:
-            if known_error(error) is None:
-                self.lose(client)
+            if broker_error_of(error) is None:
+                self.drop_link(client)
 
     def check_open(self) -> None:
         if self._closed.is_set():
@@ -478,8 +491,8 @@ class Connection:
             if self._closed.is_set():
                 return
             self._closed.set()
-            client = self._flight
-            self._flight = None
+            client = self._link
+            self._link = None
         if os.getpid() == self._pid:
             self._streams.close()
             if client is not None:
@@ -515,7 +528,7 @@ def put_stream(
     def call(*method_and_arguments: Any) -> Any:
         nonlocal is_calling
         is_calling = True
-        result = blocking(attempt, *method_and_arguments, cleanup=close)
+        result = call_blocking(attempt, *method_and_arguments, cleanup=close)
         is_calling = False
         return result
 
@@ -531,9 +544,9 @@ def put_stream(
         # An unclosed stream would keep the broker waiting as long as the exception lives, and make Arrow print a
         # warning. A greenlet's call may still be running, and closes the stream when it ends.
         if not (is_calling and has_greenlets()):
-            blocking(close)
+            call_blocking(close)
         raise
-    blocking(writer.close)
+    call_blocking(writer.close)
     if reply is None:
         raise flight.FlightUnavailableError("the broker ended the stream")
     return reply
@@ -558,6 +571,6 @@ def _keep_alive(reference: weakref.ref[Connection], closed: threading.Event) -> 
             connection.ping()
             due_at = time.monotonic() + _PING_S
         else:
-            for callback in connection.idle:
+            for callback in connection.idle_callbacks:
                 callback()
         del connection

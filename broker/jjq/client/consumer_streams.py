@@ -15,8 +15,8 @@ from pyarrow import flight
 
 from jjq import wire
 from jjq.base.forks import register_at_fork
-from jjq.client.brokers import Link, leak
-from jjq.client.greenlets import blocking
+from jjq.client.brokers import BrokerLink, leak
+from jjq.client.greenlets import call_blocking
 
 _IDLE_S = 1.0  # an open stream occupies a broker's thread, and delays its shutdown
 _LIFE_S = 600.0  # a stream's gRPC deadline, which frees that thread if the client vanishes
@@ -25,13 +25,15 @@ _REFUSED = b""  # the broker ended the stream without reading the request
 _FAILURES = (flight.FlightError, pa.ArrowException, OSError)
 
 
-class _Stream:
+class _ConsumerStream:
     """A stream that carries one request at a time. Between requests, it is in the list `idle_streams`."""
 
-    def __init__(self, link: Link, idle: list[_Stream], hello: flight.FlightCallOptions) -> None:
+    def __init__(
+        self, link: BrokerLink, idle_streams: list[_ConsumerStream], hello_options: flight.FlightCallOptions
+    ) -> None:
         self.link = link
-        self._idle = idle
-        self._carrier = link.carrier(self, hello)
+        self._idle_streams = idle_streams
+        self._call_link = link.link_for_consumer(self, hello_options)
         self.ends_at = time.monotonic() + _LIFE_S
         self.due_at = math.inf  # when the request times out, or the idle stream is closed
         self.has_timed_out = False
@@ -43,8 +45,8 @@ class _Stream:
             _watchdog.add(self)
             options = flight.FlightCallOptions(timeout=_LIFE_S, headers=headers)
             # Open and store the stream in one C call, so that an interrupt cannot lose it.
-            lazy_call = map(self._carrier.do_exchange, (flight.FlightDescriptor.for_command(b""),), (options,))
-            blocking(self._call.extend, lazy_call, cleanup=self.close)
+            lazy_call = map(self._call_link.do_exchange, (flight.FlightDescriptor.for_command(b""),), (options,))
+            call_blocking(self._call.extend, lazy_call, cleanup=self.close)
         writer, reader = self._call[0]
 
         def ask() -> bytes:
@@ -53,7 +55,7 @@ class _Stream:
             return reply
 
         try:
-            return blocking(ask)
+            return call_blocking(ask)
         except (flight.FlightError, pa.ArrowException, OSError, StopIteration):
             if self.has_timed_out:
                 raise flight.FlightTimedOutError("Deadline Exceeded") from None
@@ -63,7 +65,7 @@ class _Stream:
     def expire(self) -> None:
         """Closes the stream if it is idle, or fails its request if that is overdue."""
         try:
-            self._idle.remove(self)
+            self._idle_streams.remove(self)
         except ValueError:
             if time.monotonic() >= self.due_at + _IDLE_S:  # otherwise, a request may just have taken the idle stream
                 self.has_timed_out = True
@@ -79,20 +81,20 @@ class _Stream:
             for writer, reader in self._call:
                 reader.cancel()
                 writer.close()
-        self._carrier.consumer_calls.discard(self)
+        self._call_link.consumer_calls.discard(self)
         _watchdog.streams.discard(self)
 
 
 class ConsumerStreams:
     """A connection's streams, one for each concurrent request. Thread-safe."""
 
-    def __init__(self, headers: Sequence[tuple[bytes, bytes]], hello: flight.FlightCallOptions) -> None:
-        self._hello = hello  # the options with which a further connection is checked
+    def __init__(self, headers: Sequence[tuple[bytes, bytes]], hello_options: flight.FlightCallOptions) -> None:
+        self._hello_options = hello_options  # the options with which a further connection is checked
         self._headers = [*headers, (wire.STREAM_HEADER.encode(), b"1")]
-        self._idle: list[_Stream] = []
+        self._idle_streams: list[_ConsumerStream] = []
         self.is_offered = False  # by the broker's last reply to `hello` or `ping`
 
-    def send(self, link: Link, name: str, body: object, answer_s: float) -> bytes | None:
+    def send(self, link: BrokerLink, name: str, body: object, answer_s: float) -> bytes | None:
         """Returns the reply, or None if the broker has declined the request. Raises the errors of a Flight action."""
         if not self.is_offered:
             return None
@@ -118,25 +120,25 @@ class ConsumerStreams:
         self.is_offered &= reply != _REFUSED
         return None
 
-    def _take_stream(self, link: Link, due_at: float) -> _Stream:
+    def _take_stream(self, link: BrokerLink, due_at: float) -> _ConsumerStream:
         try:
-            while (stream := self._idle.pop()).link is not link or stream.ends_at < due_at:
+            while (stream := self._idle_streams.pop()).link is not link or stream.ends_at < due_at:
                 stream.close()
         except IndexError:
-            stream = _Stream(link, self._idle, self._hello)
+            stream = _ConsumerStream(link, self._idle_streams, self._hello_options)
         stream.due_at = due_at
         return stream
 
-    def _release(self, stream: _Stream, *, is_intact: bool) -> None:
+    def _release(self, stream: _ConsumerStream, *, is_intact: bool) -> None:
         if is_intact and self.is_offered and not stream.has_timed_out:
             stream.due_at = time.monotonic() + _IDLE_S
-            self._idle.append(stream)
+            self._idle_streams.append(stream)
         else:
             stream.close()
 
     def close(self) -> None:
         self.is_offered = False
-        for stream in self._idle.copy():
+        for stream in self._idle_streams.copy():
             stream.expire()
 
 
@@ -144,11 +146,11 @@ class _Watchdog:
     """Enforces the deadlines of all the process's streams, because gRPC has none for a single message."""
 
     def __init__(self) -> None:
-        self.streams: set[_Stream] = set()
+        self.streams: set[_ConsumerStream] = set()
         self._mutex = threading.RLock()
         self._thread: threading.Thread | None = None
 
-    def add(self, stream: _Stream) -> None:
+    def add(self, stream: _ConsumerStream) -> None:
         with self._mutex:
             self.streams.add(stream)
             if self._thread is None or not self._thread.is_alive():

@@ -45,11 +45,11 @@ class LocalFiles:
     def __init__(self, directory: str | Path, store_id: str) -> None:
         self.directory = Path(directory)
         self._store_id = store_id
-        self._available = False
+        self._is_available = False
 
-    def available(self) -> bool:
+    def is_available(self) -> bool:
         """Whether the store is visible. Raises InvalidArgument if the directory holds another store."""
-        if not self._available:
+        if not self._is_available:
             try:
                 store_id = json.loads((self.directory / "jjq.json").read_bytes())["id"]
             except (OSError, ValueError, LookupError, TypeError, RecursionError):  # no readable store
@@ -59,15 +59,15 @@ class LocalFiles:
                     f"{self.directory} holds another store (id {store_id}), not the broker's ({self._store_id}); give the "
                     "broker's directory, or omit it"
                 )
-            self._available = True
-        return self._available
+            self._is_available = True
+        return self._is_available
 
     def open(self, log_slice: Slice, segment: Segment) -> SealedReader:
         if not is_id(log_slice.topic_id) or not is_id(segment.uuid):
             raise FileNotFoundError
         directory = self.directory / "topics" / log_slice.topic_id / str(log_slice.partition)
         path = sealed_path(directory, segment.uuid)
-        with files.reading(path), pa.ipc.open_file(mapped(path)) as file:
+        with files.translate_read_errors(path), pa.ipc.open_file(mapped(path)) as file:
             physical_schema = file.schema  # covered by the checksum that SealedReader verifies
         return SealedReader(directory, segment, physical_schema)
 
@@ -86,7 +86,7 @@ class DirectReader:
         return self.use_bucket and time.monotonic() >= self._retry_at
 
     def applies_to(self, slices: Sequence[Slice]) -> bool:
-        if self.files is not None and self.files.available():
+        if self.files is not None and self.files.is_available():
             return True
         return self._bucket_is_usable() and any(log_slice.cold_url for log_slice in slices)
 
@@ -101,7 +101,7 @@ class DirectReader:
             raise FileNotFoundError("it is not accessible from here")
         return ColdReader(ObjectStore(check_url(url)), segment)
 
-    def matching(self, slices: Sequence[Slice], probe: Probe) -> list[Slice]:
+    def matching_slices(self, slices: Sequence[Slice], probe: Probe) -> list[Slice]:
         """Drops the batches without a match, in the files that are readable from here."""
         matches = list(slices)
         open_files = dict[Segment, SealedReader]()

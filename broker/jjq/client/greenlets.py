@@ -17,7 +17,7 @@ def has_greenlets() -> bool:
     return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
-def blocking(call: Callable[..., Result], *arguments: Any, cleanup: Callable[[], object] = lambda: None) -> Result:
+def call_blocking(call: Callable[..., Result], *arguments: Any, cleanup: Callable[[], object] = lambda: None) -> Result:
     """Makes the call, in a native thread if threads are greenlets. It must not use any lock or event of Python.
 
     After any exception, `cleanup` runs under the same rule once the call has ended. A greenlet does not wait for that.

@@ -11,7 +11,7 @@ from typing import Any
 
 from jjq.api.handle import Handle
 from jjq.client.connection import LostReply
-from jjq.client.session import Session
+from jjq.client.session import ClientSession
 from jjq.errors import StoreClosed
 
 
@@ -21,51 +21,51 @@ class RemoteHandle(Handle):
     The broker creates it on first use, and closes it when this handle is closed or collected or the session expires.
     """
 
-    def __init__(self, session: Session, *args: Any, **settings: Any) -> None:
+    def __init__(self, session: ClientSession, *args: Any, **settings: Any) -> None:
         super().__init__(session, *args, **settings)
         self._session = session
         self._handle = next(session.handle_numbers)
-        self._asked = False
-        self._lost: list[LostReply] = []
+        self._has_sent_request = False
+        self._lost_replies: list[LostReply] = []
         self._cancelled_requests: list[Future[object]] = []  # requests whose coroutines were cancelled
 
     def __del__(self) -> None:
-        if getattr(self, "_asked", False) and not self._closed:
-            self._session.abandoned.append(self._handle)  # a finalizer must not wait for the broker
+        if getattr(self, "_has_sent_request", False) and not self._closed:
+            self._session.abandoned_handles.append(self._handle)  # a finalizer must not wait for the broker
 
     @abstractmethod
-    def _about(self) -> dict[str, Any]:
+    def _counterpart_args(self) -> dict[str, Any]:
         """The arguments from which the broker can create the counterpart."""
 
     def _act(self, name: str, wait_s: float = 0.0, **args: Any) -> Any:
         self._check_open()
-        self._asked = True
+        self._has_sent_request = True
         try:
-            request_args = {"handle": self._handle, **self._about(), **args}
+            request_args = {"handle": self._handle, **self._counterpart_args(), **args}
             return self._session.connection.act(name, wait_s=wait_s, **request_args)
         except StoreClosed:
             self._check_open()  # prefer the local error if this process closed it
             raise
 
-    def _take(self, name: str, wait_s: float, keep: Callable[[Any], object], **args: Any) -> None:
+    def _take(self, name: str, wait_s: float, store_reply: Callable[[Any], object], **args: Any) -> None:
         """Runs a waiting action and passes its reply to `store_reply`; see `Connection.take`."""
         self._check_open()
-        self._asked = True
+        self._has_sent_request = True
         try:
-            request_args = {"handle": self._handle, **self._about(), "timeout": wait_s, **args}
-            self._session.connection.take(name, request_args, wait_s, keep, self._lost)
+            request_args = {"handle": self._handle, **self._counterpart_args(), "timeout": wait_s, **args}
+            self._session.connection.take(name, request_args, wait_s, store_reply, self._lost_replies)
         except StoreClosed:
             self._check_open()
             raise
 
-    async def _wait_once(self, ask_ahead: Callable[[float], object], wait: float) -> bool:
+    async def _wait_once(self, prefetch: Callable[[float], object], wait: float) -> bool:
         """Runs one request, which waits `wait` seconds, in a thread. `prefetch` buffers its result for the next caller.
 
         The request of a cancelled coroutine is reused, because it may take the record that a new one would wait for.
         The result is then False, and an empty buffer does not show that there are no records.
         """
         reused_request = self._cancelled_request()
-        future = reused_request or self._session.executor.submit(ask_ahead, wait)
+        future = reused_request or self._session.executor.submit(prefetch, wait)
         try:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait if reused_request else None):
@@ -87,5 +87,5 @@ class RemoteHandle(Handle):
     def close(self) -> None:
         if not self._closed:
             self._closed = True
-            self._lost.clear()
+            self._lost_replies.clear()
             self._session.connection.tell("close_handle", handle=self._handle)

@@ -6,13 +6,13 @@ from collections.abc import Sequence
 
 from jjq.api.features import require
 from jjq.api.jobs import ExportRun, JobStats
-from jjq.client.session import Session
+from jjq.client.session import ClientSession
 
 
 class RemoteJobs:
     """Implements `Jobs`. An older broker lists none."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: ClientSession) -> None:
         self._session = session
 
     @property

@@ -15,7 +15,7 @@ from jjq.system import files
 _IN_MEMORY_BYTES = 32 << 20  # a larger journal moves to a temporary file
 
 
-class Journal:
+class StageJournal:
     def __init__(self) -> None:
         self._file = tempfile.SpooledTemporaryFile(_IN_MEMORY_BYTES)  # noqa: SIM115 - lives as long as the journal
         weakref.finalize(self, self._file.close)

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pyarrow as pa
 
 from jjq.access.topic_log import KeyRead
-from jjq.client.session import Session
+from jjq.client.session import ClientSession
 from jjq.client.table_stream import KEYS_BYTES
 from jjq.errors import InvalidArgument
 from jjq.format.projection import output_schema
@@ -15,7 +15,7 @@ from jjq.format.projection import output_schema
 _ANSWER_S = 300.0  # the broker may have to read a long tail first
 
 
-def read_keys(session: Session, request: KeyRead) -> list[pa.RecordBatch] | None:
+def read_keys(session: ClientSession, request: KeyRead) -> list[pa.RecordBatch] | None:
     """See `TopicLog.read_keys`."""
     if not session.features.lookups:
         return None

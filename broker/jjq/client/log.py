@@ -13,9 +13,9 @@ import pyarrow as pa
 from pyarrow import flight
 
 from jjq import wire
-from jjq.client.brokers import Link, leak
+from jjq.client.brokers import BrokerLink, leak
 from jjq.client.connection import Connection
-from jjq.client.greenlets import blocking
+from jjq.client.greenlets import call_blocking
 from jjq.columns.schema import PLAIN
 from jjq.errors import JjqError
 from jjq.format.codec import tight
@@ -24,27 +24,29 @@ from jjq.format.requests import Append, MorePartitions, as_batch, keys_of
 # An open stream occupies a broker thread, and opening one costs about as much as an append.
 _IDLE_S = 1.0
 
-Key = tuple[str, int, str | None]  # topic ID, schema version, and the topic's name if the broker checks it
-_ROWS: Key = "", 0, None  # a stream of rows serves all topics
+StreamKey = tuple[str, int, str | None]  # topic ID, schema version, and the topic's name if the broker checks it
+_ROWS_STREAM_KEY: StreamKey = "", 0, None  # a stream of rows serves all topics
 
 
-class _Stream:
+class _PutStream:
     """One DoPut stream; for one thread at a time."""
 
-    def __init__(self, connection: Connection, client: Link, key: Key, schema: pa.Schema, command: bytes) -> None:
+    def __init__(
+        self, connection: Connection, client: BrokerLink, key: StreamKey, schema: pa.Schema, command: bytes
+    ) -> None:
         self.client = client
         self.key = key
-        self._carrier = client.push_carrier(self, connection.hello_options)
+        self._call_link = client.link_for_push(self, connection.hello_options)
         descriptor = flight.FlightDescriptor.for_command(command)
-        blocking(self._open, descriptor, schema, connection.options(), cleanup=self.close)
+        call_blocking(self._open, descriptor, schema, connection.options(), cleanup=self.close)
         self.used_at = 0.0
 
     def _open(self, *arguments: Any) -> None:
-        self._writer, self._reader = self._carrier.do_put(*arguments)
+        self._writer, self._reader = self._call_link.do_put(*arguments)
 
     def send(self, batch: pa.RecordBatch | None, metadata: bytes) -> dict[str, Any]:
         """Sends one append and returns the reply. Any exception ends the stream, even an interrupt; see `put_stream`."""
-        return wire.unpack_answer(blocking(self._exchange, batch, metadata, cleanup=self.close).to_pybytes())
+        return wire.unpack_answer(call_blocking(self._exchange, batch, metadata, cleanup=self.close).to_pybytes())
 
     def _exchange(self, batch: pa.RecordBatch | None, metadata: bytes) -> pa.Buffer:
         try:
@@ -66,30 +68,30 @@ class _Stream:
         with contextlib.suppress(flight.FlightError, pa.ArrowException, OSError):
             if hasattr(self, "_writer"):
                 self._writer.close()
-        self._carrier.push_calls.discard(self)
-        self._carrier.consumer_calls.discard(self)
+        self._call_link.push_calls.discard(self)
+        self._call_link.consumer_calls.discard(self)
 
     def __del__(self) -> None:
         if hasattr(self, "_writer"):
             self.close()  # Arrow's destructor would print a warning if the broker has gone
 
 
-class Streams:
+class AppendStreams:
     """A connection's pool of append streams."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._mutex = threading.Lock()
-        self._idle: list[_Stream] = []
+        self._idle_streams: list[_PutStream] = []
         self._min_end_offsets: dict[tuple[str, int], int] = {}  # a lower bound of each partition's end
         # The producer ID, by which a restarted or different broker recognises resent appends.
         self._producer = bytes(random.SystemRandom().randint(1, 255) for _ in range(6))
-        connection.idle.append(self.sweep)
-        connection.forked.append(self._after_fork)
+        connection.idle_callbacks.append(self.close_idle)
+        connection.fork_callbacks.append(self._after_fork)
 
     def append_rows(self, entries: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Sends a message of rows, and returns the reply for each topic."""
-        return list(self._exchange(_ROWS, None, {"topics": entries})["topics"])
+        return list(self._exchange(_ROWS_STREAM_KEY, None, {"topics": entries})["topics"])
 
     def append_batch(
         self,
@@ -98,7 +100,7 @@ class Streams:
         requests: Sequence[tuple[int, Append]],
         partition_count: int,
         *,
-        since: bool = True,
+        with_search_offsets: bool = True,
         retry: dict[str, Any] | None = None,
     ) -> None:
         """Sends requests of one schema version, for different partitions, as one batch. See `Appender.append`.
@@ -113,8 +115,8 @@ class Streams:
         }
         if first_request.stamps is not None:
             metadata["stamps"] = [stamp for _, request in requests for stamp in request.stamps or ()]
-        if since:
-            metadata["since"] = [self.end(topic_id, partition) for partition, _ in requests]
+        if with_search_offsets:
+            metadata["since"] = [self.min_end_offset(topic_id, partition) for partition, _ in requests]
         metadata |= retry or {}
         batch, *other_batches = (as_batch(request) for _, request in requests)
         if other_batches:
@@ -130,10 +132,10 @@ class Streams:
                 metadata["since"][0],
             )
         reply = self._exchange((topic_id, first_request.version, name), batch, metadata)
-        if (error := self.settle(topic_id, requests, reply)) is not None:
+        if (error := self.apply_reply(topic_id, requests, reply)) is not None:
             raise error
 
-    def settle(
+    def apply_reply(
         self, topic_id: str, requests: Sequence[tuple[int, Append]], reply: dict[str, Any]
     ) -> JjqError | MorePartitions | None:
         """Copies the results in a reply to a topic's requests. Returns the reply's error, if it has one."""
@@ -149,22 +151,22 @@ class Streams:
                 request.error = failure
         return failure
 
-    def _exchange(self, key: Key, batch: pa.RecordBatch | None, metadata: dict[str, Any]) -> dict[str, Any]:
-        with self._connection.numbered() as number:
+    def _exchange(self, key: StreamKey, batch: pa.RecordBatch | None, metadata: dict[str, Any]) -> dict[str, Any]:
+        with self._connection.next_request_number() as number:
 
-            def act(client: Link, repeated: bool) -> dict[str, Any]:
-                return self._send(client, key, batch, wire.encode(number.fields(client, repeated) | metadata))
+            def act(client: BrokerLink, repeated: bool) -> dict[str, Any]:
+                return self._send(client, key, batch, wire.encode(number.retry_fields(client, repeated) | metadata))
 
-            return self._connection.persist(act, safe=False)
+            return self._connection.call_with_retries(act, read_only=False)
 
-    def append_value(self, key: Key, partition: int, request: Append) -> None:
+    def append_value(self, key: StreamKey, partition: int, request: Append) -> None:
         """`append_batch` for one plain value. The first attempt uses the compact encoding."""
-        search_offset = self.end(key[0], partition)
+        search_offset = self.min_end_offset(key[0], partition)
         partition_count = request.partition_count
-        with self._connection.numbered() as number:
+        with self._connection.next_request_number() as number:
 
-            def act(client: Link, repeated: bool) -> dict[str, Any]:
-                fields = number.fields(client, repeated)
+            def act(client: BrokerLink, repeated: bool) -> dict[str, Any]:
+                fields = number.retry_fields(client, repeated)
                 if not repeated and "lost" not in fields:  # the compact encoding has no room for it
                     message = wire.OneValue(
                         partition, partition_count, number.id, number.done, request.values[0], *keys_of(request)
@@ -173,17 +175,21 @@ class Streams:
                 metadata = {"partition": partition, "among": partition_count, "since": search_offset, **fields}
                 return self._send(client, key, as_batch(request), wire.encode(metadata))
 
-            if error := self.settle(key[0], [(partition, request)], self._connection.persist(act, safe=False)):
+            if error := self.apply_reply(
+                key[0], [(partition, request)], self._connection.call_with_retries(act, read_only=False)
+            ):
                 raise error
 
-    def _send(self, client: Link, key: Key, batch: pa.RecordBatch | None, metadata: bytes) -> dict[str, Any]:
+    def _send(
+        self, client: BrokerLink, key: StreamKey, batch: pa.RecordBatch | None, metadata: bytes
+    ) -> dict[str, Any]:
         stream = self._take_stream(client, key)
         if stream is None:
-            command: dict[str, Any] = {"rows": True} if key is _ROWS else {"append": key[0]}
+            command: dict[str, Any] = {"rows": True} if key is _ROWS_STREAM_KEY else {"append": key[0]}
             command |= {"session": client.session, "producer": self._producer}
             command |= {} if key[2] is None else {"name": key[2]}
             schema = PLAIN if batch is None else batch.schema
-            stream = _Stream(self._connection, client, key, schema, wire.encode(command))
+            stream = _PutStream(self._connection, client, key, schema, wire.encode(command))
         reply = stream.send(batch, metadata)
         self._return_stream(stream)
         error = reply.get("error")
@@ -192,7 +198,7 @@ class Streams:
             raise flight.FlightServerError(error["code"], extra_info=wire.encode(error))
         return reply
 
-    def end(self, topic_id: str, partition: int) -> int:
+    def min_end_offset(self, topic_id: str, partition: int) -> int:
         """A lower bound of the next append's offset, where the broker starts searching for a duplicate."""
         end_offset = self._min_end_offsets.get((topic_id, partition))
         if end_offset is None:
@@ -201,41 +207,41 @@ class Streams:
             end_offset = self._min_end_offsets.setdefault((topic_id, partition), 0)
         return end_offset
 
-    def _take_stream(self, client: Link, key: Key) -> _Stream | None:
+    def _take_stream(self, client: BrokerLink, key: StreamKey) -> _PutStream | None:
         with self._mutex:
-            for i in range(len(self._idle) - 1, -1, -1):
-                if self._idle[i].client is client and self._idle[i].key == key:
-                    return self._idle.pop(i)
+            for i in range(len(self._idle_streams) - 1, -1, -1):
+                if self._idle_streams[i].client is client and self._idle_streams[i].key == key:
+                    return self._idle_streams.pop(i)
         return None
 
-    def _return_stream(self, stream: _Stream) -> None:
+    def _return_stream(self, stream: _PutStream) -> None:
         stream.used_at = time.monotonic()
         with self._mutex:
-            self._idle.append(stream)
+            self._idle_streams.append(stream)
 
-    def sweep(self, idle_s: float = _IDLE_S) -> None:
+    def close_idle(self, idle_s: float = _IDLE_S) -> None:
         """Closes the streams that have been idle for `idle_s`."""
         cutoff = time.monotonic() - idle_s
         with self._mutex:
-            expired_streams = [stream for stream in self._idle if stream.used_at <= cutoff]
-            self._idle = [stream for stream in self._idle if stream.used_at > cutoff]
+            expired_streams = [stream for stream in self._idle_streams if stream.used_at <= cutoff]
+            self._idle_streams = [stream for stream in self._idle_streams if stream.used_at > cutoff]
         for stream in expired_streams:
-            blocking(stream.close)
+            call_blocking(stream.close)
 
     def close(self) -> None:
-        self.sweep(idle_s=-1.0)
+        self.close_idle(idle_s=-1.0)
 
     def _after_fork(self) -> None:
         self._mutex = threading.Lock()
-        idle_streams = self._idle
-        self._idle = []
+        idle_streams = self._idle_streams
+        self._idle_streams = []
         leak(idle_streams)
 
 
-class RemoteLog(NamedTuple):
+class RemoteAppender(NamedTuple):
     """The remote `Appender` of one partition."""
 
-    streams: Streams
+    streams: AppendStreams
     topic_id: str
     name: str | None
     partition: int

@@ -12,10 +12,10 @@ from pyarrow import flight
 
 from jjq import wire
 from jjq.access import objects
-from jjq.client.brokers import Link
+from jjq.client.brokers import BrokerLink
 from jjq.client.connection import put_stream
 from jjq.client.reading import next_batch
-from jjq.client.session import Session
+from jjq.client.session import ClientSession
 from jjq.columns.schema import RAW
 from jjq.errors import BrokerUnavailable, DamagedSegment
 from jjq.model import Position
@@ -23,20 +23,20 @@ from jjq.model import Position
 _IN_MEMORY_BYTES = 8 << 20  # larger downloads go to a temporary file
 
 
-def push(session: Session, source: objects.ObjectSource, metadata: dict[str, Any]) -> Position:
+def push(session: ClientSession, source: objects.ObjectSource, metadata: dict[str, Any]) -> Position:
     """Uploads an object. The broker then pushes its record."""
     return Position(*upload(session, source, metadata))
 
 
-def upload(session: Session, source: objects.ObjectSource, metadata: dict[str, Any]) -> Any:
+def upload(session: ClientSession, source: objects.ObjectSource, metadata: dict[str, Any]) -> Any:
     """Sends an object, and returns the broker's reply."""
     connection = session.connection
     chunk_bytes = max(1, min(objects.CHUNK_BYTES, session.append_bytes - 1))
-    with objects.open_source(source) as stream, connection.numbered() as number:
+    with objects.open_source(source) as stream, connection.next_request_number() as number:
         seekable = stream.seekable()
         start_position = stream.tell() if seekable else 0
 
-        def act(client: Link, repeated: bool) -> Any:
+        def act(client: BrokerLink, repeated: bool) -> Any:
             if repeated:
                 if not seekable:
                     raise BrokerUnavailable(
@@ -45,13 +45,13 @@ def upload(session: Session, source: objects.ObjectSource, metadata: dict[str, A
                         outcome="unknown",
                     )
                 stream.seek(start_position)
-            command = wire.encode({"object": metadata | number.fields(client, repeated)})
+            command = wire.encode({"object": metadata | number.retry_fields(client, repeated)})
             descriptor = flight.FlightDescriptor.for_command(command)
             return wire.decode(
                 put_stream(client, descriptor, RAW, connection.options(), _upload_messages(stream, chunk_bytes))
             )
 
-        return connection.persist(act, safe=False, repeatable=False)
+        return connection.call_with_retries(act, read_only=False, repeatable=False)
 
 
 def _upload_messages(stream: IO[bytes], max_bytes: int) -> Iterator[pa.Buffer]:
@@ -64,13 +64,13 @@ def _upload_messages(stream: IO[bytes], max_bytes: int) -> Iterator[pa.Buffer]:
     yield pa.py_buffer(wire.encode({"sha256": digest.hexdigest(), "bytes": size}))
 
 
-def fetch(session: Session, digest: str) -> IO[bytes]:
+def fetch(session: ClientSession, digest: str) -> IO[bytes]:
     """Downloads and verifies an object, and returns it as an open file."""
     ticket = flight.Ticket(wire.encode({"object": digest}))
     # The caller closes the file.
     download = tempfile.SpooledTemporaryFile(max_size=_IN_MEMORY_BYTES)  # noqa: SIM115
 
-    def act(client: Link, _: bool) -> str:
+    def act(client: BrokerLink, _: bool) -> str:
         download.seek(0)
         download.truncate()
         checksum = hashlib.sha256()
@@ -82,7 +82,7 @@ def fetch(session: Session, digest: str) -> IO[bytes]:
         return checksum.hexdigest()
 
     try:
-        if session.connection.persist(act) != digest:
+        if session.connection.call_with_retries(act) != digest:
             raise DamagedSegment(
                 f"the download of object {digest} does not match its hash", path=digest, position=0, lost=None
             )

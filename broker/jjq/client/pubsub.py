@@ -9,13 +9,13 @@ from typing import Any
 from jjq.api.consume.pubsub import Message, PubSub
 from jjq.base.patterns import glob
 from jjq.client.handle import RemoteHandle
-from jjq.client.session import Session
+from jjq.client.session import ClientSession
 
 
 class RemotePubSub(RemoteHandle, PubSub):
     """Resubscribes after a broker restart. Messages published in between are missed."""
 
-    def __init__(self, session: Session, **settings: Any) -> None:
+    def __init__(self, session: ClientSession, **settings: Any) -> None:
         super().__init__(session, **settings)
         self._id: str | None = None
         self._fetching_threads: set[int] = set()  # the threads that are waiting for the broker
@@ -24,7 +24,7 @@ class RemotePubSub(RemoteHandle, PubSub):
     def id(self) -> str | None:
         return self._id
 
-    def _about(self) -> dict[str, Any]:
+    def _counterpart_args(self) -> dict[str, Any]:
         return {"interest": (self.names, self.patterns)}
 
     def _change(self, kind: str, name: str) -> None:
@@ -65,7 +65,7 @@ class RemotePubSub(RemoteHandle, PubSub):
             if message := reply["message"]:
                 self._pending_messages.append(message)
 
-        while self._lost and not message:
+        while self._lost_replies and not message:
             self._take("get_message", 0.0, buffer_reply)
         if not message:
             self._take("get_message", wait, buffer_reply)

@@ -10,11 +10,11 @@ import pyarrow as pa
 from pyarrow import flight
 
 from jjq.base.checks import counted
-from jjq.client.address import known_error
-from jjq.client.alignment import aligned
-from jjq.client.brokers import Link
+from jjq.client.address import broker_error_of
+from jjq.client.alignment import align_batch
+from jjq.client.brokers import BrokerLink
 from jjq.client.connection import Connection
-from jjq.client.greenlets import blocking
+from jjq.client.greenlets import call_blocking
 from jjq.errors import StoreError
 from jjq.wire import Ticket, TicketRange
 
@@ -46,11 +46,11 @@ def _read_resuming(connection: Connection, ticket: Ticket, schema: pa.Schema) ->
     while rows < total_rows:
         remainder = ticket.after(rows)
 
-        def begin(client: Link, _: bool, remainder: Ticket = remainder) -> tuple[Any, Link, Any]:
+        def begin(client: BrokerLink, _: bool, remainder: Ticket = remainder) -> tuple[Any, BrokerLink, Any]:
             stream = client.do_get(flight.Ticket(remainder.pack()), connection.options())
             return stream, client, next_batch(stream)  # errors surface only with the first batch
 
-        stream, client, batch = connection.persist(begin)
+        stream, client, batch = connection.call_with_retries(begin)
         while batch is not None:
             # The broker's schema may differ in nullability.
             yield batch if batch.schema == schema else batch.cast(schema)
@@ -58,10 +58,10 @@ def _read_resuming(connection: Connection, ticket: Ticket, schema: pa.Schema) ->
             try:
                 batch = next_batch(stream)
             except (flight.FlightError, pa.ArrowException, OSError) as error:
-                broker_error = known_error(error)
+                broker_error = broker_error_of(error)
                 if broker_error is not None and not connection.is_outage(broker_error):
                     raise broker_error from None
-                connection.lose(client)
+                connection.drop_link(client)
                 break
         else:
             if rows < total_rows:
@@ -70,6 +70,6 @@ def _read_resuming(connection: Connection, ticket: Ticket, schema: pa.Schema) ->
 
 def next_batch(stream: flight.FlightStreamReader) -> pa.RecordBatch | None:
     try:
-        return aligned(blocking(stream.read_chunk).data)
+        return align_batch(call_blocking(stream.read_chunk).data)
     except StopIteration:
         return None

@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from jjq import wire
 from jjq.access import outcomes
-from jjq.client.session import Session
+from jjq.client.session import ClientSession
 from jjq.columns.row_format import RowFormat
 from jjq.errors import BrokerUnavailable, InvalidArgument, JjqError
 from jjq.format.requests import Append, TopicAppend
@@ -23,7 +23,7 @@ Convert = Callable[[Any], Any]
 Resend = Callable[[TopicAppend, dict[str, Any]], None]
 
 
-def send_rows(session: Session, writes: Iterable[TopicAppend], resend: Resend) -> list[TopicAppend]:
+def send_rows(session: ClientSession, writes: Iterable[TopicAppend], resend: Resend) -> list[TopicAppend]:
     """Appends the small writes that fit one message, and returns them with their results set.
 
     If an older broker takes over while the message is in flight, `resend` gets each write and its retry fields.
@@ -44,15 +44,17 @@ def send_rows(session: Session, writes: Iterable[TopicAppend], resend: Resend) -
                         entries[write] = entry
         for write, entry in entries.items():
             with write.keeping_error():
-                entry["since"] = [session.streams.end(write.topic_id, partition) for partition, _ in write.requests]
-                entry["id"] = numbers.enter_context(session.connection.numbered()).id
+                entry["since"] = [
+                    session.streams.min_end_offset(write.topic_id, partition) for partition, _ in write.requests
+                ]
+                entry["id"] = numbers.enter_context(session.connection.next_request_number()).id
             if isinstance(write.error, BrokerUnavailable):  # each further topic would wait for the broker again
                 return [write]
         ready_entries = {write: entry for write, entry in entries.items() if write.error is None}
         return list(entries) if not ready_entries or _exchange(session, ready_entries, resend) else []
 
 
-def _exchange(session: Session, entries: dict[TopicAppend, dict[str, Any]], resend: Resend) -> bool:
+def _exchange(session: ClientSession, entries: dict[TopicAppend, dict[str, Any]], resend: Resend) -> bool:
     """Sends the entries and sets their writes' results.
 
     Returns False if the broker no longer takes rows, and nothing was written.
@@ -60,7 +62,7 @@ def _exchange(session: Session, entries: dict[TopicAppend, dict[str, Any]], rese
     try:
         replies = session.streams.append_rows(list(entries.values()))
     except JjqError as error:
-        is_older = isinstance(error, InvalidArgument) and not error._settled and session.has_lost_rows()
+        is_older = isinstance(error, InvalidArgument) and not error._settled and session.has_lost_row_appends()
         if is_older and error.outcome is None:
             return False
         for write, entry in entries.items():
@@ -73,7 +75,7 @@ def _exchange(session: Session, entries: dict[TopicAppend, dict[str, Any]], rese
                     raise (refusal if refusal._settled else outcomes.as_unknown_error(refusal)) from None
         return True
     for write, reply in zip(entries, replies, strict=True):
-        write.error = session.streams.settle(write.topic_id, write.requests, reply)
+        write.error = session.streams.apply_reply(write.topic_id, write.requests, reply)
     return True
 
 

@@ -14,13 +14,13 @@ from jjq.api.features import Features
 from jjq.base.clock import now_us
 from jjq.client.connection import Connection
 from jjq.client.direct_read import DirectReader
-from jjq.client.log import Streams
+from jjq.client.log import AppendStreams
 from jjq.config import MAX_RECORD_BYTES
 from jjq.errors import InvalidArgument, JjqError, StoreReadOnly
 from jjq.history.run_ids import PER_TABLE, RunId
 
 
-class Session:
+class ClientSession:
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
         self.location = str(connection.brokers)
@@ -43,14 +43,14 @@ class Session:
         self.appends_multi_partition = bool(hello.get("parts"))  # whether one append can go to several partitions
         self.features = Features.from_hello(hello)
         self._announced_by = connection.broker
-        self.direct = DirectReader()
+        self.direct_reader = DirectReader()
         self.cold_fields = {"cold": True} if self.features.cold else {}  # an argument that older brokers reject
         self.handle_numbers = itertools.count(1)
-        self.abandoned: deque[int] = deque()  # handles that were garbage collected without being closed
-        self.streams = Streams(connection)
+        self.abandoned_handles: deque[int] = deque()  # handles that were garbage collected without being closed
+        self.streams = AppendStreams(connection)
         self.executor = ThreadPoolExecutor(sys.maxsize, "jjq-wait")  # no request may queue behind waiting ones
-        connection.idle.append(self._close_abandoned)
-        connection.start()
+        connection.idle_callbacks.append(self._close_abandoned)
+        connection.start_heartbeat()
 
     def current_features(self) -> Features:
         """Returns the broker's features.
@@ -73,7 +73,7 @@ class Session:
             self._ask_features()
         return not self.features.resumes_parts
 
-    def has_lost_rows(self) -> bool:
+    def has_lost_row_appends(self) -> bool:
         """Asks whether the broker has been replaced by an older one, which takes only Arrow batches."""
         with contextlib.suppress(JjqError):
             self._ask_features()
@@ -93,8 +93,8 @@ class Session:
         return str(run._replace(query=None))
 
     def _close_abandoned(self) -> None:
-        while self.abandoned:
-            self.connection.tell("close_handle", handle=self.abandoned.popleft())
+        while self.abandoned_handles:
+            self.connection.tell("close_handle", handle=self.abandoned_handles.popleft())
 
     def check_open(self, write: bool = False) -> None:
         self.connection.check_open()

@@ -13,10 +13,10 @@ from jjq import wire
 from jjq.access.stage import CommitRequest, Stage
 from jjq.api.features import require
 from jjq.base.backoff import Backoff
-from jjq.client.brokers import Link
+from jjq.client.brokers import BrokerLink
 from jjq.client.connection import put_stream
-from jjq.client.journal import Journal
-from jjq.client.session import Session
+from jjq.client.journal import StageJournal
+from jjq.client.session import ClientSession
 from jjq.columns.coercion import has_list_view
 from jjq.columns.frames import check_arrays
 from jjq.columns.schema import NO_LIST_VIEWS
@@ -36,7 +36,11 @@ class RemoteStage(Stage):
     """
 
     def __init__(
-        self, session: Session, default_partition: int = 0, owner: tuple[str, int] | None = None, inline_bytes: int = 0
+        self,
+        session: ClientSession,
+        default_partition: int = 0,
+        owner: tuple[str, int] | None = None,
+        inline_bytes: int = 0,
     ) -> None:
         super().__init__(session, default_partition, owner)
         # The rows return in the commit request as base64. Other stages' files may be in that request too.
@@ -45,7 +49,7 @@ class RemoteStage(Stage):
         self._handle = next(session.handle_numbers)
         self._writes = 0
         self._has_begun = self._may_be_partial = False
-        self._journal = Journal() if session.connection.brokers.clustered else None
+        self._journal = StageJournal() if session.connection.brokers.clustered else None
 
     def _find_topic(self, name: str) -> tuple[str, pa.Schema | None]:
         row = self._session.connection.ask("topic", name=name)
@@ -63,7 +67,7 @@ class RemoteStage(Stage):
     ) -> None:
         for name, column in system_columns.items():
             table = table.append_column(_COLUMNS[name], column)
-        table = _sendable(table)
+        table = _materialize_views(table)
         metadata = {
             "rows": len(table),
             "topic_id": topic_id,
@@ -95,13 +99,13 @@ class RemoteStage(Stage):
         messages = [rows for batch in table.to_batches() for rows in _split_batch(batch, max_bytes)]
         self._has_begun = True
 
-        def act(client: Link, repeated: bool) -> None:
+        def act(client: BrokerLink, repeated: bool) -> None:
             self._may_be_partial |= repeated or len(messages) > 1
             write = metadata | {"session": client.session, "handle": self._handle, "number": self._writes}
             descriptor = flight.FlightDescriptor.for_command(wire.encode({"stage": write}))
             put_stream(client, descriptor, table.schema, connection.options(), map(tight, messages))
 
-        connection.persist(act, safe=False, repeatable=False)
+        connection.call_with_retries(act, read_only=False, repeatable=False)
         self._writes += 1
 
     def _run_with_recovery(self, step: Callable[[], Any]) -> Any:
@@ -148,7 +152,7 @@ class RemoteStage(Stage):
             self._session.connection.tell("close_handle", handle=self._handle)
 
 
-def commit(session: Session, request: CommitRequest) -> Commit:
+def commit(session: ClientSession, request: CommitRequest) -> Commit:
     writer_id, batch_id, query_id = request.writer or (None, None, None)
     condition: dict[str, Any] = {"read_at": [point.to_json() for point in request.read_at]} if request.read_at else {}
     if request.read_at:
@@ -170,7 +174,7 @@ def commit(session: Session, request: CommitRequest) -> Commit:
     return Commit(positions, reply["duplicate"], reply["transaction"])
 
 
-def _sendable(table: pa.Table) -> pa.Table:
+def _materialize_views(table: pa.Table) -> pa.Table:
     """Converts view columns to plain ones, because every slice of a view would carry the whole column's buffers."""
     for i, field in enumerate(table.schema):
         if has_list_view(field.type):

@@ -14,7 +14,7 @@ from jjq.api.consume.subscriber import Subscriber
 from jjq.api.topic import Topic
 from jjq.base.awaiting import in_thread, with_lock
 from jjq.client.handle import RemoteHandle
-from jjq.client.session import Session
+from jjq.client.session import ClientSession
 from jjq.columns.records import fitting
 from jjq.errors import JjqError, StoreClosed, SubscriberBusy
 from jjq.model import TAKE_BYTES, PartitionLag, Record, SubscriberRow
@@ -24,26 +24,29 @@ _TAKEOVER_S = 45.0  # longer than a broker keeps a silent session
 
 
 class RemoteSubscriber(RemoteHandle, Subscriber):
-    def __init__(self, session: Session, topic: Topic, row: SubscriberRow) -> None:
+    def __init__(self, session: ClientSession, topic: Topic, row: SubscriberRow) -> None:
         super().__init__(session, topic, row)
         self._skipped_before = 0  # counted by earlier broker handles
-        self._fetching = threading.Lock()
-        self._ahead: deque[Record] = deque()  # fetched but not yet returned
+        self._fetch_lock = threading.Lock()
+        self._buffered_records: deque[Record] = deque()  # fetched but not yet returned
         self._fetched_positions: dict[int, tuple[int, int]] = {}  # the position after `_ahead`
         self._returned_positions: dict[int, tuple[int, int]] = {}  # the position before `_ahead`
-        self._seeking = threading.Lock()  # orders fetches against seeks
+        self._seek_lock = threading.Lock()  # orders fetches against seeks
         self._popped_end_offsets: dict[int, int] = {}  # a running poll must drop records below these offsets
         # The subscriber's count of seeks at `_fetched_positions`, if the broker reports it.
-        self._seeks: int | None = None
+        self._seek_count: int | None = None
         self._in_doubt = False  # a poll failed, and may have left the broker's handle beyond `_fetched_positions`
         self._fenced = False  # the cursor may have been moved, so the next poll starts there
         self._retired_handle: int | None = None  # a replaced broker handle that may still hold the consumer lock
-        self._live: int | None = None  # the broker's epoch, while it offers live delivery
+        self._live_epoch: int | None = None  # the broker's epoch, while it offers live delivery
         # Live delivery has moved `_fetched_positions` beyond the position of the broker's handle.
         self._is_ahead = False
 
-    def _about(self) -> dict[str, Any]:
-        envelope = {"seeks": self._seeks, "is_ahead": self._is_ahead}  # read first: the positions must not be older
+    def _counterpart_args(self) -> dict[str, Any]:
+        envelope = {
+            "seeks": self._seek_count,
+            "is_ahead": self._is_ahead,
+        }  # read first: the positions must not be older
         positions = [[partition, *position] for partition, position in self._fetched_positions.items()]
         return {
             "subscriber": [self.row.name, self.row.id, self.row.topic_id],
@@ -74,7 +77,9 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
         if record is not None:
             with self._mutex:  # this handle must not also poll the record
                 self._popped_end_offsets[record.partition] = record.offset + 1
-                self._ahead = deque(candidate for candidate in self._ahead if self._is_unpopped_locked(candidate))
+                self._buffered_records = deque(
+                    candidate for candidate in self._buffered_records if self._is_unpopped_locked(candidate)
+                )
                 if (position := self._fetched_positions.get(record.partition)) is not None:  # for a new broker handle
                     self._fetched_positions[record.partition] = (max(position[0], record.offset + 1), position[1])
         return record
@@ -110,17 +115,21 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
         self.skipped = self._skipped_before + broker_count
 
     def _poll(self, max_records: int, seconds: float | None, max_bytes: int) -> list[Record]:
-        if not self._ahead:
+        if not self._buffered_records:
             self._fetch(max_records, seconds, max_bytes)
         with self._mutex:  # the buffer may have been filled under other limits
-            records = list(itertools.islice(self._ahead, fitting(self._ahead, max_records, max_bytes)))
+            records = list(
+                itertools.islice(self._buffered_records, fitting(self._buffered_records, max_records, max_bytes))
+            )
             saved_positions = dict(self._returned_positions)
-            remaining_count = len(self._ahead) - len(records)
+            remaining_count = len(self._buffered_records) - len(records)
             try:
                 for _ in records:
                     self._take_locked()
             except BaseException:  # after an interrupt the caller gets nothing, so rewind
-                self._ahead.extendleft(reversed(records[: len(records) + remaining_count - len(self._ahead)]))
+                self._buffered_records.extendleft(
+                    reversed(records[: len(records) + remaining_count - len(self._buffered_records)])
+                )
                 self._returned_positions = saved_positions
                 raise
             return records
@@ -129,10 +138,10 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
         with self._mutex:
             self._check_open()
             if self._fenced:
-                self._ahead = deque()
+                self._buffered_records = deque()
                 self._fetched_positions = {}
                 self._returned_positions = {}
-                self._seeks = None
+                self._seek_count = None
                 self._replace_handle_locked()
                 self._fenced = False
 
@@ -143,7 +152,7 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
         self._retired_handle = self._retired_handle or self._handle
         self._handle = new_handle
         self._in_doubt = False
-        self._live = None
+        self._live_epoch = None
 
     def _close_retired(self) -> None:
         if (retired_handle := self._retired_handle) is not None:
@@ -162,25 +171,25 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
         return all(lag.end == self._fetched_positions.get(lag.partition, (lag.position,))[0] for lag in self.lag())
 
     def _fetch_once(self, max_records: int, wait: float, max_bytes: int = TAKE_BYTES) -> bool:
-        if self._fetching.locked():  # by a cancelled fetch, which ends as soon as there is a record
+        if self._fetch_lock.locked():  # by a cancelled fetch, which ends as soon as there is a record
             deadline = time.monotonic() + wait
-            if self._fetching.acquire(timeout=wait):
-                self._fetching.release()
+            if self._fetch_lock.acquire(timeout=wait):
+                self._fetch_lock.release()
             elif self._is_at_end():
-                return bool(self._ahead)
+                return bool(self._buffered_records)
             wait = max(0.0, deadline - time.monotonic())
-        with self._fetching:
-            with self._seeking:
+        with self._fetch_lock:
+            with self._seek_lock:
                 if self._in_doubt:
                     with self._mutex:
                         self._replace_handle_locked()
                 handle = self._handle
-            if self._live is not None and wait and not self._ahead and not self._popped_end_offsets:
+            if self._live_epoch is not None and wait and not self._buffered_records and not self._popped_end_offsets:
                 deadline = time.monotonic() + wait
                 if self._fetch_live(handle, max_records, wait, max_bytes):
-                    return bool(self._ahead)
-                self._live, wait = None, max(0.0, deadline - time.monotonic())
-            if not self._ahead:
+                    return bool(self._buffered_records)
+                self._live_epoch, wait = None, max(0.0, deadline - time.monotonic())
+            if not self._buffered_records:
                 self._popped_end_offsets = {}  # the broker knows of earlier pops, and the cursor may have moved back
                 self._in_doubt = True  # until the reply is in the buffer
                 try:
@@ -188,7 +197,7 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
                 except JjqError as error:
                     self._in_doubt = error.outcome is not None
                     raise
-                with self._seeking:
+                with self._seek_lock:
                     pass  # wait for a concurrent seek to finish
                 with self._mutex:
                     if reply is None or handle != self._handle:
@@ -201,23 +210,29 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
                     seeks = reply.get("seeks")
                     live_epoch = reply.get("live")
                     returned_positions = (
-                        dict(positions) if not records else self._returned_positions if seeks == self._seeks else {}
+                        dict(positions)
+                        if not records
+                        else self._returned_positions
+                        if seeks == self._seek_count
+                        else {}
                     )
                     # No call separates these steps, so an interrupt cannot come between them.
-                    self._ahead = records
+                    self._buffered_records = records
                     self._fetched_positions = positions
                     self._returned_positions = returned_positions
-                    self._seeks = seeks
+                    self._seek_count = seeks
                     self._in_doubt = False
                     self._is_ahead = False
-                    self._live = live_epoch
-            return bool(self._ahead)
+                    self._live_epoch = live_epoch
+            return bool(self._buffered_records)
 
     def _fetch_live(self, handle: int, max_records: int, wait: float, max_bytes: int) -> bool:
         """Returns False if live delivery has ended. The broker keeps no position for it, so a failure loses nothing."""
         positions = [position for _, position in sorted(self._fetched_positions.items())]
-        reply = self._session.connection.grant([handle, self._live, max_records, max_bytes, wait, positions], wait)
-        with self._seeking, self._mutex:
+        reply = self._session.connection.grant_credit(
+            [handle, self._live_epoch, max_records, max_bytes, wait, positions], wait
+        )
+        with self._seek_lock, self._mutex:
             if handle != self._handle:
                 return True  # the records may predate a seek, so fetch again
             if reply is None or self._popped_end_offsets:
@@ -226,14 +241,14 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
             new_positions = dict(self._fetched_positions)
             for record in records:
                 new_positions[record.partition] = record.offset + 1, positions[record.partition][1]
-            self._ahead = records
+            self._buffered_records = records
             self._fetched_positions = new_positions
             self._is_ahead = True
             return True
 
     def _take_locked(self) -> Record:
-        record = self._ahead.popleft()
-        if self._ahead:
+        record = self._buffered_records.popleft()
+        if self._buffered_records:
             self._returned_positions[record.partition] = (
                 record.offset + 1,
                 self._fetched_positions[record.partition][1],
@@ -243,7 +258,7 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
         return record
 
     def _next_record(self) -> Record:
-        if not self._ahead:
+        if not self._buffered_records:
             self._fetch(_PREFETCH_RECORDS, None)
         with self._mutex:
             return self._take_locked()
@@ -251,14 +266,14 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
     async def _apoll(self, max_records: int, seconds: float | None, max_bytes: int, *, iterating: bool) -> list[Record]:
         def take() -> list[Record]:
             self._check_open()
-            return self._poll(max_records, 0.0, max_bytes) if self._ahead else []
+            return self._poll(max_records, 0.0, max_bytes) if self._buffered_records else []
 
         fetch = functools.partial(
             self._fetch_once, _PREFETCH_RECORDS if iterating else max_records, max_bytes=max_bytes
         )
         is_current = True
         for wait in self._session.connection.waits(seconds, in_thread=True):
-            is_current = bool(self._ahead) or await self._wait_once(fetch, wait)
+            is_current = bool(self._buffered_records) or await self._wait_once(fetch, wait)
             if records := await with_lock(self._mutex, take):
                 return records
         if not is_current:
@@ -274,8 +289,8 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
         return self._is_polling or bool(self._popped_end_offsets)
 
     def seek(self, start: Any) -> None:
-        with self._seeking:
-            is_fetching = self._fetching.locked()
+        with self._seek_lock:
+            is_fetching = self._fetch_lock.locked()
             packed = wire.pack_start(start)
             try:
                 reply = self._act("seek", start=packed)
@@ -283,15 +298,17 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
                 self._fenced |= not isinstance(error, JjqError) or error.outcome is not None
                 raise
             with self._mutex:
-                self._live = None
+                self._live_epoch = None
                 self._is_ahead = False
-                if self._seeks is not None:
-                    self._seeks += 1  # too low after another handle's seek, which the broker then notices
+                if self._seek_count is not None:
+                    self._seek_count += 1  # too low after another handle's seek, which the broker then notices
                 new_positions = {partition: (offset, lineage) for partition, offset, lineage in reply}
                 if is_fetching:
                     # A concurrent poll leaves the broker's handle at an unknown position, so switch to a new one.
                     self._replace_handle_locked()
-                self._ahead = deque(record for record in self._ahead if record.partition not in new_positions)
+                self._buffered_records = deque(
+                    record for record in self._buffered_records if record.partition not in new_positions
+                )
                 if self._fetched_positions:
                     self._fetched_positions.update(new_positions)
                     self._returned_positions.update(new_positions)

@@ -9,8 +9,8 @@ import pyarrow as pa
 from pyarrow import flight
 
 from jjq import wire
-from jjq.client.address import known_error
-from jjq.client.brokers import Link
+from jjq.client.address import broker_error_of
+from jjq.client.brokers import BrokerLink
 from jjq.client.connection import Connection
 from jjq.client.reading import next_batch
 from jjq.errors import InvalidArgument
@@ -64,14 +64,14 @@ class _TicketRead:
         fields = {"parts": tasks, "user": wire.pack_schema(self._request.user), "metadata": self._metadata}
         ticket = flight.Ticket(wire.encode({"table": self._topic_id, **self._request._asdict(), **fields}))
 
-        def begin(client: Link, _: bool) -> tuple[Any, Link]:
+        def begin(client: BrokerLink, _: bool) -> tuple[Any, BrokerLink]:
             stream = client.do_get(ticket, self._connection.options())
             next_batch(stream)  # errors surface only with the first batch
             if self._request.changes and CHANGE_TYPE not in stream.schema.names:  # after a failover
                 raise InvalidArgument("this broker is too old for a change feed; upgrade it")
             return stream, client
 
-        self._stream, self._client = self._connection.persist(begin)
+        self._stream, self._client = self._connection.call_with_retries(begin)
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         schema_of = feed_schema if self._request.changes else output_schema
@@ -83,9 +83,11 @@ class _TicketRead:
             try:
                 batch = next_batch(self._stream)
             except (flight.FlightError, pa.ArrowException, OSError) as error:
-                if (broker_error := known_error(error)) is not None and not self._connection.is_outage(broker_error):
+                if (broker_error := broker_error_of(error)) is not None and not self._connection.is_outage(
+                    broker_error
+                ):
                     raise broker_error from None
-                self._connection.lose(self._client)
+                self._connection.drop_link(self._client)
                 self._open(tasks)
                 buffered_batches.clear()
                 continue

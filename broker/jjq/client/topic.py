@@ -22,10 +22,10 @@ from jjq.api.handle import embedded_only
 from jjq.base.checks import MAX_INT
 from jjq.base.clock import now_us
 from jjq.client import key_reads, objects, staging, table_stream
-from jjq.client.log import RemoteLog
+from jjq.client.log import RemoteAppender
 from jjq.client.reading import read_ticket
 from jjq.client.row_appends import send_rows
-from jjq.client.session import Session
+from jjq.client.session import ClientSession
 from jjq.columns.schema import physical
 from jjq.config import from_stored_settings
 from jjq.errors import BrokerUnavailable, Forbidden, InvalidArgument, JjqError, TopicNotFound
@@ -36,9 +36,9 @@ from jjq.format.projection import output_schema
 from jjq.format.requests import Append, TopicAppend, batch_for
 from jjq.format.sealed import BATCH_BYTES
 from jjq.format.statistics import Bounds, Outline, Test
-from jjq.history.continuation import Copied
+from jjq.history.continuation import CopiedPartition
 from jjq.history.failovers import Failover
-from jjq.history.swap_record import Backdated
+from jjq.history.swap_record import BackdatedRange
 from jjq.history.versions import FeedPage, FeedVersion, Version
 from jjq.model import (
     Commit,
@@ -89,7 +89,7 @@ def _group_into_messages(requests: Sequence[tuple[int, Append]], max_bytes: int)
 class RemoteTopicLog(TopicLog):
     is_remote = True
 
-    def __init__(self, session: Session, row: TopicRow) -> None:
+    def __init__(self, session: ClientSession, row: TopicRow) -> None:
         self._session = session
         self._id = row.id
         self._name = row.name
@@ -115,8 +115,8 @@ class RemoteTopicLog(TopicLog):
     def reader(self) -> RemoteReader:
         return RemoteReader(self._session, self._id, self._name)
 
-    def appender(self, partition: int) -> RemoteLog:
-        return RemoteLog(self._session.streams, self._id, self._checked_name, partition)
+    def appender(self, partition: int) -> RemoteAppender:
+        return RemoteAppender(self._session.streams, self._id, self._checked_name, partition)
 
     def append(self, partition: int, request: Append) -> None:
         if not self._append_rows([(partition, request)], request.partition_count):
@@ -176,7 +176,11 @@ class RemoteTopicLog(TopicLog):
         session = self._session
         try:
             session.streams.append_batch(
-                self._id, self._checked_name, requests, partition_count, since=not session.appends_multi_partition
+                self._id,
+                self._checked_name,
+                requests,
+                partition_count,
+                with_search_offsets=not session.appends_multi_partition,
             )
         except InvalidArgument as error:
             is_unwritten = error.outcome != "unknown" and all(request.offset < 0 for _, request in requests)
@@ -277,10 +281,10 @@ class RemoteTopicLog(TopicLog):
                 return unpack_topic(self._session.connection.ask("topic", name=visible_name(self._name)))
         return None
 
-    def begin_copy(self, copied_partitions: Sequence[Copied], removed: int | None, is_strict: bool) -> None:
+    def begin_copy(self, copied_partitions: Sequence[CopiedPartition], removed: int | None, is_strict: bool) -> None:
         self._ask("begin_copy", copied=list(map(list, copied_partitions)), removed=removed, is_strict=is_strict)
 
-    def note_backdated(self, offset_ranges: Sequence[Backdated], if_carried: bool) -> None:
+    def note_backdated(self, offset_ranges: Sequence[BackdatedRange], if_carried: bool) -> None:
         if self._session.current_features().backdated:
             self._ask("note_backdated", spans=list(map(list, offset_ranges)), if_carried=if_carried)
 
@@ -296,7 +300,9 @@ class RemoteTopicLog(TopicLog):
         command = {"topic_id": self._id, "start": wire.pack_start(start), "end": wire.pack_start(end), **selection}
         connection = self._session.connection
         descriptor = flight.FlightDescriptor.for_command(wire.encode(command))
-        info = connection.persist(lambda client, _: client.get_flight_info(descriptor, connection.options(60.0)))
+        info = connection.call_with_retries(
+            lambda client, _: client.get_flight_info(descriptor, connection.options(60.0))
+        )
         schema = info.schema
         ticket = Ticket.unpack(info.endpoints[0].ticket.ticket)
         start_offsets = {offsets.partition: offsets.start for offsets in reversed(ticket.ranges)}
@@ -362,12 +368,12 @@ class RemoteTopicLog(TopicLog):
 class RemoteReader:
     """Implements `TopicReader`."""
 
-    def __init__(self, session: Session, topic_id: str, name: str) -> None:
+    def __init__(self, session: ClientSession, topic_id: str, name: str) -> None:
         self._connection = session.connection
         self._topic_id = topic_id
         self._name = visible_name(name)
-        self._direct = session.direct
-        self._wants_files = session.direct.files is not None  # direct reads need segment details in the plan
+        self._direct_reader = session.direct_reader
+        self._wants_files = session.direct_reader.files is not None  # direct reads need segment details in the plan
 
     def plan(
         self, partition: int, start: int, end: int, *, lineage: int | None = None, skip_lost: bool = False
@@ -448,7 +454,7 @@ class RemoteReader:
         ]
 
     def matching(self, slices: Sequence[Slice], probe: Probe) -> list[Slice]:
-        return self._direct.matching(slices, probe)
+        return self._direct_reader.matching_slices(slices, probe)
 
     def _classify_ranges(
         self, slices: Sequence[Slice], tests: Sequence[Test], columns: Sequence[str], *, batches: bool

@@ -6,13 +6,13 @@ from typing import Any
 
 from jjq.api.features import require
 from jjq.api.views import ViewMode
-from jjq.client.session import Session
+from jjq.client.session import ClientSession
 
 
 class RemoteViews:
     """Implements `Views`. An older broker has none."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: ClientSession) -> None:
         self._connection = session.connection
         self._is_supported = session.current_features().views
 

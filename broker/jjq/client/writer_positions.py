@@ -6,14 +6,14 @@ from collections.abc import Sequence
 
 from jjq.api.features import require
 from jjq.api.writer_positions import Removal, SubscriberOwner
-from jjq.client.session import Session
+from jjq.client.session import ClientSession
 from jjq.history.queries import ReadTopic
 
 
-class RemotePositions:
+class RemoteWriterPositions:
     """Implements `WriterPositions`. An older broker knows no removals or owners."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: ClientSession) -> None:
         self._session = session
 
     def accept(self, writer_id: str) -> None:

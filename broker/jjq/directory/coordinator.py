@@ -94,7 +94,7 @@ class FileWatchLock:
             self._is_wanted = False
             if self.is_held:
                 with contextlib.suppress(OSError):
-                    files.set_lock(self._file.fd, files.FREE)
+                    files.set_lock(self._file.fd, files.UNLOCK)
                 self.is_held = False
 
     def _run(self) -> None:
@@ -295,7 +295,7 @@ class LocalCoordinator:
         return [consumer for consumer in consumers if not is_locked(directory / f"{consumer}.lock")]
 
     def watch_lock(self, channel_id: int, on_acquired: Callable[[], None]) -> FileWatchLock | None:
-        if len(_watch_locks) >= descriptors.share(32):  # each needs a descriptor
+        if len(_watch_locks) >= descriptors.share_of_limit(32):  # each needs a descriptor
             return None
         return FileWatchLock(self._channel_dir(channel_id) / "ring", on_acquired)
 

@@ -183,7 +183,7 @@ def read_json(path: Path) -> dict[str, Any] | None:
     try:
         return from_json(files.read(path))
     except OSError as error:
-        raise_if_shortage(files.translate(error, "read", path))
+        raise_if_shortage(files.to_store_error(error, "read", path))
         return None
 
 

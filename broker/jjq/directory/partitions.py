@@ -50,7 +50,7 @@ class LockedPartitions:
                     raise error
                 log.forget_active()
 
-        descriptors.in_groups(list(self._locked_logs.values()), close)
+        descriptors.run_in_groups(list(self._locked_logs.values()), close)
         return {key: closed_by_log[log] for key, log in self._locked_logs.items() if log in closed_by_log}
 
     def check(self) -> None:

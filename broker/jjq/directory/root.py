@@ -133,7 +133,7 @@ def upgrade(path: Path, driver: SqliteDriver, lock_fd: int, is_exclusive: bool) 
     if is_exclusive or not 0 < driver.version() < latest_version:
         driver.migrate()
         return
-    files.set_lock(lock_fd, files.FREE)  # otherwise concurrent upgraders would block each other
+    files.set_lock(lock_fd, files.UNLOCK)  # otherwise concurrent upgraders would block each other
     deadline = time.monotonic() + _UPGRADE_S
     while not files.lock(lock_fd, wait=False):
         if driver.version() == latest_version:  # another process has upgraded it
@@ -213,7 +213,7 @@ def settings_lock(path: Path) -> Iterator[None]:
         files.lock(fd)
         yield
     finally:
-        files.set_lock(fd, files.FREE)  # a forked child may share the descriptor
+        files.set_lock(fd, files.UNLOCK)  # a forked child may share the descriptor
         os.close(fd)
 
 

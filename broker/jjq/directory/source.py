@@ -175,7 +175,7 @@ class DirectorySource:
         """The size of the active file, or None if it has just been replaced. Raises DamagedSegment if it is missing."""
         path = self._partition_dir(row.partition) / f"{row.active}.arrows"
         try:
-            with files.reading(path):
+            with files.translate_read_errors(path):
                 return path.stat().st_size
         except FileNotFoundError:
             self._check_moved_on(row)
@@ -205,12 +205,12 @@ class DirectorySource:
         """
         for partition in partitions if await_instant(ts, now_us()) else ():
             path = self._partition_dir(partition) / "lock"
-            with contextlib.suppress(FileNotFoundError), files.reading(path):
+            with contextlib.suppress(FileNotFoundError), files.translate_read_errors(path):
                 fd = files.open_lock(path, read_only=True)
                 try:
                     files.lock(fd, shared=True)
                 finally:
-                    files.set_lock(fd, files.FREE)  # closing is not enough after a fork
+                    files.set_lock(fd, files.UNLOCK)  # closing is not enough after a fork
                     files.close(fd)
 
     def active_bytes(self, partitions: Sequence[int]) -> list[int | None]:

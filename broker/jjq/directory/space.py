@@ -157,4 +157,4 @@ def admit_rewrite(directory: Path, size: int) -> None:
 
 def _disk_full_error(directory: Path, reserved_bytes: int) -> StoreError:
     reason = f"{os.strerror(errno.ENOSPC)} (the last {reserved_bytes:,} bytes are kept for consumers and maintenance)"
-    return files.translate(OSError(errno.ENOSPC, reason), "write to", directory)
+    return files.to_store_error(OSError(errno.ENOSPC, reason), "write to", directory)

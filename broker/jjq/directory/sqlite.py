@@ -270,7 +270,7 @@ class SqliteDriver:
                         connection.rollback()
                     finally:
                         self._transaction = None
-                        files.set_lock(self._lock_fd, files.FREE)
+                        files.set_lock(self._lock_fd, files.UNLOCK)
 
     def run(self, name: str, /, *, durable: bool, **values: Any) -> int:
         """Runs one statement as a transaction, which is cheaper than `write`. Returns the number of rows changed."""
@@ -281,7 +281,7 @@ class SqliteDriver:
                 self._lock_for_write(connection, durable)
                 return _execute(connection, name, values).rowcount
             finally:
-                files.set_lock(self._lock_fd, files.FREE)
+                files.set_lock(self._lock_fd, files.UNLOCK)
 
     def _check_writable(self) -> None:
         before_blocking()
@@ -381,7 +381,7 @@ class SqliteDriver:
                 "close the store and run `jjq repair`, also after restoring a copy, which may lack the latest records"
             )
         else:
-            message = f"{store} {files.GONE}"
+            message = f"{store} {files.STORE_GONE}"
         raise StoreError(message, path=str(self.path), errno=errno.ENOTDIR)
 
     def close(self) -> None:
@@ -411,7 +411,7 @@ class SqliteDriver:
             self._transaction = None
             connection.rollback()
             if self._lock_fd >= 0:
-                files.set_lock(self._lock_fd, files.FREE)
+                files.set_lock(self._lock_fd, files.UNLOCK)
         return connection
 
     def _open(self) -> sqlite3.Connection:
@@ -439,7 +439,7 @@ class SqliteDriver:
                         files.lock(self._lock_fd)
                         connection.execute("PRAGMA journal_mode = WAL")
                     finally:
-                        files.set_lock(self._lock_fd, files.FREE)
+                        files.set_lock(self._lock_fd, files.UNLOCK)
                     connection.execute(f"PRAGMA wal_autocheckpoint = {self._log_pages}")
                     connection.execute("PRAGMA secure_delete = ON")  # a file's statistics may hold an erased value
                 self._opened_file_id = self._file_id()
@@ -459,7 +459,7 @@ class SqliteDriver:
         except (FileNotFoundError, NotADirectoryError):
             return None
         except OSError as error:
-            raise files.translate(error, "stat", self.path) from error
+            raise files.to_store_error(error, "stat", self.path) from error
         return status.st_dev, status.st_ino
 
     @staticmethod
@@ -507,7 +507,7 @@ class SqliteDriver:
             reason = str(error)
             # The first connection needs disk space for the shared-memory file.
             if "disk is full" in reason or getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_IOERR_SHMSIZE:
-                reason = f"database or disk is full{files.FULL}"
+                reason = f"database or disk is full{files.FULL_DISK_ADVICE}"
             raise StoreError(f"the catalog {self.path} cannot be used: {reason}", path=str(self.path)) from error
         except sqlite3.DatabaseError as error:
             if _REPLACED in str(error):

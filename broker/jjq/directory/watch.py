@@ -126,7 +126,7 @@ class DirectoryWatch:
 
     @property
     def poll_s(self) -> float:
-        return notification.safety_s()
+        return notification.safety_poll_s()
 
     def receive(self) -> None:
         notification.dispatch_all()

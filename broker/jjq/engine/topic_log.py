@@ -28,9 +28,9 @@ from jjq.engine.write import ephemeral, objects, staging, trimming
 from jjq.errors import JjqError
 from jjq.format.requests import Append, TopicAppend
 from jjq.format.statistics import Outline
-from jjq.history.continuation import Copied
+from jjq.history.continuation import CopiedPartition
 from jjq.history.failovers import Failover
-from jjq.history.swap_record import Backdated
+from jjq.history.swap_record import BackdatedRange
 from jjq.history.versions import FeedPage, Version
 from jjq.model import (
     Commit,
@@ -229,10 +229,10 @@ class EngineTopicLog(TopicLog):
     def wake_readers(self) -> None:
         self._context.wake_listeners()
 
-    def begin_copy(self, copied_partitions: Sequence[Copied], removed: int | None, is_strict: bool) -> None:
+    def begin_copy(self, copied_partitions: Sequence[CopiedPartition], removed: int | None, is_strict: bool) -> None:
         correction_drafts.begin_copy(self._context, self._id, copied_partitions, removed, is_strict)
 
-    def note_backdated(self, offset_ranges: Sequence[Backdated], if_carried: bool) -> None:
+    def note_backdated(self, offset_ranges: Sequence[BackdatedRange], if_carried: bool) -> None:
         backdated.record_ranges(self._context, self._id, offset_ranges, if_carried)
 
     def keep_offsets(self, row: TopicRow) -> None:

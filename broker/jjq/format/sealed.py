@@ -248,7 +248,7 @@ class SealedReader:
         self.path = sealed_path(directory, segment.uuid)
         self.location = os.fspath(self.path)
         self.segment = segment
-        with files.reading(self.path):
+        with files.translate_read_errors(self.path):
             self._data = mapped(self.path)
         self._check_size(len(self._data))
         self._load_footer(schema)
@@ -388,7 +388,7 @@ class SealedReader:
         except FileNotFoundError:  # the mapping outlives the file's removal
             return
         except OSError as error:
-            raise files.translate(error, "read", self.path) from error
+            raise files.to_store_error(error, "read", self.path) from error
         if length < len(self._data):
             self._check_size(length)
 

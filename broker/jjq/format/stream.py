@@ -83,7 +83,7 @@ def empty_index(path: Path) -> DamagedSegment:
 
 def is_torn(path: Path, end: int) -> bool:
     """Whether anything other than preallocated zeros starts at byte `end`."""
-    with files.reading(path):
+    with files.translate_read_errors(path):
         fd = files.open_ro(path)
         try:
             return files.pread(fd, len(NOTHING), end) not in (b"", NOTHING)
@@ -94,7 +94,7 @@ def is_torn(path: Path, end: int) -> bool:
 def last_entry(index: str | Path) -> IndexEntry | None:
     """Read an index's last entry and close the file. Returns None if it is missing or invalid."""
     try:
-        with files.reading(index):
+        with files.translate_read_errors(index):
             fd = files.open_ro(index)
             try:
                 count = files.size(fd) // ENTRY_SIZE
@@ -128,10 +128,10 @@ class StreamReader:
         self._template = template
         self._thorough = thorough
         self._supplied_entries = list(entries) if entries is not None else None
-        with files.reading(self.path):
+        with files.translate_read_errors(self.path):
             self._fd = files.open_ro(self.path)
         try:
-            with files.reading(self.index_path):
+            with files.translate_read_errors(self.index_path):
                 self._index_fd = files.open_ro(self.index_path) if entries is None else -1
         except BaseException:
             files.close(self._fd)
@@ -175,7 +175,7 @@ class StreamReader:
         try:
             return files.size(self._index_fd) // ENTRY_SIZE
         except OSError as error:
-            raise files.translate(error, "read", self.index_path) from error
+            raise files.to_store_error(error, "read", self.index_path) from error
 
     def entries(self, first: int, last: int) -> list[IndexEntry]:
         """Read and verify the index entries `[start, end)`."""
@@ -207,7 +207,7 @@ class StreamReader:
         try:
             return files.pread(self._index_fd, (end - start) * ENTRY_SIZE, start * ENTRY_SIZE)
         except OSError as error:
-            raise files.translate(error, "read", self.index_path) from error
+            raise files.to_store_error(error, "read", self.index_path) from error
 
     @cached_property
     def base_offset(self) -> int:
@@ -225,7 +225,7 @@ class StreamReader:
         try:
             return files.pread(self._fd, len(NOTHING), position) not in (b"", NOTHING)
         except OSError as error:
-            raise files.translate(error, "read", self.path) from error
+            raise files.to_store_error(error, "read", self.path) from error
 
     def last_until(self, time_us: int) -> IndexEntry:
         """The last entry that was appended up to a time, or else the first entry."""
@@ -332,7 +332,7 @@ class StreamReader:
         if not run or run[-1].end_position - run[0].position > RUN_BYTES:
             return [], False
         run_start = run[0].position
-        with files.reading(self.path):
+        with files.translate_read_errors(self.path):
             data = files.pread(self._fd, run[-1].end_position - run_start, run_start)
         if (
             len(data) != run[-1].end_position - run_start
@@ -455,12 +455,12 @@ class StreamReader:
 
     def _read_region(self, position: int, length: int) -> pa.Buffer:
         if length < _MMAP_FROM:
-            with files.reading(self.path):
+            with files.translate_read_errors(self.path):
                 return pa.py_buffer(files.pread(self._fd, length, position))
         data = self._map
         # Touching mapped pages past the end of a truncated file would kill the process.
         if data is None or data.size < position + length or files.size(self._fd) < data.size:
-            with files.reading(self.path):
+            with files.translate_read_errors(self.path):
                 data = self._map = mapped(self.path)
         start = min(position, data.size)  # a truncated file gives a short result, as a read would
         return data.slice(start, min(length, data.size - start))

@@ -39,10 +39,10 @@ _TAG = slice(12, 24)
 _NUMBER = slice(24, 32)
 _NUMBER_LIMIT = 1 << 32
 
-Removal = Sequence[int]  # a partition, its first removed offset, its floor and its number of removed records
+PartitionRemoval = Sequence[int]  # a partition, its first removed offset, its floor and its number of removed records
 
 
-class Moved(NamedTuple):
+class TranslatedPosition(NamedTuple):
     """A position after corrections. Reading on from `offset` skips nothing."""
 
     offset: int
@@ -73,7 +73,9 @@ class Continuation(NamedTuple):
     inserted: Sequence[int] = ()  # how many rows the series has sorted among older ones, at most
     lowest: Sequence[int] = ()  # a position from here up to the start has lost no record, because those only moved up
     piped_floors: Sequence[int] = ()  # a lower offset that a pipe has stored in a row may now name another record
-    earlier_removals: Sequence[Sequence[Removal]] = ()  # by the latest `kept` corrections before this one, oldest first
+    earlier_removals: Sequence[
+        Sequence[PartitionRemoval]
+    ] = ()  # by the latest `kept` corrections before this one, oldest first
     without_rows: int = 0  # how many of the latest `kept` corrections have added no rows
     first_id: str = ""  # of the topic before the first one with the tag of `last_id`
     last_id: str = ""  # this topic's ID, if `successor_id` gave it
@@ -91,7 +93,7 @@ class Continuation(NamedTuple):
         Every earlier position goes on at its start. It begins a new series, so its swap sets `since` and `numbered_by`.
         """
         zeros = [0] * len(start_offsets)
-        return cls(0, [], "", 0, start_offsets, zeros, zeros, zeros, lowest=zeros).after(None)
+        return cls(0, [], "", 0, start_offsets, zeros, zeros, zeros, lowest=zeros).with_series_totals(None)
 
     def distance(self, topic_id: str) -> int | None:
         """The number of corrections from a topic to this one, or None unless this one continues it.
@@ -133,7 +135,7 @@ class Continuation(NamedTuple):
         partition: int,
         offset: int,
         old: Continuation | Literal["unknown"] | None = "unknown",
-    ) -> Moved:
+    ) -> TranslatedPosition:
         """Implements `translate` in `access/kept_offsets.py`. `old` is the earlier topic's own continuation."""
         is_previous = topic_id in self.earlier[-1:]
         floor = _get_or_zero(self.floors, partition)
@@ -141,18 +143,20 @@ class Continuation(NamedTuple):
             new_offset, is_exact = self._translate_stable_offset(topic_id, partition, offset)
             highest_floor = _get_or_zero(self.highest_floors, partition)
             is_past = offset >= (floor if is_previous else highest_floor)
-            return Moved(new_offset, is_exact, is_past, new_offset if is_exact else max(new_offset, highest_floor))
+            return TranslatedPosition(
+                new_offset, is_exact, is_past, new_offset if is_exact else max(new_offset, highest_floor)
+            )
         if is_previous and not self.first_removed[partition] < offset < floor:
             new_offset = offset - (self.shifts if offset >= floor else self.early_shifts)[partition]
-            return Moved(new_offset, True, offset >= floor, new_offset)
+            return TranslatedPosition(new_offset, True, offset >= floor, new_offset)
         floor = self.series_floors[partition]
         if isinstance(old, str):
-            return Moved(0, False, False, max(offset + _get_or_zero(self.inserted, partition), floor))
+            return TranslatedPosition(0, False, False, max(offset + _get_or_zero(self.inserted, partition), floor))
         new_offset = offset + _get_or_zero(old.total_shifts if old else (), partition) - self.total_shifts[partition]
         if new_offset >= floor:
-            return Moved(new_offset, True, True, new_offset)
+            return TranslatedPosition(new_offset, True, True, new_offset)
         inserted_rows = _get_or_zero(self.inserted, partition) - _get_or_zero(old.inserted if old else (), partition)
-        return Moved(new_offset - inserted_rows, False, False, floor)
+        return TranslatedPosition(new_offset - inserted_rows, False, False, floor)
 
     def _translate_stable_offset(self, topic_id: str | None, partition: int, offset: int) -> tuple[int, bool]:
         """Returns the new offset of a position in a topic with stable offsets, and whether it is exact.
@@ -165,7 +169,7 @@ class Continuation(NamedTuple):
                 return self.starts[partition], offset == self.lowest[partition]
             return offset, True
         start = self.starts[partition]
-        lowest_offset = self.lowest_of(partition)
+        lowest_offset = self.lowest_intact_offset(partition)
         new_offset = offset
         steps = self.distance(topic_id) if topic_id else None
         history = self._removal_history()
@@ -180,24 +184,24 @@ class Continuation(NamedTuple):
             return new_offset, is_exact or new_offset < start
         return max(new_offset, start), is_exact or offset == lowest_offset or (topic_id is None and offset == start)
 
-    def lowest_of(self, partition: int) -> int:
+    def lowest_intact_offset(self, partition: int) -> int:
         """Returns the lowest position that has lost no record. Without `lowest`, that is the previous topic's start."""
         if self.lowest:
             return self.lowest[partition]
         return self.starts[partition] + _get_or_zero(self.early_shifts, partition)
 
-    def _removal_history(self) -> list[Sequence[Removal]]:
+    def _removal_history(self) -> list[Sequence[PartitionRemoval]]:
         partitions = enumerate(zip(self.first_removed, self.floors, self.early_shifts, strict=False))
         return [*self.earlier_removals, [[p, first, floor, -shift] for p, (first, floor, shift) in partitions if floor]]
 
-    def recent_removals(self) -> list[Sequence[Removal]]:
+    def recent_removals(self) -> list[Sequence[PartitionRemoval]]:
         """The `earlier_removals` of the next correction, if that keeps the offsets."""
         history = self._removal_history() if self.kept else []
         while sum(len(step) or 1 for step in history) > _MAX_REMOVALS:
             del history[0]
         return history
 
-    def after(self, predecessor: Continuation | None) -> Continuation:
+    def with_series_totals(self, predecessor: Continuation | None) -> Continuation:
         """Returns a copy with the fields that cover the whole series, given the previous topic's continuation."""
         earlier_shifts = predecessor.total_shifts if predecessor else ()
         earlier_floors = predecessor.series_floors if predecessor else ()
@@ -245,7 +249,7 @@ def _get_or_zero(values: Sequence[int], partition: int) -> int:
     return values[partition] if partition < len(values) else 0
 
 
-class Copied(NamedTuple):
+class CopiedPartition(NamedTuple):
     """What a correction has done to one partition, up to the offset `end` of its read point."""
 
     end: int

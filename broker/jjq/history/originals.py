@@ -46,7 +46,7 @@ class RevertedTopic(NamedTuple):
             copy_positions.append((self.offset_in_copy(partition, end), self.copy_lineages[partition]))
         return copy_positions
 
-    def through(self, copy: RevertedTopic) -> RevertedTopic | None:
+    def for_next_copy(self, copy: RevertedTopic) -> RevertedTopic | None:
         """Maps this topic's offsets into the next copy, after another revert has copied its `copy`.
 
         Returns None if `copy` has other partitions or lineages now.

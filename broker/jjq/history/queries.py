@@ -127,7 +127,7 @@ def topics_in(source_offsets: str) -> list[ReadTopic] | None:
         return None
 
 
-def unselected_in(source_offsets: str) -> tuple[str, ...]:
+def unselected_topics_in(source_offsets: str) -> tuple[str, ...]:
     """Return the names of the topics whose positions a source keeps, although it no longer reads them."""
     try:
         return _check_strings(json.loads(source_offsets)["unselected"])

@@ -11,7 +11,7 @@ from jjq.history.originals import RevertedTopic
 _ANY_SETTING = "*"
 
 
-class Backdated(NamedTuple):
+class BackdatedRange(NamedTuple):
     """Offsets `[start, end)` whose records may be older than those before them, because an overwrite appended them."""
 
     partition: int
@@ -59,7 +59,7 @@ class SwapRecord(NamedTuple):
     def load(cls, stored_fields: Mapping[str, Any]) -> SwapRecord:
         return cls(**{name: value for name, value in stored_fields.items() if name in cls._fields})
 
-    def stored(self) -> dict[str, Any]:
+    def to_stored_fields(self) -> dict[str, Any]:
         required_fields = ("replaces", "removed", "pipes") if self.mode else ("written",) if self.swapped_at else ()
         return {name: value for name, value in self._asdict().items() if value or name in required_fields}
 

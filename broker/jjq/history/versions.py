@@ -19,7 +19,7 @@ EARLIER_USE = "earlier_use"
 _WRITER_OPERATIONS = ("append", "delete", "update", "merge", "overwrite", "restore", "revert")
 
 
-class EarlierUse(NamedTuple):
+class EarlierNameUse(NamedTuple):
     """The version number and epoch that a name's earlier topics have reached. A new topic with that name keeps this."""
 
     name: str = ""
@@ -27,7 +27,7 @@ class EarlierUse(NamedTuple):
     epoch_s: int = 0  # see `last_epoch_s`
 
     @classmethod
-    def load(cls, config: Mapping[str, Any]) -> EarlierUse:
+    def load(cls, config: Mapping[str, Any]) -> EarlierNameUse:
         return cls(*config.get(EARLIER_USE, ()))
 
 
@@ -90,6 +90,6 @@ class FeedVersion(NamedTuple):
 class FeedPage(NamedTuple):
     """The last version up to a position, if there is one, and the next ones."""
 
-    before: FeedVersion | None
-    later: Sequence[FeedVersion]
+    previous_version: FeedVersion | None
+    later_versions: Sequence[FeedVersion]
     commit_times: Sequence[tuple[int, int, int]]  # the partition, first offset and time of their staged writes

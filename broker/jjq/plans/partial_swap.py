@@ -17,7 +17,7 @@ from jjq.columns import compute as pc
 from jjq.columns.keys import column_keys, key_bytes
 from jjq.errors import InvalidArgument
 from jjq.filters.pruning import Filter
-from jjq.history.swap_record import Backdated
+from jjq.history.swap_record import BackdatedRange
 from jjq.model import StagedFile, visible_name
 from jjq.plans.copies import RecordScan, match_mask, split_by_partition, stage_records
 from jjq.plans.keeping import ChangedOffsets, copy_records
@@ -124,7 +124,7 @@ def _stage_trailing_rows(
     for partition, table in rows.items():
         assert partition is not None
         if len(table):
-            backdated_ranges.append(Backdated(partition, start=-len(table), end=0))
+            backdated_ranges.append(BackdatedRange(partition, start=-len(table), end=0))
     if backdated_ranges:
         draft.note_backdated(backdated_ranges, if_carried=is_in_order)
     if not is_in_order and not store.backend.features().backdated:

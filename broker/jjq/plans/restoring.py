@@ -20,7 +20,7 @@ from jjq.columns.declared_key import DELETED, without_deleted
 from jjq.config import TopicConfig, format_setting
 from jjq.errors import DataLoss, Hint, InvalidArgument
 from jjq.format.sealed import rebatch
-from jjq.history.swap_record import Backdated
+from jjq.history.swap_record import BackdatedRange
 from jjq.history.versions import Change
 from jjq.model import LogPosition, StagedFile, TableRead, TopicRow
 from jjq.plans.copies import COPIED_METADATA, RecordScan, stage_records
@@ -169,7 +169,7 @@ class Restore:
         for partition, start, end in self.source.row.swap.backdated:
             copied_end = self.end_offsets[partition]
             if start < copied_end:
-                backdated_ranges.append(Backdated(partition, start - copied_end, min(end - copied_end, 0)))
+                backdated_ranges.append(BackdatedRange(partition, start - copied_end, min(end - copied_end, 0)))
         if backdated_ranges:
             self._store.topic(draft).note_backdated(backdated_ranges)
 

@@ -8,7 +8,7 @@ import pyarrow as pa
 
 from jjq.access.read_point import ReadPoint
 from jjq.api.topic import Topic
-from jjq.history.continuation import CORRECT, Copied
+from jjq.history.continuation import CORRECT, CopiedPartition
 from jjq.plans.copies import RecordScan
 
 
@@ -17,7 +17,7 @@ class ChangeTally:
         self._draft = draft
         self._point = point
         self._is_strict = is_strict
-        self._summaries = [Copied(end, 0) for end, _ in point.places]
+        self._summaries = [CopiedPartition(end, 0) for end, _ in point.places]
         self.keeps_offsets = draft.row.swap.keeps_offsets
         self.may_refill_offsets = draft.row.swap.is_only_marked
 

@@ -47,18 +47,18 @@ class DatabaseListener(Listener):
         self.is_notified = True  # callers need not poll, because `sleep` returns early
 
     def arm(self) -> int:
-        wake_token = self._wakes
+        wake_token = self._wake_count
         if not self._closed:
             self._start_tailing()
             self._notifications.add(self)
         return wake_token
 
-    def sleep(self, armed: int, seconds: float) -> bool:
-        self.wait(lambda: self.woken(armed), min(seconds, self._notifications.poll_s))
-        return self.woken(armed)
+    def sleep(self, wake_token: int, seconds: float) -> bool:
+        self.wait(lambda: self.was_woken(wake_token), min(seconds, self._notifications.poll_s))
+        return self.was_woken(wake_token)
 
-    async def sleep_async(self, armed: int, seconds: float) -> None:
-        await super().sleep_async(armed, min(seconds, self._notifications.poll_s))
+    async def sleep_async(self, wake_token: int, seconds: float) -> None:
+        await super().sleep_async(wake_token, min(seconds, self._notifications.poll_s))
 
 
 class Notifications:

@@ -16,7 +16,7 @@ from jjq.postgres.driver import PostgresDriver
 from jjq.postgres.sink import Bucket
 from jjq.storage.bucket.cold import object_key
 from jjq.storage.objects import ObjectUpload, open_verified
-from jjq.system.scratch import Scratch
+from jjq.system.scratch import ScratchDirectory
 
 
 class PostgresObjects:
@@ -37,7 +37,7 @@ class PostgresObjects:
 
     @contextlib.contextmanager
     def upload(self) -> Iterator[ObjectUpload]:
-        with Scratch() as directory, (directory / "object").open("x+b") as file:
+        with ScratchDirectory() as directory, (directory / "object").open("x+b") as file:
             yield ObjectUpload(Path(file.name), file.fileno(), self._store_object)
 
     def open(self, digest: str) -> IO[bytes]:

@@ -34,7 +34,7 @@ class Bucket:
         self.objects = cold.objects
         self._recent_objects = cold.recent_objects
         self._temporary_dir = Path(tempfile.gettempdir())
-        self._directories: dict[str, scratch.Scratch] = {}
+        self._directories: dict[str, scratch.ScratchDirectory] = {}
         _clean_up_once()
 
     def scratch(self, name: str) -> Path:
@@ -42,7 +42,7 @@ class Bucket:
         return sealed_path(scratch.path_of(name), name)
 
     def writer(self, schema: pa.Schema, compression: str | None) -> SealedWriter:
-        directory = scratch.Scratch()
+        directory = scratch.ScratchDirectory()
         self._directories[directory.name] = directory
         writer = SealedWriter(directory.path, directory.name, schema, compression)
         writer.durable = False
@@ -110,13 +110,13 @@ class Bucket:
     @contextlib.contextmanager
     def temporary_copy(self, key: str, name: str) -> Iterator[Path]:
         """Yields a temporary copy of an object. Raises FileNotFoundError or StoreError."""
-        with scratch.Scratch() as directory:
+        with scratch.ScratchDirectory() as directory:
             path = Path(directory, name)
             cached_store = self._recent_objects()
 
             def download(objects: ObjectStore) -> None:
                 source = objects.open(key)
-                with files.reading(path), path.open("wb") as file:
+                with files.translate_read_errors(path), path.open("wb") as file:
                     file.writelines(source.chunks())
 
             try:

@@ -48,22 +48,22 @@ def _version_pages(topic: TableSource, after: Mapping[int, int], *, with_times: 
     count = 16
     page = topic._log.feed_versions(dict(after), count, with_times=with_times)
     yield page
-    while len(page.later) == count:
+    while len(page.later_versions) == count:
         count = min(4 * count, MAX_PAGE)
-        yield (page := topic._log.feed_versions(page.later[-1].number, count, with_times=with_times))
+        yield (page := topic._log.feed_versions(page.later_versions[-1].number, count, with_times=with_times))
 
 
 def versions_after(topic: TableSource, offsets: Mapping[int, int]) -> Iterator[FeedVersion]:
     """The versions that have records from these offsets on, oldest first. An older broker gives none."""
     if topic._log.has_feed_versions():
-        yield from (version for page in _version_pages(topic, offsets) for version in page.later)
+        yield from (version for page in _version_pages(topic, offsets) for version in page.later_versions)
 
 
 def round_up_to_version(topic: TableSource, end_offsets: Mapping[int, int]) -> dict[int, int]:
     """Returns where the first version with all records before `end_offsets` ends. Records one if necessary."""
-    last_version = topic._log.feed_versions(ANY_VERSION, 0, record=True).before
+    last_version = topic._log.feed_versions(ANY_VERSION, 0, record=True).previous_version
     if last_version is not None and any(end < last_version.end(p) for p, end in end_offsets.items()):
-        last_version = topic._log.feed_versions(dict(end_offsets), 0).before
+        last_version = topic._log.feed_versions(dict(end_offsets), 0).previous_version
     if last_version is not None and last_version.includes(end_offsets):
         return dict(end_offsets)
     covering_version = next(
@@ -129,7 +129,7 @@ def _check_ends_at_version(topic: TableSource, end_offsets: Mapping[int, int], b
         return
     if not later_versions and round_up_to_version(topic, end_offsets) == end_offsets:
         return
-    number = (later_versions or topic._log.feed_versions(end_offsets, 1).later)[0].number
+    number = (later_versions or topic._log.feed_versions(end_offsets, 1).later_versions)[0].number
     problem = (
         f"the feed of topic {topic.name!r} ends inside version {number}, so a read from the next version would miss "
         "changes; end at a version instead, or start each read at the time or position where the last one ended"
@@ -189,10 +189,10 @@ def starting_offsets(log: LogAccess, number: int) -> dict[int, int] | str:
     """Return where a version's changes begin. This also works for the next version, before it exists."""
     topic = log.topic
     number = check_version(number, "the starting version")
-    newest_version = topic._log.feed_versions(ANY_VERSION, 0).before
+    newest_version = topic._log.feed_versions(ANY_VERSION, 0).previous_version
     # Record a version only if the start needs it; otherwise the end of the read decides where a version ends.
     if newest_version is None or number > newest_version.number + 1:
-        newest_version = topic._log.feed_versions(ANY_VERSION, 0, record=True).before
+        newest_version = topic._log.feed_versions(ANY_VERSION, 0, record=True).previous_version
     if newest_version is None:
         raise _no_version_error(topic)
     if number > newest_version.number + 1:
@@ -356,7 +356,7 @@ class CommitColumns:
         inexact_ends = dict[int, int]()
         for page in _version_pages(topic, next_offsets, with_times=True):
             times += page.commit_times
-            for version in page.later:
+            for version in page.later_versions:
                 for p, (_, end) in self._ranges.items():
                     if next_offsets[p] < min(end, version.end(p)):
                         self._versions[p].add(next_offsets[p], version.number)

@@ -15,7 +15,7 @@ from jjq.base.clock import iso
 from jjq.config import EMPTIED
 from jjq.errors import DataLoss, Hint
 from jjq.history.originals import RevertedTopic
-from jjq.history.versions import UNKNOWN, EarlierUse
+from jjq.history.versions import UNKNOWN, EarlierNameUse
 from jjq.model import PartitionOffsets, TableSnapshot, TopicRow
 from jjq.scans.source import TableSource
 from jjq.start import At, Edge, parse_for
@@ -179,7 +179,7 @@ def warn_of_later_name(topic: TopicState) -> None:
 
 def warn_of_reused_version(topic: TopicState, number: int) -> None:
     """Warns if a feed's starting version may have been saved from an earlier topic with the same name."""
-    earlier_use = EarlierUse.load(topic.row.config)
+    earlier_use = EarlierNameUse.load(topic.row.config)
     if earlier_use.name == topic.name and 0 < number <= earlier_use.next_version:
         _log.warning(
             "topic %r was created after another with that name, which also had a version %d. If this feed continues "
@@ -198,7 +198,7 @@ def is_first_load(topic: TableSource, since: int | None = None) -> bool:
     replaced_at = topic.row.swap.last_replaced_at
     if not replaced_at or last_emptied(topic.row) or not topic._log.has_feed_versions():
         return False
-    own_versions = topic._log.feed_versions(-1, 1).later
+    own_versions = topic._log.feed_versions(-1, 1).later_versions
     if not own_versions or not own_versions[0].number or own_versions[0].time < replaced_at:
         return False
     versions = topic._log.versions(None, own_versions[0].number)

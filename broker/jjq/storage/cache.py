@@ -465,7 +465,7 @@ class HotStore:
 
 def _max_objects() -> int:
     """How many objects stay open. Each costs requests to reopen, and a descriptor only if the bucket is a directory."""
-    return 64 + min(descriptors.share(8), 512)
+    return 64 + min(descriptors.share_of_limit(8), 512)
 
 
 def _describe(entry: _SegmentEntry, decoded: SegmentUsage) -> dict[str, Any]:

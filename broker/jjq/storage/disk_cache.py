@@ -134,7 +134,7 @@ class DiskCache:
             if key not in self._copies:
                 if not self._limit or time.monotonic() < self._off_until:
                     return False
-                while sum(not copy.is_mapped for copy in self._copies.values()) >= descriptors.share(8):
+                while sum(not copy.is_mapped for copy in self._copies.values()) >= descriptors.share_of_limit(8):
                     if not self._evict_locked():
                         return False
                 self._copies[key] = _CacheFile()

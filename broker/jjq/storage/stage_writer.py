@@ -138,7 +138,7 @@ def read_staged(sink: SegmentSink, metadata: TopicMetadata, names: list[str], fi
         return pa.Table.from_batches([decode_rows(file, metadata).select(names)])
     options = pa.ipc.IpcReadOptions(included_fields=list(map(metadata.staged_schema(file).get_field_index, names)))
     try:
-        with sink.local_copy(file) as path, files.reading(path):
+        with sink.local_copy(file) as path, files.translate_read_errors(path):
             if file_crc(path) != (file.length, file.crc):
                 raise _mismatch_error(file)
             with pa.memory_map(str(path)) as source:

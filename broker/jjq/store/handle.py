@@ -193,8 +193,8 @@ class Store(AsyncClosing, HidesInternals):
         """
         backend = self._open(write=True)
         checked_name = check_name(name, "topic")
-        partitions = _optional(check_partitions, partitions)
-        columns = _optional(to_schema, schema)
+        partitions = _check_optional(check_partitions, partitions)
+        columns = _check_optional(to_schema, schema)
         topic = backend.create_topic(checked_name, partitions, columns, flag(exist_ok, "exist_ok"), settings)
         _warn_of_retention(name, topic, settings)
         for struct in reordered_structs(topic.schema or (), columns or ()):
@@ -233,7 +233,9 @@ class Store(AsyncClosing, HidesInternals):
         This is cheap even for many topics, and keeps no file open. A damaged topic raises an error, because omitting it
         would look like a deletion.
         """
-        return self._open().offsets(_optional(list_of, names, str, "names must be a list of topic names"), matching)
+        return self._open().offsets(
+            _check_optional(list_of, names, str, "names must be a list of topic names"), matching
+        )
 
     def pause_topic(self, topic: Topic | str, paused: bool) -> None:
         """Pauses or resumes the channels of a topic, given as a handle or a name; see `Topic.pause`."""
@@ -270,10 +272,10 @@ class Store(AsyncClosing, HidesInternals):
         """
         topic = self._open(write=True).alter_topic(
             check_topic(name),
-            _optional(check_partitions, partitions),
-            _optional(to_schema, add_columns, "add_columns"),
+            _check_optional(check_partitions, partitions),
+            _check_optional(to_schema, add_columns, "add_columns"),
             settings,
-            _optional(to_schema, change_columns, "change_columns"),
+            _check_optional(to_schema, change_columns, "change_columns"),
         )
         _warn_of_retention(name, topic, settings)
         return topic
@@ -296,8 +298,8 @@ class Store(AsyncClosing, HidesInternals):
         draft = self._open(write=True).draft_topic(
             check_name(name, "topic"),
             mode,
-            _optional(check_partitions, partitions),
-            _optional(to_schema, schema),
+            _check_optional(check_partitions, partitions),
+            _check_optional(to_schema, schema),
             settings,
         )
         _warn_of_retention(name, draft, settings)
@@ -470,9 +472,9 @@ class Store(AsyncClosing, HidesInternals):
         """
         return self._open(write=True).create_subscriber(
             check_name(topic, "topic"),
-            _optional(check_name, name, "subscriber"),
+            _check_optional(check_name, name, "subscriber"),
             start,
-            _optional(check_on_data_loss, on_data_loss),
+            _check_optional(check_on_data_loss, on_data_loss),
             flag(exist_ok, "exist_ok"),
         )
 
@@ -482,7 +484,7 @@ class Store(AsyncClosing, HidesInternals):
 
     def subscribers(self, topic: str | None = None) -> list[Subscriber]:
         """All subscribers, or those of one topic, sorted by name."""
-        return self._open().subscribers(_optional(check_name, topic, "topic"))
+        return self._open().subscribers(_check_optional(check_name, topic, "topic"))
 
     def delete_subscriber(self, name: str) -> None:
         """Deletes a subscriber but no records. Calls that wait on it raise SubscriberNotFound."""
@@ -514,12 +516,12 @@ class Store(AsyncClosing, HidesInternals):
         arguments = {
             "start": start,
             "ack_timeout": ack_timeout,
-            "ordered": _optional(flag, ordered, "ordered"),
-            "dead_letter": _optional(check_name, dead_letter, "topic"),
+            "ordered": _check_optional(flag, ordered, "ordered"),
+            "dead_letter": _check_optional(check_name, dead_letter, "topic"),
         }
         settings = {key: value for key, value in arguments.items() if value is not None}
         if max_attempts is not NOT_GIVEN:
-            settings["max_attempts"] = _optional(check_int, max_attempts, "max_attempts", 1)
+            settings["max_attempts"] = _check_optional(check_int, max_attempts, "max_attempts", 1)
         return self._open().channel(
             check_name(topic, "topic"),
             check_name(name, "channel"),
@@ -531,7 +533,7 @@ class Store(AsyncClosing, HidesInternals):
 
     def channels(self, topic: str | None = None) -> list[Channel]:
         """All channels, or those of one topic, sorted by topic and name."""
-        return self._open().channels(_optional(check_name, topic, "topic"))
+        return self._open().channels(_check_optional(check_name, topic, "topic"))
 
     def delete_channel(self, topic: str, name: str) -> None:
         """Deletes a channel. Its consumers get ChannelNotFound when they receive or settle."""
@@ -570,7 +572,7 @@ class Store(AsyncClosing, HidesInternals):
 
     def groups(self, topic: str | None = None) -> list[GroupInfo]:
         """The Kafka consumer groups, sorted by name. With `topic`, only the part of each that concerns that topic."""
-        return self._open().list_groups(_optional(check_name, topic, "topic"))
+        return self._open().list_groups(_check_optional(check_name, topic, "topic"))
 
     def group(self, name: str) -> GroupInfo:
         """A Kafka consumer group's members and lag. Raises GroupNotFound."""
@@ -585,7 +587,7 @@ class Store(AsyncClosing, HidesInternals):
         if flag(create, "create") and topic is None:
             raise InvalidArgument("a group cannot be created without a topic")
         return self._open(write=True).reset_group(
-            check_group_name(name), start, _optional(check_name, topic, "topic"), create
+            check_group_name(name), start, _check_optional(check_name, topic, "topic"), create
         )
 
     def delete_group(self, name: str, *, topic: str | None = None) -> None:
@@ -593,7 +595,7 @@ class Store(AsyncClosing, HidesInternals):
 
         Raises GroupNotFound, or GroupBusy while the group has members, or has members that subscribe to `topic`.
         """
-        self._open(write=True).delete_group(check_group_name(name), _optional(check_name, topic, "topic"))
+        self._open(write=True).delete_group(check_group_name(name), _check_optional(check_name, topic, "topic"))
 
     def abort_transaction(self, transactional_id: str) -> bool:
         """Discards the records and offsets of an open Kafka transaction, and fences its producer; `stats` lists them.
@@ -645,7 +647,7 @@ class Store(AsyncClosing, HidesInternals):
         arguments = {"format": format, "key": key, "registry": registry, "schema": schema}
         topics = {"source": check_name(source, "topic"), "target": check_name(target, "topic")}
         pipe_settings = PipeSettings.of(settings_as_text(settings | arguments) | topics)
-        name = _optional(check_name, name, "pipe")
+        name = _check_optional(check_name, name, "pipe")
         return self._pipes(write=True).create(pipe_settings, name, start, flag(exist_ok, "exist_ok"))
 
     def pipes(self) -> list[PipeInfo]:
@@ -744,9 +746,9 @@ class Store(AsyncClosing, HidesInternals):
         `?`, or a dict for `$name`. `on_data_loss` is that of `Topic.read`. Raises TopicNotFound, and InvalidArgument for
         anything but one valid query.
         """
-        from jjq.store.sql.query import Query
+        from jjq.store.sql.query import QueryBinder
 
-        binder = Query(self.topic, self.offsets, self._open().views, check_on_data_loss(on_data_loss))
+        binder = QueryBinder(self.topic, self.offsets, self._open().views, check_on_data_loss(on_data_loss))
         return binder.bind(query, params)
 
     def export_delta(
@@ -811,7 +813,7 @@ class Store(AsyncClosing, HidesInternals):
             on_data_loss=on_data_loss,
             progress=progress,
         )
-        return exporter.follow(between(interval_s, "interval_s", 0, 86_400), _optional(flag, paced, "paced"))
+        return exporter.follow(between(interval_s, "interval_s", 0, 86_400), _check_optional(flag, paced, "paced"))
 
     def _create_delta_exporter(self, name: str, **arguments: Any) -> Exporter:
         """Creates a topic's exporter. The optional Delta libraries are imported only now."""
@@ -977,7 +979,7 @@ class Store(AsyncClosing, HidesInternals):
 
         Topics and consumers with damaged files are listed under `damaged` instead.
         """
-        return self._open().stats(_optional(check_name, topic, "topic"))
+        return self._open().stats(_check_optional(check_name, topic, "topic"))
 
     def set_cold_store(self, url: str | os.PathLike[str], *, adopt: bool = False) -> None:
         """Checks access to an s3, gs, abfs, hdfs or file URL, and lets maintenance archive sealed segments there.
@@ -1047,7 +1049,7 @@ class Store(AsyncClosing, HidesInternals):
         return [f"{partition_key(topic_id, partition)}/{segment}{suffix}" for suffix in SUFFIXES]
 
 
-def _optional(check: Callable[..., Any], value: object, *args: object) -> Any:
+def _check_optional(check: Callable[..., Any], value: object, *args: object) -> Any:
     """Returns `check(value, *args)`, or None if the value was omitted."""
     return None if value is None else check(value, *args)
 

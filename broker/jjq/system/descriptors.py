@@ -25,19 +25,19 @@ _group_sizes: dict[int, int] = {}  # by thread
 register_at_fork(after_in_child=_group_sizes.clear)
 
 
-def share(divisor: int) -> int:
+def share_of_limit(divisor: int) -> int:
     """The current limit on open files divided by `divisor`, and at least 1."""
     return max(1, min(platform.open_file_limit(), _MAX_LIMIT) // divisor)
 
 
-def in_groups(partitions: Sequence[Item], action: Callable[[Sequence[Item]], object]) -> None:
+def run_in_groups(partitions: Sequence[Item], action: Callable[[Sequence[Item]], object]) -> None:
     """Call `action` for consecutive groups of partitions. The groups of all threads fit in the pool of writers."""
     thread = threading.get_ident()
     start = 0
     try:
         while start < len(partitions):
             _group_sizes[thread] = 0
-            free_slots = share(16) - sum(_group_sizes.copy().values())
+            free_slots = share_of_limit(16) - sum(_group_sizes.copy().values())
             size = _group_sizes[thread] = max(1, min(free_slots, _MAX_GROUP, len(partitions) - start))
             action(partitions[start : start + size])
             start += size
@@ -67,7 +67,7 @@ class FilePool:
     def add(self, owner: FileOwner, key: Hashable = None) -> None:
         """Register open files, evicting others to make room."""
         self.remove(owner, key)
-        capacity = share(self._divisor)
+        capacity = share_of_limit(self._divisor)
         for _ in range(len(self._owners)):
             if len(self._owners) < capacity:
                 break

@@ -18,11 +18,11 @@ from jjq.errors import StoreError
 from jjq.system import platform
 from jjq.system.posix import AVAILABLE, F_UNLCK, fcntl
 
-FULL = "; free some space and try again (docs/guides/operations.md, a full disk)"
-GONE = "was removed or moved away while it was open; put it back, and open it again"
+FULL_DISK_ADVICE = "; free some space and try again (docs/guides/operations.md, a full disk)"
+STORE_GONE = "was removed or moved away while it was open; put it back, and open it again"
 _ADVICE = {
-    errno.ENOSPC: FULL,
-    errno.EDQUOT: FULL,
+    errno.ENOSPC: FULL_DISK_ADVICE,
+    errno.EDQUOT: FULL_DISK_ADVICE,
     errno.EMFILE: "; close unused stores, subscribers or connections, or raise `ulimit -n`",
     errno.EACCES: "; grant this user permission, or run as the store's owner",
     errno.EPERM: "; grant this user permission, or run as the store's owner",
@@ -118,14 +118,14 @@ def read(path: Path) -> bytes:
         close(fd)
 
 
-def pwrite(fd: int, data: Any, position: int, least: int | None = None) -> int:
+def pwrite(fd: int, data: Any, position: int, min_bytes: int | None = None) -> int:
     """Write at `position`, continuing after short writes, and return the number of bytes written.
 
     If `min_bytes` is given, a short write of at least that many bytes is accepted.
     """
     written_bytes = os.pwrite(fd, data, position)
-    if written_bytes != len(data) and (least is None or written_bytes < least):
-        view = memoryview(data).cast("B")[:least]
+    if written_bytes != len(data) and (min_bytes is None or written_bytes < min_bytes):
+        view = memoryview(data).cast("B")[:min_bytes]
         _write_rest(fd, view, position, written_bytes)
         written_bytes = len(view)
     return written_bytes
@@ -199,7 +199,7 @@ def sync_dir(path: Path) -> None:
 def make_dirs(path: Path, within: Path | None = None) -> None:
     """Create a directory and its parents. Fails if the store `within` is gone, rather than recreating it."""
     if within is not None and not (within / "jjq.json").exists():
-        raise FileNotFoundError(errno.ENOENT, f"the store {GONE}", str(within))
+        raise FileNotFoundError(errno.ENOENT, f"the store {STORE_GONE}", str(within))
     path.mkdir(parents=True, exist_ok=True)
 
 
@@ -272,14 +272,14 @@ def lock(fd: int, *, shared: bool = False, wait: bool = True) -> bool:
     return True
 
 
-_FRONT = platform.byte_lock(0)
-_LEAVE_FRONT = platform.byte_lock(0, F_UNLCK)
+_TAKE_WAITER_LOCK = platform.byte_lock(0)
+_RELEASE_WAITER_LOCK = platform.byte_lock(0, F_UNLCK)
 # `set_lock(fd, UNLOCK)` unlocks. It has no Python wrapper, which could be interrupted on entry and leave the lock held.
 set_lock: Callable[[int, int], None]
-FREE: int
+UNLOCK: int
 if AVAILABLE:
     set_lock = fcntl.flock
-    FREE = fcntl.LOCK_UN
+    UNLOCK = fcntl.LOCK_UN
 
 
 def lock_fairly(fd: int) -> None:
@@ -292,10 +292,10 @@ def lock_fairly(fd: int) -> None:
         fcntl.flock(fd, fcntl.LOCK_EX)
         return
     try:  # covers both calls, so that an interrupt cannot leave the byte lock held
-        fcntl.fcntl(fd, platform.LOCK_WAIT, _FRONT)
+        fcntl.fcntl(fd, platform.LOCK_WAIT, _TAKE_WAITER_LOCK)
         fcntl.flock(fd, fcntl.LOCK_EX)
     finally:
-        fcntl.fcntl(fd, platform.LOCK_TRY, _LEAVE_FRONT)
+        fcntl.fcntl(fd, platform.LOCK_TRY, _RELEASE_WAITER_LOCK)
 
 
 def try_fair_lock(fd: int) -> bool:
@@ -309,21 +309,21 @@ def translate_errors(operation: str, path: Path | str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise translate(error, operation, path) from error
+        raise to_store_error(error, operation, path) from error
 
 
 @contextlib.contextmanager
-def reading(path: Path | str) -> Iterator[None]:
+def translate_read_errors(path: Path | str) -> Iterator[None]:
     """Like `translate_errors`, but let FileNotFoundError through so that readers can replan."""
     try:
         yield
     except FileNotFoundError:
         raise
     except OSError as error:
-        raise translate(error, "read", path) from error
+        raise to_store_error(error, "read", path) from error
 
 
-def translate(error: OSError, operation: str, path: Path | str) -> StoreError:
+def to_store_error(error: OSError, operation: str, path: Path | str) -> StoreError:
     reason = error.strerror or str(error)
     failed_path = "" if error.filename is None else os.fsdecode(error.filename)
     if failed_path and failed_path != str(path):

@@ -53,7 +53,7 @@ class LivenessLock:
 
     def __init__(self, store: Path, path: Path, *, private: bool = False) -> None:
         self.path = path
-        self.shared = not private and len(_open_files) >= descriptors.share(32)
+        self.shared = not private and len(_open_files) >= descriptors.share_of_limit(32)
         self._pid = os.getpid()
         file = _shared_files.get((self._pid, store)) if self.shared else None
         if file is None or not file.link(path):

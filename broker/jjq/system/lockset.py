@@ -48,7 +48,7 @@ class LockSet:
         """Wait for the lock of a file, creating the file if necessary. Raises OSError."""
         with _mutex:
             open_locks = sum(len(lock_set._fds) for lock_set in _lock_sets)
-            if open_locks >= descriptors.share(8) and len(self._fds) >= descriptors.share(128):
+            if open_locks >= descriptors.share_of_limit(8) and len(self._fds) >= descriptors.share_of_limit(128):
                 self._move_to_child()
             self._fds.append(files.open_lock(path))
         files.lock_fairly(self._fds[-1])
@@ -76,7 +76,7 @@ class LockSet:
         for child in self._children:
             if child.poll() is not None:
                 error = OSError(errno.ENOLCK, "the process exited early; try again")
-                raise files.translate(error, "hold locks in", f"process {child.pid}")
+                raise files.to_store_error(error, "hold locks in", f"process {child.pid}")
 
     def close(self) -> None:
         """Release all locks."""

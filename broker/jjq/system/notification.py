@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 # Poll occasionally even with inotify, in case an event is lost. Each poll costs about 0.15 ms of CPU.
-_SAFETY_S = 5.0
+_SAFETY_POLL_S = 5.0
 _DAY_S = 86_400.0
 
 
@@ -74,7 +74,7 @@ class _Watcher:
         A lone waiter returns without reading the event, which is most likely its own.
         """
         deadline = monotonic() + seconds
-        while not listener.woken(wake_token) and (remaining_s := deadline - monotonic()) > 0:
+        while not listener.was_woken(wake_token) and (remaining_s := deadline - monotonic()) > 0:
             token = object()
             try:
                 with self._mutex:
@@ -86,19 +86,19 @@ class _Watcher:
                     if self._wait_for_events(listener, wake_token, remaining_s):
                         return True
                 else:
-                    listener.wait(lambda: listener.woken(wake_token) or self._needs_reader(), remaining_s)
+                    listener.wait(lambda: listener.was_woken(wake_token) or self._needs_reader(), remaining_s)
             finally:
                 try:
-                    self._leave(token)
+                    self._hand_over_reading(token)
                 except BaseException:  # finish the handover, or no thread would read events
-                    despite_interrupts(self._leave, token)
+                    despite_interrupts(self._hand_over_reading, token)
                     raise
-        return listener.woken(wake_token)
+        return listener.was_woken(wake_token)
 
     def _needs_reader(self) -> bool:
         return self._reader_token is None and self._loop is None
 
-    def _leave(self, token: object) -> None:
+    def _hand_over_reading(self, token: object) -> None:
         with self._mutex:
             if self._reader_token is token:
                 self._reader_token = None
@@ -173,7 +173,7 @@ class _Watcher:
             if is_first:
                 loop.remove_reader(self._inotify.fd)
                 self._loop = None
-                self._leave(loop)
+                self._hand_over_reading(loop)
 
     def read_always(self) -> None:
         """Start a thread that reads events on behalf of coroutines."""
@@ -226,8 +226,8 @@ def read_in(loop: asyncio.AbstractEventLoop) -> contextlib.AbstractContextManage
     return contextlib.nullcontext() if watcher is None else watcher.read_in(loop)
 
 
-def safety_s() -> float:
-    return _SAFETY_S
+def safety_poll_s() -> float:
+    return _SAFETY_POLL_S
 
 
 class FileWatch:
@@ -256,11 +256,11 @@ class Listener:
         self._paths = paths
         self._mutex = threading.RLock()
         self._gates: set[threading.Lock] = set()  # one for each thread in `wait`, at half the cost of a Condition
-        self._wakes = 0
+        self._wake_count = 0
         self._watches: dict[Path, int] = {}
         self._watcher: _Watcher | None = None  # owns the watches; a forked child gets a new one
         self._closed = False
-        self._bells: set[Callable[[], None]] = set()  # wake sleepers that are not in `wait`
+        self._wake_callbacks: set[Callable[[], None]] = set()  # wake sleepers that are not in `wait`
         self.is_notified = False  # whether inotify covers all paths
         self.changes = 0  # grows when a tailed partition has changed other than by an append
         self.other_wakes = 0  # counts the wake-ups that did not announce an append
@@ -273,29 +273,29 @@ class Listener:
     @property
     def token(self) -> int:
         """A token for `sleep`. Unlike `arm`, this never blocks, because it leaves the watches as they are."""
-        return self._wakes
+        return self._wake_count
 
     def wake(self, *, is_append: bool = False) -> None:
         """End every sleep that is already armed. Thread-safe."""
         with self._mutex:
             self.other_wakes += not is_append
-            self._wakes += 1
+            self._wake_count += 1
             if self._gates:
                 self.recheck()
-            for callback in self._bells:
+            for callback in self._wake_callbacks:
                 callback()
 
     def arm(self) -> int:
         """Start watching and return a token for `sleep`. The caller must check its condition again before sleeping."""
         dispatch_unread()
         while True:
-            wake_token = self._wakes  # read first, so that a change of paths also ends the sleep
+            wake_token = self._wake_count  # read first, so that a change of paths also ends the sleep
             paths = None if self._closed else self._paths()
             watcher = None if paths is None else _get_watcher()
             with self._mutex:
                 if watcher is None or paths is None or self._closed:
                     self.is_notified = False
-                    return self._wakes
+                    return self._wake_count
                 if watcher is not self._watcher:
                     self._watches.clear()
                     self._watcher = watcher
@@ -310,25 +310,25 @@ class Listener:
             if not has_new_watches:  # otherwise the paths may have changed before they were watched
                 return wake_token
 
-    def sleep(self, armed: int, seconds: float) -> bool:
+    def sleep(self, wake_token: int, seconds: float) -> bool:
         """Return True after a write since `wake_token`, or False on timeout. Spurious wake-ups are possible."""
         watcher = _watcher if self.is_notified else None
         if watcher is not None:
-            return watcher.sleep(self, armed, seconds)
-        self.wait(lambda: self.woken(armed), seconds)
-        return self.woken(armed)
+            return watcher.sleep(self, wake_token, seconds)
+        self.wait(lambda: self.was_woken(wake_token), seconds)
+        return self.was_woken(wake_token)
 
-    def woken(self, armed: int) -> bool:
-        return self._wakes != armed
+    def was_woken(self, wake_token: int) -> bool:
+        return self._wake_count != wake_token
 
-    def wait(self, over: Callable[[], bool], seconds: float) -> None:
+    def wait(self, is_over: Callable[[], bool], seconds: float) -> None:
         """Wait until `is_over` returns true. It is checked on each `wake` or `recheck`."""
         gate = threading.Lock()
         deadline = time.monotonic() + seconds
         gate.acquire()
         try:
             self._gates.add(gate)
-            while not over() and (remaining_s := deadline - time.monotonic()) > 0:
+            while not is_over() and (remaining_s := deadline - time.monotonic()) > 0:
                 gate.acquire(True, remaining_s)
         finally:
             self._gates.discard(gate)
@@ -340,19 +340,19 @@ class Listener:
             except RuntimeError:  # it is already open
                 pass
 
-    def add_callback(self, callback: Callable[[], None], armed: int) -> bool:
+    def add_callback(self, callback: Callable[[], None], wake_token: int) -> bool:
         """Register a callback for `wake`. Returns False instead if there was a wake-up since `wake_token`."""
         with self._mutex:
-            if self.woken(armed):
+            if self.was_woken(wake_token):
                 return False
-            self._bells.add(callback)
+            self._wake_callbacks.add(callback)
             return True
 
     def remove_callback(self, callback: Callable[[], None]) -> None:
         with self._mutex:
-            self._bells.discard(callback)
+            self._wake_callbacks.discard(callback)
 
-    async def sleep_async(self, armed: int, seconds: float) -> None:
+    async def sleep_async(self, wake_token: int, seconds: float) -> None:
         """The asynchronous form of `sleep`."""
         import asyncio  # imported lazily to keep `import jjq` fast
 
@@ -373,7 +373,7 @@ class Listener:
 
         if self.is_notified and _watcher is not None:
             _watcher.read_always()
-        if not self.add_callback(callback, armed):
+        if not self.add_callback(callback, wake_token):
             return
         # Before Python 3.12, asyncio.wait_for loses a cancellation that coincides with completion.
         alarm = loop.call_later(seconds, end_sleep)

@@ -144,10 +144,10 @@ def file_system(path: Path) -> str:
         mounts = Path("/proc/self/mounts").read_text(encoding="utf-8", errors="surrogateescape") if LINUX else ""
     except OSError:
         return ""
-    return type_at(str(path.resolve()), mounts)
+    return file_system_at(str(path.resolve()), mounts)
 
 
-def type_at(path: str, mounts: str) -> str:
+def file_system_at(path: str, mounts: str) -> str:
     """Looks up a resolved path in the kernel's mount table."""
     best_mount = ""
     best_type = ""

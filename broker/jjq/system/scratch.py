@@ -19,7 +19,7 @@ def path_of(name: str) -> Path:
     return Path(tempfile.gettempdir(), f"jjq-{name}")
 
 
-class Scratch:
+class ScratchDirectory:
     """A private directory that is locked until it is removed or its process exits. Raises OSError."""
 
     def __init__(self) -> None:

@@ -29,19 +29,19 @@ class Directory(NamedTuple):
     path: Path
 
 
-Target = int | Path | Directory  # a file is given by its descriptor or its path
+SyncTarget = int | Path | Directory  # a file is given by its descriptor or its path
 
 
 class Sync:
     """One sync in a round. It is attempted at most once, and `error` is its failure."""
 
-    def __init__(self, target: Target) -> None:
+    def __init__(self, target: SyncTarget) -> None:
         self.target = target
         self.error: BaseException | None = None
         self._lock = threading.Lock()
         self._is_claimed = False
 
-    def run(self, flush: Callable[[Target], None], error_type: type[BaseException]) -> None:
+    def run(self, flush: Callable[[SyncTarget], None], error_type: type[BaseException]) -> None:
         """Make the sync, or wait for the thread that has begun it."""
         with self._lock:
             if not self._is_claimed:
@@ -60,13 +60,13 @@ class _Pool:
     """Threads that start on demand. Its counts are only hints, so it needs no lock that an interrupt could leak."""
 
     def __init__(self) -> None:
-        self._queue: queue.SimpleQueue[tuple[Sync, Callable[[Target], None]]] = queue.SimpleQueue()
+        self._queue: queue.SimpleQueue[tuple[Sync, Callable[[SyncTarget], None]]] = queue.SimpleQueue()
         self._threads: set[object] = set()
         self._idle_threads: set[object] = set()
         self.native_ids: set[int] = set()
 
-    def offer(self, syncs: Sequence[Sync], flush: Callable[[Target], None]) -> None:
-        max_threads = min(MAX_THREADS, descriptors.share(8))  # each may open a file
+    def offer(self, syncs: Sequence[Sync], flush: Callable[[SyncTarget], None]) -> None:
+        max_threads = min(MAX_THREADS, descriptors.share_of_limit(8))  # each may open a file
         with contextlib.suppress(RuntimeError):  # no thread can start
             for _ in range(min(len(syncs) - len(self._idle_threads), max_threads - len(self._threads))):
                 token = object()
@@ -131,7 +131,7 @@ def run_round(syncs: Sequence[Sync]) -> None:
                 sync.error = error
 
 
-def sync_all(targets: Sequence[Target]) -> None:
+def sync_all(targets: Sequence[SyncTarget]) -> None:
     """Make files and directories durable in one round. Raises the first OSError, which must not be retried."""
     run_round(syncs := [Sync(target) for target in dict.fromkeys(targets)])
     for sync in syncs:
@@ -139,7 +139,7 @@ def sync_all(targets: Sequence[Target]) -> None:
             raise sync.error
 
 
-def _run_overlapped(syncs: Sequence[Sync], flush: Callable[[Target], None]) -> None:
+def _run_overlapped(syncs: Sequence[Sync], flush: Callable[[SyncTarget], None]) -> None:
     try:
         if len(syncs) > 1:
             _pool.offer(syncs[:0:-1], flush)  # the threads begin at the other end
@@ -155,14 +155,14 @@ def _cancel_all(syncs: Sequence[Sync]) -> None:
         sync.cancel()
 
 
-def _sync_target(target: Target) -> None:
+def _sync_target(target: SyncTarget) -> None:
     if isinstance(target, Directory):
         files.sync_dir(target.path)
     else:
         _with_descriptor(target, files.datasync)
 
 
-def _write_back(target: Target) -> None:
+def _write_back(target: SyncTarget) -> None:
     _with_descriptor(target.path if isinstance(target, Directory) else target, os.fsync)
 
 

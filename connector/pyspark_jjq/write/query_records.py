@@ -12,7 +12,7 @@ from pyspark import TaskContext
 from pyspark.sql import SparkSession
 
 from jjq import InvalidArgument, JjqError, StagedFile, Store, Topic, WriterConflict
-from jjq.integration import QueryInfo, QueryRecord, RunId, WrittenTopic, topics_in, unselected_in
+from jjq.integration import QueryInfo, QueryRecord, RunId, WrittenTopic, topics_in, unselected_topics_in
 from pyspark_jjq.options.parse import SinkOptions
 from pyspark_jjq.resume_marks import JobOptions, job_options_in, position_in, resume_token_in
 from pyspark_jjq.stores import find_topic, has_store_id, open_store
@@ -157,7 +157,7 @@ def _check_dead_letters_unread(info: QueryInfo, options: SinkOptions) -> None:
     read_ids = set()
     for offsets in info.source_offsets:
         for source in topics_in(offsets) or ():
-            if source.name == name and name not in unselected_in(offsets):
+            if source.name == name and name not in unselected_topics_in(offsets):
                 read_ids.add(source.id)
     if not read_ids:
         return

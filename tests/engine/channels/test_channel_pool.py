@@ -33,7 +33,7 @@ def topic(store):
 def no_timers(monkeypatch):
     for name in ("channels.leaser.CHECK_S", "channels.owner.STANDBY_S"):
         monkeypatch.setattr(f"jjq.engine.{name}", 3600.0)
-    monkeypatch.setattr("jjq.system.notification._SAFETY_S", 3600.0)
+    monkeypatch.setattr("jjq.system.notification._SAFETY_POLL_S", 3600.0)
 
 
 def until_idle(channel):

@@ -43,7 +43,7 @@ def no_timers(monkeypatch):
     for name in (
         "engine.channels.leaser.CHECK_S",
         "engine.channels.owner.STANDBY_S",
-        "system.notification._SAFETY_S",
+        "system.notification._SAFETY_POLL_S",
         "postgres.notifications.SAFETY_POLL_S",
         "storage.following.follower._VALID_S",
     ):
@@ -74,7 +74,7 @@ def waiting(store, count, **settings):
     listener = channels[0]._ensure_owner().leaser.listener
     armed = listener.arm()
     if is_shared(store):  # the start of LISTEN wakes every listener
-        wait_until(lambda: listener.woken(armed))
+        wait_until(lambda: listener.was_woken(armed))
     assert not any(map(poll, channels * 2))
     return channels
 

@@ -64,7 +64,7 @@ def test_responses_can_be_decoded_and_confirmations_ignored(store: jjq.Store) ->
 def test_topic_created_as_a_subscription_starts_waiting_is_noticed_immediately(
     store: jjq.Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(notification, "_SAFETY_S", 60.0)
+    monkeypatch.setattr(notification, "_SAFETY_POLL_S", 60.0)
     with jjq.open(store.path) as other, store.pubsub(ignore_subscribe_messages=True) as subscription:
         subscription.psubscribe("log.*")
         listener = subscription._listener
@@ -78,7 +78,7 @@ def test_topic_created_as_a_subscription_starts_waiting_is_noticed_immediately(
             return arm()
 
         def with_a_message_just_before(armed: int, seconds: float) -> bool:
-            if not published and not listener.woken(armed):
+            if not published and not listener.was_woken(armed):
                 published.append(other.publish("log.a", b"x"))
             woken.append(sleep(armed, seconds))
             return woken[-1]
@@ -115,7 +115,7 @@ def test_message_counted_as_delivered_to_a_starting_subscription_arrives(
 def test_new_topics_of_another_process_are_noticed_immediately(
     store: jjq.Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(notification, "_SAFETY_S", 3600.0)
+    monkeypatch.setattr(notification, "_SAFETY_POLL_S", 3600.0)
     context = multiprocessing.get_context("spawn")
     answers, theirs = context.Pipe()
     process = context.Process(target=publish_to_new_topics, args=(store.path, theirs))

@@ -12,7 +12,7 @@ from pyarrow import flight
 import jjq
 from jjq import wire
 from jjq.client import connection, consumer_streams
-from jjq.client.brokers import Link
+from jjq.client.brokers import BrokerLink
 from jjq.directory.sqlite import SqliteDriver
 from jjq.engine.consume.fetcher import Fetcher
 from jjq.postgres.notifications import SAFETY_POLL_S
@@ -115,13 +115,13 @@ def poll(subscriber, most=500, **limits):
 
 @directory_only
 def test_a_live_row_needs_no_query_read_arrow_or_call(remote, topic, monkeypatch):
-    monkeypatch.setattr(notification, "_SAFETY_S", 600.0)
+    monkeypatch.setattr(notification, "_SAFETY_POLL_S", 600.0)
     subscribers = [live(remote.create_subscriber("t", start="latest")) for _ in range(3)]
     with (
         spy(SqliteDriver, "_idle_connection") as queries,
         spy(Fetcher, "take_many") as reads,
         spy(RecentBatch, "columns") as conversions,
-        spy(Link, "action") as calls,
+        spy(BrokerLink, "action") as calls,
         spy(wire, "pack_records") as encodings,
     ):
         for number in range(5):
@@ -133,7 +133,7 @@ def test_a_live_row_needs_no_query_read_arrow_or_call(remote, topic, monkeypatch
 
 @directory_only
 def test_a_waiting_subscription_needs_no_query_and_notices_new_topics(local, remote, topic, monkeypatch):
-    monkeypatch.setattr(notification, "_SAFETY_S", 600.0)
+    monkeypatch.setattr(notification, "_SAFETY_POLL_S", 600.0)
     monkeypatch.setattr(connection, "_WAIT_S", 30.0)
     with ThreadPoolExecutor(1) as pool, remote.pubsub(ignore_subscribe_messages=True) as subscription:
         subscription.psubscribe("t*")
@@ -156,7 +156,7 @@ def test_consumers_share_one_stream_for_their_frequent_requests(remote, topic, s
     monkeypatch.setattr(consumer_streams, "_IDLE_S", 600.0)
     channel = remote.channel("t", "c", create=True)
     channel.ack_many(channel.receive(10))
-    with spy(Link, "action") as calls, spy(consumer_streams._Stream, "__init__") as opened:
+    with spy(BrokerLink, "action") as calls, spy(consumer_streams._ConsumerStream, "__init__") as opened:
         push(topic, 1, 2, 3)
         assert poll(subscriber) == [1, 2, 3]
         subscriber.commit()
@@ -327,7 +327,7 @@ def test_a_poll_times_out_when_the_broker_is_silent(server, topic, monkeypatch):
 def test_an_idle_stream_is_closed(subscriber, remote, monkeypatch):
     monkeypatch.setattr(consumer_streams, "_IDLE_S", 0.01)
     subscriber.poll()
-    until(lambda: not remote.backend.connection._streams._idle)
+    until(lambda: not remote.backend.connection._streams._idle_streams)
     live(subscriber)
 
 
@@ -338,7 +338,7 @@ def test_a_refused_stream_falls_back_to_actions(local, topic, tmp_path, monkeypa
         subscriber = store.create_subscriber("t")
         if cause == "older broker":
             monkeypatch.setattr(wire, "STREAM_HEADER", "unknown")
-        with server._server._streams, spy(Link, "action") as calls:
+        with server._server._stream_slots, spy(BrokerLink, "action") as calls:
             for _ in range(20):  # the refusal races with the request
                 store.backend.connection.ping()
                 assert subscriber.peek().value == {"n": -1}

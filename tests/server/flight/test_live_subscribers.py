@@ -30,7 +30,7 @@ class Crowd:
             # All readers are woken once when LISTEN takes effect.
             self.listener = store.context.listen(list)
             armed = self.listener.arm()
-            until(lambda: self.listener.woken(armed))
+            until(lambda: self.listener.was_woken(armed))
         self.subscribers = [client.create_subscriber("t", start="latest") for _ in range(COUNT)]
 
     def wait(self, call=lambda subscriber: subscriber.poll(timeout=None)):

@@ -40,7 +40,9 @@ def look_up(topic, **changes):
 
 
 def test_a_get_is_one_request(remote):
-    with mock.patch.object(Connection, "persist", autospec=True, side_effect=Connection.persist) as request:
+    with mock.patch.object(
+        Connection, "call_with_retries", autospec=True, side_effect=Connection.call_with_retries
+    ) as request:
         assert remote.get(1) == {"id": 1}
     assert request.call_count == 1
 

@@ -341,7 +341,7 @@ def test_stopping_broker_notifies_waiting_clients_and_disconnects_silent_ones(fr
 
         thread = threading.Thread(target=wait)
         thread.start()
-        while not store.backend.connection._outstanding:
+        while not store.backend.connection._unanswered_numbers:
             pass
         front.front.stop(0.1)
         thread.join(60)

@@ -9,8 +9,8 @@ from pyarrow import flight
 import jjq
 from jjq import wire
 from jjq.api.features import Features
-from jjq.client.log import Streams
-from jjq.server.flight.sessions import Sessions
+from jjq.client.log import AppendStreams
+from jjq.server.flight.sessions import FlightSessions
 from tests.compat.harness import V0_1, V0_9, broker, run_python
 from tests.support.brokers import create_token_secret
 from tests.support.kafka import until
@@ -44,8 +44,8 @@ def numbers(store, name):
 
 
 def test_topics_share_a_message_and_a_round_of_syncs(store, client, waits, monkeypatch):
-    send, batches = Streams._send, []
-    monkeypatch.setattr(Streams, "_send", lambda *given: batches.append(given[3]) or send(*given))
+    send, batches = AppendStreams._send, []
+    monkeypatch.setattr(AppendStreams, "_send", lambda *given: batches.append(given[3]) or send(*given))
     for n, writer in enumerate([client, store], 1):
         waits.clear()
         assert produce(writer, n) == [n] * 6
@@ -88,10 +88,10 @@ def test_each_topic_needs_its_own_permission(store, tmp_path):
 @linux
 @pytest.mark.parametrize("successor", ["restarted", "older"])
 def test_a_resent_message_writes_only_the_missing_parts(store, client, monkeypatch, successor):
-    send, once = Streams._send, Sessions.once
+    send, once = AppendStreams._send, FlightSessions.run_once
 
     def lose_reply(*arguments):
-        monkeypatch.setattr(Streams, "_send", send)
+        monkeypatch.setattr(AppendStreams, "_send", send)
         with failing_sync(store.topic("b"), 1, ".arrows"):
             send(*arguments)
         assert numbers(store, "b") == [0, 1, 0]
@@ -102,8 +102,8 @@ def test_a_resent_message_writes_only_the_missing_parts(store, client, monkeypat
     def forgetful(sessions, session, about, act, instead=None):
         return instead() if about.get("again") else once(sessions, session, about, act, instead)
 
-    monkeypatch.setattr(Streams, "_send", lose_reply)
-    monkeypatch.setattr(Sessions, "once", forgetful)
+    monkeypatch.setattr(AppendStreams, "_send", lose_reply)
+    monkeypatch.setattr(FlightSessions, "run_once", forgetful)
     assert produce(client, 1) == [1] * 6
     assert [numbers(store, name) for name in NAMES] == [[0, 1] * 2] * 3
 
@@ -111,10 +111,13 @@ def test_a_resent_message_writes_only_the_missing_parts(store, client, monkeypat
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["directory", "shared"])
 def test_a_message_that_is_resent_after_a_correction_is_written_once(request, tmp_path, monkeypatch, kind):
-    location, send = request.getfixturevalue("shared").url if kind == "shared" else tmp_path / "store", Streams._send
+    location, send = (
+        request.getfixturevalue("shared").url if kind == "shared" else tmp_path / "store",
+        AppendStreams._send,
+    )
 
     def resend_elsewhere(streams, link, key, batch, about):
-        monkeypatch.setattr(Streams, "_send", send)
+        monkeypatch.setattr(AppendStreams, "_send", send)
         send(streams, link, key, batch, about)
         client.delete_rows("b", "n = 0")
         return send(
@@ -127,7 +130,7 @@ def test_a_message_that_is_resent_after_a_correction_is_written_once(request, tm
         with client.producer(linger_ms=60_000) as producer:
             for n in range(3):
                 if n == 1:
-                    monkeypatch.setattr(Streams, "_send", resend_elsewhere)
+                    monkeypatch.setattr(AppendStreams, "_send", resend_elsewhere)
                 queue(producer, n)
                 producer.flush()
         assert producer.failed == 0

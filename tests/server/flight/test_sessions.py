@@ -14,33 +14,33 @@ import pytest
 import jjq
 from jjq.errors import TooManyRequests
 from jjq.server.flight import sessions
-from jjq.server.flight.sessions import Session
+from jjq.server.flight.sessions import FlightSession
 
 
 def test_unacknowledged_responses_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "_MAX_RESPONSES", 10)
-    session = Session("a session", "anybody")
+    session = FlightSession("a session", "anybody")
     for number in range(10):
-        assert session.once(number, 0, lambda number=number: number) == number
+        assert session.run_once(number, 0, lambda number=number: number) == number
     with pytest.raises(TooManyRequests):
-        session.once(10, 0, lambda: 10)
-    assert session.once(3, 0, lambda: "again") == 3
-    assert session.once(11, 9, lambda: 11) == 11
+        session.run_once(10, 0, lambda: 10)
+    assert session.run_once(3, 0, lambda: "again") == 3
+    assert session.run_once(11, 9, lambda: 11) == 11
 
 
 def test_response_to_an_abandoned_request_is_not_kept() -> None:
-    session = Session("a session", "anybody")
+    session = FlightSession("a session", "anybody")
 
     def act() -> bytes:
-        assert session.once(2, 2, lambda: b"next") == b"next"
+        assert session.run_once(2, 2, lambda: b"next") == b"next"
         return bytes(1 << 20)
 
-    session.once(1, 1, act)
+    session.run_once(1, 1, act)
     assert 0 < session.response_bytes < 1000
 
 
 def test_cached_error_does_not_retain_the_request_data() -> None:
-    session = Session("a session", "anybody")
+    session = FlightSession("a session", "anybody")
 
     def ask() -> weakref.ref[Any]:
         sent = pa.record_batch({"value": pa.array([b"refused"])})
@@ -50,7 +50,7 @@ def test_cached_error_does_not_retain_the_request_data() -> None:
 
         for _ in range(2):
             with pytest.raises(jjq.SchemaMismatch, match="1 row does not fit"):
-                session.once(1, 1, act)
+                session.run_once(1, 1, act)
         return weakref.ref(sent)
 
     gone = ask()
@@ -60,7 +60,7 @@ def test_cached_error_does_not_retain_the_request_data() -> None:
 
 def test_errors_and_empty_responses_are_bounded_too() -> None:
     """They use memory too. For a delivered response only a marker is kept, and it also counts."""
-    session = Session("a session", "anybody", is_full=lambda kept: kept > 1 << 20)
+    session = FlightSession("a session", "anybody", is_full=lambda kept: kept > 1 << 20)
 
     def refuse() -> None:
         raise jjq.SchemaMismatch("no" * 500)
@@ -69,7 +69,7 @@ def test_errors_and_empty_responses_are_bounded_too() -> None:
         """Return how many requests were accepted."""
         for number in range(first, first + 20_000):
             try:
-                session.once(number, 0, what, waiting=waiting)
+                session.run_once(number, 0, what, waiting=waiting)
             except jjq.SchemaMismatch:
                 pass
             except TooManyRequests:
@@ -79,11 +79,11 @@ def test_errors_and_empty_responses_are_bounded_too() -> None:
     assert ask(1, refuse) < 2000
     assert 1000 < ask(100_000, lambda: None, waiting=set()) < 20_000
     with pytest.raises(jjq.InvalidArgument, match="request 1"):
-        session.once(1, 0, refuse)
+        session.run_once(1, 0, refuse)
 
 
 def test_request_repeated_while_running_waits_for_its_response() -> None:
-    session = Session("a session", "anybody")
+    session = FlightSession("a session", "anybody")
     begun, go_on, told = threading.Event(), threading.Event(), []
 
     def act() -> str:
@@ -94,7 +94,7 @@ def test_request_repeated_while_running_waits_for_its_response() -> None:
 
     def ask() -> None:
         try:
-            session.once(1, 1, act)
+            session.run_once(1, 1, act)
         except jjq.TopicNotFound as error:
             told.append(error)
 
@@ -109,7 +109,7 @@ def test_request_repeated_while_running_waits_for_its_response() -> None:
 
 
 def test_second_close_of_a_handle_waits_for_the_first(monkeypatch):
-    session = Session("a session", "anybody")
+    session = FlightSession("a session", "anybody")
     events = []
     waits_or_returned = threading.Event()
     wait = session._answered.wait

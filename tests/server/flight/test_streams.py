@@ -23,7 +23,7 @@ from jjq import wire
 from jjq.errors import TooManyRequests
 from jjq.server.flight import sessions as flight_sessions
 from jjq.server.flight import streams
-from jjq.server.flight.actions import report
+from jjq.server.flight.actions import report_error
 from tests.support.brokers import serving
 from tests.support.flight import RunningServer, code_of, failure
 
@@ -270,7 +270,7 @@ def test_waiting_list_must_be_a_bounded_list_of_numbers(front: RunningServer, wa
     assert front.front._state is not None
     sessions = front.front._state.sessions
     with pytest.raises(jjq.InvalidArgument, match="waiting"):
-        sessions.once(sessions.get(SESSION, "anybody"), {"id": 1, "waiting": waiting}, lambda: 1)
+        sessions.run_once(sessions.get(SESSION, "anybody"), {"id": 1, "waiting": waiting}, lambda: 1)
 
 
 def test_large_unacknowledged_responses_are_bounded(front: RunningServer) -> None:
@@ -280,7 +280,7 @@ def test_large_unacknowledged_responses_are_bounded(front: RunningServer) -> Non
     session = sessions.get(SESSION, "anybody")
 
     def ask(number: int, **about: Any) -> int:
-        return len(sessions.once(session, {"id": number, **about}, lambda: bytes(4 << 20)))
+        return len(sessions.run_once(session, {"id": number, **about}, lambda: bytes(4 << 20)))
 
     for number in range(1, 200):
         assert ask(number, waiting=[1, number]) == 4 << 20
@@ -411,7 +411,7 @@ def test_disk_errors_in_flight_requests_are_logged(
 def test_damaged_catalog_is_logged(front: RunningServer, caplog: pytest.LogCaptureFixture) -> None:
     served: Any = SimpleNamespace(store=front.store)
     with caplog.at_level("WARNING", "jjq.server"):
-        report(jjq.StoreFormat("the catalog is damaged"), served)
+        report_error(jjq.StoreFormat("the catalog is damaged"), served)
     assert [each.getMessage() for each in caplog.records] == ["Flight request failed: the catalog is damaged"]
 
 

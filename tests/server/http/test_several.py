@@ -210,7 +210,9 @@ def test_pages_are_shared_among_topics_and_cover_all_records(front: RunningServe
 def test_wait_ends_with_a_record_of_a_newly_created_topic(
     front: RunningServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("jjq.system.notification._SAFETY_S", 1000.0)  # only a notification can end the wait in time
+    monkeypatch.setattr(
+        "jjq.system.notification._SAFETY_POLL_S", 1000.0
+    )  # only a notification can end the wait in time
     front.store.create_topic("t.a").push(b"before")
     start = page(front, "t.*", start="latest")["next"]
     with ThreadPoolExecutor(1) as waiting:

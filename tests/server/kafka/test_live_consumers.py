@@ -90,7 +90,7 @@ def wait_asleep(store, count):
     def sleeping():
         return {each() for follower in store.context.tail_caches.all() for each in follower.listeners.copy()}
 
-    until(lambda: sum(bool(listener and listener._bells) for listener in sleeping()) == count)
+    until(lambda: sum(bool(listener and listener._wake_callbacks) for listener in sleeping()) == count)
 
 
 @contextlib.contextmanager
@@ -121,7 +121,11 @@ def counting_work():
 
 @pytest.mark.parametrize("writer", ["broker", "another process"])
 def test_a_record_costs_the_same_with_many_partitions_and_consumers(each_broker, own, elsewhere, writer, monkeypatch):
-    for name in ("system.notification._SAFETY_S", "postgres.notifications.SAFETY_POLL_S", "directory.watch._CATALOG_S"):
+    for name in (
+        "system.notification._SAFETY_POLL_S",
+        "postgres.notifications.SAFETY_POLL_S",
+        "directory.watch._CATALOG_S",
+    ):
         monkeypatch.setattr(f"jjq.{name}", 3600)
     for name in ("server.operations.topics._FRESH_S", "storage.following.follower._VALID_S"):
         monkeypatch.setattr(f"jjq.{name}", 3600)
@@ -208,7 +212,7 @@ def test_a_read_that_ends_has_seen_every_acknowledged_write(each_broker, own, el
 
 
 def test_a_lost_notification_only_delays_a_delivery(each_broker, own, elsewhere, monkeypatch):
-    monkeypatch.setattr(notification, "_SAFETY_S", 0.05)
+    monkeypatch.setattr(notification, "_SAFETY_POLL_S", 0.05)
     monkeypatch.setattr(notification._Watcher, "_deliver", lambda *_: None)
     monkeypatch.setattr(Notifications, "add", lambda *_: None)
     create(own, 2)

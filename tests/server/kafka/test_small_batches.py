@@ -1,6 +1,6 @@
 """The notice that small batches keep a broker busy."""
 
-from jjq.cli.overview import blocks
+from jjq.cli.overview import stats_blocks
 from jjq.server.kafka import small_batches
 from tests.support.kafka import batch, until
 
@@ -25,6 +25,6 @@ def test_only_many_small_batches_on_a_busy_broker_are_reported(each_broker, monk
     assert [list(line.fields["small_batches_per_s"]) for line in caplog.records if "linger.ms" in line.msg] == [
         ["small"]
     ]
-    assert "linger.ms" in blocks(store.stats())[0]
+    assert "linger.ms" in stats_blocks(store.stats())[0]
     monkeypatch.setattr("jjq.engine.stats._NOTICE_US", -60_000_000)
-    assert (reported(), "linger.ms" in blocks(store.stats())[0]) == ([], False)
+    assert (reported(), "linger.ms" in stats_blocks(store.stats())[0]) == ([], False)

@@ -46,7 +46,7 @@ def shared_lock(path: Path) -> Iterator[None]:
         with contextlib.suppress(FileNotFoundError):  # no process has ever taken it
             fd = files.open_lock(path, read_only=True)
             stack.callback(files.close, fd)
-            stack.callback(files.set_lock, fd, files.FREE)  # a forked child may share the descriptor
+            stack.callback(files.set_lock, fd, files.UNLOCK)  # a forked child may share the descriptor
             files.lock(fd, shared=True)
         yield
 

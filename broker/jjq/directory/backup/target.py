@@ -67,7 +67,7 @@ class BackupTarget:
                 yield
             finally:
                 self.remove_temporary_files()
-                files.set_lock(fd, files.FREE)  # a forked child may share the descriptor
+                files.set_lock(fd, files.UNLOCK)  # a forked child may share the descriptor
         finally:
             files.close(fd)
 
@@ -228,7 +228,7 @@ class BackupTarget:
 
     def _check_closed(self, name: str) -> None:
         if (self.path / f"{name}-wal").exists():  # closing ignores a failed checkpoint
-            raise StoreError(f"cannot write the catalog to {self.path}{files.FULL}", path=str(self.path))
+            raise StoreError(f"cannot write the catalog to {self.path}{files.FULL_DISK_ADVICE}", path=str(self.path))
 
     def finish(self, contents: BackupContents, obsolete_keys: list[str]) -> None:
         """Updates the files that repair relies on, and removes the obsolete ones."""

@@ -68,7 +68,7 @@ class LiveFiles:
             if entry.kind == CLOSE or reader.surveyed or self._checked_entries.get(row.partition) == entry:
                 return entry
             if reader.has_data_at(entry.end_position):
-                with files.reading(reader.path):
+                with files.translate_read_errors(reader.path):
                     has_later_writes = lacks_entries(reader.path, entry.end_position)
                 if has_later_writes and reader.last() == entry:  # otherwise they were appended during the check
                     raise truncated_index_error(reader.index_path, entry.end)

@@ -213,12 +213,12 @@ class PartitionLog(Partition):
         try:
             result = write(*args)
         except OSError as error:
-            raise files.translate(error, "append to", self.directory) from error
+            raise files.to_store_error(error, "append to", self.directory) from error
         finally:
             # Unlock with direct system calls: a Python function could be interrupted on entry.
             try:
                 if self._lock_fd >= 0:
-                    files.set_lock(self._lock_fd, files.FREE)
+                    files.set_lock(self._lock_fd, files.UNLOCK)
             finally:
                 if self._peer_sync is not None:
                     try:
@@ -446,7 +446,7 @@ class PartitionLog(Partition):
         for request in requests:
             end += request.rows
             if end > active.end:
-                request.error = files.translate(error, "append to", self.directory)
+                request.error = files.to_store_error(error, "append to", self.directory)
                 request.error.__cause__ = error
         return [request for request in requests if request.error is None]
 

@@ -139,7 +139,7 @@ class Partition:
             finally:
                 if self._lock_fd >= 0:
                     try:
-                        files.set_lock(self._lock_fd, files.FREE)
+                        files.set_lock(self._lock_fd, files.UNLOCK)
                     finally:
                         if self._peer_sync is not None:
                             fcntl.fcntl(self._peer_sync.fd, platform.LOCK_TRY, END_ROUND)
@@ -168,7 +168,7 @@ class Partition:
             finally:
                 if self._lock_fd >= 0:
                     try:
-                        files.set_lock(self._lock_fd, files.FREE)
+                        files.set_lock(self._lock_fd, files.UNLOCK)
                     finally:
                         if self._peer_sync is not None:
                             fcntl.fcntl(self._peer_sync.fd, platform.LOCK_TRY, END_ROUND)

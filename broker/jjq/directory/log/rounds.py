@@ -27,7 +27,7 @@ class CatalogWrite(NamedTuple):
     apply: Callable[[Statements], object]
 
 
-Step = list[syncs.Target] | CatalogWrite
+Step = list[syncs.SyncTarget] | CatalogWrite
 Steps = Generator[Step, None, Result]
 Failure = OSError | JjqError
 

@@ -34,7 +34,7 @@ def run_locked(
 def _translate_error(error: rounds.Failure, operation: str, log: Partition) -> JjqError:
     if isinstance(error, JjqError):
         return error
-    store_error = files.translate(error, operation, log.directory)
+    store_error = files.to_store_error(error, operation, log.directory)
     store_error.__cause__ = error
     return store_error
 
@@ -53,7 +53,7 @@ def lock_and_run(
         results.update(group_results)
         failures.update(group_failures | {log: lock_errors[log] for log in group if log in lock_errors})
 
-    descriptors.in_groups(
+    descriptors.run_in_groups(
         logs, lambda group: group[0].run_with_locks(group[1:], {}, lambda errors: run_group(group, errors))
     )
     return results, failures
@@ -105,7 +105,7 @@ class WideAppends:
 
 def _write(pushes: list[_WidePush]) -> None:
     logs = sorted({log for push in pushes for log in push.requests_by_log}, key=lambda log: log.partition)
-    descriptors.in_groups(logs, lambda group: _GroupWrite(pushes, group).lock_and_write())
+    descriptors.run_in_groups(logs, lambda group: _GroupWrite(pushes, group).lock_and_write())
     for push in pushes:
         if push.error is None:
             push.offset = 0
@@ -148,7 +148,7 @@ def append_to_unlocked(
                 if push.error is not None:
                     raise push.error
 
-    descriptors.in_groups([log for push in pushes.values() for log in push.requests_by_log], write_group)
+    descriptors.run_in_groups([log for push in pushes.values() for log in push.requests_by_log], write_group)
     return finished_writes
 
 

@@ -42,5 +42,5 @@ def _finish_swaps(topics_by_id: dict[str, RecoveredTopic]) -> None:
     for swap in sorted((topic.row.swap for topic in topics_by_id.values()), key=lambda swap: swap.at):
         for topic_id, name in swap.names.items():
             if (topic := topics_by_id.get(topic_id)) is not None and topic.row.swap.at < swap.at:
-                config = topic.row.config | {SWAP: SwapRecord(at=swap.at).stored(), MOVING: False}
+                config = topic.row.config | {SWAP: SwapRecord(at=swap.at).to_stored_fields(), MOVING: False}
                 topic.row = replace(topic.row, name=name, config=config)

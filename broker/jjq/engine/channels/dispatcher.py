@@ -71,7 +71,7 @@ class Dispatcher:
         if wake_at > now and is_watching:
             alarm.sleep(token, wake_at - now)
         elif wake_at > now:  # file events stay unread, so appends do not wake a process that watches no channel
-            alarm.wait(lambda: alarm.woken(token), wake_at - now)
+            alarm.wait(lambda: alarm.was_woken(token), wake_at - now)
         with self._mutex:
             self._sleep = None
             if not self._due_times and monotonic() >= now + _IDLE_S:

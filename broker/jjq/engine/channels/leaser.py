@@ -198,7 +198,7 @@ class ChannelLeaser:
 
     def _valid_cached_state(self) -> LeaseState | None:
         cached_state = self._cached_state
-        if cached_state is None or self.listener.woken(cached_state.token) or not self.listener.is_notified:
+        if cached_state is None or self.listener.was_woken(cached_state.token) or not self.listener.is_notified:
             return None
         return cached_state.state if cached_state.state.paused or cached_state.state.next_due > self._clock() else None
 

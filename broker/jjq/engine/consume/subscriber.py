@@ -26,7 +26,7 @@ from jjq.storage.context import Context
 from jjq.storage.coordinator import Lock
 from jjq.storage.following.follower import Wait
 from jjq.storage.following.waiting import WaitLoop, wait_for_records
-from jjq.system.notification import read_in_background, safety_s
+from jjq.system.notification import read_in_background, safety_poll_s
 
 Result = TypeVar("Result")
 _log = logging.getLogger("jjq.subscriber")
@@ -73,7 +73,7 @@ class EngineSubscriber(Subscriber):
         if wait is not None and not wait.is_last and seen_changes == changes and now < due_at:
             return False
         if self._listener.is_notified and self._context.tail_caches.has_reader(self._listener):
-            self._cursor_checks[pops] = changes, now + safety_s()
+            self._cursor_checks[pops] = changes, now + safety_poll_s()
         return True
 
     def _pop_once(self, wait: Wait | None = None) -> Record | None:

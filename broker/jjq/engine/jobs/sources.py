@@ -12,7 +12,7 @@ from jjq.api.jobs import kafka_topics_in
 from jjq.catalog.job_list import QueryProgress
 from jjq.columns import compute as pc
 from jjq.engine.jobs.tables import TopicListing
-from jjq.history.queries import ReadTopic, topics_in, unselected_in
+from jjq.history.queries import ReadTopic, topics_in, unselected_topics_in
 from jjq.model import TopicRow
 
 _MAX_PATTERN_LENGTH = 10_000
@@ -56,7 +56,7 @@ def _sources_in(tables: TopicListing, offsets: str, finished_at: int) -> list[Jo
     if topics is None:
         return [JobSource("kafka", name) for name in kafka_topics_in(offsets)] or [JobSource("other")]
     logged_offsets = json.loads(offsets)
-    unselected_names = unselected_in(offsets)
+    unselected_names = unselected_topics_in(offsets)
     selected_topics = [topic for topic in topics if topic.name not in unselected_names]
     sources = [_topic_source(tables, topic, finished_at) for topic in selected_topics]
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from jjq.access.kept_offsets import translate
 from jjq.errors import DamagedSegment, StoreError
-from jjq.history.versions import EarlierUse
+from jjq.history.versions import EarlierNameUse
 from jjq.model import TopicOffsets, TopicRow, is_hidden
 from jjq.storage.context import Context
 
@@ -52,7 +52,7 @@ class TopicListing:
     def find_recreated(self, name: str, since: int) -> TopicRow | None:
         """Returns the topic that has taken the name of a deleted one after a time."""
         row = self._by_name.get(name)
-        if row is not None and row.created_at > since and EarlierUse.load(row.config).name == name:
+        if row is not None and row.created_at > since and EarlierNameUse.load(row.config).name == name:
             return row
         return None
 

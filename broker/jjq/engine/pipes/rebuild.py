@@ -374,7 +374,7 @@ def _move_past_used_offsets(context: Context, draft: TopicRow, gap: int, cleanup
     if not reuses_offsets(draft, end_offsets):
         return draft
     source = open_topic(context, context.topic_row(draft.id))
-    state = {SWAP: draft.swap._replace(pipes=()).stored()}  # so that maintenance removes it after a crash
+    state = {SWAP: draft.swap._replace(pipes=()).to_stored_fields()}  # so that maintenance removes it after a crash
     schema = without_deleted(source.schema) if source.key else source.schema
     copy = topics.create(
         context,

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 from jjq.access.kept_offsets import translate
 from jjq.errors import InvalidArgument
-from jjq.history.continuation import Copied
-from jjq.history.swap_record import Backdated
+from jjq.history.continuation import CopiedPartition
+from jjq.history.swap_record import BackdatedRange
 from jjq.model import DRAFT, SWAP, PartitionOffsets, TopicRow
 from jjq.storage.context import Context
 
@@ -16,7 +16,7 @@ from jjq.storage.context import Context
 _MAX_RANGES = 8
 
 
-def record_ranges(context: Context, draft_id: str, offset_ranges: Sequence[Backdated], if_carried: bool) -> None:
+def record_ranges(context: Context, draft_id: str, offset_ranges: Sequence[BackdatedRange], if_carried: bool) -> None:
     """See `TopicLog.note_backdated`."""
     context.check_open(write=True)
 
@@ -30,7 +30,7 @@ def record_ranges(context: Context, draft_id: str, offset_ranges: Sequence[Backd
             ):
                 raise InvalidArgument("backdated rows need a partition, and offsets that count back from its end")
             state = draft.swap._replace(backdated_from_end=offset_ranges, backdated_if_carried=if_carried)
-            lock.save(replace(draft, config=draft.config | {SWAP: state.stored()}))
+            lock.save(replace(draft, config=draft.config | {SWAP: state.to_stored_fields()}))
 
     context.catalog.retry(attempt)
 
@@ -44,33 +44,35 @@ def after_swap(
 ) -> TopicRow:
     """Returns `new_topic`, the former draft, with its writer's backdated ranges and those of `corrected_topic`."""
     offset_ranges = []
-    draft_ranges = [Backdated(*entry) for entry in draft.swap.backdated_from_end]
+    draft_ranges = [BackdatedRange(*entry) for entry in draft.swap.backdated_from_end]
     if corrected_topic is not None:
         for partition, start, end in corrected_topic.swap.backdated:
             new_start = translate(new_topic, corrected_topic, partition, start).offset
             new_end = translate(new_topic, corrected_topic, partition, end).end
-            offset_ranges.append(Backdated(partition, new_start, new_end))
+            offset_ranges.append(BackdatedRange(partition, new_start, new_end))
         if draft.swap.backdated_if_carried:
-            read_end_offsets = [Copied(*entry).end for entry in draft.swap.copied]
+            read_end_offsets = [CopiedPartition(*entry).end for entry in draft.swap.copied]
             carried_partitions = {
                 bounds.partition for bounds in corrected_offsets if bounds.end > read_end_offsets[bounds.partition]
             }
             draft_ranges = [draft_range for draft_range in draft_ranges if draft_range.partition in carried_partitions]
     for draft_range in draft_ranges:
         end = offsets[draft_range.partition].end
-        offset_ranges.append(Backdated(draft_range.partition, end + draft_range.start, end + draft_range.end))
+        offset_ranges.append(BackdatedRange(draft_range.partition, end + draft_range.start, end + draft_range.end))
     if not offset_ranges:
         return new_topic
     state = new_topic.swap._replace(backdated=[list(bounds) for bounds in _normalise_ranges(offset_ranges, offsets)])
-    return replace(new_topic, config=new_topic.config | {SWAP: state.stored()})
+    return replace(new_topic, config=new_topic.config | {SWAP: state.to_stored_fields()})
 
 
-def _normalise_ranges(offset_ranges: Iterable[Backdated], offsets: Sequence[PartitionOffsets]) -> list[Backdated]:
+def _normalise_ranges(
+    offset_ranges: Iterable[BackdatedRange], offsets: Sequence[PartitionOffsets]
+) -> list[BackdatedRange]:
     """Cuts the ranges to the topic's offsets, sorts and joins them, and limits their number."""
-    ranges_by_partition: dict[int, list[Backdated]] = {}
+    ranges_by_partition: dict[int, list[BackdatedRange]] = {}
     for partition, start, end in sorted(offset_ranges):
         bounds = offsets[partition]
-        offset_range = Backdated(partition, max(start, bounds.start), min(end, bounds.end))
+        offset_range = BackdatedRange(partition, max(start, bounds.start), min(end, bounds.end))
         if offset_range.end <= offset_range.start:
             continue
         partition_ranges = ranges_by_partition.setdefault(partition, [])

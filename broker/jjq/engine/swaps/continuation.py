@@ -27,7 +27,7 @@ from jjq.engine.swaps.drafts import OpenTopic, fill
 from jjq.engine.swaps.swap_state import SwapState, check_state
 from jjq.engine.write import objects, staging
 from jjq.errors import CommitConflict, Hint, InvalidArgument, TopicInUse
-from jjq.history.continuation import Continuation, Copied, first_of_series
+from jjq.history.continuation import Continuation, CopiedPartition, first_of_series
 from jjq.model import SWAP, PartitionOffsets, Slice, StagedFile, TopicOffsets, TopicRow, visible_name
 from jjq.plans.losses import is_compacted
 from jjq.plans.preconditions import Precondition, may_expire
@@ -66,7 +66,7 @@ class Handover:
         self._new_rows = new_rows
         self._name = visible_name(draft.name)
         self._keeps_offsets = draft.swap.keeps_offsets
-        self._copies = [Copied(*entry) for entry in draft.swap.copied]
+        self._copies = [CopiedPartition(*entry) for entry in draft.swap.copied]
         if expected_offsets is None or len(expected_offsets.partitions) != len(self._copies):
             raise InvalidArgument(f"the correction of topic {self._name!r} needs the offsets at which it was read")
         self._expected_offsets = expected_offsets
@@ -278,7 +278,7 @@ class Handover:
             continuations.move_consumers(tx, old_topic, new_topic, self._copies)
         offsets = versions.closed_offsets(tx, new_topic.id)
         state = new_topic.swap._replace(continues=self._build_continuation(old_topic, offsets)._asdict())
-        new_topic = replace(new_topic, config=new_topic.config | {SWAP: state.stored()})
+        new_topic = replace(new_topic, config=new_topic.config | {SWAP: state.to_stored_fields()})
         continuations.move_writers(tx, old_topic, new_topic, offsets)
         return new_topic, offsets
 
@@ -326,7 +326,7 @@ class Handover:
             without_rows=without_rows,
             first_id=first_id,
             last_id=first_id and self.draft.id,
-        ).after(last_correction)
+        ).with_series_totals(last_correction)
 
     def _lowest_intact_offsets(self, old_topic: TopicRow, last_correction: Continuation | None) -> list[int]:
         """Returns each partition's lowest position that has lost no record.
@@ -339,7 +339,7 @@ class Handover:
         if last_correction:
             for partition, start in enumerate(last_correction.starts):
                 if start == lowest_offsets[partition]:  # nothing has expired since the previous correction
-                    lowest_offsets[partition] = last_correction.lowest_of(partition)
+                    lowest_offsets[partition] = last_correction.lowest_intact_offset(partition)
         return lowest_offsets
 
     def _piped_floors(self, last_correction: Continuation | None, offsets: Sequence[PartitionOffsets]) -> list[int]:

@@ -11,7 +11,7 @@ from jjq.catalog.pipes import PipeCatalog
 from jjq.catalog.rows import Driver, Statements
 from jjq.catalog.versions import closed_offsets
 from jjq.errors import InvalidArgument, StoreError, TopicInUse
-from jjq.history.continuation import CORRECT, RETENTION_WAITS_US, Continuation, Copied
+from jjq.history.continuation import CORRECT, RETENTION_WAITS_US, Continuation, CopiedPartition
 from jjq.model import DRAFT, SWAP, PartitionOffsets, TopicRow, visible_name
 from jjq.plans.preconditions import Precondition
 from jjq.scans.history import initial_start_offsets
@@ -69,7 +69,9 @@ def has_consumers(context: Context, topic: TopicRow) -> bool:
     )
 
 
-def begin_copy(context: Context, draft_id: str, copies: Sequence[Copied], removed: int | None, is_strict: bool) -> None:
+def begin_copy(
+    context: Context, draft_id: str, copies: Sequence[CopiedPartition], removed: int | None, is_strict: bool
+) -> None:
     """See `TopicLog.begin_copy`. Manifests and sidecars have offsets, so the start offsets cannot be set later."""
     context.check_open(write=True)
 
@@ -88,7 +90,7 @@ def begin_copy(context: Context, draft_id: str, copies: Sequence[Copied], remove
             state = state._replace(
                 copied=copies, is_strict=is_strict, removed=state.removed if removed is None else removed
             )
-            lock.save(replace(draft, config=draft.config | {SWAP: state.stored()}))
+            lock.save(replace(draft, config=draft.config | {SWAP: state.to_stored_fields()}))
 
     context.catalog.retry(attempt)
 
@@ -97,7 +99,7 @@ def start_at(context: Context, draft: TopicRow, end_offsets: Sequence[int]) -> T
     """Makes the new draft of a replacement start at the `used_end_offsets` of the topic that it replaces."""
     start_offsets = [end_offsets[p] if p < len(end_offsets) else 0 for p in range(draft.partitions)]
     state = draft.swap._replace(continues=Continuation.starting_at(start_offsets)._asdict())
-    row = replace(draft, config=draft.config | {SWAP: state.stored()})
+    row = replace(draft, config=draft.config | {SWAP: state.to_stored_fields()})
 
     def attempt() -> None:
         with context.storage.topics.lock(draft.id) as lock:
@@ -127,7 +129,7 @@ def with_former_end_offsets(tx: Statements, old_topic: TopicRow, new_topic: Topi
     if max(old_topic.partitions, len(old_topic.swap.former_ends)) <= new_topic.partitions:
         return new_topic
     state = new_topic.swap._replace(former_ends=used_end_offsets(tx, old_topic, closed_offsets(tx, old_topic.id)))
-    return replace(new_topic, config=new_topic.config | {SWAP: state.stored()})
+    return replace(new_topic, config=new_topic.config | {SWAP: state.to_stored_fields()})
 
 
 def _set_start_offsets(context: Context, draft_id: str, start_offsets: Sequence[int]) -> None:

@@ -68,7 +68,7 @@ def _list_reverted_topics(source: TopicRow, reverted_topic: RevertedTopic) -> li
     """Lists the source after the topics of which it is still a complete copy."""
     if reverted_topic.emptied_at or reverted_topic.removed > sum(initial_start_offsets(source)):
         return [reverted_topic]
-    ancestors = (RevertedTopic.load(stored).through(reverted_topic) for stored in source.swap.copy_of)
+    ancestors = (RevertedTopic.load(stored).for_next_copy(reverted_topic) for stored in source.swap.copy_of)
     return [*filter(None, ancestors), reverted_topic][-_MAX_REVERTED_TOPICS:]
 
 

@@ -45,4 +45,6 @@ def take_over(
         continuation = continuation._replace(piped_floors=[bounds.end for bounds in reverted_offsets])
     record = inherited_past.inherit(tx, reverted_topic, reverted_offsets, copy, offsets)
     copy = inherit_rollbacks(reverted_topic, copy)
-    return replace(copy, config=copy.config | {SWAP: record._replace(continues=continuation._asdict()).stored()})
+    return replace(
+        copy, config=copy.config | {SWAP: record._replace(continues=continuation._asdict()).to_stored_fields()}
+    )

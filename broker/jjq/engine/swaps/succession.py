@@ -23,6 +23,6 @@ def begin(
     tx.run("add_topic_lineage", topic_id=new_topic.id, number=new_lineage)
     tx.run("set_topic_lineage", topic_id=new_topic.id, number=new_lineage)
     config = new_topic.config | {
-        SWAP: new_topic.swap._replace(first_epoch_s=epoch_s(new_topic.created_at, new_lineage)).stored()
+        SWAP: new_topic.swap._replace(first_epoch_s=epoch_s(new_topic.created_at, new_lineage)).to_stored_fields()
     }
     return replace(new_topic, config=config), [replace(bounds, lineage=new_lineage) for bounds in offsets]

@@ -136,7 +136,7 @@ def draft(
             partitions = partitions or old_topic.partitions
             if schema is None and old_topic.schema is not None:
                 schema = without_deleted(old_topic.schema) if defaults.key else old_topic.schema
-    stored_state = {SWAP: state.stored()}
+    stored_state = {SWAP: state.to_stored_fields()}
     # Requests and staged files name a schema version, and must stay valid in a successor.
     version = old_topic.schema_version if old_topic and defaults and mode == CORRECT else 1
     draft_row = topics.create(
@@ -492,7 +492,9 @@ def _rename_rows(
         elif is_replaced(name):
             state = state._replace(last_visible_as=row.last_visible_as)
         created_at = row.created_at if is_hidden(name) else now  # Kafka's clients detect a new topic by this
-        new_rows.append(replace(row, name=name, config=row.config | {SWAP: state.stored()}, created_at=created_at))
+        new_rows.append(
+            replace(row, name=name, config=row.config | {SWAP: state.to_stored_fields()}, created_at=created_at)
+        )
     values = [{"id": row.id, "name": row.name, "created_at": row.created_at} for row in new_rows]
     # Names must be unique after every statement.
     tx.run_many("rename_topic", [*(parameters | {"name": f"#{parameters['id']}"} for parameters in values), *values])
@@ -579,7 +581,8 @@ def _continue_push_counts(
     )
     pushed_before = [earlier + last + more - counted for earlier, last, more, counted in zip(*totals, strict=True)]
     return replace(
-        new_topic, config=new_topic.config | {SWAP: new_topic.swap._replace(pushed_before=pushed_before).stored()}
+        new_topic,
+        config=new_topic.config | {SWAP: new_topic.swap._replace(pushed_before=pushed_before).to_stored_fields()},
     )
 
 
@@ -589,7 +592,7 @@ def _record_changed_settings(old_topic: TopicRow, new_topic: TopicRow) -> TopicR
     state = new_topic.swap.after_replacing(
         old_topic.swap, (name for name in new_settings if old_settings[name] != new_settings[name])
     )
-    return replace(new_topic, config=new_topic.config | {SWAP: state.stored()})
+    return replace(new_topic, config=new_topic.config | {SWAP: state.to_stored_fields()})
 
 
 def _check_not_ephemeral(name: str, *settings: Mapping[str, Any]) -> None:

@@ -117,7 +117,7 @@ class TokenFile:
     def tokens(self) -> list[Token]:
         """Return all tokens, sorted by name. Raises InvalidArgument for a malformed file."""
         try:
-            with files.reading(self.path):
+            with files.translate_read_errors(self.path):
                 data = files.read(self.path)
         except (FileNotFoundError, NotADirectoryError):
             return []

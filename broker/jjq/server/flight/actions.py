@@ -20,7 +20,7 @@ from jjq.errors import DamagedSegment, InvalidArgument, JjqError, StoreError, St
 from jjq.model import StagedFile, TopicRow, check_named, is_hidden
 from jjq.server.auth.guard import PERMISSION_FOR, Caller, Guard
 from jjq.server.counters import ConcurrencyLimit, RequestCounters
-from jjq.server.flight.sessions import SILENCE_S, Session, Sessions, trim
+from jjq.server.flight.sessions import SILENCE_S, FlightSession, FlightSessions, trim_oldest
 from jjq.server.operations.internals import cluster_of, store_time_us
 from jjq.server.operations.jobs import visible_jobs, visible_readers
 from jjq.server.operations.pipes import visible_pipes
@@ -53,13 +53,13 @@ class FlightState:
         self.settings = settings
         self.guard = guard
         self.requests = requests
-        self.sessions = Sessions(settings.max_connections)
+        self.sessions = FlightSessions(settings.max_connections)
         self.cluster = cluster_of(store)
         self.stopping = False
         self.shared_core = SharedCore()
         self._uploads = ConcurrencyLimit(settings.max_connections, "max_connections", retry_after=5.0)
         self._topics = RecentHandles()
-        self.staged: dict[str, StagedFile] = {}
+        self.staged_files: dict[str, StagedFile] = {}
         self._mutex = threading.Lock()
 
     def announcement(self) -> dict[str, Any]:
@@ -67,7 +67,7 @@ class FlightState:
         cluster = {} if self.cluster is None else {"cluster": self.cluster.urls()}
         return {"broker": self.sessions.broker, "streams": True, **cluster}
 
-    def sending(self) -> ConcurrencyLimit:
+    def upload_slot(self) -> ConcurrencyLimit:
         """Return a context to hold during an upload, which occupies a thread even when idle."""
         return self._uploads
 
@@ -81,35 +81,35 @@ class FlightState:
             self._topics.add(topic_id, topic)
         return topic
 
-    def remember(self, files: Sequence[StagedFile]) -> None:
+    def remember_staged(self, files: Sequence[StagedFile]) -> None:
         """Record files staged here, so that a commit need not verify them."""
         with self._mutex:
-            self.staged |= {file.uuid: file for file in files}
-            trim(self.staged, _MAX_STAGED_FILES)
+            self.staged_files |= {file.uuid: file for file in files}
+            trim_oldest(self.staged_files, _MAX_STAGED_FILES)
 
     def forget_staged(self, topic_id: str) -> None:
         with self._mutex:
-            self.staged = {uuid: file for uuid, file in self.staged.items() if file.topic_id != topic_id}
+            self.staged_files = {uuid: file for uuid, file in self.staged_files.items() if file.topic_id != topic_id}
 
     def forget_if_renamed(self, topic_id: str, name: str) -> None:
         """Drop a cached handle that has another name, before a client starts to use the topic by its ID."""
         if (topic := self._topics.get(topic_id)) is not None and topic.name != name:
-            self.forget(topic_id)
+            self.forget_topic(topic_id)
 
-    def forget(self, topic_id: str) -> None:
+    def forget_topic(self, topic_id: str) -> None:
         """Drop the cached handle of an altered or deleted topic."""
         self._topics.forget(topic_id)
 
 
 @dataclasses.dataclass(slots=True)
-class Call:
+class FlightCall:
     """The context of one request."""
 
     state: FlightState
     caller: Caller
-    session: Session | None = None
-    resent: bool = False
-    _refreshed: set[str] = dataclasses.field(default_factory=set)
+    session: FlightSession | None = None
+    is_resent: bool = False
+    _refreshed_topic_ids: set[str] = dataclasses.field(default_factory=set)
 
     @property
     def store(self) -> Store:
@@ -124,39 +124,39 @@ class Call:
         A cached handle may have an outdated name, so it is refreshed once a request if the caller's permissions depend
         on that. Writes check the name themselves. With `pinned`, the handle can read a replaced topic.
         """
-        topic = self._by_id(topic_id)
+        topic = self._topic_by_id(topic_id)
         if refresh or not (
-            PERMISSION_FOR[operation] == "write" or topic.id in self._refreshed or self.can(operation, None)
+            PERMISSION_FOR[operation] == "write" or topic.id in self._refreshed_topic_ids or self.can(operation, None)
         ):
-            self._refreshed.add(topic.id)
+            self._refreshed_topic_ids.add(topic.id)
             try:
                 topic.refresh()
             except TopicDeleted:
-                self.state.forget(topic.id)
-                topic = self._by_id(topic_id)
+                self.state.forget_topic(topic.id)
+                topic = self._topic_by_id(topic_id)
         self.caller.authorize(operation, topic.name, named=False)
         check_former_name(self.caller, operation, topic.row)
         return topic.pinned() if flag(pinned, "pinned") else topic
 
-    def refreshed(self, operation: str, topic_id: object) -> Topic:
+    def refreshed_topic(self, operation: str, topic_id: object) -> Topic:
         """Like `topic`, with the current definition and name."""
         return self.topic(operation, topic_id, refresh=True)
 
-    def pushed_to(self, topic_id: object, records: int, bytes_: int, name: object = None) -> Topic:
+    def authorize_push(self, topic_id: object, records: int, byte_count: int, name: object = None) -> Topic:
         """Authorize and charge one push. Permissions and limits can change during a stream."""
-        topic = self._by_id(topic_id, name)
-        self.caller.admit_push(topic.name, records, bytes_, named=False)
+        topic = self._topic_by_id(topic_id, name)
+        self.caller.admit_push(topic.name, records, byte_count, named=False)
         if name is not None:
             check_named(topic.id, topic.name, str(name))
         return topic
 
-    def _by_id(self, topic_id: object, name: object = None) -> Topic:
+    def _topic_by_id(self, topic_id: object, name: object = None) -> Topic:
         try:
             return self.state.topic_by_id(topic_id, name)
         except JjqError as error:
             raise self.caller.redact(error) from None
 
-    def named(self, operation: str, name: Any) -> Topic:
+    def topic_by_name(self, operation: str, name: Any) -> Topic:
         """Return a topic by name. Authorization comes first, so that its existence is not revealed."""
         if isinstance(name, str):
             self.caller.authorize(operation, name)
@@ -165,13 +165,13 @@ class Call:
         except TopicNotFound as error:
             raise self.caller.redact(error) from None
 
-    def own_session(self) -> Session:
+    def require_session(self) -> FlightSession:
         if self.session is None:
             raise InvalidArgument("this action needs a session: a random string chosen by the client")
         return self.session
 
 
-def run(name: str, call: Call, args: object) -> Any:
+def run_action(name: str, call: FlightCall, args: object) -> Any:
     """Run an action. Raises InvalidArgument for an unknown action or wrong arguments."""
     function = ACTIONS.get(name)
     if function is None:
@@ -181,7 +181,9 @@ def run(name: str, call: Call, args: object) -> Any:
     try:
         _check_names(function, tuple(args))
     except TypeError as error:
-        raise InvalidArgument(f"{name}: {error}; it takes {', '.join(arguments(function)) or 'nothing'}") from error
+        raise InvalidArgument(
+            f"{name}: {error}; it takes {', '.join(argument_names(function)) or 'nothing'}"
+        ) from error
     try:
         return function(call, **args)
     except JjqError as error:
@@ -193,23 +195,23 @@ def _check_names(function: Action, names: tuple[str, ...]) -> None:
     inspect.signature(function).bind(None, **dict.fromkeys(names))
 
 
-def arguments(function: Action) -> list[str]:
+def argument_names(function: Action) -> list[str]:
     return list(inspect.signature(function).parameters)[1:]
 
 
-def listed(argument: object, name: str) -> list[Any]:
+def check_list(argument: object, name: str) -> list[Any]:
     if isinstance(argument, list):
         return argument
     raise InvalidArgument(f"{name} must be a list, not {short_repr(argument)}")
 
 
-def texts(argument: object, name: str) -> list[str]:
-    if all(isinstance(element, str) for element in listed(argument, name)):
-        return listed(argument, name)
+def check_strings(argument: object, name: str) -> list[str]:
+    if all(isinstance(element, str) for element in check_list(argument, name)):
+        return check_list(argument, name)
     raise InvalidArgument(f"{name} must be a list of strings, not {short_repr(argument)}")
 
 
-def named_values(argument: object, name: str) -> dict[str, Any]:
+def check_object(argument: object, name: str) -> dict[str, Any]:
     if argument is None:
         return {}
     if isinstance(argument, dict) and all(isinstance(key, str) for key in argument):
@@ -230,7 +232,7 @@ def pack_topic(row: TopicRow) -> dict[str, Any]:
 
 
 @action
-def hello(call: Call) -> dict[str, Any]:
+def hello(call: FlightCall) -> dict[str, Any]:
     """Return the protocol version, store identity, time and limits."""
     return {
         "protocol": wire.PROTOCOL,
@@ -250,32 +252,32 @@ def hello(call: Call) -> dict[str, Any]:
 
 
 @action
-def ping(call: Call) -> dict[str, Any]:
+def ping(call: FlightCall) -> dict[str, Any]:
     """Keep a session alive."""
     return {"stopping": call.state.stopping, **call.state.announcement()}
 
 
 @action
-def close_handle(call: Call, handle: int) -> None:
-    call.own_session().close_handle(handle)
+def close_handle(call: FlightCall, handle: int) -> None:
+    call.require_session().close_handle(handle)
 
 
 @action
-def close_session(call: Call) -> None:
+def close_session(call: FlightCall) -> None:
     """Close all of a client's handles."""
-    call.state.sessions.end(call.own_session().id)
+    call.state.sessions.end(call.require_session().id)
 
 
 @action
-def topic(call: Call, name: Any) -> dict[str, Any]:
-    handle = call.named("topic.describe", name)
+def topic(call: FlightCall, name: Any) -> dict[str, Any]:
+    handle = call.topic_by_name("topic.describe", name)
     call.state.forget_if_renamed(handle.id, name)
     return pack_topic(handle.row)
 
 
 @action
-def topic_by_id(call: Call, topic_id: Any) -> dict[str, Any]:
-    topic = call.refreshed("topic.describe", topic_id)
+def topic_by_id(call: FlightCall, topic_id: Any) -> dict[str, Any]:
+    topic = call.refreshed_topic("topic.describe", topic_id)
     # Clients up to 0.3.0 ask for this before they work out a table, in which they would ignore `sequence_by`.
     return pack_topic(topic.row) | (
         {"config": to_stored_settings(topic.row.config)} if topic.config.sequence_by else {}
@@ -283,7 +285,7 @@ def topic_by_id(call: Call, topic_id: Any) -> dict[str, Any]:
 
 
 @action
-def topics(call: Call) -> list[dict[str, Any]]:
+def topics(call: FlightCall) -> list[dict[str, Any]]:
     all_topics = call.store.topics()
     for topic in all_topics:
         call.state.forget_if_renamed(topic.id, topic.name)
@@ -292,7 +294,7 @@ def topics(call: Call) -> list[dict[str, Any]]:
 
 @action
 def create_topic(
-    call: Call,
+    call: FlightCall,
     name: Any,
     partitions: Any = None,
     schema: bytes | None = None,
@@ -300,7 +302,7 @@ def create_topic(
     settings: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
     """Create a topic. With auto_create, write permission is enough for default settings."""
-    options = named_values(settings, "settings")
+    options = check_object(settings, "settings")
     default_counts = (None, 1, call.state.settings.default_partitions)
     has_defaults = partitions in default_counts and schema is None and options.keys() <= {"ephemeral"}
     call.caller.authorize("push" if has_defaults and call.store.create_topics else "topic.create", name)
@@ -312,48 +314,48 @@ def create_topic(
 
 @action
 def alter_topic(
-    call: Call,
+    call: FlightCall,
     name: Any,
     partitions: Any = None,
     add_columns: bytes | None = None,
     settings: Mapping[str, Any] | None = None,
     change_columns: bytes | None = None,
 ) -> dict[str, Any]:
-    call.named("topic.alter", name)
+    call.topic_by_name("topic.alter", name)
     topic = call.store.alter_topic(
         name,
         partitions=partitions,
         add_columns=wire.unpack_schema(add_columns),
         change_columns=wire.unpack_schema(change_columns),
-        **named_values(settings, "settings"),
+        **check_object(settings, "settings"),
     )
-    call.state.forget(topic.id)
+    call.state.forget_topic(topic.id)
     return pack_topic(topic.row)
 
 
 @action
-def delete_topic(call: Call, name: Any) -> None:
+def delete_topic(call: FlightCall, name: Any) -> None:
     try:
-        topic_id = call.named("topic.delete", name).id
+        topic_id = call.topic_by_name("topic.delete", name).id
     except TopicNotFound:
         if not is_hidden(name):  # a job may delete a draft that was discarded meanwhile
             raise
         topic_id = ""
     call.store.delete_topic(name)
-    call.state.forget(topic_id)
+    call.state.forget_topic(topic_id)
 
 
 @action
-def empty_topic(call: Call, topic_id: Any) -> None:
+def empty_topic(call: FlightCall, topic_id: Any) -> None:
     call.topic("topic.empty", topic_id).empty()
 
 
 @action
-def trim_topic(call: Call, topic_id: Any, offsets: Any) -> list[tuple[int, int]]:
+def trim_topic(call: FlightCall, topic_id: Any, offsets: Any) -> list[tuple[int, int]]:
     """Remove the records before each (partition, offset). Return the first offset of every partition."""
     topic = call.topic("topic.trim", topic_id)
     trim_offsets = {}
-    for pair in listed(offsets, "offsets"):
+    for pair in check_list(offsets, "offsets"):
         if not isinstance(pair, list) or len(pair) != 2:
             raise InvalidArgument("each of the offsets must be a partition and an offset")
         trim_offsets[topic.check_partition(pair[0])] = check_int(pair[1], "an offset")
@@ -361,27 +363,27 @@ def trim_topic(call: Call, topic_id: Any, offsets: Any) -> list[tuple[int, int]]
 
 
 @action
-def pause_topic(call: Call, topic_id: Any, paused: bool) -> None:
+def pause_topic(call: FlightCall, topic_id: Any, paused: bool) -> None:
     paused = flag(paused, "paused")
     call.store.pause_topic(call.topic("topic.pause" if paused else "topic.unpause", topic_id), paused)
 
 
 @action
-def topic_is_paused(call: Call, topic_id: Any) -> bool:
+def topic_is_paused(call: FlightCall, topic_id: Any) -> bool:
     return call.topic("topic.describe", topic_id).paused
 
 
 @action
-def offsets(call: Call, topic_id: Any, pinned: bool = False) -> list[Any]:
+def offsets(call: FlightCall, topic_id: Any, pinned: bool = False) -> list[Any]:
     partitions = call.topic("topic.describe", topic_id, pinned=pinned).offsets()
     return [[bounds.partition, bounds.start, bounds.end, bounds.lineage] for bounds in partitions]
 
 
 @action
-def all_offsets(call: Call, names: Sequence[str] | None = None) -> list[Any]:
+def all_offsets(call: FlightCall, names: Sequence[str] | None = None) -> list[Any]:
     """Return the offsets of the named topics, or of all topics."""
     if names is not None:
-        texts(names, "names")
+        check_strings(names, "names")
     offsets_by_topic = call.store.offsets(names, matching=lambda name: call.can("topic.list", name))
     for name, topic in offsets_by_topic.items():
         call.state.forget_if_renamed(topic.id, name)
@@ -393,7 +395,7 @@ def all_offsets(call: Call, names: Sequence[str] | None = None) -> list[Any]:
 
 @action
 def resolve(
-    call: Call,
+    call: FlightCall,
     topic_id: Any,
     position: Any,
     end: bool = False,
@@ -404,11 +406,11 @@ def resolve(
     """Resolve a start or end to offsets by partition. With `closed`, only closed segments count."""
     topic = call.topic("topic.describe", topic_id, pinned=pinned)
     if partitions is not None:
-        partitions = topic.check_partitions(listed(partitions, "partitions"))
+        partitions = topic.check_partitions(check_list(partitions, "partitions"))
     return list(topic.resolve(position, end=end, partitions=partitions, closed=closed).items())
 
 
-def _fields(call: Call, values: dict[str, Any], cold: bool) -> dict[str, Any]:
+def _fields_for_client(call: FlightCall, values: dict[str, Any], cold: bool) -> dict[str, Any]:
     """Return a report's fields without the store's location, and with the cold store's fields only if `cold`.
 
     Clients of version 0.1.0 fail on fields that they do not know, so newer clients ask for them.
@@ -420,21 +422,21 @@ def _fields(call: Call, values: dict[str, Any], cold: bool) -> dict[str, Any]:
 
 @action
 def segments(
-    call: Call, topic_id: Any, partition: Any = None, cold: bool = False, pinned: bool = False
+    call: FlightCall, topic_id: Any, partition: Any = None, cold: bool = False, pinned: bool = False
 ) -> list[dict[str, Any]]:
     """List segments, with paths relative to the store. `cold` adds the cold store's fields."""
     all_segments = call.topic("read", topic_id, pinned=pinned).segments(partition)
-    return [_fields(call, segment.to_dict(), cold) for segment in all_segments]
+    return [_fields_for_client(call, segment.to_dict(), cold) for segment in all_segments]
 
 
 @action
-def describe(call: Call, topic_id: Any, pinned: bool = False) -> dict[str, Any]:
+def describe(call: FlightCall, topic_id: Any, pinned: bool = False) -> dict[str, Any]:
     description = call.topic("topic.describe", topic_id, pinned=pinned).describe()
     return {**description, "schema": wire.wrap_value(description["schema"])}
 
 
 @action
-def stats(call: Call, topic: Any = None) -> dict[str, Any]:
+def stats(call: FlightCall, topic: Any = None) -> dict[str, Any]:
     call.caller.authorize("stats", topic)
     snapshot = call.store.stats(topic)
     del snapshot["store"]["path"]
@@ -457,23 +459,23 @@ def stats(call: Call, topic: Any = None) -> dict[str, Any]:
 
 
 @action
-def maintain(call: Call, grace_us: Any = None, cold: bool = False, tables: bool = False) -> dict[str, Any]:
+def maintain(call: FlightCall, grace_us: Any = None, cold: bool = False, tables: bool = False) -> dict[str, Any]:
     """Run maintenance and return its report. `cold` adds the cold store's fields, and `tables` those of snapshots."""
     call.caller.authorize("maintain", None)
     # Older clients reject unknown fields.
     omitted_fields = () if flag(tables, "tables") else ("snapshots", "snapshot_bytes")
-    fields = _fields(call, call.store.maintain(grace_us=grace_us).to_dict(), cold)
+    fields = _fields_for_client(call, call.store.maintain(grace_us=grace_us).to_dict(), cold)
     return {name: value for name, value in fields.items() if name not in omitted_fields}
 
 
 @action
-def verify(call: Call, sample: Any = None) -> dict[str, Any]:
+def verify(call: FlightCall, sample: Any = None) -> dict[str, Any]:
     """Verify the store, or a sample of it, and return the report."""
     call.caller.authorize("verify", None)
     return hide_location(call.store, call.store.verify(sample=sample).to_dict())
 
 
-def report(error: JjqError, state: FlightState) -> dict[str, Any]:
+def report_error(error: JjqError, state: FlightState) -> dict[str, Any]:
     """Encode an error for the client, and log storage failures for the operator."""
     if isinstance(error, (StoreError, DamagedSegment, StoreFormat)):
         log.warning("Flight request failed: %s", error)

@@ -13,9 +13,9 @@ from jjq.base.checks import check_int, flag, short_repr
 from jjq.errors import ChannelNotFound, InvalidArgument, TopicDeleted
 from jjq.model import is_hidden, visible_name
 from jjq.server.auth.guard import PERMISSION_FOR
-from jjq.server.flight.actions import Call, action, named_values, texts
+from jjq.server.flight.actions import FlightCall, action, check_object, check_strings
 from jjq.server.flight.sessions import is_cancelled
-from jjq.server.flight.subscribers import typed_fields, waiting
+from jjq.server.flight.subscribers import check_field_types, waiting_slot
 from jjq.server.operations.deliveries import DeliveryTracker
 from jjq.server.operations.jobs import visible_channel
 from jjq.server.operations.limits import response_bytes
@@ -34,11 +34,11 @@ _SETTLEMENTS = {
 
 
 @action
-def channel(call: Call, topic: Any, name: Any, create: bool = False, settings: Any = None) -> dict[str, Any]:
+def channel(call: FlightCall, topic: Any, name: Any, create: bool = False, settings: Any = None) -> dict[str, Any]:
     """Open, create or alter a channel."""
     call.caller.authorize("channel.create" if create or settings else "channel.use", topic)
     # `clock` is a Python-only argument; the broker uses its own.
-    options = {key: value for key, value in named_values(settings, "settings").items() if key != "clock"}
+    options = {key: value for key, value in check_object(settings, "settings").items() if key != "clock"}
     try:
         handle = get_channel(call.store, call.caller, topic, name, create=flag(create, "create"), settings=options)
     except TypeError as error:
@@ -47,18 +47,18 @@ def channel(call: Call, topic: Any, name: Any, create: bool = False, settings: A
 
 
 @action
-def channels(call: Call, topic: Any = None) -> list[dict[str, Any]]:
+def channels(call: FlightCall, topic: Any = None) -> list[dict[str, Any]]:
     rows = [handle.row for handle in call.store.channels(topic) if call.can("channel.list", handle.topic.name)]
     return [visible_channel(call.caller, wire.pack_channel(row)) for row in rows]
 
 
 @action
-def delete_channel(call: Call, topic: Any, name: Any) -> None:
+def delete_channel(call: FlightCall, topic: Any, name: Any) -> None:
     call.caller.authorize("channel.delete", topic)
     call.store.delete_channel(topic, name)
 
 
-def _topic_of(call: Call, topic_id: str, channel_id: int, name: str) -> Topic:
+def _topic_of(call: FlightCall, topic_id: str, channel_id: int, name: str) -> Topic:
     """Return a channel's current topic. Corrections may have moved the channel since its client opened it."""
     with contextlib.suppress(TopicDeleted):
         if not is_hidden((topic := call.store.topic_by_id(topic_id)).name):
@@ -67,8 +67,8 @@ def _topic_of(call: Call, topic_id: str, channel_id: int, name: str) -> Topic:
     return next(new_topics, None) or call.store.topic(visible_name(call.store.topic_by_id(topic_id).name))
 
 
-def _channel(call: Call, handle: int, channel: Any, operation: str = "channel.use") -> DeliveryTracker:
-    topic_id, name, channel_id, max_in_flight, host, pid = typed_fields(
+def _get_tracker(call: FlightCall, handle: int, channel: Any, operation: str = "channel.use") -> DeliveryTracker:
+    topic_id, name, channel_id, max_in_flight, host, pid = check_field_types(
         channel, "channel", str, str, int, int, str, int
     )
     if len(host) > _HOST_CHARS or not host.isprintable() or not 0 <= pid <= _MAX_PID:
@@ -85,14 +85,14 @@ def _channel(call: Call, handle: int, channel: Any, operation: str = "channel.us
         consumer.consume_for(host, pid)
         return DeliveryTracker(consumer, grace_s=_GRACE_S)
 
-    tracker = call.own_session().handle(handle, DeliveryTracker, create)
+    tracker = call.require_session().handle(handle, DeliveryTracker, create)
     call.caller.authorize(operation, tracker.channel.topic.name, named=False)
     return tracker
 
 
 @action
 def receive(
-    call: Call,
+    call: FlightCall,
     handle: int,
     channel: Any,
     max_records: Any = 1,
@@ -104,8 +104,8 @@ def receive(
     max_bytes = response_bytes(max_bytes)
     if suspect_beside is not None:
         suspect_beside = check_int(suspect_beside, "suspect_beside")
-    with waiting(call, timeout) as seconds:
-        tracker = _channel(call, handle, channel)
+    with waiting_slot(call, timeout) as seconds:
+        tracker = _get_tracker(call, handle, channel)
         tracker.channel._max_beside_suspect = suspect_beside  # noqa: SLF001
         deliveries = tracker.receive(max_records, max_bytes, seconds)
     if deliveries and seconds and is_cancelled.get()():  # the client left while it waited, so they use no attempt
@@ -121,14 +121,14 @@ def receive(
 
 
 @action
-def interrupt_receive(call: Call, handle: int, channel: Any) -> None:
+def interrupt_receive(call: FlightCall, handle: int, channel: Any) -> None:
     """Make the handle's waiting receives return at once."""
-    _channel(call, handle, channel).channel._interrupt()  # noqa: SLF001
+    _get_tracker(call, handle, channel).channel._interrupt()  # noqa: SLF001
 
 
 @action
 def settle(
-    call: Call,
+    call: FlightCall,
     handle: int,
     channel: Any,
     deliveries: Sequence[str],
@@ -138,44 +138,44 @@ def settle(
     is_started: Any = False,
 ) -> list[Any]:
     """Settle or touch deliveries. Return the IDs that are no longer in flight."""
-    tracker = _channel(call, handle, channel)
+    tracker = _get_tracker(call, handle, channel)
     if not isinstance(how, str) or how not in _SETTLEMENTS:
         raise InvalidArgument(f"how must be one of {', '.join(_SETTLEMENTS)}, not {short_repr(how)}")
     options = {"requeued": {"delay": delay, "reason": reason}, "rejected": {"reason": reason}}.get(how, {})
-    ids = texts(deliveries, "deliveries")
+    ids = check_strings(deliveries, "deliveries")
     if flag(is_started, "is_started"):
         tracker.mark_started(ids)
     return tracker.settle(_SETTLEMENTS[how], ids, **options)
 
 
 @action
-def channel_counts(call: Call, handle: int, channel: Any) -> dict[str, int]:
-    return dataclasses.asdict(_channel(call, handle, channel).channel.counts())
+def channel_counts(call: FlightCall, handle: int, channel: Any) -> dict[str, int]:
+    return dataclasses.asdict(_get_tracker(call, handle, channel).channel.counts())
 
 
 @action
-def channel_consumers(call: Call, handle: int, channel: Any) -> list[dict[str, Any]]:
-    return [dataclasses.asdict(consumer) for consumer in _channel(call, handle, channel).channel.consumers()]
+def channel_consumers(call: FlightCall, handle: int, channel: Any) -> list[dict[str, Any]]:
+    return [dataclasses.asdict(consumer) for consumer in _get_tracker(call, handle, channel).channel.consumers()]
 
 
 @action
-def channel_is_paused(call: Call, handle: int, channel: Any) -> bool:
-    return _channel(call, handle, channel).channel.paused
+def channel_is_paused(call: FlightCall, handle: int, channel: Any) -> bool:
+    return _get_tracker(call, handle, channel).channel.paused
 
 
 @action
-def pause_channel(call: Call, handle: int, channel: Any, paused: bool) -> None:
+def pause_channel(call: FlightCall, handle: int, channel: Any, paused: bool) -> None:
     if flag(paused, "paused"):
-        _channel(call, handle, channel, "channel.pause").channel.pause()
+        _get_tracker(call, handle, channel, "channel.pause").channel.pause()
     else:
-        _channel(call, handle, channel, "channel.unpause").channel.unpause()
+        _get_tracker(call, handle, channel, "channel.unpause").channel.unpause()
 
 
 @action
-def empty_channel(call: Call, handle: int, channel: Any) -> None:
-    _channel(call, handle, channel, "channel.empty").channel.empty()
+def empty_channel(call: FlightCall, handle: int, channel: Any) -> None:
+    _get_tracker(call, handle, channel, "channel.empty").channel.empty()
 
 
 @action
-def revive(call: Call, handle: int, channel: Any) -> int:
-    return _channel(call, handle, channel).channel.revive()
+def revive(call: FlightCall, handle: int, channel: Any) -> int:
+    return _get_tracker(call, handle, channel).channel.revive()

@@ -12,12 +12,12 @@ from jjq import wire
 from jjq.base.checks import flag
 from jjq.errors import DataLoss, InvalidArgument
 from jjq.model import Slice
-from jjq.server.flight.actions import MAX_RANGES, Call, action, texts
+from jjq.server.flight.actions import MAX_RANGES, FlightCall, action, check_strings
 from jjq.wire import Ticket
 
 
 @action
-def brokers(call: Call, other_urls: Any = False) -> list[dict[str, Any]]:
+def brokers(call: FlightCall, other_urls: Any = False) -> list[dict[str, Any]]:
     """List the live brokers of a shared store. `other_urls` adds that key, which clients of 0.2.0 reject."""
     call.caller.authorize("stats", None)
     omitted_fields = () if flag(other_urls, "other_urls") else ("other_urls",)
@@ -28,22 +28,24 @@ def brokers(call: Call, other_urls: Any = False) -> list[dict[str, Any]]:
 
 
 @action
-def retire_sessions(call: Call, sessions: Any) -> None:
+def retire_sessions(call: FlightCall, sessions: Any) -> None:
     """End up to eight sessions that a client has left on other brokers. Only that client knows their IDs."""
-    for session_id in texts(sessions, "sessions")[-8:]:
+    for session_id in check_strings(sessions, "sessions")[-8:]:
         if call.state.cluster is not None and len(session_id) <= 64:
             call.state.cluster.retire_session(session_id)
 
 
 @action
-def locate(call: Call, ticket: Any) -> list[Any]:
+def locate(call: FlightCall, ticket: Any) -> list[Any]:
     """Split a ticket, in order, into `broker, ranges`. The broker is a URL, or null for this one."""
     if not isinstance(ticket, bytes):
         raise InvalidArgument("ticket must be the bytes of a ticket from GetFlightInfo")
-    return [[url, [astuple(extent) for extent in shard.ranges]] for url, shard in split(call, Ticket.unpack(ticket))]
+    return [
+        [url, [astuple(extent) for extent in shard.ranges]] for url, shard in split_ticket(call, Ticket.unpack(ticket))
+    ]
 
 
-def split(call: Call, ticket: Ticket) -> list[tuple[str | None, Ticket]]:
+def split_ticket(call: FlightCall, ticket: Ticket) -> list[tuple[str | None, Ticket]]:
     """Divide a ticket among the brokers that own its segments. None stands for this broker."""
     topic = call.topic("read", ticket.topic_id)
     cluster = call.state.cluster

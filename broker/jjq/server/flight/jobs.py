@@ -7,13 +7,13 @@ from typing import Any
 from jjq.api.jobs import ExportRun, JobStats
 from jjq.model import check_name
 from jjq.server.auth.guard import PERMISSION_FOR
-from jjq.server.flight.actions import Call, action
+from jjq.server.flight.actions import FlightCall, action
 from jjq.server.operations.internals import record_query_progress, stored_jobs
 from jjq.server.operations.jobs import visible_jobs
 
 
 @action
-def jobs(call: Call, topic: Any = None) -> list[JobStats]:
+def jobs(call: FlightCall, topic: Any = None) -> list[JobStats]:
     """List the Spark queries and Delta exports that the caller may see."""
     if topic is not None:
         check_name(topic, "topic")
@@ -21,21 +21,21 @@ def jobs(call: Call, topic: Any = None) -> list[JobStats]:
 
 
 @action
-def retire_job(call: Call, job_id: Any) -> bool:
+def retire_job(call: FlightCall, job_id: Any) -> bool:
     """Leave a job out of the list until it commits again."""
     call.caller.authorize("job.retire", None)
     return call.store.retire_job(job_id)
 
 
 @action
-def record_export(call: Call, location: Any, topic_id: Any, ends: Any, redacted_at: Any, version: Any) -> None:
+def record_export(call: FlightCall, location: Any, topic_id: Any, ends: Any, redacted_at: Any, version: Any) -> None:
     """Record the last run of a Delta export."""
-    topic = call.refreshed("commit", topic_id)
+    topic = call.refreshed_topic("commit", topic_id)
     stored_jobs(call.store).record_export(ExportRun(location, topic.id, ends, redacted_at, version))
 
 
 @action
-def record_progress(call: Call, query_id: Any, checkpoint: Any, source_offsets: Any) -> None:
+def record_progress(call: FlightCall, query_id: Any, checkpoint: Any, source_offsets: Any) -> None:
     """Record the end of a micro-batch that wrote nothing. The caller must be able to write to the query's targets."""
 
     def check_target(topic: str | None) -> None:

@@ -8,45 +8,48 @@ from jjq import wire
 from jjq.api.topic import Topic
 from jjq.base.checks import MAX_INT, check_int, flag
 from jjq.errors import InvalidArgument
-from jjq.history.continuation import Copied
-from jjq.history.swap_record import Backdated
+from jjq.history.continuation import CopiedPartition
+from jjq.history.swap_record import BackdatedRange
 from jjq.history.versions import ANY_VERSION
 from jjq.model import PartitionOffsets, TopicOffsets, check_name
 from jjq.scans.listing import list_versions
-from jjq.server.flight.actions import Call, action, listed, named_values, pack_topic
+from jjq.server.flight.actions import FlightCall, action, check_list, check_object, pack_topic
 from jjq.server.flight.staging import staged_files
 from jjq.server.operations import rights
 from jjq.server.operations.internals import stored_views
 
 
-def _forget_and_pack(call: Call, topic: Topic) -> dict[str, Any]:
-    call.state.forget(topic.id)
+def _forget_and_pack(call: FlightCall, topic: Topic) -> dict[str, Any]:
+    call.state.forget_topic(topic.id)
     call.state.forget_staged(topic.id)
     return pack_topic(topic.row)
 
 
 @action
 def draft_topic(
-    call: Call, name: Any, mode: Any, partitions: Any = None, schema: bytes | None = None, settings: Any = None
+    call: FlightCall, name: Any, mode: Any, partitions: Any = None, schema: bytes | None = None, settings: Any = None
 ) -> dict[str, Any]:
     """Create a hidden topic for `swap_topic`."""
     call.caller.authorize("topic.create", name)
-    options = named_values(settings, "settings")
+    options = check_object(settings, "settings")
     draft = call.store.draft_topic(name, mode=mode, partitions=partitions, schema=wire.unpack_schema(schema), **options)
     return pack_topic(draft.row)
 
 
 @action
-def begin_copy(call: Call, topic_id: Any, copied: Any, removed: Any = None, is_strict: Any = False) -> None:
+def begin_copy(call: FlightCall, topic_id: Any, copied: Any, removed: Any = None, is_strict: Any = False) -> None:
     """Describe a correction to its empty draft. `copied` has six numbers for each partition."""
     draft = call.topic("commit", topic_id)
     copied_ranges = []
-    for entry in listed(copied, "copied"):
-        if len(listed(entry, "copied")) != len(Copied._fields):
-            raise InvalidArgument(f"copied must be a list of {', '.join(Copied._fields)}")
+    for entry in check_list(copied, "copied"):
+        if len(check_list(entry, "copied")) != len(CopiedPartition._fields):
+            raise InvalidArgument(f"copied must be a list of {', '.join(CopiedPartition._fields)}")
         copied_ranges.append(
-            Copied(
-                *(check_int(n, name, -(name == "first_changed")) for n, name in zip(entry, Copied._fields, strict=True))
+            CopiedPartition(
+                *(
+                    check_int(n, name, -(name == "first_changed"))
+                    for n, name in zip(entry, CopiedPartition._fields, strict=True)
+                )
             )
         )
     draft.begin_copy(
@@ -55,21 +58,21 @@ def begin_copy(call: Call, topic_id: Any, copied: Any, removed: Any = None, is_s
 
 
 @action
-def note_backdated(call: Call, topic_id: Any, spans: Any, if_carried: Any = False) -> None:
+def note_backdated(call: FlightCall, topic_id: Any, spans: Any, if_carried: Any = False) -> None:
     """Tell a draft which rows are out of the order of time. Each `partition, start, end` counts back from the end."""
     draft = call.topic("commit", topic_id)
     ranges = []
-    for entry in listed(spans, "spans"):
-        numbers = [check_int(number, "spans", -MAX_INT) for number in listed(entry, "spans")]
-        if len(numbers) != len(Backdated._fields):
+    for entry in check_list(spans, "spans"):
+        numbers = [check_int(number, "spans", -MAX_INT) for number in check_list(entry, "spans")]
+        if len(numbers) != len(BackdatedRange._fields):
             raise InvalidArgument("spans must be a list of partition, start, end")
-        ranges.append(Backdated(*numbers))
+        ranges.append(BackdatedRange(*numbers))
     draft.note_backdated(ranges, flag(if_carried, "if_carried"))
 
 
 @action
 def swap_topic(
-    call: Call,
+    call: FlightCall,
     name: Any,
     expected_id: Any = None,
     expected: Any = None,
@@ -85,7 +88,9 @@ def swap_topic(
     rights.check_may_write_as(call.store, call.caller, writer_id)
     offsets = None
     if expected is not None:
-        rows = [[check_int(n, "an offset") for n in listed(row, "offsets")] for row in listed(expected, "expected")]
+        rows = [
+            [check_int(n, "an offset") for n in check_list(row, "offsets")] for row in check_list(expected, "expected")
+        ]
         if any(len(row) != 4 for row in rows):
             raise InvalidArgument("expected must be a list of partition, start, end, lineage")
         offsets = TopicOffsets(expected_id, name, tuple(PartitionOffsets(*row) for row in rows))
@@ -95,13 +100,13 @@ def swap_topic(
 
 
 @action
-def revert_topic(call: Call, name: Any, force: Any = False) -> dict[str, Any]:
+def revert_topic(call: FlightCall, name: Any, force: Any = False) -> dict[str, Any]:
     call.caller.authorize("topic.revert", name)
     return _forget_and_pack(call, rights.revert_topic(call.store, call.caller, name, force))
 
 
 @action
-def versions(call: Call, topic_id: Any, count: Any = None, newest: Any = None) -> list[dict[str, Any]]:
+def versions(call: FlightCall, topic_id: Any, count: Any = None, newest: Any = None) -> list[dict[str, Any]]:
     """List the last `count` versions of a topic's table up to the number `newest`.
 
     Without `newest`, a caller that may write first records a version for the latest pushes.
@@ -116,66 +121,66 @@ def versions(call: Call, topic_id: Any, count: Any = None, newest: Any = None) -
 
 
 @action
-def keep_offsets(call: Call, topic_id: Any) -> None:
+def keep_offsets(call: FlightCall, topic_id: Any) -> None:
     """Make corrections keep a topic's offsets, for a reader that holds its own."""
     call.topic("read", topic_id).keep_offsets()
 
 
 @action
-def set_following(call: Call, topic_id: Any, subscriber: Any, follows: Any) -> None:
+def set_following(call: FlightCall, topic_id: Any, subscriber: Any, follows: Any) -> None:
     """Let a replacement move a subscriber to the new topic, or undo that."""
     call.topic("subscriber.use", topic_id).set_following(check_name(subscriber, "subscriber"), flag(follows, "follows"))
 
 
 @action
-def erase_replaced(call: Call, name: Any) -> bool:
+def erase_replaced(call: FlightCall, name: Any) -> bool:
     call.caller.authorize("topic.erase", name)
     return call.store.erase_replaced(name)
 
 
 @action
-def rename_topic(call: Call, name: Any, new_name: Any) -> dict[str, Any]:
+def rename_topic(call: FlightCall, name: Any, new_name: Any) -> dict[str, Any]:
     return _forget_and_pack(call, rights.rename_topic(call.store, call.caller, name, new_name))
 
 
 @action
-def namespaces(call: Call) -> list[str]:
+def namespaces(call: FlightCall) -> list[str]:
     return [name for name in call.store.namespaces() if call.can("topic.list", f"{name}.*")]
 
 
 @action
-def set_namespace(call: Call, name: Any, declared: Any) -> bool:
+def set_namespace(call: FlightCall, name: Any, declared: Any) -> bool:
     """Declare a namespace, or undo that."""
     call.caller.authorize("namespace.alter", f"{check_name(name, 'topic')}.*")
     return call.store.create_namespace(name) if flag(declared, "declared") else call.store.delete_namespace(name)
 
 
 @action
-def views(call: Call) -> list[str]:
+def views(call: FlightCall) -> list[str]:
     return [name for name in stored_views(call.store).names() if call.can("topic.list", name)]
 
 
 @action
-def view(call: Call, name: Any) -> dict[str, Any] | None:
+def view(call: FlightCall, name: Any) -> dict[str, Any] | None:
     """Return a view's definition. Its tables need their own permissions."""
     call.caller.authorize("read", name)
     return stored_views(call.store).get(name)
 
 
 @action
-def put_view(call: Call, name: Any, definition: Any, mode: Any) -> bool:
+def put_view(call: FlightCall, name: Any, definition: Any, mode: Any) -> bool:
     call.caller.authorize("view.alter", name)
     return stored_views(call.store).put(name, definition, mode)
 
 
 @action
-def rename_view(call: Call, name: Any, new_name: Any) -> bool:
+def rename_view(call: FlightCall, name: Any, new_name: Any) -> bool:
     for view_name in (name, new_name):
         call.caller.authorize("view.alter", view_name)
     return stored_views(call.store).rename(name, new_name)
 
 
 @action
-def delete_view(call: Call, name: Any) -> bool:
+def delete_view(call: FlightCall, name: Any) -> bool:
     call.caller.authorize("view.alter", name)
     return stored_views(call.store).delete(name)

@@ -17,8 +17,8 @@ from jjq.columns.buffers import binaries
 from jjq.columns.headers import check_headers
 from jjq.columns.schema import RAW
 from jjq.errors import InvalidArgument
-from jjq.server.flight.actions import Call, action
-from jjq.server.flight.sessions import refuse_unknown
+from jjq.server.flight.actions import FlightCall, action
+from jjq.server.flight.sessions import raise_unknown_outcome
 from jjq.server.operations import objects
 from jjq.server.operations.internals import internals
 from jjq.server.operations.limits import check_limit
@@ -27,7 +27,7 @@ from jjq.system import files
 _RECORD = ("value", "key", "headers", "timestamp", "partition")
 
 
-def push(call: Call, fields: Mapping[str, Any], messages: Iterator[pa.Buffer]) -> Any:
+def push(call: FlightCall, fields: Mapping[str, Any], messages: Iterator[pa.Buffer]) -> Any:
     """Receive an object, push the record that refers to it, and return that record's position.
 
     `fields` holds `topic_id`, the record's fields and the retry fields of an action. Each message is a zero byte
@@ -48,7 +48,7 @@ def push(call: Call, fields: Mapping[str, Any], messages: Iterator[pa.Buffer]) -
                     raise InvalidArgument(f"the received object does not match {short_repr(end)}; push it again")
                 break
             check_limit("the upload", upload.size + message.size - 1, settings.max_object_bytes, "max_object_bytes")
-            call.pushed_to(topic.id, 0, message.size)
+            call.authorize_push(topic.id, 0, message.size)
             with files.translate_errors("write an object to", "the store"):
                 upload.add(message.slice(1).to_pybytes())
         else:
@@ -58,7 +58,7 @@ def push(call: Call, fields: Mapping[str, Any], messages: Iterator[pa.Buffer]) -
         if fields.get("staged"):
             internals(call.store).stage_upload(topic.id, upload)
             return []
-        call.pushed_to(topic.id, 1, 0, fields.get("name"))
+        call.authorize_push(topic.id, 1, 0, fields.get("name"))
 
         def act() -> list[Any]:
             return list(
@@ -67,10 +67,10 @@ def push(call: Call, fields: Mapping[str, Any], messages: Iterator[pa.Buffer]) -
                 )
             )
 
-        return call.state.sessions.once(session, fields, act, refuse_unknown)
+        return call.state.sessions.run_once(session, fields, act, raise_unknown_outcome)
 
 
-def read(call: Call, digest: object) -> tuple[pa.Schema, Iterator[pa.RecordBatch]]:
+def read(call: FlightCall, digest: object) -> tuple[pa.Schema, Iterator[pa.RecordBatch]]:
     checked_digest, stream = objects.open_object(call.store, call.caller, f"sha256:{digest}")
 
     def batches() -> Iterator[pa.RecordBatch]:
@@ -88,7 +88,7 @@ def read(call: Call, digest: object) -> tuple[pa.Schema, Iterator[pa.RecordBatch
 
 
 @action
-def list_objects(call: Call) -> list[Any]:
+def list_objects(call: FlightCall) -> list[Any]:
     """List each object's hash, size, creation time and reference count."""
     call.caller.authorize("read", None)
     return [list(astuple(info)) for info in call.store.list_objects()]

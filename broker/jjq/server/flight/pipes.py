@@ -5,26 +5,26 @@ from __future__ import annotations
 from typing import Any
 
 from jjq.base.checks import flag
-from jjq.server.flight.actions import Call, action, named_values
+from jjq.server.flight.actions import FlightCall, action, check_object
 from jjq.server.operations import pipes as operations
 
 
 @action
 def create_pipe(
-    call: Call, settings: Any, name: Any = None, start: Any = "earliest", exist_ok: Any = False
+    call: FlightCall, settings: Any, name: Any = None, start: Any = "earliest", exist_ok: Any = False
 ) -> dict[str, Any]:
     """Create a pipe. `settings` has its source, its target and the other arguments of `Store.create_pipe`."""
-    options = named_values(settings, "settings")
+    options = check_object(settings, "settings")
     return operations.create_pipe(call.store, call.caller, options, name, start, flag(exist_ok, "exist_ok"))
 
 
 @action
-def pipes(call: Call) -> list[dict[str, Any]]:
+def pipes(call: FlightCall) -> list[dict[str, Any]]:
     return operations.list_pipes(call.store, call.caller)
 
 
 @action
-def pause_pipe(call: Call, name: Any, paused: Any, skip: Any = False) -> None:
+def pause_pipe(call: FlightCall, name: Any, paused: Any, skip: Any = False) -> None:
     """Pause or resume a pipe."""
     operations.find_pipe(call.store, call.caller, name, "pipe.pause" if flag(paused, "paused") else "pipe.resume")
     if paused:
@@ -34,24 +34,24 @@ def pause_pipe(call: Call, name: Any, paused: Any, skip: Any = False) -> None:
 
 
 @action
-def delete_pipe(call: Call, name: Any) -> None:
+def delete_pipe(call: FlightCall, name: Any) -> None:
     operations.find_pipe(call.store, call.caller, name, "pipe.delete")
     call.store.delete_pipe(name)
 
 
 @action
-def alter_pipe(call: Call, name: Any, settings: Any) -> dict[str, Any]:
-    return operations.alter_pipe(call.store, call.caller, name, named_values(settings, "settings"))
+def alter_pipe(call: FlightCall, name: Any, settings: Any) -> dict[str, Any]:
+    return operations.alter_pipe(call.store, call.caller, name, check_object(settings, "settings"))
 
 
 @action
-def rebuild_pipe(call: Call, name: Any, settings: Any, accept_loss: Any = False) -> None:
+def rebuild_pipe(call: FlightCall, name: Any, settings: Any, accept_loss: Any = False) -> None:
     """Start a rebuild. The action `pipes` shows its progress."""
-    changes = named_values(settings, "settings")
+    changes = check_object(settings, "settings")
     operations.rebuild_pipe(call.store, call.caller, name, changes, flag(accept_loss, "accept_loss"))
 
 
 @action
-def cancel_rebuild(call: Call, name: Any) -> None:
+def cancel_rebuild(call: FlightCall, name: Any) -> None:
     operations.find_pipe(call.store, call.caller, name, "pipe.cancel_rebuild")
     call.store.cancel_rebuild(name)

@@ -9,11 +9,11 @@ from jjq.base.checks import MAX_INT, check_int, flag, short_repr
 from jjq.columns.schema import MAX_COLUMNS
 from jjq.errors import InvalidArgument
 from jjq.model import Slice, segment_to_json
-from jjq.server.flight.actions import MAX_RANGES, Call, action, listed, texts
-from jjq.server.flight.subscribers import waiting
+from jjq.server.flight.actions import MAX_RANGES, FlightCall, action, check_list, check_strings
+from jjq.server.flight.subscribers import waiting_slot
 from jjq.server.operations.internals import internals
 
-MAX_AWAITED = 4096  # partitions per request
+MAX_AWAITED_PARTITIONS = 4096  # partitions per request
 
 
 def _pack_slice(log_slice: Slice, files: bool) -> list[Any]:
@@ -30,7 +30,7 @@ def _pack_slice(log_slice: Slice, files: bool) -> list[Any]:
 
 @action
 def plan(
-    call: Call,
+    call: FlightCall,
     topic_id: Any,
     partition: Any,
     start: Any,
@@ -45,7 +45,7 @@ def plan(
 
 
 @action
-def plan_all(call: Call, topic_id: Any, ranges: Any, files: bool = False) -> list[Any]:
+def plan_all(call: FlightCall, topic_id: Any, ranges: Any, files: bool = False) -> list[Any]:
     """Plan each `partition, start, lineage, end, lineage`. A range with lost or reassigned offsets gives null."""
     topic = call.topic("read", topic_id)
     plans = topic.reader.plan_all(_check_ranges(topic, ranges, "start", "its lineage", "end", "its lineage"))
@@ -56,7 +56,7 @@ def plan_all(call: Call, topic_id: Any, ranges: Any, files: bool = False) -> lis
 
 
 @action
-def within(call: Call, topic_id: Any, ranges: Any, since: Any, until: Any, files: bool = False) -> list[Any]:
+def within(call: FlightCall, topic_id: Any, ranges: Any, since: Any, until: Any, files: bool = False) -> list[Any]:
     """Plan each `partition, start, end, lineage`, pruning slices with no timestamp in `[since, until)`."""
     topic = call.topic("read", topic_id)
     since_us = check_int(since, "since", -MAX_INT)
@@ -68,13 +68,13 @@ def within(call: Call, topic_id: Any, ranges: Any, since: Any, until: Any, files
 
 
 @action
-def bounds(call: Call, topic_id: Any, ranges: Any, columns: Any, batches: bool = True) -> list[Any]:
+def bounds(call: FlightCall, topic_id: Any, ranges: Any, columns: Any, batches: bool = True) -> list[Any]:
     """Return min/max statistics per sealed batch or file.
 
     Each entry is `partition, start, end`, then `[low, high, nulls, rows]` or null for each column.
     """
     topic = call.topic("read", topic_id)
-    names = texts(columns, "columns")
+    names = check_strings(columns, "columns")
     if len(names) > MAX_COLUMNS or len(set(names)) < len(names):
         raise InvalidArgument(f"columns must be at most {MAX_COLUMNS:,} distinct names")
     return [
@@ -87,7 +87,7 @@ def bounds(call: Call, topic_id: Any, ranges: Any, columns: Any, batches: bool =
 
 def _check_ranges(topic: Topic, ranges: Any, *names: str) -> list[list[int]]:
     """Validate ranges. They must not overlap, so that the size of the topic bounds the response."""
-    if len(listed(ranges, "ranges")) > MAX_RANGES:
+    if len(check_list(ranges, "ranges")) > MAX_RANGES:
         raise InvalidArgument(f"a request is limited to {MAX_RANGES:,} ranges")
     for fields in ranges:
         if not isinstance(fields, list) or len(fields) != 1 + len(names):
@@ -120,7 +120,7 @@ def _plan_ranges(topic: Topic, ranges: Any) -> list[Slice]:
 
 
 @action
-def check_lineage(call: Call, topic_id: Any, partition: Any, offset: Any, lineage: Any) -> int | None:
+def check_lineage(call: FlightCall, topic_id: Any, partition: Any, offset: Any, lineage: Any) -> int | None:
     """Return the start of the lineage that replaced an offset, or null if the offset is still valid."""
     topic = call.topic("topic.describe", topic_id)
     partition = topic.check_partition(partition)
@@ -128,7 +128,7 @@ def check_lineage(call: Call, topic_id: Any, partition: Any, offset: Any, lineag
 
 
 @action
-def offset_for_timestamp(call: Call, topic_id: Any, ts_us: Any, partition: Any = None) -> list[Any]:
+def offset_for_timestamp(call: FlightCall, topic_id: Any, ts_us: Any, partition: Any = None) -> list[Any]:
     """Return the first offset at or after `ts_us` in one partition, or in each."""
     topic = call.topic("topic.describe", topic_id)
     if partition is None:
@@ -138,23 +138,23 @@ def offset_for_timestamp(call: Call, topic_id: Any, ts_us: Any, partition: Any =
 
 
 @action
-def past_state(call: Call, topic_id: Any, ts_us: Any, pinned: bool = False) -> dict[str, Any]:
+def past_state(call: FlightCall, topic_id: Any, ts_us: Any, pinned: bool = False) -> dict[str, Any]:
     """Return the `ends` of the partitions just before `ts_us`, with the times `removed_at` and `thinned_until`."""
     topic = call.topic("topic.describe", topic_id, pinned=pinned)
     return topic.past_state(check_int(ts_us, "ts_us", -MAX_INT))._asdict()
 
 
 @action
-def await_records(call: Call, ends: Any, timeout: Any = 0) -> bool:
+def await_records(call: FlightCall, ends: Any, timeout: Any = 0) -> bool:
     """Wait until the end of any `topic_id, partition, end` changes."""
-    if len(listed(ends, "ends")) > MAX_AWAITED:
-        raise InvalidArgument(f"a request can wait for at most {MAX_AWAITED} partitions")
+    if len(check_list(ends, "ends")) > MAX_AWAITED_PARTITIONS:
+        raise InvalidArgument(f"a request can wait for at most {MAX_AWAITED_PARTITIONS} partitions")
     end_positions = [_parse_end(call, end) for end in ends]
-    with waiting(call, timeout) as seconds:
+    with waiting_slot(call, timeout) as seconds:
         return call.store.await_records(end_positions, seconds)
 
 
-def _parse_end(call: Call, fields: object) -> tuple[str, int, int]:
+def _parse_end(call: FlightCall, fields: object) -> tuple[str, int, int]:
     if not isinstance(fields, list) or len(fields) != 3:
         raise InvalidArgument(f"each end must be topic_id, partition, end, not {short_repr(fields)}")
     topic = call.topic("read", fields[0])

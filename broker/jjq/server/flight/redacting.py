@@ -12,7 +12,7 @@ from jjq.api.redaction import check_request
 from jjq.base.checks import flag
 from jjq.errors import InvalidArgument
 from jjq.server.auth.guard import PERMISSION_FOR
-from jjq.server.flight.actions import Call, action
+from jjq.server.flight.actions import FlightCall, action
 from jjq.server.operations.internals import internals
 
 _REPLY_S = 0.5
@@ -40,7 +40,7 @@ class _Redaction:
 
 @action
 def redact(
-    call: Call, handle: int, name: Any, where: Any, columns: Any = None, only_count: Any = False
+    call: FlightCall, handle: int, name: Any, where: Any, columns: Any = None, only_count: Any = False
 ) -> dict[str, Any]:
     """Start or continue a redaction. Repeat the request until its reply has `copies`."""
     name, where, columns = check_request(name, where, columns)
@@ -53,7 +53,7 @@ def redact(
             call.caller.audit("topic.redact", name, columns=columns)
         return _Redaction(name, steps)
 
-    redaction = call.own_session().handle(handle, _Redaction, start)
+    redaction = call.require_session().handle(handle, _Redaction, start)
     call.caller.require(PERMISSION_FOR["topic.redact"], redaction.topic, named=False)
     if not (only_count or call.caller.audited_operations):
         call.caller.audited_operations.append(

@@ -12,8 +12,8 @@ from jjq.api.topic import Topic
 from jjq.base.checks import check_int, size_of
 from jjq.errors import InvalidArgument, JjqError, StoreError, TopicDeleted
 from jjq.format.requests import MorePartitions, TopicAppend
-from jjq.server.flight.actions import Call, report
-from jjq.server.flight.sessions import refuse_unknown
+from jjq.server.flight.actions import FlightCall, report_error
+from jjq.server.flight.sessions import raise_unknown_outcome
 from jjq.server.operations.internals import InconclusiveSearch, find_resent, physical_schema
 
 _MAX_ROWS = 256  # for one partition in a message
@@ -27,11 +27,11 @@ class _TopicRows(NamedTuple):
     version: int
     partition_count: int
     id: int
-    since: dict[int, int]
+    search_offsets: dict[int, int]
     rows_by_partition: dict[int, list[Any]]
 
 
-def append_rows(call: Call, session_id: str, producer: bytes, message: Any) -> dict[str, Any]:
+def append_rows(call: FlightCall, session_id: str, producer: bytes, message: Any) -> dict[str, Any]:
     try:
         entries = list(map(_parse_entry, message["topics"]))
     except (KeyError, TypeError, ValueError) as error:
@@ -39,7 +39,7 @@ def append_rows(call: Call, session_id: str, producer: bytes, message: Any) -> d
     if len({entry.topic_id for entry in entries}) < len(entries):
         raise InvalidArgument("a message of rows must name each topic once")
     with call.state.sessions.get(session_id, call.caller.name) as session:
-        replies = call.state.sessions.once(
+        replies = call.state.sessions.run_once(
             session,
             message,
             lambda: _append(call, producer, entries, is_resent=False),
@@ -73,7 +73,7 @@ def _parse_entry(fields: Mapping[str, Any]) -> _TopicRows:
     )
 
 
-def _append(call: Call, producer: bytes, entries: list[_TopicRows], *, is_resent: bool) -> list[dict[str, Any]]:
+def _append(call: FlightCall, producer: bytes, entries: list[_TopicRows], *, is_resent: bool) -> list[dict[str, Any]]:
     """Append a message's entries to their topics, and return a reply for each.
 
     `is_resent` means that another broker, or this one before a restart, may have written any partition's rows.
@@ -116,22 +116,22 @@ def _append(call: Call, producer: bytes, entries: list[_TopicRows], *, is_resent
     return [_build_reply(call, *outcome) for outcome in zip(entries, writes, all_receipts, strict=True)]
 
 
-def _find_receipts(call: Call, producer: bytes, entry: _TopicRows) -> dict[int, tuple[int, int]]:
+def _find_receipts(call: FlightCall, producer: bytes, entry: _TopicRows) -> dict[int, tuple[int, int]]:
     """Return the first offset and timestamp for each partition to which an earlier attempt wrote."""
     try:
         topic = call.topic("push", entry.topic_id)
         return {
             partition: receipt
-            for partition, search_offset in entry.since.items()
+            for partition, search_offset in entry.search_offsets.items()
             if (receipt := find_resent(topic, topic.check_partition(partition), producer, entry.id, search_offset))
         }
     except InconclusiveSearch:
-        refuse_unknown()
+        raise_unknown_outcome()
     except JjqError as error:
         raise outcomes.as_unknown_error(error) from None
 
 
-def _prepare_write(call: Call, producer: bytes, entry: _TopicRows, write: TopicAppend) -> Topic:
+def _prepare_write(call: FlightCall, producer: bytes, entry: _TopicRows, write: TopicAppend) -> Topic:
     """Authorize and charge an entry, and give `write` its requests."""
     rows = sum(len(columns[0]) for columns in entry.rows_by_partition.values())
     limit = call.state.settings.max_record_bytes
@@ -144,7 +144,7 @@ def _prepare_write(call: Call, producer: bytes, entry: _TopicRows, write: TopicA
             if cell is not None
         ]
     )
-    topic = call.pushed_to(entry.topic_id, rows, size, entry.name)
+    topic = call.authorize_push(entry.topic_id, rows, size, entry.name)
     row_format = format_of(topic, entry.version, physical_schema)
     write.requests = [
         (partition, rows_request(topic, row_format, partition, limit, *columns))
@@ -156,7 +156,7 @@ def _prepare_write(call: Call, producer: bytes, entry: _TopicRows, write: TopicA
 
 
 def _build_reply(
-    call: Call, entry: _TopicRows, write: TopicAppend, receipts: dict[int, tuple[int, int]]
+    call: FlightCall, entry: _TopicRows, write: TopicAppend, receipts: dict[int, tuple[int, int]]
 ) -> dict[str, Any]:
     if isinstance(write.error, MorePartitions):
         return {"error": {"code": wire.MORE_PARTITIONS}}
@@ -165,7 +165,7 @@ def _build_reply(
     if write.error is not None:
         failed_partitions = [partition for partition, request in write.requests if request.error is not None]
         reply |= {
-            "failure": report(write.error, call.state),
+            "failure": report_error(write.error, call.state),
             "failed": failed_partitions or [*entry.rows_by_partition.keys() - positions],
         }
     return reply

@@ -34,10 +34,10 @@ from jjq.server.flight import (  # noqa: F401
     table_tickets,
     writer_positions,
 )
-from jjq.server.flight.actions import ACTIONS, Call, FlightState, arguments, report, run
-from jjq.server.flight.cluster import split
-from jjq.server.flight.sessions import is_cancelled, refuse_unknown
-from jjq.server.flight.streams import Upload, plan_read, put, read
+from jjq.server.flight.actions import ACTIONS, FlightCall, FlightState, argument_names, report_error, run_action
+from jjq.server.flight.cluster import split_ticket
+from jjq.server.flight.sessions import is_cancelled, raise_unknown_outcome
+from jjq.server.flight.streams import FlightUpload, plan_read, put, read
 from jjq.server.operations.internals import describe_existing
 from jjq.server.operations.limits import check_limit
 from jjq.server.protocols import ProtocolServer
@@ -90,7 +90,7 @@ class FlightServer:
             self._server = _Server(f"grpc{'+tls' if tls else ''}://{host}:{settings.flight_port}", state, tls)
         except (pa.ArrowException, OSError) as error:
             state.sessions.close()
-            _check_free(settings.host, settings.flight_port)
+            _check_port_free(settings.host, settings.flight_port)
             raise OSError(str(error)) from error
         self._state = state
         if settings.shared_core:
@@ -130,7 +130,7 @@ class FlightServer:
             stop_thread.join(_DISCONNECT_S)
 
 
-def _check_free(host: str, port: int) -> None:
+def _check_port_free(host: str, port: int) -> None:
     """Raise the OSError behind a failed bind, which gRPC does not report."""
     family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
     socket.create_server((host, port), family=family).close()
@@ -168,17 +168,17 @@ class _TokenMiddlewareFactory(flight.ServerMiddlewareFactory):  # type: ignore[m
 class _Server(flight.FlightServerBase):  # type: ignore[misc]
     def __init__(self, location: str, state: FlightState, tls: dict[str, Any]) -> None:
         self._state = state
-        self._streams = ConcurrencyLimit(state.settings.max_subscriptions, "max_subscriptions", retry_after=1.0)
+        self._stream_slots = ConcurrencyLimit(state.settings.max_subscriptions, "max_subscriptions", retry_after=1.0)
         super().__init__(location, middleware={_TOKEN: _TokenMiddlewareFactory()}, **tls)
 
-    def _call(self, context: flight.ServerCallContext, size: int = 0) -> Call:
+    def _begin_call(self, context: flight.ServerCallContext, size: int = 0) -> FlightCall:
         """Authenticate a request and check its size before it is parsed."""
         if self._state.stopping:
             raise flight.FlightUnavailableError("the broker is stopping")
         token = context.get_middleware(_TOKEN)
         caller = self._state.guard.caller(None if token is None else token.token)
         check_limit("the request", size, self._state.settings.max_request_bytes, "max_request_bytes")
-        return Call(self._state, caller)
+        return FlightCall(self._state, caller)
 
     @contextlib.contextmanager
     def _count_request(self, operation: str) -> Iterator[None]:
@@ -196,13 +196,13 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
             outcome_code = error.code
             if self._state.stopping and isinstance(error, StoreClosed):
                 raise flight.FlightUnavailableError("the broker is stopping") from None
-            body = report(error, self._state)
+            body = report_error(error, self._state)
             error_class = _ERROR_CLASSES.get(type(error), flight.FlightServerError)
             raise error_class(body["message"], extra_info=wire.encode(body)) from None
         except Exception:
             outcome_code = "internal"
             log.exception("Flight request failed")
-            body = report(JjqError("internal error; see the broker's log"), self._state)
+            body = report_error(JjqError("internal error; see the broker's log"), self._state)
             raise flight.FlightInternalError(body["message"], extra_info=wire.encode(body)) from None
         finally:
             self._state.requests.end(operation, outcome_code, time.perf_counter() - started_at)
@@ -221,14 +221,14 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
         # If the stream is refused, it just ends. The client continues with actions, which can report the reason.
         with (
             contextlib.suppress(StopIteration, JjqError, flight.FlightError, pa.ArrowException, OSError),
-            self._streams,
+            self._stream_slots,
             self._state.shared_core.include_thread(),
         ):
-            call = self._call(context)
+            call = self._begin_call(context)
             while (message := reader.read_chunk().app_metadata) is not None:
                 writer.write_metadata(self._reply(context, call, message.to_pybytes()))
 
-    def _reply(self, context: flight.ServerCallContext, call: Call, message: bytes) -> bytes:
+    def _reply(self, context: flight.ServerCallContext, call: FlightCall, message: bytes) -> bytes:
         head, _, body = message.partition(b"\n")
         try:
             if (name := head.decode(errors="replace")) != wire.CREDIT:
@@ -243,7 +243,7 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
 
     def _answer(self, context: flight.ServerCallContext, name: str, data: bytes | pa.Buffer) -> bytes:
         with self._count_request(name if name in ACTIONS else "unknown"):
-            call = self._call(context, len(data))
+            call = self._begin_call(context, len(data))
             with self._state.guard.memory.new_reservation() as memory:
                 memory.grow(len(data))
                 memory.admit()
@@ -257,44 +257,46 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
                 finally:
                     is_cancelled.reset(reset_token)
 
-    def _run_action(self, call: Call, name: str, body: Any) -> Any:
+    def _run_action(self, call: FlightCall, name: str, body: Any) -> Any:
         """Run an action whose body is either its arguments, or `args` with session and retry fields."""
         if not isinstance(body, dict):
             raise InvalidArgument(f"the body of {name} must be an object, not {short_repr(body)}")
         if "args" not in body:
-            return run(name, call, body)
+            return run_action(name, call, body)
         session = body.get("session")
         if session is None:
-            return run(name, call, body["args"])
+            return run_action(name, call, body["args"])
         if not isinstance(session, str):
             raise InvalidArgument("session must be a random string chosen by the client")
         sessions = self._state.sessions
         call.session = sessions.get(session, call.caller.name)
         if name == "close_session":
-            return run(name, call, body["args"])
+            return run_action(name, call, body["args"])
         with call.session:
             if body.get("id") is None:
-                return run(name, call, body["args"])
-            call.resent = bool(body.get("again"))
-            fallback = refuse_unknown if body.get("once") else None
-            return sessions.once(call.session, body, lambda: run(name, call, body["args"]), fallback)
+                return run_action(name, call, body["args"])
+            call.is_resent = bool(body.get("again"))
+            fallback = raise_unknown_outcome if body.get("once") else None
+            return sessions.run_once(call.session, body, lambda: run_action(name, call, body["args"]), fallback)
 
     def list_actions(self, context: flight.ServerCallContext) -> list[tuple[str, str]]:
         with self._count_request("list_actions"):
-            self._call(context)
+            self._begin_call(context)
             return [
-                (name, f"({', '.join(arguments(handler))}) {' '.join((handler.__doc__ or '').split())}".strip())
+                (name, f"({', '.join(argument_names(handler))}) {' '.join((handler.__doc__ or '').split())}".strip())
                 for name, handler in ACTIONS.items()
             ]
 
     def list_flights(self, context: flight.ServerCallContext, criteria: bytes) -> Iterator[flight.FlightInfo]:
         with self._count_request("list_flights"):
-            call = self._call(context)
+            call = self._begin_call(context)
             topics = [topic for topic in call.store.topics() if call.can("read", topic.name)]
             return iter(
                 # ListFlights cannot report damage; GetFlightInfo on the topic does.
                 describe_existing(
-                    topics, lambda topic: self._info(call, flight.FlightDescriptor.for_path(topic.name)), []
+                    topics,
+                    lambda topic: self._build_flight_info(call, flight.FlightDescriptor.for_path(topic.name)),
+                    [],
                 )
             )
 
@@ -302,21 +304,21 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
         self, context: flight.ServerCallContext, descriptor: flight.FlightDescriptor
     ) -> flight.FlightInfo:
         with self._count_request("get_flight_info"):
-            return self._info(self._call(context, len(descriptor.command or b"")), descriptor)
+            return self._build_flight_info(self._begin_call(context, len(descriptor.command or b"")), descriptor)
 
-    def _info(self, call: Call, descriptor: flight.FlightDescriptor) -> flight.FlightInfo:
+    def _build_flight_info(self, call: FlightCall, descriptor: flight.FlightDescriptor) -> flight.FlightInfo:
         schema, ticket, sharded = plan_read(call, descriptor)
         rows = sum(extent.end - extent.start for extent in ticket.ranges)
         # An endpoint without locations refers to this server.
         endpoints = [
             flight.FlightEndpoint(shard.pack(), [url.replace("jjq", "grpc", 1)] if url else [])
-            for url, shard in (split(call, ticket) if sharded else [(None, ticket)])
+            for url, shard in (split_ticket(call, ticket) if sharded else [(None, ticket)])
         ]
         return flight.FlightInfo(schema, descriptor, endpoints, rows, -1)
 
     def do_get(self, context: flight.ServerCallContext, ticket: flight.Ticket) -> flight.GeneratorStream:
         with self._count_request("do_get"):
-            call = self._call(context, len(ticket.ticket))
+            call = self._begin_call(context, len(ticket.ticket))
             fields = wire.decode(ticket.ticket)
             if isinstance(fields, dict) and fields.keys() == {"object"}:
                 schema, batches = objects.read(call, fields["object"])
@@ -338,6 +340,6 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
         writer: flight.FlightMetadataWriter,
     ) -> None:
         with self._count_request("do_put"):
-            call = self._call(context, len(descriptor.command or b""))
-            with call.state.sending(), self._state.guard.memory.new_reservation() as memory:
-                put(call, descriptor, Upload(call, reader, writer, memory))
+            call = self._begin_call(context, len(descriptor.command or b""))
+            with call.state.upload_slot(), self._state.guard.memory.new_reservation() as memory:
+                put(call, descriptor, FlightUpload(call, reader, writer, memory))

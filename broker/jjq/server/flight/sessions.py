@@ -41,15 +41,15 @@ envelope: ContextVar[Mapping[str, Any]] = ContextVar("envelope")
 is_cancelled: ContextVar[Callable[[], bool]] = ContextVar("is_cancelled", default=bool)
 
 
-class Handle(Protocol):
+class SessionHandle(Protocol):
     def close(self) -> None: ...
 
 
-HandleT = TypeVar("HandleT", bound=Handle)
+HandleT = TypeVar("HandleT", bound=SessionHandle)
 
 
 @dataclass(slots=True)
-class _Response:
+class _CachedResponse:
     """The cached result of a request."""
 
     value: Any = None
@@ -59,17 +59,21 @@ class _Response:
     acknowledged: bool = False
 
 
-def trim(entries: dict[Any, Any], limit: int) -> None:
+def trim_oldest(entries: dict[Any, Any], limit: int) -> None:
     """Remove the oldest entries beyond `limit`."""
     while len(entries) > limit:
         del entries[next(iter(entries))]
 
 
-class Session:
+class FlightSession:
     """The state of one client. Thread-safe."""
 
     def __init__(
-        self, session_id: str, caller: str, forgotten: int = 0, is_full: Callable[[int], bool] = lambda size: False
+        self,
+        session_id: str,
+        caller: str,
+        last_forgotten_request: int = 0,
+        is_full: Callable[[int], bool] = lambda size: False,
     ) -> None:
         """`forgotten` is the last request number of an expired session with this ID.
 
@@ -82,52 +86,52 @@ class Session:
         self.response_bytes = 0
         self._mutex = threading.Lock()
         self._answered = threading.Condition(self._mutex)
-        self._handles: dict[int, Handle] = {}
+        self._handles: dict[int, SessionHandle] = {}
         self._closed_handles: dict[int, None] = {}
         self._closing_handles: set[int] = set()
-        self._responses: dict[int, _Response] = {}  # by request number
-        self._done = 0  # the client has every response below this number
-        self.highest = self.forgotten = forgotten
-        self._running = 0
-        self._seen = time.monotonic()
+        self._responses: dict[int, _CachedResponse] = {}  # by request number
+        self._answered_below = 0  # the client has every response below this number
+        self.highest_request = self.last_forgotten_request = last_forgotten_request
+        self._running_requests = 0
+        self._last_seen_at = time.monotonic()
         self._closed = False
 
     def __repr__(self) -> str:
         return f"<Session {self.id} of {self.caller}, {len(self._handles)} handles>"
 
-    def __enter__(self) -> Session:
+    def __enter__(self) -> FlightSession:
         """Keep the session from expiring during a request."""
         with self._mutex:
             if self._closed:
                 raise StoreClosed("this connection to the broker was closed; connect again with jjq.connect")
-            self._running += 1
+            self._running_requests += 1
         return self
 
     def __exit__(self, *_: object) -> None:
         with self._mutex:
-            self._running -= 1
-            self._seen = time.monotonic()
+            self._running_requests -= 1
+            self._last_seen_at = time.monotonic()
 
-    def seen(self) -> None:
-        self._seen = time.monotonic()
+    def record_activity(self) -> None:
+        self._last_seen_at = time.monotonic()
 
     def renew(self) -> bool:
         """Like `seen`, but only if the session is far from expiry, so that it cannot be expiring now."""
         now = time.monotonic()
-        if is_recent := now - self._seen < SILENCE_S / 2:
-            self._seen = now
+        if is_recent := now - self._last_seen_at < SILENCE_S / 2:
+            self._last_seen_at = now
         return is_recent
 
     def silent_s(self) -> float:
         with self._mutex:
-            return 0.0 if self._running else time.monotonic() - self._seen
+            return 0.0 if self._running_requests else time.monotonic() - self._last_seen_at
 
-    def once(
+    def run_once(
         self,
         number: int,
         done: int,
         act: Callable[[], Any],
-        instead: Callable[[], Any] | None = None,
+        fallback: Callable[[], Any] | None = None,
         waiting: Set[int] | None = None,
         lost: Set[int] = frozenset(),
     ) -> Any:
@@ -138,15 +142,15 @@ class Session:
         never got the responses in `lost`, and will ask for them again.
         """
         with self._mutex:
-            if done > self._done:
-                self._done = done
+            if done > self._answered_below:
+                self._answered_below = done
                 for old_number in [key for key in self._responses if key < done and key not in lost]:
                     self.response_bytes -= self._responses.pop(old_number).size
             if waiting is not None and self.response_bytes >= _SHARE_BYTES:
                 self._release_locked(number, {*waiting, *lost})
-            if number < self._done and number not in lost:
+            if number < self._answered_below and number not in lost:
                 raise InvalidArgument(f"request {number} was already answered")
-            self.highest = max(self.highest, number)
+            self.highest_request = max(self.highest_request, number)
             response = self._responses.get(number)
             if response is not None:
                 while not response.finished:
@@ -163,10 +167,10 @@ class Session:
                     "try again later",
                     retry_after=1.0,
                 )
-            response = self._responses[number] = _Response()
+            response = self._responses[number] = _CachedResponse()
         size = _RESPONSE_BYTES
         try:
-            value = response.value = (instead or act)()
+            value = response.value = (fallback or act)()
             size += size_of(value)
             return value
         except BaseException as error:
@@ -183,7 +187,7 @@ class Session:
                 if self._in_cluster and isinstance(response.error, StoreError):
                     # A cluster's clients retry after an outage, and the request must then run again.
                     self._responses.pop(number, None)
-                    self.forgotten = max(self.forgotten, number)
+                    self.last_forgotten_request = max(self.last_forgotten_request, number)
                 elif number in self._responses:  # otherwise the client has abandoned it
                     response.size = size
                     self.response_bytes += size
@@ -225,7 +229,7 @@ class Session:
             raise InvalidArgument(f"handle {number} is not a {kind.__name__}")
         return handle
 
-    def find(self, number: int) -> Handle | None:
+    def find_handle(self, number: int) -> SessionHandle | None:
         return self._handles.get(number)
 
     def _is_closed_locked(self, number: int) -> bool:
@@ -238,7 +242,7 @@ class Session:
             while number in self._closing_handles:
                 self._answered.wait()
             self._closed_handles[number] = None
-            trim(self._closed_handles, _MAX_CLOSED_IDS)
+            trim_oldest(self._closed_handles, _MAX_CLOSED_IDS)
             handle = self._handles.pop(number, None)
             if handle is None:
                 return
@@ -263,7 +267,7 @@ class Session:
                 log.warning("failed to close a handle of session %s", self.id, exc_info=True)
 
 
-def refuse_unknown() -> NoReturn:
+def raise_unknown_outcome() -> NoReturn:
     """Refuse to retry a non-idempotent request whose outcome is unknown."""
     raise BrokerUnavailable(
         "the broker restarted or the session expired before the response arrived; check whether the request took "
@@ -278,15 +282,15 @@ def _parse_numbers(waiting: object) -> frozenset[int]:
     return frozenset(check_int(number, "waiting") for number in waiting)
 
 
-class Sessions:
+class FlightSessions:
     """All sessions of a broker. A background thread expires silent ones."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self._mutex = threading.Lock()
-        self._sessions: dict[str, Session] = {}
-        self._ended: dict[str, None] = {}
-        self._expired: dict[str, int] = {}  # with their highest request numbers
+        self._sessions: dict[str, FlightSession] = {}
+        self._ended_ids: dict[str, None] = {}
+        self._expired_ids: dict[str, int] = {}  # with their highest request numbers
         self.broker = uuid.uuid4().hex  # lets clients detect a restart
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="jjq-sessions", daemon=True)
@@ -295,7 +299,7 @@ class Sessions:
     def __len__(self) -> int:
         return len(self._sessions)
 
-    def get(self, session_id: str, caller: str) -> Session:
+    def get(self, session_id: str, caller: str) -> FlightSession:
         """Return a session, creating it on first use."""
         session = self._sessions.get(session_id)
         if session is not None and session.caller == caller and session.renew():
@@ -308,37 +312,39 @@ class Sessions:
         with self._mutex:
             session = self._sessions.get(session_id)
             if session is None:
-                if session_id in self._ended:
+                if session_id in self._ended_ids:
                     raise StoreClosed("this connection to the broker was closed; connect again with jjq.connect")
                 if len(self._sessions) >= self._limit:
                     raise TooManyRequests(
                         f"the broker has reached max_connections ({self._limit} clients); try again later",
                         retry_after=5.0,
                     )
-                session = self._sessions[session_id] = Session(
-                    session_id, caller, self._expired.pop(session_id, 0), self._is_full
+                session = self._sessions[session_id] = FlightSession(
+                    session_id, caller, self._expired_ids.pop(session_id, 0), self._is_full
                 )
             if session.caller != caller:
                 raise Forbidden("this session belongs to another caller")
-            session.seen()  # prevents expiry before the caller enters it
+            session.record_activity()  # prevents expiry before the caller enters it
             return session
 
-    def once(
+    def run_once(
         self,
-        session: Session,
+        session: FlightSession,
         fields: Mapping[str, Any],
         act: Callable[[], Any],
-        instead: Callable[[], Any] | None = None,
+        fallback: Callable[[], Any] | None = None,
     ) -> Any:
         """Call `Session.once` with a request's retry fields: `id`, `done`, `waiting`, `lost`, `broker` and `again`."""
         number = check_int(fields.get("id"), "id")
         done = check_int(fields.get("done", 0), "done")
-        may_have_run = fields.get("again") and (fields.get("broker") != self.broker or number <= session.forgotten)
+        may_have_run = fields.get("again") and (
+            fields.get("broker") != self.broker or number <= session.last_forgotten_request
+        )
         waiting = None if fields.get("waiting") is None else _parse_numbers(fields["waiting"])
         lost = _parse_numbers(fields["lost"]) if "lost" in fields else frozenset()
         reset_token = envelope.set(fields)
         try:
-            return session.once(number, done, act, instead if may_have_run else None, waiting, lost)
+            return session.run_once(number, done, act, fallback if may_have_run else None, waiting, lost)
         finally:
             envelope.reset(reset_token)
 
@@ -356,8 +362,8 @@ class Sessions:
         """Close a session at its client's request."""
         with self._mutex:
             session = self._sessions.pop(session_id, None)
-            self._ended[session_id] = None
-            trim(self._ended, _MAX_CLOSED_IDS)
+            self._ended_ids[session_id] = None
+            trim_oldest(self._ended_ids, _MAX_CLOSED_IDS)
         if session is not None:
             session.close()
 
@@ -367,8 +373,8 @@ class Sessions:
                 silent_sessions = [session for session in self._sessions.values() if session.silent_s() > SILENCE_S]
                 for session in silent_sessions:
                     del self._sessions[session.id]
-                    self._expired[session.id] = session.highest
-                trim(self._expired, _MAX_CLOSED_IDS)
+                    self._expired_ids[session.id] = session.highest_request
+                trim_oldest(self._expired_ids, _MAX_CLOSED_IDS)
             for session in silent_sessions:
                 log.info("client silent for %.0f s; closing %r", SILENCE_S, session)
                 session.close()

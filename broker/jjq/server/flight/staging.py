@@ -12,7 +12,7 @@ from jjq.access.stage import Stage
 from jjq.base.checks import check_int
 from jjq.errors import InvalidArgument, JjqError, StoreError, TopicDeleted
 from jjq.model import Slice, StagedFile, check_name
-from jjq.server.flight.actions import Call, action, listed
+from jjq.server.flight.actions import FlightCall, action, check_list
 from jjq.server.operations import staging
 from jjq.server.operations.internals import internals, successor_of
 from jjq.server.operations.rights import check_may_resume
@@ -21,7 +21,7 @@ MAX_INLINE_BYTES = 8 << 20  # of one stage, whose rows are in the reply that fin
 
 
 @action
-def writers(call: Call, queries: bool = False) -> list[Any]:
+def writers(call: FlightCall, queries: bool = False) -> list[Any]:
     call.caller.authorize("writer.list", None)
     rows = []
     for writer in call.store.writers():
@@ -33,7 +33,7 @@ def writers(call: Call, queries: bool = False) -> list[Any]:
 
 
 @action
-def last_run(call: Call, writer_id: Any) -> str | None:
+def last_run(call: FlightCall, writer_id: Any) -> str | None:
     """Return the run ID of a writer's last batch, from which a new query resumes."""
     run_id = internals(call.store).last_run(check_name(writer_id, "writer"))
     if run_id is not None:
@@ -42,7 +42,7 @@ def last_run(call: Call, writer_id: Any) -> str | None:
 
 
 @action
-def reset_writer(call: Call, writer_id: Any) -> bool:
+def reset_writer(call: FlightCall, writer_id: Any) -> bool:
     call.caller.authorize("writer.reset", None)
     return call.store.reset_writer(writer_id)
 
@@ -52,17 +52,17 @@ class StageHandle:
 
     def __init__(self, stage: Stage) -> None:
         self.stage = stage
-        self.taken: set[int] = set()  # numbers of completed writes
+        self.completed_writes: set[int] = set()  # numbers of completed writes
         self.finished = False
-        self._batches: dict[int, int] = {}  # batches stored per write
+        self._batch_counts: dict[int, int] = {}  # batches stored per write
         self._mutex = threading.Lock()
 
-    def once(self, number: int, index: int, write: Callable[[], object]) -> None:
+    def write_once(self, number: int, index: int, write: Callable[[], object]) -> None:
         """Store batch `index` of write `number`, unless it is already stored."""
         with self._mutex:  # the disconnected attempt may still be running
-            if self._batches.get(number, 0) == index:
+            if self._batch_counts.get(number, 0) == index:
                 write()
-                self._batches[number] = index + 1
+                self._batch_counts[number] = index + 1
 
     def finish(self) -> list[StagedFile]:
         with self._mutex:
@@ -77,30 +77,30 @@ class StageHandle:
                 self.stage.abandon()
 
 
-def stage_of(call: Call, handle: int, owner: Any = None, inline_bytes: int = 0) -> StageHandle:
+def stage_of(call: FlightCall, handle: int, owner: Any = None, inline_bytes: int = 0) -> StageHandle:
     """Return a stage, creating it on first use."""
     owner_key: Any = tuple(owner) if isinstance(owner, list) else owner  # validated by the stage
     inline_bytes = min(inline_bytes, MAX_INLINE_BYTES)
-    return call.own_session().handle(
+    return call.require_session().handle(
         handle, StageHandle, lambda: StageHandle(call.store.stage(owner=owner_key, inline_bytes=inline_bytes))
     )
 
 
 @action
-def stage_finish(call: Call, handle: int, writes: int) -> list[str]:
+def stage_finish(call: FlightCall, handle: int, writes: int) -> list[str]:
     """Finish a stage and return its files as JSON. `writes` detects a stage that was lost in a restart."""
     stage = stage_of(call, handle)
-    if len(stage.taken) != writes:
+    if len(stage.completed_writes) != writes:
         raise StoreError("the broker restarted and lost this stage's earlier writes; write the batch again")
     files = stage.finish()
-    call.state.remember([staging.fingerprint(file) for file in files])
-    call.own_session().close_handle(handle)
+    call.state.remember_staged([staging.fingerprint(file) for file in files])
+    call.require_session().close_handle(handle)
     return [file.to_json() for file in files]
 
 
 @action
 def commit(
-    call: Call,
+    call: FlightCall,
     staged: Sequence[str],
     writer_id: Any = None,
     batch_id: Any = None,
@@ -116,13 +116,15 @@ def commit(
         options = {"batch_id": batch_id, "query_id": query_id, "run_id": run_id, "rows_may_differ": rows_may_differ}
         options["change"] = change
         if read_at is not None:
-            options["read_at"] = [ReadPoint.from_json(text) for text in listed(read_at, "read_at")]
+            options["read_at"] = [ReadPoint.from_json(text) for text in check_list(read_at, "read_at")]
             for point in options["read_at"]:  # a refusal reveals keys and sequence values
                 call.topic("read", point.topic_id)
                 if isinstance(point, OverwritePoint):  # even without files, it decides what a revert undoes
                     call.topic("commit", point.topic_id)
         try:
-            reply = staging.commit(call.store, call.caller, files, call.state.staged, writer_id=writer_id, **options)
+            reply = staging.commit(
+                call.store, call.caller, files, call.state.staged_files, writer_id=writer_id, **options
+            )
         except JjqError:
             if (reply := _earlier_commit(call, files)) is None:  # the first attempt may have finished meanwhile
                 raise
@@ -130,10 +132,10 @@ def commit(
     return reply | {"positions": positions}
 
 
-def _earlier_commit(call: Call, files: list[StagedFile]) -> dict[str, Any] | None:
+def _earlier_commit(call: FlightCall, files: list[StagedFile]) -> dict[str, Any] | None:
     """Return the result of a resent commit that any broker of the cluster has already executed."""
     cluster = call.state.cluster
-    if cluster is None or not call.resent or not (start_offsets := cluster.receipts.committed_at(files)):
+    if cluster is None or not call.is_resent or not (start_offsets := cluster.receipts.committed_at(files)):
         return None
     positions: dict[str, dict[int, list[int]]] = {}
     for file, start in zip(files, start_offsets, strict=True):
@@ -142,18 +144,18 @@ def _earlier_commit(call: Call, files: list[StagedFile]) -> dict[str, Any] | Non
 
 
 @action
-def fill_draft(call: Call, topic_id: Any, source_id: Any, parts: Any, origins: Any = None) -> None:
+def fill_draft(call: FlightCall, topic_id: Any, source_id: Any, parts: Any, origins: Any = None) -> None:
     """Commit to a draft. Each part is a staged file, or `partition, start, end, lineage` in a topic of its name."""
     draft = call.topic("commit", topic_id)
     source = call.topic("read", source_id)
-    contents = listed(parts, "parts")
+    contents = check_list(parts, "parts")
     if origins is not None and not (isinstance(origins, dict) and all(type(end) is int for end in origins.values())):
         raise InvalidArgument("origins must map the IDs of staged files to offsets")
     files = staged_files(call, [content for content in contents if isinstance(content, str)])
-    staging.check_for_draft(call.store, files, call.state.staged)
+    staging.check_for_draft(call.store, files, call.state.staged_files)
 
     def parse_slice(fields: Any) -> Slice:
-        numbers = [check_int(number, "an offset") for number in listed(fields, "parts")]
+        numbers = [check_int(number, "an offset") for number in check_list(fields, "parts")]
         if len(numbers) != 4:
             raise InvalidArgument("a part must be a staged file, or a list of partition, start, end, lineage")
         return Slice(source.id, source.name, source.check_partition(numbers[0]), numbers[1], numbers[2], numbers[3], 0)
@@ -164,13 +166,13 @@ def fill_draft(call: Call, topic_id: Any, source_id: Any, parts: Any, origins: A
 
 
 @action
-def discard(call: Call, staged: Sequence[str]) -> None:
+def discard(call: FlightCall, staged: Sequence[str]) -> None:
     call.store.discard(staged_files(call, staged))
 
 
-def staged_files(call: Call, staged: Sequence[str]) -> list[StagedFile]:
+def staged_files(call: FlightCall, staged: Sequence[str]) -> list[StagedFile]:
     """Parse and authorize a client's staged files."""
-    files = [StagedFile.from_json(text) for text in listed(staged, "staged")]
+    files = [StagedFile.from_json(text) for text in check_list(staged, "staged")]
     for file in files:
         try:
             topic = call.topic("commit", file.topic_id)

@@ -25,9 +25,9 @@ from jjq.format.requests import Append, MorePartitions
 from jjq.format.sealed import BATCH_BYTES
 from jjq.model import PositionRange, Slice, visible_name
 from jjq.server.flight import objects
-from jjq.server.flight.actions import MAX_RANGES, Call, listed, report, texts
+from jjq.server.flight.actions import MAX_RANGES, FlightCall, check_list, check_strings, report_error
 from jjq.server.flight.row_appends import append_rows
-from jjq.server.flight.sessions import refuse_unknown
+from jjq.server.flight.sessions import raise_unknown_outcome
 from jjq.server.flight.staging import stage_of
 from jjq.server.memory import Reservation
 from jjq.server.operations.batches import check_batch, check_rows
@@ -35,7 +35,7 @@ from jjq.server.operations.internals import InconclusiveSearch, find_resent
 from jjq.server.operations.limits import check_limit
 from jjq.wire import Ticket
 
-MAX_TARGET = 16 << 20
+MAX_TARGET_BYTES = 16 << 20
 _READ_OPTIONS = ("start", "end", "columns", "metadata", "partitions")
 
 
@@ -45,7 +45,7 @@ def _topic_name(descriptor: flight.FlightDescriptor) -> str:
     return str(descriptor.path[0].decode(errors="replace"))
 
 
-def plan_read(call: Call, descriptor: flight.FlightDescriptor) -> tuple[pa.Schema, Ticket, bool]:
+def plan_read(call: FlightCall, descriptor: flight.FlightDescriptor) -> tuple[pa.Schema, Ticket, bool]:
     """Return a read's schema and ticket, and whether the client accepts one endpoint per broker.
 
     The descriptor is a topic path, or a command with `topic` or `topic_id` and the arguments of `Topic.read`.
@@ -56,23 +56,23 @@ def plan_read(call: Call, descriptor: flight.FlightDescriptor) -> tuple[pa.Schem
     options = dict(args)
     name = options.pop("topic", None)
     topic_id = options.pop("topic_id", None)
-    topic = call.named("read", name) if topic_id is None else call.topic("read", topic_id)
+    topic = call.topic_by_name("read", name) if topic_id is None else call.topic("read", topic_id)
     sharded = flag(options.pop("sharded", False), "sharded")
     unknown_options = [option for option in options if option not in _READ_OPTIONS]
     if unknown_options:
         raise InvalidArgument(f"unknown read option {unknown_options[0]!r}; expected {', '.join(_READ_OPTIONS)}")
     for option in ("columns", "metadata"):
         if options.get(option) is not None:
-            texts(options[option], option)
+            check_strings(options[option], option)
     if options.get("partitions") is not None:
-        listed(options["partitions"], "partitions")
+        check_list(options["partitions"], "partitions")
     topic.refresh()  # the ticket fixes the schema
     user_schema, metadata, slices = topic.plan_read(**options)
     ticket = Ticket(topic.id, wire.ranges_of(slices), user_schema, metadata, BATCH_BYTES)
     return output_schema(user_schema, metadata), ticket, sharded
 
 
-def read(call: Call, ticket: Ticket) -> tuple[pa.Schema, Iterator[pa.RecordBatch]]:
+def read(call: FlightCall, ticket: Ticket) -> tuple[pa.Schema, Iterator[pa.RecordBatch]]:
     """Stream a ticket's batches from the segments at the client's pace."""
     topic = call.topic("read", ticket.topic_id)
     if len(ticket.ranges) > MAX_RANGES:
@@ -81,20 +81,22 @@ def read(call: Call, ticket: Ticket) -> tuple[pa.Schema, Iterator[pa.RecordBatch
     topic.retry_schema(lambda: check_columns(topic, ticket.schema))
     name = visible_name(topic.name)
     slices = [Slice(topic.id, name, r.partition, r.start, r.end, r.lineage, 0) for r in ticket.ranges]
-    target_bytes = min(max(ticket.target_bytes, 1), MAX_TARGET)
+    target_bytes = min(max(ticket.target_bytes, 1), MAX_TARGET_BYTES)
     batches = call.store.read_slices(slices, metadata=metadata, schema=ticket.schema, target_bytes=target_bytes)
-    return output_schema(ticket.schema, metadata), streamed(call, topic, batches)
+    return output_schema(ticket.schema, metadata), stream_while_permitted(call, topic, batches)
 
 
-def streamed(call: Call, topic: Topic, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def stream_while_permitted(
+    call: FlightCall, topic: Topic, batches: Iterator[pa.RecordBatch]
+) -> Iterator[pa.RecordBatch]:
     for batch in batches:
         if not call.can("read", None):  # during a long read, the token can be revoked or the topic renamed
-            call.refreshed("read", topic.id)
+            call.refreshed_topic("read", topic.id)
         _refuse_if_stopping(call)
         yield batch
 
 
-def _refuse_if_stopping(call: Call) -> None:
+def _refuse_if_stopping(call: FlightCall) -> None:
     if call.state.stopping:
         raise flight.FlightUnavailableError("the broker is stopping")
 
@@ -114,13 +116,13 @@ def check_columns(topic: Topic, schema: pa.Schema) -> None:
         )
 
 
-class Upload(NamedTuple):
+class FlightUpload(NamedTuple):
     """The two directions of a DoPut.
 
     A message's memory is reserved only while the broker works on it, never while the broker waits for the client.
     """
 
-    call: Call
+    call: FlightCall
     reader: flight.MetadataRecordBatchReader
     writer: flight.FlightMetadataWriter
     memory: Reservation
@@ -145,7 +147,7 @@ class Upload(NamedTuple):
             if self.memory.size:
                 self.memory.settle()
 
-    def tell(self, answer: bytes) -> None:
+    def send_reply(self, answer: bytes) -> None:
         self.memory.settle()
         try:
             self.writer.write(pa.py_buffer(answer))
@@ -153,30 +155,30 @@ class Upload(NamedTuple):
             raise flight.FlightCancelledError("the client disconnected") from None
 
 
-def put(call: Call, descriptor: flight.FlightDescriptor, upload: Upload) -> None:
+def put(call: FlightCall, descriptor: flight.FlightDescriptor, upload: FlightUpload) -> None:
     """Receive batches. The descriptor is a topic path, or an `append`, `rows`, `stage` or `object` command."""
     if descriptor.path:
-        _push(call, call.named("push", _topic_name(descriptor)), upload)
+        _push(call, call.topic_by_name("push", _topic_name(descriptor)), upload)
         return
     command = wire.decode(descriptor.command or b"")
     fields = command if isinstance(command, Mapping) else {}
     if "append" in fields and fields.keys() <= {"append", "session", "producer", "name"}:
         call.topic("push", fields["append"])
-        _AppendStream(call, fields).take(upload)
+        _AppendStream(call, fields).serve(upload)
     elif fields.keys() == {"rows", "session", "producer"}:
         call.caller.require_somewhere("write")
         with call.state.shared_core.include_thread():
-            _RowStream(call, fields).take(upload)
+            _RowStream(call, fields).serve(upload)
     elif fields.keys() == {"stage"} and isinstance(fields["stage"], Mapping):
         _stage(call, fields["stage"], upload)
     elif fields.keys() == {"object"} and isinstance(fields["object"], Mapping):
         messages = (metadata for _, metadata in upload.chunks() if metadata is not None)
-        upload.tell(wire.encode(objects.push(call, fields["object"], messages)))
+        upload.send_reply(wire.encode(objects.push(call, fields["object"], messages)))
     else:
         raise InvalidArgument("the command must be `append`, `rows`, `stage` or `object`, with its arguments")
 
 
-def _push(call: Call, topic: Topic, upload: Upload) -> None:
+def _push(call: FlightCall, topic: Topic, upload: FlightUpload) -> None:
     """Serve a generic Flight client: push each batch and reply with its offsets."""
     written_ranges: list[PositionRange] = []
     try:
@@ -189,7 +191,7 @@ def _push(call: Call, topic: Topic, upload: Upload) -> None:
             positions = topic.push_table(batch)
             outcomes.extend_ranges(written_ranges, positions.ranges)
             ranges = [[extent.partition, extent.start, extent.end, extent.timestamp] for extent in positions.ranges]
-            upload.tell(wire.encode({"ranges": ranges}))
+            upload.send_reply(wire.encode({"ranges": ranges}))
     except JjqError as error:
         raise outcomes.as_partial_error(error, written_ranges)  # noqa: B904 - it sets the cause
 
@@ -197,7 +199,7 @@ def _push(call: Call, topic: Topic, upload: Upload) -> None:
 class _AppendStream:
     """An append stream. Each batch or value gets one response, in order, and errors do not end the stream."""
 
-    def __init__(self, call: Call, command: Mapping[str, Any]) -> None:
+    def __init__(self, call: FlightCall, command: Mapping[str, Any]) -> None:
         """Clients that retry send `session` and `producer` for deduplication."""
         self._call = call
         self._topic_id = command.get("append")
@@ -209,7 +211,7 @@ class _AppendStream:
         if self._producer is not None and not _is_producer(self._producer):
             raise InvalidArgument("producer must be six random non-zero bytes")
 
-    def take(self, upload: Upload) -> None:
+    def serve(self, upload: FlightUpload) -> None:
         for batch, metadata in upload.chunks():
             _refuse_if_stopping(self._call)
             started_at = time.perf_counter()
@@ -226,10 +228,10 @@ class _AppendStream:
                 code = error.code
                 if self._call.state.stopping:
                     raise
-                answer = wire.encode({"error": report(error, self._call.state)})
+                answer = wire.encode({"error": report_error(error, self._call.state)})
             finally:
                 self._call.state.requests.end("append", code, time.perf_counter() - started_at)
-            upload.tell(answer)
+            upload.send_reply(answer)
 
     def _answer(self, batch: pa.RecordBatch | None, metadata: bytes) -> bytes:
         single_value = wire.OneValue.unpack(metadata) if batch is None else None
@@ -252,11 +254,11 @@ class _AppendStream:
         limit = call.state.settings.max_record_bytes
 
         def act() -> tuple[int, int]:
-            topic = call.pushed_to(self._topic_id, 1, len(value) + len(key or b""), self._name)
+            topic = call.authorize_push(self._topic_id, 1, len(value) + len(key or b""), self._name)
             return append_value(topic, partition, partition_count, value, key, limit, push_id)
 
         with call.state.sessions.get(self._session, call.caller.name) as session:
-            receipt: tuple[int, int] = session.once(number, done, act)
+            receipt: tuple[int, int] = session.run_once(number, done, act)
         return receipt
 
     def _append(self, batch: pa.RecordBatch, fields: Mapping[str, Any]) -> Any:
@@ -273,7 +275,7 @@ class _AppendStream:
 
         def act(receipts: Mapping[int, tuple[int, int]] = {}) -> Any:
             # Checked here so that the retry of a completed append is never refused.
-            call.pushed_to(self._topic_id, batch.num_rows, buffer_bytes(batch), self._name)
+            call.authorize_push(self._topic_id, batch.num_rows, buffer_bytes(batch), self._name)
             check_rows(topic, batch)
             if row_counts:
                 outcome = append_to_partitions(
@@ -285,7 +287,7 @@ class _AppendStream:
         def act_unless_done() -> Any:
             """Append a batch unless it was written before a broker restart or a failover."""
             if push_id is None:
-                refuse_unknown()
+                raise_unknown_outcome()
             try:
                 if call.state.cluster is not None:
                     # The append finds its own receipt. An error says nothing about the attempt on the other broker.
@@ -305,7 +307,7 @@ class _AppendStream:
                     if (receipt := find_resent(topic, target, *push_id, search_offset))
                 }
             except InconclusiveSearch:
-                refuse_unknown()
+                raise_unknown_outcome()
             except JjqError as error:
                 raise outcomes.as_unknown_error(error) from None
             if len(receipts) < len(partitions):
@@ -316,13 +318,13 @@ class _AppendStream:
                         raise
                     # The client sends only the other partitions' rows to a successor.
                     positions = [receipts.get(target, (-1, 0)) for target in partitions]
-                    return {"parts": positions, "failure": report(error, call.state), "failed": []}
+                    return {"parts": positions, "failure": report_error(error, call.state), "failed": []}
             return {"parts": list(receipts.values())} if row_counts else receipts[partition]
 
         if number is None or self._session is None:
             return act()
         with call.state.sessions.get(self._session, call.caller.name) as session:
-            return call.state.sessions.once(session, fields, act, act_unless_done)
+            return call.state.sessions.run_once(session, fields, act, act_unless_done)
 
     def _build_partitions_reply(
         self, requests: Sequence[tuple[int, Append]], error: JjqError | None, *, may_be_partial: bool
@@ -333,7 +335,7 @@ class _AppendStream:
         if not may_be_partial:
             raise outcomes.as_unknown_error(error) from error
         failed_partitions = [partition for partition, request in requests if request.error is not None]
-        return reply | {"failure": report(error, self._call.state), "failed": failed_partitions}
+        return reply | {"failure": report_error(error, self._call.state), "failed": failed_partitions}
 
 
 class _RowStream(_AppendStream):
@@ -371,7 +373,7 @@ def _check_timestamps(timestamps: object, rows: int) -> Sequence[int] | None:
     return timestamps
 
 
-def _stage(call: Call, args: Mapping[str, Any], upload: Upload) -> None:
+def _stage(call: FlightCall, args: Mapping[str, Any], upload: FlightUpload) -> None:
     """Receive one staged write: `session`, `handle`, `number`, `rows`, `topic_id` and `Stage.write` arguments."""
     topic = call.topic("commit", args.get("topic_id"))
     call.session = call.state.sessions.get(str(args.get("session")), call.caller.name)
@@ -405,10 +407,10 @@ def _stage(call: Call, args: Mapping[str, Any], upload: Upload) -> None:
         rows = 0
         batches = (batch for batch, _ in upload.chunks() if batch is not None)
         for index, batch in enumerate(batches):
-            handle.once(number, index, functools.partial(write, batch))
+            handle.write_once(number, index, functools.partial(write, batch))
             rows += batch.num_rows
         if rows != expected_rows:
             # A lost connection looks like the end of the stream.
             raise flight.FlightUnavailableError(f"received {rows:,} of {counted(expected_rows, 'row')}")
-        handle.taken.add(number)
-    upload.tell(wire.encode({"rows": rows}))
+        handle.completed_writes.add(number)
+    upload.send_reply(wire.encode({"rows": rows}))

@@ -19,7 +19,7 @@ from jjq.api.topic import Topic
 from jjq.base.checks import check_int, flag, short_repr
 from jjq.errors import InvalidArgument, JjqError, StoreClosed, SubscriberNotFound, TopicNotFound
 from jjq.model import TAKE_BYTES, LogPosition, Record
-from jjq.server.flight.actions import Call, action, texts
+from jjq.server.flight.actions import FlightCall, action, check_strings
 from jjq.server.flight.sessions import envelope
 from jjq.server.memory import SMALL_BYTES
 from jjq.server.operations.internals import EngineSubscriber, Fetcher, LiveRecords, Wait, internals, wait_for_records
@@ -31,7 +31,7 @@ _FOLLOW_ROWS = 1000
 
 
 @contextlib.contextmanager
-def waiting(call: Call, timeout: object) -> Iterator[float]:
+def waiting_slot(call: FlightCall, timeout: object) -> Iterator[float]:
     """Validate a timeout and hold a subscription slot while waiting. Clients repeat the call to wait longer."""
     if isinstance(timeout, bool) or not isinstance(timeout, (int, float)) or not 0 <= timeout <= LONGEST_WAIT_S:
         raise InvalidArgument(f"timeout must be seconds from 0 to {LONGEST_WAIT_S:.0f}, not {short_repr(timeout)}")
@@ -44,7 +44,12 @@ def waiting(call: Call, timeout: object) -> Iterator[float]:
 
 @action
 def create_subscriber(
-    call: Call, topic: Any, name: Any = None, start: Any = "earliest", on_data_loss: Any = None, exist_ok: bool = False
+    call: FlightCall,
+    topic: Any,
+    name: Any = None,
+    start: Any = "earliest",
+    on_data_loss: Any = None,
+    exist_ok: bool = False,
 ) -> dict[str, Any]:
     call.caller.authorize("subscriber.create", topic)
     subscriber = call.store.create_subscriber(topic, name, start=start, on_data_loss=on_data_loss, exist_ok=exist_ok)
@@ -52,18 +57,18 @@ def create_subscriber(
 
 
 @action
-def subscriber(call: Call, name: Any) -> dict[str, Any]:
+def subscriber(call: FlightCall, name: Any) -> dict[str, Any]:
     return dataclasses.asdict(_open_authorized(call, "subscriber.use", name).row)
 
 
-def _open_authorized(call: Call, operation: str, name: Any) -> Subscriber:
+def _open_authorized(call: FlightCall, operation: str, name: Any) -> Subscriber:
     subscriber = call.store.subscriber(name)
     call.caller.authorize(operation, subscriber.topic.name, named=False)
     return subscriber
 
 
 @action
-def subscribers(call: Call, topic: Any = None) -> list[dict[str, Any]]:
+def subscribers(call: FlightCall, topic: Any = None) -> list[dict[str, Any]]:
     return [
         dataclasses.asdict(subscriber.row)
         for subscriber in call.store.subscribers(topic)
@@ -72,14 +77,16 @@ def subscribers(call: Call, topic: Any = None) -> list[dict[str, Any]]:
 
 
 @action
-def delete_subscriber(call: Call, name: Any) -> None:
+def delete_subscriber(call: FlightCall, name: Any) -> None:
     _open_authorized(call, "subscriber.delete", name)
     call.store.delete_subscriber(name)
 
 
-def _subscriber(call: Call, handle: int, subscriber: Any, client_positions: Sequence[Any] = ()) -> EngineSubscriber:
+def _get_subscriber(
+    call: FlightCall, handle: int, subscriber: Any, client_positions: Sequence[Any] = ()
+) -> EngineSubscriber:
     """Return a subscriber handle. A new one resumes polling at the client's positions."""
-    name, subscriber_id, topic_id = typed_fields(subscriber, "subscriber", str, str, str)
+    name, subscriber_id, topic_id = check_field_types(subscriber, "subscriber", str, str, str)
 
     def create() -> EngineSubscriber:
         try:
@@ -92,26 +99,26 @@ def _subscriber(call: Call, handle: int, subscriber: Any, client_positions: Sequ
         assert isinstance(consumer, EngineSubscriber)
         consumer.shares_records = True
         if client_positions:
-            consumer.poll_from(_parse_positions(client_positions), _seeks())
+            consumer.poll_from(_parse_positions(client_positions), _client_seek_count())
         return consumer
 
     try:
-        consumer = call.own_session().handle(handle, EngineSubscriber, create)
+        consumer = call.require_session().handle(handle, EngineSubscriber, create)
     except (SubscriberNotFound, TopicNotFound):
         raise SubscriberNotFound(f"subscriber {short_repr(name)} was deleted") from None
     call.caller.authorize("subscriber.use", consumer.topic.name, named=False)
     if envelope.get({}).get("is_ahead"):
-        consumer.skip_delivered(_parse_positions(client_positions), _seeks())
+        consumer.skip_delivered(_parse_positions(client_positions), _client_seek_count())
     return consumer
 
 
-def _seeks() -> int | None:
+def _client_seek_count() -> int | None:
     """The count of seeks that the client got with its positions; see `EngineSubscriber.seeks`."""
     seeks = envelope.get({}).get("seeks")
     return None if seeks is None else check_int(seeks, "seeks")
 
 
-def typed_fields(fields: object, name: str, *kinds: type) -> Sequence[Any]:
+def check_field_types(fields: object, name: str, *kinds: type) -> Sequence[Any]:
     """Check the field types of a handle description."""
     if isinstance(fields, list) and len(fields) == len(kinds) and all(map(isinstance, fields, kinds)):
         return fields
@@ -130,15 +137,15 @@ def _parse_positions(triples: Sequence[Any]) -> dict[int, LogPosition]:
 
 
 @action
-def pop(call: Call, handle: int, subscriber: Any, timeout: Any = 0, places: Sequence[Any] = ()) -> Any:
-    with waiting(call, timeout) as seconds:
-        return _take_one(_subscriber(call, handle, subscriber, places), lambda consumer: consumer.pop(seconds))
+def pop(call: FlightCall, handle: int, subscriber: Any, timeout: Any = 0, places: Sequence[Any] = ()) -> Any:
+    with waiting_slot(call, timeout) as seconds:
+        return _take_one(_get_subscriber(call, handle, subscriber, places), lambda consumer: consumer.pop(seconds))
 
 
 @action
-def peek(call: Call, handle: int, subscriber: Any, timeout: Any = 0, places: Sequence[Any] = ()) -> Any:
-    with waiting(call, timeout) as seconds:
-        return _take_one(_subscriber(call, handle, subscriber, places), lambda consumer: consumer.peek(seconds))
+def peek(call: FlightCall, handle: int, subscriber: Any, timeout: Any = 0, places: Sequence[Any] = ()) -> Any:
+    with waiting_slot(call, timeout) as seconds:
+        return _take_one(_get_subscriber(call, handle, subscriber, places), lambda consumer: consumer.peek(seconds))
 
 
 def _take_one(consumer: Subscriber, take: Any) -> dict[str, Any]:
@@ -148,7 +155,7 @@ def _take_one(consumer: Subscriber, take: Any) -> dict[str, Any]:
 
 @action
 def poll(
-    call: Call,
+    call: FlightCall,
     handle: int,
     subscriber: Any,
     max_records: Any = 500,
@@ -157,14 +164,14 @@ def poll(
     max_bytes: Any = TAKE_BYTES,
 ) -> bytes:
     """Return records and the next `[partition, offset, lineage]` of each partition."""
-    with waiting(call, timeout) as seconds:
-        consumer = _subscriber(call, handle, subscriber, places)
+    with waiting_slot(call, timeout) as seconds:
+        consumer = _get_subscriber(call, handle, subscriber, places)
         if call.state.cluster is not None:
             # Another thread may have created this handle while a reply from the previous broker was on its way.
             client_positions = _parse_positions(places)
             polled_positions = consumer.polled()
             if any(position > polled_positions.get(partition, ()) for partition, position in client_positions.items()):
-                consumer.poll_from(client_positions, _seeks())
+                consumer.poll_from(client_positions, _client_seek_count())
         limit = min(check_int(max_records, "max_records", 1), MAX_RECORDS)
         records = consumer.poll(limit, seconds, max_bytes=response_bytes(max_bytes))
     skipped = consumer.skipped
@@ -184,13 +191,13 @@ def poll(
     return encoded
 
 
-def deliver_live(call: Call, request: bytes) -> bytes:
+def deliver_live(call: FlightCall, request: bytes) -> bytes:
     """Answer a subscriber's credit. An error ends live delivery, and the ordinary poll that follows reports it."""
     if len(request) > SMALL_BYTES or call.state.stopping:
         return wire.NOT_LIVE
     session_id, handle, credit = _parse_credit(request)
     try:
-        consumer = call.state.sessions.get(session_id, call.caller.name).find(handle)
+        consumer = call.state.sessions.get(session_id, call.caller.name).find_handle(handle)
         with call.state.guard.subscription_slot(call.caller):
             if not isinstance(consumer, EngineSubscriber) or (batches := consumer.poll_live(credit)) is None:
                 return wire.NOT_LIVE
@@ -217,17 +224,19 @@ def _parse_credit(request: bytes) -> tuple[str, int, Credit]:
 
 
 @action
-def commit_polled(call: Call, handle: int, subscriber: Any, taken: Sequence[Any], places: Sequence[Any] = ()) -> None:
+def commit_polled(
+    call: FlightCall, handle: int, subscriber: Any, taken: Sequence[Any], places: Sequence[Any] = ()
+) -> None:
     """Advance the cursor past the records that the client has consumed."""
-    consumer = _subscriber(call, handle, subscriber, places)
+    consumer = _get_subscriber(call, handle, subscriber, places)
     consumer.hold_lock()  # a handle that was restored after a restart or a session's expiry has none
     consumer.commit_to(_parse_positions(taken))
 
 
 @action
-def seek(call: Call, handle: int, subscriber: Any, start: Any, places: Sequence[Any] = ()) -> list[Any]:
+def seek(call: FlightCall, handle: int, subscriber: Any, start: Any, places: Sequence[Any] = ()) -> list[Any]:
     """Move the cursor and return the new `[partition, offset, lineage]` positions."""
-    consumer = _subscriber(call, handle, subscriber, places)
+    consumer = _get_subscriber(call, handle, subscriber, places)
     consumer.seek(start)
     cursors = consumer.cursors()
     return [
@@ -238,29 +247,29 @@ def seek(call: Call, handle: int, subscriber: Any, start: Any, places: Sequence[
 
 
 @action
-def positions(call: Call, handle: int, subscriber: Any, places: Sequence[Any] = ()) -> list[Any]:
-    return list(_subscriber(call, handle, subscriber, places).positions().items())
+def positions(call: FlightCall, handle: int, subscriber: Any, places: Sequence[Any] = ()) -> list[Any]:
+    return list(_get_subscriber(call, handle, subscriber, places).positions().items())
 
 
 @action
-def lag(call: Call, handle: int, subscriber: Any, places: Sequence[Any] = ()) -> list[dict[str, Any]]:
-    return [dataclasses.asdict(lag) for lag in _subscriber(call, handle, subscriber, places).lag()]
+def lag(call: FlightCall, handle: int, subscriber: Any, places: Sequence[Any] = ()) -> list[dict[str, Any]]:
+    return [dataclasses.asdict(lag) for lag in _get_subscriber(call, handle, subscriber, places).lag()]
 
 
 @action
-def sleep(call: Call, handle: int, subscriber: Any, places: Sequence[Any] = ()) -> None:
-    _subscriber(call, handle, subscriber, places).sleep()
+def sleep(call: FlightCall, handle: int, subscriber: Any, places: Sequence[Any] = ()) -> None:
+    _get_subscriber(call, handle, subscriber, places).sleep()
 
 
 @action
-def wakeup(call: Call, handle: int, subscriber: Any, places: Sequence[Any] = ()) -> None:
-    _subscriber(call, handle, subscriber, places).wakeup()
+def wakeup(call: FlightCall, handle: int, subscriber: Any, places: Sequence[Any] = ()) -> None:
+    _get_subscriber(call, handle, subscriber, places).wakeup()
 
 
 class FollowHandle:
     """A client's position in a topic that it follows without a subscriber."""
 
-    def __init__(self, call: Call, topic: Topic, positions: Any, columns: Any, new_partitions: bool) -> None:
+    def __init__(self, call: FlightCall, topic: Topic, positions: Any, columns: Any, new_partitions: bool) -> None:
         self.topic = topic
         self.fetcher = Fetcher(topic, positions, columns, new_partitions=new_partitions, shared=True)
         self.listener = internals(call.store).listen(lambda: [topic])
@@ -278,7 +287,7 @@ class FollowHandle:
 
 @action
 def follow(
-    call: Call,
+    call: FlightCall,
     handle: int,
     topic_id: Any,
     places: Sequence[Any],
@@ -293,8 +302,8 @@ def follow(
         own_topic = call.store.topic_by_id(topic.id)  # a fetcher needs its own handle
         return FollowHandle(call, own_topic, _parse_positions(places), columns, flag(new_partitions, "new_partitions"))
 
-    with waiting(call, timeout) as seconds:
-        follower = call.own_session().handle(handle, FollowHandle, create)
+    with waiting_slot(call, timeout) as seconds:
+        follower = call.require_session().handle(handle, FollowHandle, create)
         call.caller.authorize("read", follower.topic.name)  # the handle's topic may differ from the request's
         records = wait_for_records(follower.take, seconds, follower.listener) or []
     return {
@@ -304,7 +313,7 @@ def follow(
 
 
 @action
-def publish(call: Call, name: Any, data: Any) -> int:
+def publish(call: FlightCall, name: Any, data: Any) -> int:
     call.caller.authorize("push", name)
     payload = data.encode(errors="replace") if isinstance(data, str) else data
     size = len(payload if isinstance(payload, bytes) else wire.encode(payload))
@@ -313,11 +322,11 @@ def publish(call: Call, name: Any, data: Any) -> int:
     return call.store.publish(name, data)
 
 
-def _subscription(call: Call, handle: int, interest: Any) -> PubSub:
+def _get_subscription(call: FlightCall, handle: int, interest: Any) -> PubSub:
     """Return a subscription, restoring `interest` if it is new. The client generates its own confirmations."""
-    fields = typed_fields(interest, "interest", list, list)
-    names = texts(fields[0], "names")
-    patterns = texts(fields[1], "patterns")
+    fields = check_field_types(interest, "interest", list, list)
+    names = check_strings(fields[0], "names")
+    patterns = check_strings(fields[1], "patterns")
 
     def create() -> PubSub:
         for name in names:
@@ -333,14 +342,14 @@ def _subscription(call: Call, handle: int, interest: Any) -> PubSub:
             raise
         return subscription
 
-    return call.own_session().handle(handle, PubSub, create)  # type: ignore[type-abstract]
+    return call.require_session().handle(handle, PubSub, create)  # type: ignore[type-abstract]
 
 
 @action
-def change_subscription(call: Call, handle: int, interest: Any, kind: str, names: Sequence[str]) -> list[Any]:
+def change_subscription(call: FlightCall, handle: int, interest: Any, kind: str, names: Sequence[str]) -> list[Any]:
     """Run `subscribe`, `psubscribe`, `unsubscribe` or `punsubscribe`. Return the ID, names and patterns."""
-    subscription = _subscription(call, handle, interest)
-    names = texts(names, "names")
+    subscription = _get_subscription(call, handle, interest)
+    names = check_strings(names, "names")
     if kind not in ("subscribe", "psubscribe", "unsubscribe", "punsubscribe"):
         raise InvalidArgument(f"unknown subscription change {short_repr(kind)}")
     if kind == "subscribe":
@@ -351,10 +360,10 @@ def change_subscription(call: Call, handle: int, interest: Any, kind: str, names
 
 
 @action
-def get_message(call: Call, handle: int, interest: Any, timeout: Any = 0) -> dict[str, Any]:
+def get_message(call: FlightCall, handle: int, interest: Any, timeout: Any = 0) -> dict[str, Any]:
     """Return the next message from a topic that the caller may read."""
-    with waiting(call, timeout) as seconds:
-        subscription = _subscription(call, handle, interest)
+    with waiting_slot(call, timeout) as seconds:
+        subscription = _get_subscription(call, handle, interest)
         message = subscription.get_message(seconds)
         while message is not None and not call.can("read", _text(message["channel"])):
             message = subscription.get_message(0)
@@ -370,19 +379,19 @@ def _pack_message(message: Message) -> dict[str, Any]:
 
 
 @action
-def pubsub_channels(call: Call, pattern: Any = "*") -> list[str]:
+def pubsub_channels(call: FlightCall, pattern: Any = "*") -> list[str]:
     if not isinstance(pattern, str):
         raise InvalidArgument(f"pattern must be a string such as 'log.*', not {short_repr(pattern)}")
     return [name for name in call.store.pubsub_channels(pattern) if call.can("topic.list", name)]
 
 
 @action
-def pubsub_numsub(call: Call, names: Sequence[str]) -> list[Any]:
-    for name in texts(names, "names"):
+def pubsub_numsub(call: FlightCall, names: Sequence[str]) -> list[Any]:
+    for name in check_strings(names, "names"):
         call.caller.authorize("topic.list", name)
     return list(call.store.pubsub_numsub(*names).items())
 
 
 @action
-def pubsub_numpat(call: Call) -> int:
+def pubsub_numpat(call: FlightCall) -> int:
     return call.store.pubsub_numpat()

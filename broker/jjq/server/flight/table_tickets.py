@@ -19,8 +19,8 @@ from jjq.model import NOW, TablePart, TableRead, check_named
 from jjq.scans.change_feed import check_feed, feed_schema
 from jjq.scans.feed_commits import MAX_PAGE
 from jjq.scans.lookups import current_rows
-from jjq.server.flight.actions import MAX_RANGES, Call, action, listed, texts
-from jjq.server.flight.streams import MAX_TARGET, check_columns, streamed
+from jjq.server.flight.actions import MAX_RANGES, FlightCall, action, check_list, check_strings
+from jjq.server.flight.streams import MAX_TARGET_BYTES, check_columns, stream_while_permitted
 from jjq.server.operations.internals import store_failovers
 
 MAX_REPLY_BYTES = 32 << 20  # of `look_up`; a ticket streams larger results
@@ -28,7 +28,7 @@ MAX_REPLY_BYTES = 32 << 20  # of `look_up`; a ticket streams larger results
 
 @action
 def look_up(
-    call: Call,
+    call: FlightCall,
     topic_id: Any,
     name: Any,
     schema_version: Any,
@@ -41,9 +41,11 @@ def look_up(
     """Return the current rows of record keys as an Arrow stream, or null if the client must refresh and use a ticket."""
     topic = call.topic("read", topic_id)
     record_keys = _record_keys(keys, key_offsets)
-    metadata_names = topic.check_metadata(texts(metadata, "metadata"))
+    metadata_names = topic.check_metadata(check_strings(metadata, "metadata"))
     try:
-        rows = current_rows(topic, record_keys, texts(columns, "columns"), metadata_names, skip=flag(skip, "skip"))
+        rows = current_rows(
+            topic, record_keys, check_strings(columns, "columns"), metadata_names, skip=flag(skip, "skip")
+        )
     except TopicDeleted:  # the cached handle may only have an outdated name
         return None
     is_current = topic.name == name and topic.schema_version == schema_version
@@ -65,28 +67,30 @@ def _record_keys(keys: Any, key_offsets: Any) -> pa.Array:
 
 
 @action
-def table_snapshots(call: Call, topic_id: Any) -> list[Any]:
+def table_snapshots(call: FlightCall, topic_id: Any) -> list[Any]:
     """List the current snapshots of a topic's table."""
     snapshots = call.topic("read", topic_id).sized_snapshots()
     return [asdict(snapshot) | {"key": None, "counted_bytes": size} for snapshot, size in snapshots]
 
 
 @action
-def snapshot_outlines(call: Call, topic_id: Any, snapshots: Any, columns: Any) -> list[Any]:
+def snapshot_outlines(call: FlightCall, topic_id: Any, snapshots: Any, columns: Any) -> list[Any]:
     """Return `id, batches` for snapshots. A batch is its first offset, its rows and the statistics of each column."""
     topic = call.topic("read", topic_id)
-    names = texts(columns, "columns")
+    names = check_strings(columns, "columns")
     if len(names) > MAX_COLUMNS or len(set(names)) < len(names):
         raise InvalidArgument(f"columns must be at most {MAX_COLUMNS:,} distinct names")
-    return list(topic.snapshot_outlines(texts(snapshots, "snapshots"), names).items())
+    return list(topic.snapshot_outlines(check_strings(snapshots, "snapshots"), names).items())
 
 
 @action
-def feed_versions(call: Call, topic_id: Any, after: Any, count: Any, record: Any = False, times: Any = False) -> Any:
+def feed_versions(
+    call: FlightCall, topic_id: Any, after: Any, count: Any, record: Any = False, times: Any = False
+) -> Any:
     """Return the last version up to a number or to `partition, offset` pairs, `count` later ones, and commit times."""
     topic = call.topic("read", topic_id, pinned=True)
     if isinstance(after, list):
-        if any(len(listed(pair, "a position")) != 2 for pair in after):
+        if any(len(check_list(pair, "a position")) != 2 for pair in after):
             raise InvalidArgument("after must be a version, or pairs of a partition and an offset")
         after = {topic.check_partition(partition): check_int(offset, "an offset") for partition, offset in after}
     else:
@@ -96,36 +100,36 @@ def feed_versions(call: Call, topic_id: Any, after: Any, count: Any, record: Any
 
 
 @action
-def visible_ends(call: Call, topic_id: Any, ts_us: Any) -> Any:
+def visible_ends(call: FlightCall, topic_id: Any, ts_us: Any) -> Any:
     """Return the ends of the records that became visible before `ts_us`, and whether they are exact."""
     return call.topic("read", topic_id, pinned=True).visible_ends(check_int(ts_us, "ts_us", -MAX_INT))
 
 
 @action
-def failovers(call: Call, topic_id: Any) -> Any:
+def failovers(call: FlightCall, topic_id: Any) -> Any:
     """Return the periods in which a failover or restore of the database may have lost writes to a topic."""
     call.topic("read", topic_id, pinned=True)
     return store_failovers(call.store)
 
 
-def read(call: Call, ticket: Mapping[str, Any]) -> tuple[pa.Schema, Iterator[pa.RecordBatch]]:
+def read(call: FlightCall, ticket: Mapping[str, Any]) -> tuple[pa.Schema, Iterator[pa.RecordBatch]]:
     """Stream the rows of a `table` ticket, after an empty batch that confirms the plan."""
-    topic = call.refreshed("read", ticket["table"])  # rows are compared in the newest types
+    topic = call.refreshed_topic("read", ticket["table"])  # rows are compared in the newest types
     user_schema = wire.unpack_schema(ticket.get("user"))
     if user_schema is None:
         raise InvalidArgument("a table ticket needs the columns as `user`")
     check_columns(topic, user_schema)
-    tasks = [_parse_scan_task(topic, fields) for fields in listed(ticket.get("parts"), "parts")]
+    tasks = [_parse_scan_task(topic, fields) for fields in check_list(ticket.get("parts"), "parts")]
     topic.check_partitions([task.partition for task in tasks])
     if any(task.end == NOW for task in tasks):  # only a planned read may finish on a replaced topic
         check_named(topic.id, topic.name)
-    metadata = topic.check_metadata(texts(ticket.get("metadata"), "metadata"))
+    metadata = topic.check_metadata(check_strings(ticket.get("metadata"), "metadata"))
     skip = flag(ticket.get("skip", False), "skip")
     unfiltered = flag(ticket.get("unfiltered", False), "unfiltered")
     deletes = flag(ticket.get("deletes", False), "deletes")
     records = flag(ticket.get("records", False), "records")
     changes = flag(ticket.get("changes", False), "changes")
-    target_bytes = min(check_int(ticket.get("target_bytes", MAX_TARGET), "target_bytes", 1), MAX_TARGET)
+    target_bytes = min(check_int(ticket.get("target_bytes", MAX_TARGET_BYTES), "target_bytes", 1), MAX_TARGET_BYTES)
     is_range = all(task.keys is None and [end for _, end in task.spans] in ([], [task.end]) for task in tasks)
     where = ticket.get("where")
     is_filtered = where is not None or records
@@ -141,17 +145,21 @@ def read(call: Call, ticket: Mapping[str, Any]) -> tuple[pa.Schema, Iterator[pa.
     )
     schema = feed_schema(user_schema, metadata) if changes else output_schema(user_schema, metadata)
     confirmation = pa.RecordBatch.from_pylist([], schema)
-    return schema, itertools.chain([confirmation], streamed(call, topic, rows))
+    return schema, itertools.chain([confirmation], stream_while_permitted(call, topic, rows))
 
 
 def _parse_scan_task(topic: Topic, fields: Any) -> TablePart:
     if not isinstance(fields, list) or len(fields) != len(TablePart._fields):
         raise InvalidArgument(f"a part must be {', '.join(TablePart._fields)}, not {short_repr(fields)}")
     partition, start, end, lineage, offset_ranges, before, keys = fields
-    edges = [check_int(edge, "an offset") for pair in listed(offset_ranges, "spans") for edge in listed(pair, "a span")]
+    edges = [
+        check_int(edge, "an offset")
+        for pair in check_list(offset_ranges, "spans")
+        for edge in check_list(pair, "a span")
+    ]
     if len(offset_ranges) > MAX_RANGES or any(len(pair) != 2 for pair in offset_ranges) or edges != sorted(edges):
         raise InvalidArgument(f"spans must be at most {MAX_RANGES:,} ordered pairs of offsets")
-    if keys is not None and not all(isinstance(key, bytes) for key in listed(keys, "keys")):
+    if keys is not None and not all(isinstance(key, bytes) for key in check_list(keys, "keys")):
         raise InvalidArgument(f"keys must be a list of byte strings, not {short_repr(keys)}")
     return TablePart(
         topic.check_partition(partition),

@@ -118,7 +118,7 @@ class ObjectStore:
             self._put_file(key, path)
 
     def _put_file(self, key: str, path: Path) -> None:
-        with files.reading(path):
+        with files.translate_read_errors(path):
             source = path.open("rb", buffering=0)
 
         def upload(client: ObjectClient, target: str) -> None:
@@ -199,7 +199,7 @@ class ObjectStore:
         def size(key: str) -> int:
             if not isinstance(source := sources[key], Path):
                 return len(source)
-            with files.reading(source):
+            with files.translate_read_errors(source):
                 return source.stat().st_size
 
         if sources:

@@ -303,7 +303,7 @@ def check_object(objects: ObjectStore, segment: Segment, on_bytes: Callable[[int
     crc = 0
     reason: str | None = "the object does not match the checksum in the catalog"
     # Only intact bytes are safe to decode, so they are kept until the checksum is known.
-    with files.reading("TMPDIR"), tempfile.SpooledTemporaryFile(8 << 20) as copy:
+    with files.translate_read_errors("TMPDIR"), tempfile.SpooledTemporaryFile(8 << 20) as copy:
         for chunk in file.chunks():
             crc = fmt.crc32c(chunk, crc)
             on_bytes(len(chunk))

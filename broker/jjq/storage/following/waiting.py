@@ -16,7 +16,7 @@ from typing import TypeVar
 
 from jjq.base.backoff import Backoff
 from jjq.storage.following.follower import Wait
-from jjq.system.notification import Listener, safety_s
+from jjq.system.notification import Listener, safety_poll_s
 
 Outcome = TypeVar("Outcome")
 
@@ -55,7 +55,11 @@ class WaitLoop:
         self._listener.wake()
 
     def until(
-        self, attempt: Callable[[Wait], Outcome], max_sleep_s: Callable[[], float] = safety_s, *, is_armed: bool = False
+        self,
+        attempt: Callable[[Wait], Outcome],
+        max_sleep_s: Callable[[], float] = safety_poll_s,
+        *,
+        is_armed: bool = False,
     ) -> Outcome:
         """The blocking form. With `is_armed`, the caller has armed the listener and called `read_in_background`."""
         listener = self._listener
@@ -71,13 +75,13 @@ class WaitLoop:
                 continue
             pause = min(self._pause_s(time.monotonic() - started_at), max_sleep_s(), self.remaining_s)
             if is_armed:
-                listener.wait(functools.partial(listener.woken, token), pause)
+                listener.wait(functools.partial(listener.was_woken, token), pause)
             else:
                 should_arm = pause > 0 and not listener.sleep(token, pause)
             wait = self.next_attempt()
 
     async def until_async(
-        self, attempt: Callable[[Wait], Awaitable[Outcome]], max_sleep_s: Callable[[], float] = safety_s
+        self, attempt: Callable[[Wait], Awaitable[Outcome]], max_sleep_s: Callable[[], float] = safety_poll_s
     ) -> Outcome:
         """The awaitable form, which occupies no thread while it sleeps. The listener must be armed."""
         while True:
@@ -92,7 +96,7 @@ class WaitLoop:
     async def until_in_thread(
         self,
         attempt: Callable[[Wait], Outcome],
-        max_sleep_s: Callable[[], float] = safety_s,
+        max_sleep_s: Callable[[], float] = safety_poll_s,
         *,
         run: Callable[..., Awaitable[Outcome]] | None = None,
     ) -> Outcome:
@@ -113,7 +117,7 @@ class WaitLoop:
 
     def _pause_s(self, attempt_s: float = 0.0) -> float:
         if self._listener.is_notified:
-            return safety_s()
+            return safety_poll_s()
         if self._poll_s is not None:
             return self._poll_s
         self._backoff = self._backoff or Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S, _GROWTH)

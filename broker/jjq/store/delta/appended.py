@@ -20,12 +20,12 @@ from typing import NamedTuple
 
 from jjq.access.kept_offsets import translate
 from jjq.errors import CommitConflict, DataLoss, Forbidden, InvalidArgument, TopicDeleted
-from jjq.history.continuation import Moved
+from jjq.history.continuation import TranslatedPosition
 from jjq.history.versions import ANY_VERSION, Version
 from jjq.model import TopicRow
 from jjq.store.delta.copied_rows import CopiedRows
 from jjq.store.delta.position import ExportPosition
-from jjq.store.delta.source import ExportSource, Ranges
+from jjq.store.delta.source import ExportSource, RangesByPartition
 from jjq.store.delta.table import ExportTable
 
 _log = logging.getLogger("jjq.topic")
@@ -82,7 +82,7 @@ def warn_of_missed_rows(table: ExportTable, source: ExportSource) -> None:
     _log.warning("%s gets the right rows, but a stream that reads it skips %s", table.location.name, missed_rows)
 
 
-def appended_ranges(table: ExportTable, source: ExportSource) -> Ranges:
+def appended_ranges(table: ExportTable, source: ExportSource) -> RangesByPartition:
     """Return the current offsets of the appended records. Where that is uncertain, it includes too many and warns."""
     saved_position = table.position
     source_position = source.position
@@ -171,7 +171,7 @@ def _is_continued(source: ExportSource, topic_id: str) -> bool:
     return continuation is not None and continuation.distance(topic_id) is not None
 
 
-def _translate_offsets(source: ExportSource, point: _TopicPoint) -> list[Moved]:
+def _translate_offsets(source: ExportSource, point: _TopicPoint) -> list[TranslatedPosition]:
     old_topic: TopicRow | str = point.topic_id
     if point.topic_id != source.position.topic_id:
         with contextlib.suppress(TopicDeleted, Forbidden):  # its ID alone gives a wider range
@@ -183,7 +183,9 @@ def _translate_offsets(source: ExportSource, point: _TopicPoint) -> list[Moved]:
     ]
 
 
-def _locate_saved_position(table: ExportTable, source: ExportSource, estimates: list[Moved]) -> list[Moved]:
+def _locate_saved_position(
+    table: ExportTable, source: ExportSource, estimates: list[TranslatedPosition]
+) -> list[TranslatedPosition]:
     """Make the saved position exact, by looking for the rows around it in the copy."""
     saved_position = table.position
     source_position = source.position
@@ -208,7 +210,7 @@ def _locate_saved_position(table: ExportTable, source: ExportSource, estimates: 
                 source_position.name,
                 table.location.name,
             )
-        groups = copied_rows.missing.group_by("_partition", use_threads=False)
+        groups = copied_rows.missing_records.group_by("_partition", use_threads=False)
         for group in groups.aggregate([("_offset", "min"), ("_offset", "count")]).to_pylist():
             estimate = positions[group["_partition"]]
             all_later_are_new = group["_offset_min"] + group["_offset_count"] == estimate.offset

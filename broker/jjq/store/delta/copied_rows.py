@@ -13,7 +13,7 @@ import pyarrow as pa
 from jjq.columns import compute as pc
 from jjq.columns.row_bytes import row_hashes
 from jjq.store.delta.file_writer import chunks
-from jjq.store.delta.source import ExportSource, Ranges
+from jjq.store.delta.source import ExportSource, RangesByPartition
 from jjq.store.delta.table import ExportTable
 
 _HASH_BYTES = 8 << 20  # compared at a time
@@ -26,7 +26,7 @@ class CopiedRows:
     `missing_records` has the partition and offset of each record that the copy lacks.
     """
 
-    def __init__(self, table: ExportTable, source: ExportSource, ranges: Ranges) -> None:
+    def __init__(self, table: ExportTable, source: ExportSource, ranges: RangesByPartition) -> None:
         self.may_repeat = source.topic.config.timestamps == "producer"
         names = ["_partition", "_timestamp"]
         if self.may_repeat:
@@ -39,21 +39,23 @@ class CopiedRows:
             copies = pc.subtract(copies, self._count_earlier_equals(source, ranges, hashes))
         is_copied = pc.greater(copies, 0)
         self._copied_hashes = hashes.filter(is_copied)
-        self.missing = records.filter(pc.invert(is_copied))
+        self.missing_records = records.filter(pc.invert(is_copied))
 
-    def equal_any(self, source: ExportSource, ranges: Ranges) -> bool:
+    def equal_any(self, source: ExportSource, ranges: RangesByPartition) -> bool:
         """Return whether a record that counts as copied equals one of these records."""
         counts = _count_occurrences(self._copied_hashes, source.rows_within(self._compared_columns, ranges))
         return bool(pc.sum(counts).as_py())
 
-    def _hash_records(self, source: ExportSource, ranges: Ranges) -> pa.Table:
+    def _hash_records(self, source: ExportSource, ranges: RangesByPartition) -> pa.Table:
         batches = []
         for rows in source.rows_within(self._compared_columns.append(_HASH_SCHEMA.field("_offset")), ranges):
             hashes = row_hashes(rows.select(self._compared_columns.names))
             batches.append(pa.record_batch([rows["_partition"], rows["_offset"], hashes], schema=_HASH_SCHEMA))
         return pa.Table.from_batches(batches, _HASH_SCHEMA)
 
-    def _count_earlier_equals(self, source: ExportSource, ranges: Ranges, sorted_hashes: pa.Array) -> pa.Array:
+    def _count_earlier_equals(
+        self, source: ExportSource, ranges: RangesByPartition, sorted_hashes: pa.Array
+    ) -> pa.Array:
         """Return for each record in the ranges how many equal ones precede it in its partition."""
         ranks = pc.subtract(pc.arange(0, len(sorted_hashes)), pc.index_in(sorted_hashes, sorted_hashes))
         prefixes = {partition: [range(offsets.start)] for partition, (offsets,) in ranges.items() if offsets.start}

@@ -17,11 +17,11 @@ from deltalake import DeltaTable, Schema
 from jjq.loading.delta_files import DataFile
 from jjq.loading.delta_folder import LOG
 from jjq.store.delta.file_writer import NewFile
-from jjq.store.delta.location import Location
+from jjq.store.delta.location import DeltaLocation
 from jjq.store.delta.partition_values import partition_of
 from jjq.store.delta.position import SavedState
 
-Action = dict[str, dict[str, Any]]
+LogAction = dict[str, dict[str, Any]]
 # The table features that need no further fields or actions in a commit that adds and removes whole files.
 _SUPPORTED_FEATURES = {
     "appendOnly", "changeDataFeed", "checkConstraints", "columnMapping", "deletionVectors", "domainMetadata",
@@ -35,13 +35,15 @@ def has_foreign_spelling(files: Iterable[DataFile]) -> bool:
     return any(file.logged_path != _encode_path(file.path) for file in files)
 
 
-def file_actions(added: Sequence[NewFile], removed: Sequence[DataFile], *, data_change: bool) -> list[Action]:
-    additions = [_add_action(file, data_change) for file in added]
-    removals = [_remove_action(file, data_change) for file in removed]
+def file_actions(
+    added_files: Sequence[NewFile], removed_files: Sequence[DataFile], *, data_change: bool
+) -> list[LogAction]:
+    additions = [_add_action(file, data_change) for file in added_files]
+    removals = [_remove_action(file, data_change) for file in removed_files]
     return additions + removals
 
 
-def schema_action(delta: DeltaTable, columns: Schema) -> Action:
+def schema_action(delta: DeltaTable, columns: Schema) -> LogAction:
     """Return the action that changes a table's columns and keeps its other metadata."""
     metadata = delta.metadata()
     return {
@@ -58,7 +60,7 @@ def schema_action(delta: DeltaTable, columns: Schema) -> Action:
     }
 
 
-def write_commit(location: Location, delta: DeltaTable, state: SavedState, actions: Sequence[Action]) -> None:
+def write_commit(location: DeltaLocation, delta: DeltaTable, state: SavedState, actions: Sequence[LogAction]) -> None:
     """Commit the version of `state`. Raises CommitFailedError if another writer has done so."""
     unsupported_features = set(delta.protocol().writer_features or ()) - _SUPPORTED_FEATURES
     if unsupported_features:
@@ -75,7 +77,7 @@ def _encode_path(path: str) -> str:
     return quote(path, safe="/=!$&'()+,:;@")
 
 
-def _add_action(file: NewFile, data_change: bool) -> Action:
+def _add_action(file: NewFile, data_change: bool) -> LogAction:
     return {
         "add": {
             "path": _encode_path(file.path),
@@ -88,7 +90,7 @@ def _add_action(file: NewFile, data_change: bool) -> Action:
     }
 
 
-def _remove_action(file: DataFile, data_change: bool) -> Action:
+def _remove_action(file: DataFile, data_change: bool) -> LogAction:
     removal = {
         "path": file.logged_path,
         "partitionValues": partition_of(file),

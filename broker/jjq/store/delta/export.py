@@ -21,12 +21,12 @@ from jjq.errors import CommitConflict, DataLoss, Forbidden, Hint, InvalidArgumen
 from jjq.reports import DeltaExport, Progress, no_progress
 from jjq.store.delta import maintenance, pacing
 from jjq.store.delta.appended import replaced_with_new_records
-from jjq.store.delta.location import Location
+from jjq.store.delta.location import DeltaLocation
 from jjq.store.delta.position import ExportPosition
-from jjq.store.delta.retention import Retention, choose_retention
+from jjq.store.delta.retention import ExportRetention, choose_retention
 from jjq.store.delta.source import ExportSource, position_of
 from jjq.store.delta.table import ExportTable
-from jjq.store.delta.update import Outcome, Update
+from jjq.store.delta.update import ExportOutcome, TableUpdate
 
 _log = logging.getLogger("jjq.topic")
 _OVERWRITE_HINT = Hint("pass overwrite=True to replace its rows", "add --overwrite to replace its rows")
@@ -74,7 +74,7 @@ class Exporter:
         self._jobs = jobs
         self._partition_by = partition_by
         self._progress = progress or no_progress
-        self._location = Location(location)
+        self._location = DeltaLocation(location)
         self._vacuum_at = -math.inf
         self._pacer = pacing.Pacer()
         self._logged_warnings: set[str] = set()
@@ -82,13 +82,13 @@ class Exporter:
     def run(self) -> DeltaExport:
         start_time = time.monotonic()
         backoff = Backoff(0.05, 2.0, jitter=True)
-        outcome = Outcome()
+        outcome = ExportOutcome()
         attempt = 0
         report = None
         while report is None:
             attempt += 1
             try:
-                with self._location.errors():
+                with self._location.translate_errors():
                     report = self._try_export(outcome, start_time, may_repeat=attempt < _ROUNDS)
             except (CommitConflict, TopicDeleted, DataLoss) as error:
                 limit = _ROUNDS if isinstance(error, DataLoss) else _ATTEMPTS
@@ -147,18 +147,18 @@ class Exporter:
     def _wait_for_space(self) -> None:
         self._warn_once(
             "updates rewrite much of this table, so the export now waits between them to keep the replaced files "
-            f"under {pacing.TABLES} times the table or 1 GiB. For less lag, lower --grace-hours, or set --interval "
+            f"under {pacing.BUDGET_IN_TABLE_SIZES} times the table or 1 GiB. For less lag, lower --grace-hours, or set --interval "
             "and allow more space"
         )
         if time.monotonic() >= self._vacuum_at:
-            with self._location.errors():
+            with self._location.translate_errors():
                 table = ExportTable.open(self._location)
                 if table is not None and not table.foreign_change:
                     retention = choose_retention(table.properties, self._grace_hours)
                     table.configure(retention.properties)
                     self._vacuum(table, retention)
 
-    def _try_export(self, outcome: Outcome, start_time: float, *, may_repeat: bool) -> DeltaExport | None:
+    def _try_export(self, outcome: ExportOutcome, start_time: float, *, may_repeat: bool) -> DeltaExport | None:
         """Update the table and return the report.
 
         With `may_repeat`, return None if records were removed in place meanwhile, because the export may have seen only
@@ -234,16 +234,18 @@ class Exporter:
         topic = self._open_topic()
         return ExportSource(topic.pinned(), topic.name, partition_by, metadata or (), skip=self._skips_loss)
 
-    def _update_table(self, table: ExportTable, source: ExportSource, retention: Retention, outcome: Outcome) -> Update:
+    def _update_table(
+        self, table: ExportTable, source: ExportSource, retention: ExportRetention, outcome: ExportOutcome
+    ) -> TableUpdate:
         if self._overwrite:
-            update = Update(table, source, outcome, self._progress)
+            update = TableUpdate(table, source, outcome, self._progress)
             update.overwrite()
             self._overwrite = False
         else:
             _check_updatable(table, source)
             table.configure(retention.properties)
             self._finish_replaced_topics(table, source, outcome)
-            update = Update(table, source, outcome, self._progress)
+            update = TableUpdate(table, source, outcome, self._progress)
             update.apply_changes()
         # `configure` also chooses the columns that get statistics, and the update may have changed the columns.
         table.configure(retention.properties)
@@ -256,15 +258,15 @@ class Exporter:
             )
         return update
 
-    def _finish_replaced_topics(self, table: ExportTable, source: ExportSource, outcome: Outcome) -> None:
+    def _finish_replaced_topics(self, table: ExportTable, source: ExportSource, outcome: ExportOutcome) -> None:
         """Copy the records that were appended before a replacement, so that streams get them."""
         for topic_id in replaced_with_new_records(table.position, source):
             try:
-                Update(table, source.of_replaced(topic_id), outcome, self._progress).apply_changes()
+                TableUpdate(table, source.of_replaced(topic_id), outcome, self._progress).apply_changes()
             except (TopicDeleted, DataLoss, Forbidden, InvalidArgument) as error:
                 self._warn_once(f"a stream misses the last rows before the topic was replaced: {error.message}")
 
-    def _vacuum(self, table: ExportTable, retention: Retention) -> None:
+    def _vacuum(self, table: ExportTable, retention: ExportRetention) -> None:
         maintenance.vacuum(table, retention)
         self._vacuum_at = time.monotonic() + _VACUUM_EVERY_S
 

@@ -20,13 +20,17 @@ from deltalake.transaction import AddAction
 from pyarrow import parquet
 
 from jjq.columns import compute as pc
-from jjq.store.delta.location import Location
-from jjq.store.delta.partition_values import as_text, checked_values, folder_of, unusable
+from jjq.store.delta.location import DeltaLocation
+from jjq.store.delta.partition_values import as_text, checked_values, folder_of, unusable_column_error
 
 CHUNK_BYTES = 64 << 20  # of the rows that are divided among partition values together
 FILE_BYTES = 64 << 20
 KEYED_FILE_BYTES = 4 << 20
-WITH_STATISTICS = ("_partition", "_offset", "_timestamp")  # those of other columns would keep erased values in the log
+STATISTICS_COLUMNS = (
+    "_partition",
+    "_offset",
+    "_timestamp",
+)  # those of other columns would keep erased values in the log
 _KEYED_FILES = 128  # beyond this number, the files of a keyed table grow
 _ROW_GROUP_BYTES = 32 << 20
 _WRITERS = 8
@@ -43,20 +47,20 @@ class NewFile(NamedTuple):
     rows: int
     partition: dict[str, str | None]
     written_ms: int
-    bounds: dict[str, dict[str, Any]]
+    column_statistics: dict[str, dict[str, Any]]
 
     @property
     def statistics(self) -> str:
-        return json.dumps({"numRecords": self.rows, **self.bounds})
+        return json.dumps({"numRecords": self.rows, **self.column_statistics})
 
     def action(self, *, data_change: bool) -> AddAction:
         return AddAction(self.path, self.size, self.partition, self.written_ms, data_change, self.statistics)
 
 
-class FileWriter:
+class DataFileWriter:
     """Writes files for a table that has `table_bytes` so far. `column` is its partition column."""
 
-    def __init__(self, location: Location, column: str | None, table_bytes: int, *, is_keyed: bool) -> None:
+    def __init__(self, location: DeltaLocation, column: str | None, table_bytes: int, *, is_keyed: bool) -> None:
         self._location = location
         self._partition_column = column
         self._table_bytes = table_bytes
@@ -82,7 +86,7 @@ class FileWriter:
                 chunk = chunk.combine_chunks()
                 values.update(checked_values(self._partition_column, chunk[self._partition_column]))
                 if len(values) > _MAX_VALUES:
-                    raise unusable(self._partition_column, f"more than {_MAX_VALUES:,} values")
+                    raise unusable_column_error(self._partition_column, f"more than {_MAX_VALUES:,} values")
                 numbered_rows = pa.table({"value": chunk[self._partition_column], "row": pc.arange(0, len(chunk))})
                 groups = numbered_rows.group_by("value", use_threads=False).aggregate([("row", "list")])
                 write_group = partial(self._write_group, self._partition_column, chunk)
@@ -153,7 +157,7 @@ class _MinMaxStatistics:
         self._extremes: dict[str, list[pa.Scalar]] = {}
 
     def add(self, rows: pa.Table) -> None:
-        for name in WITH_STATISTICS:
+        for name in STATISTICS_COLUMNS:
             if name in rows.column_names:
                 self._extremes.setdefault(name, []).extend(pc.min_max(rows[name]).values())
 

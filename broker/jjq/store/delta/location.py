@@ -52,7 +52,7 @@ class _RangeReader(io.RawIOBase):
         return data
 
 
-class Location:
+class DeltaLocation:
     """A folder or a bucket's prefix. `uri` and `options` are for `deltalake`."""
 
     def __init__(self, path_or_url: object) -> None:
@@ -69,7 +69,7 @@ class Location:
         self.options: dict[str, str] = {}
         check_path(self.folder.resolve().as_posix() if self.folder else unquote(self.uri))
         if self.folder is None:
-            with self.errors():
+            with self.translate_errors():
                 self._translate_url(url)
         elif self.folder.is_file():
             raise InvalidArgument(f"{self.name} is a file, and a Delta table needs a folder; choose another location")
@@ -103,7 +103,7 @@ class Location:
             self.options["aws_region"] = object_url.connect(url)[0].region
 
     @contextlib.contextmanager
-    def errors(self) -> Iterator[None]:
+    def translate_errors(self) -> Iterator[None]:
         """Turns the failures of `deltalake` and of the file system into jjq's errors."""
         try:
             yield
@@ -213,7 +213,7 @@ class Location:
                     if path.stat().st_mtime < before:
                         path.rmdir()
 
-    def unfinished(self, before: float) -> Iterator[str]:
+    def unfinished_files(self, before: float) -> Iterator[str]:
         """Yield the local temporary files from before a time. `deltalake` never lists them, so a vacuum leaves them."""
         if self.folder:
             for path in self.folder.rglob("*#[0-9]*"):

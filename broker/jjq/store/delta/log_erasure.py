@@ -16,7 +16,7 @@ from pyarrow import parquet
 
 from jjq.columns import compute as pc
 from jjq.loading.delta_folder import LOG, commit_versions, read_actions
-from jjq.store.delta.location import Location
+from jjq.store.delta.location import DeltaLocation
 from jjq.store.delta.position import SavedState
 from jjq.store.delta.table import ExportTable
 
@@ -25,7 +25,7 @@ _VERSIONED_FILE = re.compile(r"\.?(?P<version>\d{20})\.(?P<checkpoint>checkpoint
 
 def erase_ended_values(table: ExportTable, before: float) -> bool:
     """Erase the values that ended before a time, and return whether there were any. It is safe to interrupt and repeat."""
-    due_times = [end_time for end_time in table.saved.ended_at if end_time <= before]
+    due_times = [end_time for end_time in table.saved_state.ended_at if end_time <= before]
     if not due_times:
         return False
     location = table.location
@@ -52,7 +52,7 @@ def erase_ended_values(table: ExportTable, before: float) -> bool:
     return True
 
 
-def _first_commit_after(location: Location, versions: list[int], ended_at: float) -> int:
+def _first_commit_after(location: DeltaLocation, versions: list[int], ended_at: float) -> int:
     """Return the first of these versions that records an ending."""
 
     def records_ending(version: int) -> bool:
@@ -65,7 +65,7 @@ def _first_commit_after(location: Location, versions: list[int], ended_at: float
     return versions[bisect.bisect_left(versions, True, hi=len(versions) - 1, key=records_ending)]
 
 
-def _write_checkpoint(location: Location, version: int, up_to_ms: int) -> str:
+def _write_checkpoint(location: DeltaLocation, version: int, up_to_ms: int) -> str:
     """Write a checkpoint without the removals up to a time, and return its name."""
     DeltaTable(location.uri, version, storage_options=location.options).create_checkpoint()
     name = f"{version:020}.checkpoint.parquet"

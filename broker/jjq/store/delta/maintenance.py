@@ -11,10 +11,10 @@ from typing import NamedTuple
 from deltalake.exceptions import CommitFailedError
 
 from jjq.loading.delta_files import DataFile
-from jjq.store.delta.file_writer import FILE_BYTES, FileWriter
+from jjq.store.delta.file_writer import FILE_BYTES, DataFileWriter
 from jjq.store.delta.log_erasure import erase_ended_values
 from jjq.store.delta.partition_values import partition_of
-from jjq.store.delta.retention import Retention
+from jjq.store.delta.retention import ExportRetention
 from jjq.store.delta.table import ExportTable
 
 
@@ -31,7 +31,7 @@ _DATA_FILE = re.compile(r"(_change_data/)?([^/]+=[^/]*/)?part-\d+-[-0-9a-f]{36}[
 _UNFINISHED_COMMIT = re.compile(r"_delta_log/\d{20}\.json#\d+")
 
 
-def compact(table: ExportTable, writer: FileWriter) -> None:
+def compact(table: ExportTable, writer: DataFileWriter) -> None:
     """Merge the small files of each Delta partition that has many."""
     files_by_value: dict[object, list[DataFile]] = {}
     for file in table.files():
@@ -55,7 +55,7 @@ def _files_to_merge(files: list[DataFile], file_bytes: int) -> list[DataFile]:
     return []
 
 
-def vacuum(table: ExportTable, retention: Retention) -> None:
+def vacuum(table: ExportTable, retention: ExportRetention) -> None:
     """Delete what has outlived its retention.
 
     `deltalake` only lists the files. Its own vacuum would add two versions, and delete files that are not the table's.
@@ -71,7 +71,7 @@ def vacuum(table: ExportTable, retention: Retention) -> None:
     orphans = unused_paths - replaced_paths
     if orphans and hours < _ORPHAN_HOURS:
         orphans &= list_expired(_ORPHAN_HOURS, full=True)
-    orphans.update(table.location.unfinished(_hours_ago(max(hours, _ORPHAN_HOURS))))
+    orphans.update(table.location.unfinished_files(_hours_ago(max(hours, _ORPHAN_HOURS))))
     orphans = {path for path in orphans if _DATA_FILE.fullmatch(path) or _UNFINISHED_COMMIT.fullmatch(path)}
     if orphans:
         table.touch()  # a slow run can then no longer commit these files
@@ -79,7 +79,7 @@ def vacuum(table: ExportTable, retention: Retention) -> None:
     has_erased = erase_ended_values(table, log_cutoff)
     changed_before = math.inf if has_erased else _hours_ago(_ORPHAN_HOURS)
     table.location.remove_empty_partitions(changed_before)
-    if table.saved.version == table.delta.version():  # otherwise the commit with the position could go
+    if table.saved_state.version == table.delta.version():  # otherwise the commit with the position could go
         table.delta.cleanup_metadata()
 
 

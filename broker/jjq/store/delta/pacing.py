@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 
-TABLES = 10
+BUDGET_IN_TABLE_SIZES = 10
 MIN_BUDGET_BYTES = 1 << 30
 
 
@@ -21,7 +21,7 @@ class Pacer:
 
     def record(self, now: float, replaced_bytes: int, table_bytes: int, retained_s: float) -> None:
         table_bytes = max(table_bytes, replaced_bytes)  # the update may have shrunk it
-        budget = max(TABLES * table_bytes, MIN_BUDGET_BYTES)
+        budget = max(BUDGET_IN_TABLE_SIZES * table_bytes, MIN_BUDGET_BYTES)
         # One table is the allowance, and one more is for the update that exceeds it.
         seconds_per_byte = retained_s / (budget - 2 * table_bytes)
         self._repaid_at = max(self._repaid_at, now) + replaced_bytes * seconds_per_byte

@@ -32,12 +32,12 @@ def checked_values(column: str, values: pa.Array) -> list[Any]:
     try:
         distinct_values: list[Any] = values.unique().to_pylist()
     except (OverflowError, ValueError):
-        raise unusable(column, "a date outside the years 1 to 9999") from None
+        raise unusable_column_error(column, "a date outside the years 1 to 9999") from None
     for value in distinct_values:
         if value in ("", _NULL_FOLDER):
-            raise unusable(column, f"the value {value!r}, which Delta Lake would read as null")
+            raise unusable_column_error(column, f"the value {value!r}, which Delta Lake would read as null")
         if isinstance(value, str) and len(folder_of(column, value).encode()) > _NAME_BYTES:
-            raise unusable(
+            raise unusable_column_error(
                 column, f"the value {short_repr(value)}, whose folder's name would exceed {_NAME_BYTES} bytes"
             )
     return distinct_values
@@ -54,7 +54,7 @@ def partition_of(file: DataFile) -> dict[str, str | None]:
     return {column: as_text(value) for column, value in file.partition.items()}
 
 
-def unusable(column: str, problem: str) -> InvalidArgument:
+def unusable_column_error(column: str, problem: str) -> InvalidArgument:
     return InvalidArgument(
         f"the partition column {column!r} has {problem}; correct the rows, or overwrite the Delta table with another "
         "partition column or without one"

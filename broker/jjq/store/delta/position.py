@@ -30,7 +30,7 @@ class ExportPosition(NamedTuple):
     def records(self) -> int:
         return sum(self.ends) - sum(self.starts)
 
-    def outdated(self) -> ExportPosition:
+    def as_outdated(self) -> ExportPosition:
         """Return these offsets for a copy whose rows must be compared again. No topic extends it, in any release."""
         return self._replace(redacted_at=-1)
 

@@ -24,7 +24,7 @@ _SECONDS = {
 _TERM = rf"(\d+(?:\.\d+)?)\s+({'|'.join(_SECONDS)})s?"
 
 
-class Retention(NamedTuple):
+class ExportRetention(NamedTuple):
     """How long a copy keeps its replaced files and its log.
 
     `properties` are those that the table should have. `warnings` tell the user what became of their own values.
@@ -36,7 +36,7 @@ class Retention(NamedTuple):
     warnings: list[str]
 
 
-def choose_retention(old_properties: Mapping[str, str], grace_hours: int | None) -> Retention:
+def choose_retention(old_properties: Mapping[str, str], grace_hours: int | None) -> ExportRetention:
     """Combine a table's properties with the grace period that the caller gave, if any."""
     saved_grace = int(old_properties.get(GRACE_PROPERTY, _DEFAULT_GRACE_HOURS))
     grace = saved_grace if grace_hours is None else grace_hours
@@ -49,8 +49,8 @@ def choose_retention(old_properties: Mapping[str, str], grace_hours: int | None)
         GRACE_PROPERTY: str(grace),
         "delta.checkpointInterval": "10",
         "delta.enableExpiredLogCleanup": "false",  # another engine could remove the commit that has the position
-        LOG_PROPERTY: interval(grace),
-        FILES_PROPERTY: interval(max(1, file_hours)),
+        LOG_PROPERTY: format_interval(grace),
+        FILES_PROPERTY: format_interval(max(1, file_hours)),
     }
     if FILES_PROPERTY in longer_values:
         file_hours = min(file_hours, hours[FILES_PROPERTY])
@@ -58,7 +58,7 @@ def choose_retention(old_properties: Mapping[str, str], grace_hours: int | None)
         properties[_EXTENDED_PROPERTY] = str(file_hours)
     for name, text in longer_values.items():
         is_portable = re.fullmatch(r"interval \d+ [a-z]+", text)  # `deltalake` ignores Spark's other forms
-        properties[name] = text if is_portable else interval(hours[name])
+        properties[name] = text if is_portable else format_interval(hours[name])
     warnings = [
         f"{name} was {text!r}, and now follows the grace period of {grace:,} h; --grace-hours changes that"
         for name, text in user_values.items()
@@ -70,10 +70,10 @@ def choose_retention(old_properties: Mapping[str, str], grace_hours: int | None)
             f"{file_hours:,} h, and removed partition values in the log for {max(log_hours, file_hours):,} h. A stream "
             f"can be {min(log_hours, file_hours):,} h behind. --grace-hours sets the time for the files"
         )
-    return Retention(file_hours, log_hours, properties, warnings)
+    return ExportRetention(file_hours, log_hours, properties, warnings)
 
 
-def interval(hours: int) -> str:
+def format_interval(hours: int) -> str:
     return f"interval {hours} hours"
 
 
@@ -86,7 +86,7 @@ def _custom_values(properties: Mapping[str, str], grace: int) -> dict[str, str]:
     return {
         name: properties[name]
         for name, hours in jjq_hours.items()
-        if name in properties and properties[name] not in map(interval, hours)
+        if name in properties and properties[name] not in map(format_interval, hours)
     }
 
 

@@ -21,7 +21,7 @@ from jjq.store.delta.layout import ExportLayout, delta_type
 from jjq.store.delta.position import ExportPosition
 
 Batches = Iterator[pa.RecordBatch]
-Ranges = Mapping[int, Sequence[range]]  # ascending offsets by partition; no entry or range is empty
+RangesByPartition = Mapping[int, Sequence[range]]  # ascending offsets by partition; no entry or range is empty
 
 
 def position_of(topic: Topic) -> ExportPosition:
@@ -68,12 +68,12 @@ class ExportSource:
         old_topic = self.topic.pinned(topic_id)
         return ExportSource(old_topic, self.position.name, self._partition_by, self._metadata, skip=self._skips_loss)
 
-    def rows(self, schema: pa.Schema, excluded: Ranges) -> Batches:
+    def rows(self, schema: pa.Schema, excluded_ranges: RangesByPartition) -> Batches:
         """Yield some columns of the table, without the records at some offsets."""
         for records in self._scan_topic(schema):
-            yield self.convert(_exclude_ranges(records, excluded), schema)
+            yield self.convert(_exclude_ranges(records, excluded_ranges), schema)
 
-    def rows_with(self, values: Collection[Any], excluded: Ranges) -> Batches:
+    def rows_with_values(self, values: Collection[Any], excluded_ranges: RangesByPartition) -> Batches:
         """Yield the rows that have these partition values, without the records at some offsets."""
         assert self.layout.partition is not None
         if not values:
@@ -81,11 +81,11 @@ class ExportSource:
         filter_omits_base = self.has_base_snapshots and not self.key
         where = None if filter_omits_base else self.layout.condition(values)
         for records in self._scan_topic(self.schema, where=where):
-            rows = self.convert(_exclude_ranges(records, excluded), self.schema)
+            rows = self.convert(_exclude_ranges(records, excluded_ranges), self.schema)
             column = rows[self.layout.partition.name]
             yield rows.filter(pc.is_in(column, pa.array(values, column.type)))
 
-    def rows_within(self, schema: pa.Schema, ranges: Ranges) -> Batches:
+    def rows_within(self, schema: pa.Schema, ranges: RangesByPartition) -> Batches:
         """Yield the records at some offsets of a topic without a key."""
         start_offsets = {partition: offsets[0].start for partition, offsets in ranges.items()}
         reaches_base = any(start < self.position.starts[partition] for partition, start in start_offsets.items())
@@ -169,11 +169,11 @@ class ExportSource:
             raise CommitConflict(f"the columns of topic {self.position.name!r} changed during the export; run again")
 
 
-def _exclude_ranges(records: pa.RecordBatch, ranges: Ranges) -> pa.RecordBatch:
+def _exclude_ranges(records: pa.RecordBatch, ranges: RangesByPartition) -> pa.RecordBatch:
     return records.filter(pc.invert(_is_within(records, ranges))) if ranges else records
 
 
-def _is_within(records: pa.RecordBatch, ranges: Ranges) -> pa.Array:
+def _is_within(records: pa.RecordBatch, ranges: RangesByPartition) -> pa.Array:
     offsets = records["_offset"]
     mask = pa.repeat(False, len(records))
     for partition in records["_partition"].unique().to_pylist():

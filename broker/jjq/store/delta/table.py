@@ -25,10 +25,10 @@ from jjq.loading.delta import GRACE_PROPERTY
 from jjq.loading.delta_files import MAPPING_PROPERTY, DataFile, FileReader, list_files
 from jjq.loading.delta_folder import LOG, read_ahead
 from jjq.store.delta.column_changes import column_types, has_renamed_fields, only_adds_fields, with_comments
-from jjq.store.delta.direct_commit import Action, file_actions, has_foreign_spelling, schema_action, write_commit
-from jjq.store.delta.file_writer import WITH_STATISTICS, NewFile
+from jjq.store.delta.direct_commit import LogAction, file_actions, has_foreign_spelling, schema_action, write_commit
+from jjq.store.delta.file_writer import STATISTICS_COLUMNS, NewFile
 from jjq.store.delta.layout import ExportLayout, PartitionColumn
-from jjq.store.delta.location import Location
+from jjq.store.delta.location import DeltaLocation
 from jjq.store.delta.partition_values import partition_of
 from jjq.store.delta.position import ExportPosition, SavedState
 
@@ -50,10 +50,10 @@ class ExportTable:
 
     foreign_change: str | None = None
 
-    def __init__(self, location: Location, delta: DeltaTable) -> None:
+    def __init__(self, location: DeltaLocation, delta: DeltaTable) -> None:
         self.location = location
         self.delta = delta
-        self.saved = SavedState(ExportPosition(""), version=-1)
+        self.saved_state = SavedState(ExportPosition(""), version=-1)
         self.replaced_bytes = 0
         self._files: list[DataFile] | None = None
         self._read_history()
@@ -62,15 +62,15 @@ class ExportTable:
             delta.update_incremental()
             if delta.version() != loaded_version:
                 raise CommitConflict(f"another writer is committing to {location.name}; run again")
-        if not self.saved.exact_removals and has_foreign_spelling(self.files()):
-            self.saved = self.saved._replace(position=self.position.outdated())
+        if not self.saved_state.exact_removals and has_foreign_spelling(self.files()):
+            self.saved_state = self.saved_state._replace(position=self.position.as_outdated())
         mapping = self.properties.get(MAPPING_PROPERTY, "none").lower()
         self._is_mapped = mapping != "none"
         if mapping == "id" or has_renamed_fields(self.schema):
             self._require_no_mapping()
 
     @classmethod
-    def open(cls, location: Location) -> ExportTable | None:
+    def open(cls, location: DeltaLocation) -> ExportTable | None:
         """Open a copy, or return None if the location is empty. Raises InvalidArgument if it holds anything else."""
         entries = location.entries()
         if LOG in entries:
@@ -85,7 +85,7 @@ class ExportTable:
 
     @classmethod
     def create(
-        cls, location: Location, table_id: str, layout: ExportLayout, properties: Mapping[str, str]
+        cls, location: DeltaLocation, table_id: str, layout: ExportLayout, properties: Mapping[str, str]
     ) -> ExportTable:
         """Commit an empty first version, so that the next run recognises the files of a killed one."""
         delta = DeltaTable.create(
@@ -102,7 +102,7 @@ class ExportTable:
 
     @property
     def position(self) -> ExportPosition:
-        return self.saved.position
+        return self.saved_state.position
 
     @property
     def properties(self) -> dict[str, str]:
@@ -181,7 +181,7 @@ class ExportTable:
         features = self.delta.protocol().reader_features or ()
         if '"timestamp_ntz"' in columns.to_json() and "timestampNtz" not in features:
             add_feature = partial(self.delta.alter.add_feature, TableFeatures.TimestampWithoutTimezone, True)
-            self._commit(self.position.outdated(), add_feature)
+            self._commit(self.position.as_outdated(), add_feature)
         self.replaced_bytes += self.size()
         self._record_ended_values(added_files, self.files())
         names = _partition_names(layout)
@@ -208,13 +208,15 @@ class ExportTable:
 
     def forget_endings(self, up_to: float) -> None:
         """Record that the log no longer names the partition values that ended up to a time."""
-        self.saved = self.saved._replace(ended_at=[moment for moment in self.saved.ended_at if moment > up_to])
+        self.saved_state = self.saved_state._replace(
+            ended_at=[moment for moment in self.saved_state.ended_at if moment > up_to]
+        )
         self.touch()
 
     def _read_history(self) -> None:
         for version, description in zip(itertools.count(self.delta.version(), -1), self.delta.history(), strict=False):
             if state := SavedState.from_description(description):
-                self.saved = state
+                self.saved_state = state
                 if state.version != version:  # the history omits such commits
                     self.foreign_change = self.foreign_change or "a commit has no description"
                 return
@@ -237,7 +239,9 @@ class ExportTable:
         live_values = {tuple(partition_of(file).items()) for file in set(self.files()) - set(removed_files)}
         live_values.update(tuple(file.partition.items()) for file in added_files)
         if self.foreign_change or any(tuple(partition_of(file).items()) not in live_values for file in removed_files):
-            self.saved = self.saved._replace(ended_at=[*self.saved.ended_at[:_MAX_ENDINGS], time.time()])
+            self.saved_state = self.saved_state._replace(
+                ended_at=[*self.saved_state.ended_at[:_MAX_ENDINGS], time.time()]
+            )
 
     def _commit_files(
         self,
@@ -265,18 +269,18 @@ class ExportTable:
         operation(**_commit_options(state))
         self._advance_to(state)
 
-    def _commit_directly(self, position: ExportPosition, actions: Sequence[Action]) -> None:
+    def _commit_directly(self, position: ExportPosition, actions: Sequence[LogAction]) -> None:
         state = self._next_state(position)
         write_commit(self.location, self.delta, state, actions)
         self._advance_to(state)
 
     def _next_state(self, position: ExportPosition) -> SavedState:
-        return SavedState(position, self.delta.version() + 1, self.saved.ended_at)
+        return SavedState(position, self.delta.version() + 1, self.saved_state.ended_at)
 
     def _advance_to(self, state: SavedState) -> None:
         if self.delta.version() != state.version:  # a commit of files does not advance it
             self.delta.load_as_version(state.version)
-        self.saved = state
+        self.saved_state = state
         self._files = None
 
 
@@ -284,7 +288,7 @@ def _partition_names(layout: ExportLayout) -> list[str]:
     return [layout.partition.name] if layout.partition else []
 
 
-def _occupied_error(location: Location, content: str) -> InvalidArgument:
+def _occupied_error(location: DeltaLocation, content: str) -> InvalidArgument:
     return InvalidArgument(f"{location.name} holds {content}; choose an empty location")
 
 
@@ -297,5 +301,5 @@ def _commit_options(state: SavedState) -> dict[str, Any]:
 
 def _with_statistics(properties: Mapping[str, str], schema: pa.Schema) -> dict[str, str]:
     """Add the columns that have statistics. Spark refuses to write to a table that names a missing one."""
-    names = [name for name in schema.names if name in WITH_STATISTICS]
+    names = [name for name in schema.names if name in STATISTICS_COLUMNS]
     return {**properties, "delta.dataSkippingStatsColumns": ",".join(names)}

@@ -23,7 +23,7 @@ from jjq.reports import Progress
 from jjq.store.delta.appended import appended_ranges, may_have_returned_rows, warn_of_missed_rows
 from jjq.store.delta.changed_keys import ChangedKeys
 from jjq.store.delta.digests import differing_values
-from jjq.store.delta.file_writer import FileWriter, NewFile
+from jjq.store.delta.file_writer import DataFileWriter, NewFile
 from jjq.store.delta.position import ExportPosition
 from jjq.store.delta.row_matches import Matches, count_matches, find_matches, read_other_rows
 from jjq.store.delta.source import Batches, ExportSource
@@ -31,7 +31,7 @@ from jjq.store.delta.table import ExportTable
 
 
 @dataclass
-class Outcome:
+class ExportOutcome:
     """What the commits of one run have done; see `DeltaExport`."""
 
     action: Literal["none", "append", "rewrite"] = "none"
@@ -47,22 +47,22 @@ class Outcome:
         self.action = "rewrite"
 
 
-class Update:
+class TableUpdate:
     """One update of a copy from its source. Call either `apply_changes` or `overwrite`, once."""
 
-    def __init__(self, table: ExportTable, source: ExportSource, outcome: Outcome, progress: Progress) -> None:
+    def __init__(self, table: ExportTable, source: ExportSource, outcome: ExportOutcome, progress: Progress) -> None:
         self._table = table
         self._source = source
         self._outcome = outcome
         self._progress = progress
         self._old_position = table.position
         self._new_position = source.position
-        self._column = source.layout.partition.name if source.layout.partition else None
-        self.writer = FileWriter(table.location, self._column, table.size(), is_keyed=bool(source.key))
+        self._partition_column = source.layout.partition.name if source.layout.partition else None
+        self.writer = DataFileWriter(table.location, self._partition_column, table.size(), is_keyed=bool(source.key))
         warn_of_missed_rows(table, source)
         self._appended_ranges = appended_ranges(table, source)
         # If the run ends before the append, the next one must find the same records again.
-        self._after_rewrite = self._old_position.outdated() if self._appended_ranges else self._new_position
+        self._position_after_rewrite = self._old_position.as_outdated() if self._appended_ranges else self._new_position
 
     def apply_changes(self) -> None:
         if not self._try_add_columns():
@@ -102,14 +102,14 @@ class Update:
         )
         if files and not self._table.files():
             self._hide_returned_rows(files)
-        self._table.overwrite(self._after_rewrite, files, self._source.layout)
+        self._table.overwrite(self._position_after_rewrite, files, self._source.layout)
         self._outcome.count_rewrite(files)
 
     def _reconcile(self) -> None:
-        if self._column is None:
+        if self._partition_column is None:
             self._rewrite_all()
         else:
-            self._rewrite_differing_values(self._column, self._source.schema, self._after_rewrite)
+            self._rewrite_differing_values(self._partition_column, self._source.schema, self._position_after_rewrite)
 
     def _rewrite_differing_values(self, column: str, schema: pa.Schema, position: ExportPosition) -> None:
         old_files = self._table.files()
@@ -121,7 +121,9 @@ class Update:
         )
         values = differing_values(column, copy_rows, topic_rows)
         values.update(file.partition[column].as_py() for file in old_files if file.rows == 0)  # of a killed run
-        files = self._write_files(self._source.rows_with(values, self._appended_ranges), self._new_position.records)
+        files = self._write_files(
+            self._source.rows_with_values(values, self._appended_ranges), self._new_position.records
+        )
         stale_files = [file for file in old_files if file.partition[column].as_py() in values]
         if files and not stale_files:
             stale_files = self._hide_returned_rows(files)
@@ -135,13 +137,15 @@ class Update:
         if not may_have_returned_rows(self._old_position, self._source):
             return []
         empty_file = self.writer.write_empty(new_files[0].partition, self._table.schema)
-        self._table.append(self._old_position.outdated(), [empty_file])
+        self._table.append(self._old_position.as_outdated(), [empty_file])
         return [file for file in self._table.files() if file.path == empty_file.path]
 
     def _remove_expired_rows(self) -> None:
         position = self._old_position._replace(starts=self._new_position.starts[: len(self._old_position.starts)])
-        if self._column is not None:
-            self._rewrite_differing_values(self._column, self._source.layout.select([self._column]), position)
+        if self._partition_column is not None:
+            self._rewrite_differing_values(
+                self._partition_column, self._source.layout.select([self._partition_column]), position
+            )
             return
         start_offsets = pa.array(self._new_position.starts, pa.int64())
 

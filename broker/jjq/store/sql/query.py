@@ -18,7 +18,7 @@ from jjq.errors import Forbidden, InvalidArgument, InvalidName, TopicDeleted, To
 from jjq.model import TopicOffsets
 from jjq.plans.provenance import record_read_points
 from jjq.store.sql.dataset import TopicDataset
-from jjq.store.sql.statement import Names
+from jjq.store.sql.statement import QueryNames
 
 _SETTINGS: dict[str, Any] = {
     "python_enable_replacements": False,  # names would resolve to this module's variables
@@ -49,7 +49,7 @@ def require_duckdb() -> Any:
     return duckdb
 
 
-class Query:
+class QueryBinder:
     """Binds one query to the topics that it names. `topic` and `offsets` are the store's methods."""
 
     def __init__(
@@ -59,13 +59,13 @@ class Query:
         stored_views: Callable[[], Views],
         on_data_loss: str,
     ) -> None:
-        self._topic = topic
-        self._offsets = offsets
+        self._open_topic = topic
+        self._read_offsets = offsets
         self._on_data_loss = on_data_loss
         self._stored_views = stored_views
         self._duckdb = require_duckdb()
         self._connection = self._duckdb.connect(config=_SETTINGS)
-        self._points: dict[str, tuple[Topic, ReadPoint]] = {}
+        self._read_points: dict[str, tuple[Topic, ReadPoint]] = {}
         self._views: dict[str, str] = {}  # the topic of each view; DuckDB's names ignore case
 
     def bind(self, text: str, params: Any) -> Any:
@@ -73,12 +73,12 @@ class Query:
         if not isinstance(text, str):
             raise InvalidArgument(f"query must be SQL text, not {type(text).__name__}")
         try:
-            names = Names.of(self._connection, text)
+            names = QueryNames.of(self._connection, text)
             topic_names = across_replacements(lambda: self._resolve_tables(sorted(names.tables)))
             for path, name in topic_names.items():
-                topic, point = self._points[name]
+                topic, point = self._read_points[name]
                 self._add_view(path, topic, point, names.columns)
-            record_read_points(self._connection, self._points.values())
+            record_read_points(self._connection, self._read_points.values())
             return self._connection.sql(text, params=params)
         except self._duckdb.Error as error:
             raise InvalidArgument(str(error)) from error
@@ -88,12 +88,12 @@ class Query:
         topics_by_path = self._find_topics(paths)
         topics = {topic.name: topic for topic in topics_by_path.values()}
         rows = {name: topic.row for name, topic in topics.items()}
-        offsets = self._offsets(list(topics))
+        offsets = self._read_offsets(list(topics))
         for name, topic in topics.items():
             if name not in offsets or offsets[name].id != topic.id:
                 message = f"topic {name!r} was replaced or renamed while the query started; run it again"
                 raise TopicDeleted(message, topic=name, topic_id=topic.id)
-            self._points[name] = topic, ReadPoint._at(rows[name], offsets[name].partitions)
+            self._read_points[name] = topic, ReadPoint._at(rows[name], offsets[name].partitions)
             topic.refresh()  # its columns now fit every record before the end offsets
         return {path: topic.name for path, topic in topics_by_path.items()}
 
@@ -110,12 +110,12 @@ class Query:
         """The table's topic, or None for a file."""
         name = table_names.prefix_of(path[:-1]) + path[-1]
         try:
-            topic = self._topic(name)
+            topic = self._open_topic(name)
         except (TopicNotFound, InvalidName, Forbidden):
             may_be_file = len(path) == 1 and "." in name
             if may_be_file and glob.glob(os.path.expanduser(name), recursive=True):
                 return None
-            other_spelling = table_names.in_other_case(self._offsets, name)
+            other_spelling = table_names.in_other_case(self._read_offsets, name)
             view = find_view(self._stored_views(), name)
             if view is not None and (view == name or other_spelling is None):
                 raise InvalidArgument(
@@ -123,7 +123,7 @@ class Query:
                 ) from None
             if other_spelling is None:
                 raise
-            topic = self._topic(other_spelling)
+            topic = self._open_topic(other_spelling)
         topic.refresh()
         return topic
 

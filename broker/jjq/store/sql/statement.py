@@ -25,15 +25,15 @@ _ADVICE = {
 
 
 @dataclass
-class Names:
+class QueryNames:
     """The dotted names of a query's tables, and the lower-case names of the columns that it mentions."""
 
     tables: set[tuple[str, ...]] = field(default_factory=set)
     columns: set[str] = field(default_factory=set)
-    _compared: set[str] = field(default_factory=set)  # metadata columns that the query would compare implicitly
+    _compared_columns: set[str] = field(default_factory=set)  # metadata columns that the query would compare implicitly
 
     @classmethod
-    def of(cls, connection: Any, query: str) -> Names:
+    def of(cls, connection: Any, query: str) -> QueryNames:
         """Parses a query and collects its names. Raises InvalidArgument unless it is one query that can run."""
         statements = connection.extract_statements(query)
         if len(statements) != 1:
@@ -45,7 +45,7 @@ class Names:
             raise _not_a_query_error(kind)
         names = cls()
         names._visit(tree, {})
-        metadata = names.columns & names._compared
+        metadata = names.columns & names._compared_columns
         if metadata:
             raise InvalidArgument(
                 f"the query mentions {min(metadata)}, so NATURAL JOIN, PIVOT, or * with DISTINCT, GROUP BY ALL, UNION, "
@@ -95,11 +95,11 @@ class Names:
         else:
             star_columns = star_columns.union(*children.values())
         if node.get("type") == "PIVOT" and node["aggregates"]:
-            pivot_names = Names()
+            pivot_names = QueryNames()
             pivot_names._visit([node["aggregates"], node["pivots"]], ctes)
             star_columns = set() if node["groups"] else star_columns - pivot_names.columns
         if _compares_all_columns(node):
-            self._compared |= star_columns
+            self._compared_columns |= star_columns
         return star_columns
 
 

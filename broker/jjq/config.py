@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, fields, replace
 from datetime import timedelta
 from typing import Any
 
-from jjq.base.checks import check_int, flag, short_repr, size
+from jjq.base.checks import check_bool, check_int, parse_size, short_repr
 from jjq.base.clock import format_duration, parse_duration
 from jjq.base.pickling import loads_older_pickles
 from jjq.base.suggestions import did_you_mean
@@ -119,7 +119,7 @@ class TopicConfig:
         _check_choice("when_full", self.when_full, WHEN_FULL)
         if self.local_retention_bytes is not None:
             check_int(self.local_retention_bytes, "local_retention_bytes")
-        flag(self.ephemeral, "ephemeral")
+        check_bool(self.ephemeral, "ephemeral")
         _check_choice("cleanup_policy", self.cleanup_policy, ("delete", "compact"))
         limits = (self.retention_us, self.retention_bytes, self.retention_segments, self.ephemeral)
         if self.cleanup_policy == "compact" and any(limits):
@@ -216,7 +216,9 @@ def normalise_settings(settings: Mapping[str, Any], beside: Sequence[str] = ()) 
                 )
             field_values[_DURATIONS[name]] = parse_duration(value, name)
         elif name in known_names:
-            field_values[name] = size(value, name) if name.endswith("_bytes") and isinstance(value, str) else value
+            field_values[name] = (
+                parse_size(value, name) if name.endswith("_bytes") and isinstance(value, str) else value
+            )
         else:
             names = sorted({*known_names, *_DURATIONS, *beside})
             hint = did_you_mean(name, names, "'") or f"available: {', '.join(names)}"

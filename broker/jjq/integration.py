@@ -21,26 +21,26 @@ from jjq.api.produce.checking_stage import CheckingStage
 from jjq.api.views import Views, find_view
 from jjq.api.writer_positions import SubscriberOwner
 from jjq.backends import preload
-from jjq.base.background import overlapped
+from jjq.base.background import map_concurrently
 from jjq.base.backoff import Backoff
-from jjq.base.checks import counted, reject_tilde, short_repr, unique
+from jjq.base.checks import counted, reject_duplicate_keys, reject_tilde, short_repr
 from jjq.base.clock import format_duration, host, parse_instant, to_us
 from jjq.base.names import is_hidden
-from jjq.base.offset_ranges import behind
+from jjq.base.offset_ranges import ranges_after
 from jjq.base.suggestions import did_you_mean
 from jjq.base.urls import is_connection_string, is_database_url, without_password
 from jjq.client.detached import DetachedTopic
 from jjq.columns import compute
-from jjq.columns.casting import cast, conform, convertible
-from jjq.columns.declared_key import DELETED, KeyFormat, declare, declare_sequence
-from jjq.columns.evolution import as_version, can_represent, can_represent_fields, merge_schemas
+from jjq.columns.casting import can_cast, cast, conform
+from jjq.columns.declared_key import DELETED, KeyFormat, declare_key, declare_sequence
+from jjq.columns.evolution import can_represent, can_represent_fields, convert_to_version, merge_schemas
 from jjq.columns.headers import headers_array
 from jjq.columns.json_values import json_text, jsonable
 from jjq.columns.records import python_value
 from jjq.columns.schema import check_schema, describe_unknown_columns, is_reserved, match_names
 from jjq.config import DEFAULT_COMPRESSION, MAX_PARTITIONS, MAX_RECORD_BYTES, has_bases
 from jjq.decoding.inference import common_schema
-from jjq.decoding.names import RESCUED, Rules
+from jjq.decoding.names import RESCUED, TableRules
 from jjq.decoding.protobuf_history import FieldHistory
 from jjq.decoding.protobuf_settings import with_compiled_proto, with_proto_content
 from jjq.errors import Hint
@@ -52,14 +52,14 @@ from jjq.filters.predicates import (
     Compare,
     IsNull,
     Junction,
-    Matches,
     OneOf,
     Predicate,
-    paths,
+    TextMatch,
+    column_paths,
 )
 from jjq.filters.probe import Probe
 from jjq.filters.pruning import Filter, intersect
-from jjq.format.fields import leaf_paths, name_of, narrowed
+from jjq.format.fields import leaf_paths, select_field_paths, statistics_name
 from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.format.statistics import Bounds
 from jjq.history.queries import QueryInfo, QueryRecord, WrittenTopic, topics_in, unselected_topics_in
@@ -165,7 +165,6 @@ __all__ = [
     "KeyFormat",
     "LogAccess",
     "LogPosition",
-    "Matches",
     "OffsetInterval",
     "OneOf",
     "Overwrite",
@@ -179,7 +178,6 @@ __all__ = [
     "QueryRecord",
     "RemovalWatch",
     "RowSummary",
-    "Rules",
     "RunId",
     "Scan",
     "StageOwner",
@@ -187,15 +185,16 @@ __all__ = [
     "Swap",
     "TablePart",
     "TableRead",
+    "TableRules",
     "TableSnapshot",
     "TargetPosition",
+    "TextMatch",
     "WritePlan",
     "WriterBatch",
     "WrittenTopic",
     "across_replacements",
     "aligned_rows",
-    "as_version",
-    "behind",
+    "can_cast",
     "can_represent",
     "can_represent_fields",
     "cast",
@@ -213,13 +212,14 @@ __all__ = [
     "check_range",
     "check_schema",
     "check_version_order",
+    "column_paths",
     "common_schema",
     "compute",
     "conform",
-    "convertible",
+    "convert_to_version",
     "count_older_rows",
     "counted",
-    "declare",
+    "declare_key",
     "declare_sequence",
     "decoder",
     "describe_unknown_columns",
@@ -250,22 +250,20 @@ __all__ = [
     "leaf_paths",
     "lookup_parts",
     "maintain_while_present",
+    "map_concurrently",
     "match_names",
     "matching_values",
     "merge_schemas",
-    "name_of",
-    "narrowed",
     "offset_ranges_by_time",
-    "overlapped",
     "parse_instant",
     "parse_where",
-    "paths",
     "plan_append",
     "plan_first_batch",
     "plan_overwrite",
     "plan_pieces",
     "preload",
     "python_value",
+    "ranges_after",
     "read_before",
     "read_feed",
     "read_latest",
@@ -273,6 +271,7 @@ __all__ = [
     "rebase",
     "record_keys",
     "refuse_omitted_base",
+    "reject_duplicate_keys",
     "reject_tilde",
     "resolve_times",
     "resume_at",
@@ -280,8 +279,10 @@ __all__ = [
     "rewound_writers",
     "round_up_to_version",
     "run_with_call",
+    "select_field_paths",
     "short_repr",
     "starting_offsets",
+    "statistics_name",
     "store_identity",
     "store_time_us",
     "stored_views",
@@ -292,7 +293,6 @@ __all__ = [
     "topic_to_read_at",
     "topics_in",
     "translate",
-    "unique",
     "unselected_topics_in",
     "version_of",
     "versions_after",

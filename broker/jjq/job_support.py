@@ -4,23 +4,23 @@ It is separate from `jjq.integration` so that Spark's workers do not import the 
 between versions.
 """
 
-from jjq.base.terminal import safe
+from jjq.base.terminal import escape_controls
 from jjq.base.urls import hide_passwords
 from jjq.loading import options
 from jjq.loading.csv_reader import CsvReader
 from jjq.loading.inference import infer_schema
-from jjq.loading.ledger import Ledger
+from jjq.loading.ledger import ConventionLedger
 from jjq.loading.names import describe_unknown
-from jjq.loading.sources import Input, Source
+from jjq.loading.sources import InputFile, InputSource
 
 __all__ = [
+    "ConventionLedger",
     "CsvReader",
-    "Input",
-    "Ledger",
-    "Source",
+    "InputFile",
+    "InputSource",
     "describe_unknown",
+    "escape_controls",
     "hide_passwords",
     "infer_schema",
     "options",
-    "safe",
 ]

@@ -13,10 +13,10 @@ from typing import Any, Literal, NamedTuple, TypeVar
 import pyarrow as pa
 
 from jjq._ranges import PositionRange as PositionRange
-from jjq.base.checks import unique
-from jjq.base.names import DRAFT as DRAFT
+from jjq.base.checks import reject_duplicate_keys
+from jjq.base.names import DRAFT_PREFIX as DRAFT_PREFIX
 from jjq.base.names import check_name as check_name
-from jjq.base.names import check_named as check_named
+from jjq.base.names import check_name_is_current as check_name_is_current
 from jjq.base.names import check_topic as check_topic
 from jjq.base.names import is_hidden as is_hidden
 from jjq.base.names import is_replaced as is_replaced
@@ -387,7 +387,7 @@ class StagedFile:
     def from_json(cls, text: str) -> StagedFile:
         """The inverse of `to_json`. Raises InvalidArgument."""
         try:
-            values = json.loads(text, object_pairs_hook=unique)
+            values = json.loads(text, object_pairs_hook=reject_duplicate_keys)
             if "data" in values:
                 values["data"] = base64.b64decode(values["data"], validate=True)
             kind: type[StagedFile] = cls

@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass, fields
 from typing import Any, Self
 from urllib.parse import urlsplit
 
-from jjq.base.checks import check_int, flag, short_repr
+from jjq.base.checks import check_bool, check_int, short_repr
 from jjq.base.pickling import loads_older_pickles
 from jjq.base.suggestions import did_you_mean
 from jjq.errors import InvalidArgument
@@ -96,7 +96,7 @@ class PipeSettings(Decoding):
             _check_choice("on_error", self.on_error, ON_ERROR)
         if (
             self.allow_new_columns is not None
-            and flag(self.allow_new_columns, "allow_new_columns")
+            and check_bool(self.allow_new_columns, "allow_new_columns")
             and not self.is_mirror
         ):
             raise InvalidArgument("allow_new_columns needs the format debezium; other pipes always add columns")

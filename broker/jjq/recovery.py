@@ -6,7 +6,7 @@ import os
 from functools import partial
 from pathlib import Path
 
-from jjq.base.checks import flag
+from jjq.base.checks import check_bool
 from jjq.base.urls import is_database_url, without_password
 from jjq.directory.backup import run
 from jjq.directory.repair.directory import DirectoryRepair
@@ -43,7 +43,7 @@ def backup(
     root, target = _directories(store.location if isinstance(store, Store) else store, directory)
     with files.translate_errors("back up to", target):
         return run.back_up(
-            root, target, progress, check=flag(check, "check"), accept_loss=flag(accept_loss, "accept_loss")
+            root, target, progress, check=check_bool(check, "check"), accept_loss=check_bool(accept_loss, "accept_loss")
         )
 
 
@@ -121,4 +121,4 @@ def restore(
     """
     root = directory_of(path)
     with files.translate_errors("restore to", root):
-        return restore_directory(url, root, progress, flag(adopt, "adopt"))
+        return restore_directory(url, root, progress, check_bool(adopt, "adopt"))

@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from jjq.base.checks import counted, sized
-from jjq.base.clock import iso
+from jjq.base.checks import counted, format_bytes
+from jjq.base.clock import format_iso
 from jjq.base.pickling import loads_older_pickles
 
 _REPAIR = "`jjq repair`"
@@ -85,7 +85,7 @@ class VerifyReport:
     def __str__(self) -> str:
         state = "intact" if self.ok else counted(len(self.problems), "problem")
         totals = [(self.topics, "topic"), (self.segments, "segment"), (self.records, "record")]
-        counts = ", ".join([*(counted(number, noun) for number, noun in totals), sized(self.bytes)])
+        counts = ", ".join([*(counted(number, noun) for number, noun in totals), format_bytes(self.bytes)])
         lines = [f"{self.path}: {state}; {counts}"]
         lines += [str(problem) for problem in self.problems]
         lines += [f"note: {note}" for note in self.notes]
@@ -183,7 +183,7 @@ class RepairReport:
         return asdict(self)
 
     def __str__(self) -> str:
-        lines = [f"{self.path}: {counted(self.segments, 'segment')} checked, {sized(self.bytes)}"]
+        lines = [f"{self.path}: {counted(self.segments, 'segment')} checked, {format_bytes(self.bytes)}"]
         if self.rebuilt is not None:
             lines.append(
                 f"the catalog was rebuilt ({self.rebuilt}): {counted(self.topics, 'topic')}, "
@@ -232,9 +232,7 @@ class RestoreReport:
         for partition in self.partitions:
             summary = f"no archived records from offset {partition.end} on" if partition.end else "no archived records"
             if partition.appended_at is not None:
-                summary = (
-                    f"offsets {partition.start} to {partition.end - 1}, appended up to {iso(partition.appended_at)}"
-                )
+                summary = f"offsets {partition.start} to {partition.end - 1}, appended up to {format_iso(partition.appended_at)}"
             lines.append(f"{partition.topic} partition {partition.partition}: {summary}")
         lines += [f"lost: {loss}" for loss in self.lost]
         lines += [f"skipped, because it is damaged or its data is missing: {key}" for key in self.skipped]
@@ -274,8 +272,8 @@ class BackupReport:
         cold = f"\nnote: {counted(self.evicted, 'file is', 'files are')} only in the cold store, which this copy needs"
         replaced = f"; replaced {counted(self.replaced, 'damaged file')}" if self.replaced else ""
         return (
-            f"{self.path} now has {counted(self.topics, 'topic')}, {sized(self.bytes)}; "
-            f"copied {counted(self.copied, 'file')} ({sized(self.copied_bytes)}){replaced}{cold if self.evicted else ''}"
+            f"{self.path} now has {counted(self.topics, 'topic')}, {format_bytes(self.bytes)}; "
+            f"copied {counted(self.copied, 'file')} ({format_bytes(self.copied_bytes)}){replaced}{cold if self.evicted else ''}"
         )
 
 

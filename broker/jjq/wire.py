@@ -20,7 +20,7 @@ import pyarrow as pa
 
 from jjq import errors
 from jjq.base.checks import short_repr
-from jjq.base.offset_ranges import behind
+from jjq.base.offset_ranges import ranges_after
 from jjq.errors import InvalidArgument, JjqError
 from jjq.model import ChannelRow, Record, Slice
 
@@ -425,7 +425,7 @@ class Ticket:
 
     def after(self, rows: int) -> Ticket:
         """The ticket for the remainder after the first `rows` rows."""
-        return replace(self, ranges=tuple(behind(self.ranges, rows)))
+        return replace(self, ranges=tuple(ranges_after(self.ranges, rows)))
 
 
 def _check_number(value: object) -> int:

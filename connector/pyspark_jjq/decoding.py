@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
     from pyspark.sql.types import StructType
 
-    from jjq.integration import Decoding, FieldHistory, Rules
+    from jjq.integration import Decoding, FieldHistory, TableRules
 
 log = logging.getLogger("jjq.spark")
 
@@ -85,7 +85,15 @@ def decode(
     from pyspark.sql import functions, types
 
     from jjq import InvalidArgument, SchemaMismatch
-    from jjq.integration import RESCUED, Decoding, Rules, check_schema, declare, with_compiled_proto, with_proto_content
+    from jjq.integration import (
+        RESCUED,
+        Decoding,
+        TableRules,
+        check_schema,
+        declare_key,
+        with_compiled_proto,
+        with_proto_content,
+    )
     from pyspark_jjq.schemas import spark_field, topic_schema
 
     decoding = Decoding.of(with_proto_content(settings) | {"format": format, "registry": registry})
@@ -102,10 +110,10 @@ def decode(
     decoding = with_compiled_proto(decoding, declared_columns, ignore_new=schema is not None and on_error != "rescue")
     call = _Call(decoding, on_error, schema is not None, subject)
     key_names = (key,) if isinstance(key, str) else tuple(key or ())
-    columns = _resolve_columns(frame, call, declared_columns, Rules(key_names))
+    columns = _resolve_columns(frame, call, declared_columns, TableRules(key_names))
     if key:
-        columns, key_names = declare(columns, key_names)
-    rules = Rules(key_names, declared=columns) if call.has_schema else Rules(key_names)
+        columns, key_names = declare_key(columns, key_names)
+    rules = TableRules(key_names, declared_columns=columns) if call.has_schema else TableRules(key_names)
     if on_error == "rescue":
         columns = pa.schema([*(field for field in columns if field.name != RESCUED.name), RESCUED])
     passed_fields = [field for field in frame.schema if field.name != "value" and not (key and field.name == "_key")]
@@ -155,7 +163,7 @@ def _with_time_type(field: pa.Field, time_type: pa.DataType) -> pa.Field:
     return field.with_type(kind)
 
 
-def _resolve_columns(frame: DataFrame, call: _Call, declared_columns: pa.Schema, rules: Rules) -> pa.Schema:
+def _resolve_columns(frame: DataFrame, call: _Call, declared_columns: pa.Schema, rules: TableRules) -> pa.Schema:
     import pyarrow as pa
     from pyspark.sql import functions
 
@@ -229,7 +237,7 @@ def _extract_prefixes(call: _Call, batches: Iterator[pa.RecordBatch]) -> Iterato
         yield pa.record_batch({"prefix": prefixes, "topic": batch["topic"]})
 
 
-def _infer_schema(call: _Call, rules: Rules, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def _infer_schema(call: _Call, rules: TableRules, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     import pyarrow as pa
 
     reader = _cached_decoder(call, infers=True)
@@ -242,7 +250,7 @@ def _infer_schema(call: _Call, rules: Rules, batches: Iterator[pa.RecordBatch]) 
 def _decode_batches(
     call: _Call,
     columns: pa.Schema,
-    rules: Rules,
+    rules: TableRules,
     passed_names: list[str],
     batches: Iterator[pa.RecordBatch],
     retyped: Sequence[pa.Field] = (),

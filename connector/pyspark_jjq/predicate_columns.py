@@ -50,4 +50,4 @@ def resolve_column(names: Iterable[str], fields: Fields) -> tuple[Column, Struct
 
 
 def comparable_column(names: Iterable[str], fields: Fields) -> Column:
-    return filter_columns.comparable(names, ArrowFields(fields))
+    return filter_columns.resolve_comparable(names, ArrowFields(fields))

@@ -11,7 +11,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.base.checks import list_of
+from jjq.base.checks import check_list
 from jjq.cli import main
 from jjq.server.run import Broker
 from jjq.server.settings import load
@@ -108,7 +108,7 @@ def test_string_is_refused_where_a_list_of_strings_is_expected(store: jjq.Store)
     for use in (store.offsets, lambda text: store.topic("t").push_many([b"x", b"y"], keys=text)):
         with pytest.raises(jjq.InvalidArgument, match=r"\bstr\b"):
             use("ab")
-    assert list_of(("a", "b"), str, "names") == list_of({"a": 1, "b": 2}.keys(), str, "names") == ["a", "b"]
+    assert check_list(("a", "b"), str, "names") == check_list({"a": 1, "b": 2}.keys(), str, "names") == ["a", "b"]
 
 
 def test_error_identifies_the_invalid_record_in_a_batch(store: jjq.Store) -> None:

@@ -11,7 +11,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.base.checks import MAX_INT, counted, live_members, short_repr, timeout_s
+from jjq.base.checks import MAX_INT, check_timeout, counted, live_members, short_repr
 from tests.support.stores import assert_intact
 
 
@@ -131,7 +131,14 @@ def test_staged_file_round_trips_through_text(store: jjq.Store) -> None:
 
 
 def test_very_long_timeouts_mean_no_timeout(store: jjq.Store) -> None:
-    assert [timeout_s(each) for each in (None, 0, 1.5, 1e9, 10**5000, math.inf)] == [None, 0.0, 1.5, 1e9, None, None]
+    assert [check_timeout(each) for each in (None, 0, 1.5, 1e9, 10**5000, math.inf)] == [
+        None,
+        0.0,
+        1.5,
+        1e9,
+        None,
+        None,
+    ]
     assert store.subscriber("s").pop(timeout=10**400) is not None
 
 

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 import jjq
-from jjq.base.checks import unique
-from jjq.base.suggestions import meant, which
+from jjq.base.checks import reject_duplicate_keys
+from jjq.base.suggestions import find_likely_names, suggest_name
 from jjq.cli import main
 from jjq.errors import InvalidArgument
 from jjq.server.http.bodies import parse_json
@@ -38,11 +38,11 @@ def test_python_keyword_suggests_the_jjq_equivalent(tmp_path: Path) -> None:
 
 
 def test_suggestions_prefer_spelling_then_aliases_then_close_matches() -> None:
-    assert meant("Time-Out", ["timeout", "time_out_s"]) == ["timeout"]
-    assert meant("since", ["--json", "--start"]) == ["--start"]
-    assert meant("since", ["--json"]) == []
-    assert meant("key", ["--key", "--columns"]) == ["--key"]
-    assert meant("key", ["topic", "keyColumn"]) == ["keyColumn"]
+    assert find_likely_names("Time-Out", ["timeout", "time_out_s"]) == ["timeout"]
+    assert find_likely_names("since", ["--json", "--start"]) == ["--start"]
+    assert find_likely_names("since", ["--json"]) == []
+    assert find_likely_names("key", ["--key", "--columns"]) == ["--key"]
+    assert find_likely_names("key", ["topic", "keyColumn"]) == ["keyColumn"]
 
 
 def test_a_start_that_names_a_partition_twice_is_an_error() -> None:
@@ -52,7 +52,7 @@ def test_a_start_that_names_a_partition_twice_is_an_error() -> None:
     with pytest.raises(InvalidArgument, match="names partition 0 twice"):
         parse_start_json({"0": 1, "00": 2})
     with pytest.raises(Exception, match="'0'"):
-        parse_json(b'{"start": {"0": 1, "0": 2}}', unique)
+        parse_json(b'{"start": {"0": 1, "0": 2}}', reject_duplicate_keys)
     assert parse_start_text("0:1,1:2") == {0: 1, 1: 2} == parse_start_json({"0": 1, "1": 2})
 
 
@@ -77,7 +77,7 @@ def test_spark_start_that_names_a_partition_twice_is_an_error(starts: str, said:
     ],
 )
 def test_unknown_name_lists_alternatives(names: list[str], hint: str) -> None:
-    assert which("order", names) == hint
+    assert suggest_name("order", names) == hint
 
 
 def test_topic_name_passed_as_a_subscriber_is_recognised(tmp_path: Path) -> None:

@@ -20,7 +20,7 @@ from typing import NamedTuple
 import pyarrow as pa
 
 import jjq
-from jjq.base.checks import size, sized
+from jjq.base.checks import format_bytes, parse_size
 from tests.bench import Benchmark
 from tests.bench.memory import ROOT, rss_anon
 from tests.bench.run import Run, percentile, rate, seconds
@@ -43,7 +43,7 @@ class Setup(NamedTuple):
 
 def with_bucket(measure: Callable[[Run, Setup], list[Row]]) -> Benchmark:
     def benchmark(run: Run) -> list[Row]:
-        history = run.amount(size(os.environ.get("JJQ_BENCH_HISTORY", "1GB")), 1 << 20)
+        history = run.amount(parse_size(os.environ.get("JJQ_BENCH_HISTORY", "1GB")), 1 << 20)
         try:
             server = Minio()
         except MissingProgram as error:
@@ -155,7 +155,7 @@ def footprint(_: Run, setup: Setup) -> list[Row]:
         path = setup.directory / str(total)
         memory.append([in_child(peak_memory, path, total, setup.bucket.url)])
         disk.append([sum(each.stat().st_blocks * 512 for each in path.rglob("*"))])
-    large, small = map(sized, totals)
+    large, small = map(format_bytes, totals)
     return [
         Row(f"peak memory with {large} of cold history", small, "B", *memory, at_most_more(64e6)),
         Row(f"local disk with {large} of cold history", small, "B", *disk, at_most_more(10e6)),

@@ -12,7 +12,7 @@ import pyarrow as pa
 
 import jjq
 from jjq.columns.headers import null_headers
-from jjq.columns.schema import TIMESTAMP, physical
+from jjq.columns.schema import TIMESTAMP, physical_schema_of
 from jjq.format.sealed import SealedWriter, sealed_path
 from jjq.model import StagedFile
 from tests.bench.run import Run, seconds
@@ -54,13 +54,13 @@ def build(path: Path, segments: int) -> list[int]:
 
 def write(topic: jjq.Topic, directory: Path, first: int) -> StagedFile:
     """Write a sealed file whose timestamps are `STEP_US` apart."""
-    schema = physical(None)
+    schema = physical_schema_of(None)
     stamps = pa.array(range(first, first + ROWS * STEP_US, STEP_US), pa.int64()).cast(TIMESTAMP)
     columns = [stamps, pa.nulls(ROWS, pa.binary()), null_headers(ROWS), pa.array([b"value"] * ROWS, pa.binary())]
     writer = SealedWriter(directory, uuid.uuid4().hex, schema)
     writer.write(pa.RecordBatch.from_arrays(columns, schema=schema))
     writer.finish()
-    return writer.staged(topic.id, topic.name, 0, topic.schema_version)
+    return writer.to_staged_file(topic.id, topic.name, 0, topic.schema_version)
 
 
 def opening(path: Path, times: int) -> float:

@@ -12,10 +12,10 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from jjq.base.checks import size
+from jjq.base.checks import parse_size
 from jjq.cli import arguments, main, output
 from jjq.cli.progress import progress_bar
-from jjq.columns.type_names import TYPES, data_type
+from jjq.columns.type_names import TYPES, parse_data_type
 from jjq.errors import InvalidArgument
 
 
@@ -27,13 +27,13 @@ from jjq.errors import InvalidArgument
     ],
 )  # fmt: skip
 def test_sizes(text: str, bytes_: int) -> None:
-    assert size(text) == bytes_
+    assert parse_size(text) == bytes_
 
 
 @pytest.mark.parametrize("text", ["", "x", "-1", "1.5.1", "10 apples", "1e6", "k"])
 def test_invalid_sizes(text: str) -> None:
     with pytest.raises(InvalidArgument):
-        size(text)
+        parse_size(text)
 
 
 @pytest.mark.parametrize(
@@ -68,7 +68,7 @@ def test_invalid_per_partition_starts(text: str) -> None:
     ],
 )  # fmt: skip
 def test_types(text: str, kind: pa.DataType) -> None:
-    assert data_type(text) == kind
+    assert parse_data_type(text) == kind
     assert arguments.column(f"c:{text}") == pa.field("c", kind)
 
 
@@ -99,7 +99,7 @@ def test_types(text: str, kind: pa.DataType) -> None:
 )
 def test_invalid_types(text: str) -> None:
     with pytest.raises(InvalidArgument, match="type"):
-        data_type(text)
+        parse_data_type(text)
 
 
 STORED = st.recursive(
@@ -118,7 +118,7 @@ STORED = st.recursive(
 @given(STORED)
 @pytest.mark.slow
 def test_displayed_type_can_be_parsed(kind: pa.DataType) -> None:
-    assert data_type(str(kind)) == kind
+    assert parse_data_type(str(kind)) == kind
 
 
 @pytest.mark.parametrize("text", ["a", "", ":int32", " :int32"])

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from jjq.base.checks import sized
+from jjq.base.checks import format_bytes
 from jjq.cli import output, overview
 from tests.support.job_commits import READER_KINDS, add_readers, commit_query, offsets_in, record_export
 
@@ -48,7 +48,7 @@ def test_show_prints_no_offsets_that_would_be_wrong(cli):
 def test_stats_divide_the_space_and_give_a_shared_store_no_disk(store):
     stats = store.stats()
     uses = dict(zip(stats["store"]["disk"], (1, 2, 3, 4, 5), strict=True))
-    assert f"disk: {sized(stats['store']['disk_bytes'])} used" in output.render(overview.stats_blocks(stats))
+    assert f"disk: {format_bytes(stats['store']['disk_bytes'])} used" in output.render(overview.stats_blocks(stats))
 
     stats["store"] |= {"path": "shared", "disk": None, "disk_bytes": None, "bucket": uses, "bucket_bytes": 15}
     text = output.render(overview.stats_blocks(stats))

@@ -5,12 +5,12 @@ from datetime import timedelta
 import pyarrow as pa
 import pytest
 
-from jjq.columns.deferral import NOT_BEFORE, defer, defer_all, deferred_rows, delay_us
+from jjq.columns.deferral import NOT_BEFORE, check_delay_us, defer, defer_all, deferred_rows
 from jjq.columns.headers import headers_array, null_headers
 
 
 def test_a_delay_is_in_seconds_and_rounds_up() -> None:
-    assert [delay_us(each) for each in (0, 1, 0.5, 1e-9, timedelta(minutes=1))] == [
+    assert [check_delay_us(each) for each in (0, 1, 0.5, 1e-9, timedelta(minutes=1))] == [
         0,
         1_000_000,
         500_000,

@@ -129,7 +129,7 @@ def test_a_wide_topic_has_its_times_copied_first_and_never_its_text(store, sql):
     numbers = {f"n{n}": EVENTS["id"] for n in range(MAX_COLUMNS)}
     load(store, pa.table(numbers | EVENTS.to_pydict()))
     names = {name for (name,) in sql("SELECT name FROM file_statistics")}
-    assert names == {"at", fields.name_of(["context", "day"]), *list(numbers)[:-2]}
+    assert names == {"at", fields.statistics_name(["context", "day"]), *list(numbers)[:-2]}
     assert ids(store, "id = 77") == [77]
 
 

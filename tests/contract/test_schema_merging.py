@@ -13,7 +13,7 @@ import pytest
 
 import jjq
 from jjq import recovery
-from jjq.columns.type_names import data_type
+from jjq.columns.type_names import parse_data_type
 from tests.support.cold import evict_everything
 
 OLD = {"n": "int32", "place": "struct<lat:int16>"}
@@ -53,8 +53,8 @@ def staged(store: jjq.Store, *each: dict[str, Any]) -> list[jjq.StagedFile]:
 def test_types_widen_without_loss(store: jjq.Store, old: str, first: Any, given: str, second: Any, merged: str) -> None:
     topic = store.create_topic("t", schema={"a": old}, sync="none")
     topic.push_many([{"a": first}, {}])
-    topic.push_table(pa.table({"A": pa.array([second], data_type(given))}), merge_schema=True)
-    assert topic.schema == pa.schema({"a": data_type(merged)})
+    topic.push_table(pa.table({"A": pa.array([second], parse_data_type(given))}), merge_schema=True)
+    assert topic.schema == pa.schema({"a": parse_data_type(merged)})
     assert rows(topic) == [{"a": first}, {"a": None}, {"a": second}]
 
 
@@ -166,7 +166,7 @@ def test_stale_handles_round_only_columns_that_are_still_float(store: jjq.Store)
     row = {"x": 0.1, "in": {"l": [0.1], "m": {"k": 0.1}}, "narrow": 0.1}
     with store.producer() as producer:
         producer.push("t", {}).result(30)
-        wide = data_type("struct<l:list<double>,m:map<string,double>,new:bool>")
+        wide = parse_data_type("struct<l:list<double>,m:map<string,double>,new:bool>")
         topic.push_table(pa.table({"x": [0.1], "in": pa.nulls(1, wide)}), merge_schema=True)
         for each in (row, row | {"x": np.float64(0.1)}, {name.upper(): value for name, value in row.items()}):
             producer.push("t", each)

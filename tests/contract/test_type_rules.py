@@ -13,7 +13,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.columns.type_names import data_type
+from jjq.columns.type_names import parse_data_type
 
 ID = UUID(int=65)
 NAN = float("nan")
@@ -68,7 +68,7 @@ def test_other_arrow_types_map_to_types_that_hold_them(store: jjq.Store) -> None
     with store.stage() as stage:
         stage.write(topic, table)
         store.commit(stage.finish())
-    assert topic.schema.types == [data_type(case[1]) for case in cases]
+    assert topic.schema.types == [parse_data_type(case[1]) for case in cases]
     assert list(topic.read().read_all().to_pydict().values()) == [[case[2]] * 2 for case in cases]
 
 
@@ -156,7 +156,7 @@ def test_record_classes_are_schemas_and_rows(store: jjq.Store, library: str) -> 
         model = pytest.importorskip("pydantic").create_model("Order", **fields)
     topic = store.create_topic("t", schema=model, sync="none")
     assert topic.schema.types == list(
-        map(data_type, ["string", "string", "list<struct<lon:double,lat:double>>", "int16"])
+        map(parse_data_type, ["string", "string", "list<struct<lon:double,lat:double>>", "int16"])
     )
     order = model(id=ID, status=Status.PAID, stops=[Place(13, 52)], count=None)
     topic.push(order)

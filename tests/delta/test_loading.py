@@ -15,7 +15,7 @@ from jjq.loading.delta import DeltaInput
 from jjq.loading.delta_folder import LocalFolder
 from jjq.loading.delta_order import RepeatedKeys
 from jjq.loading.options import InputError, ReadOptions
-from jjq.loading.sources import Source, find_inputs
+from jjq.loading.sources import InputSource, find_inputs
 from tests.support.delta import copied, opened, unordered
 from tests.support.generated_rows import random_row, random_schema
 from tests.support.loading import load
@@ -37,7 +37,7 @@ def table_of(lake, schema, rows, **options):
 def read_columns(path):
     """Does what `jjq push --create` does before it creates the topic."""
     (origin,) = find_inputs([path], None, print)
-    next(columnar_tables(Source(origin, ReadOptions(), print), ()))
+    next(columnar_tables(InputSource(origin, ReadOptions(), print), ()))
 
 
 def warns_of_order(lake, key):

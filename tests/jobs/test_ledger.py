@@ -3,9 +3,9 @@
 import pyarrow as pa
 import pytest
 
-from jjq.loading.ledger import Ledger
+from jjq.loading.ledger import ConventionLedger
 from jjq.loading.options import InputError, ReadOptions
-from jjq.loading.sources import Input, Source
+from jjq.loading.sources import InputFile, InputSource
 
 SCHEMA = pa.schema([("price", pa.float64()), ("n", pa.int32())])
 
@@ -14,7 +14,7 @@ SCHEMA = pa.schema([("price", pa.float64()), ("n", pa.int32())])
 def source(tmp_path):
     def source(name, *prices, **options):
         (tmp_path / name).write_text("price\tn\n" + "".join(f"{price}\t1\n" for price in prices))
-        return Source(Input(tmp_path / name), ReadOptions("csv", **options), lambda _: None)
+        return InputSource(InputFile(tmp_path / name), ReadOptions("csv", **options), lambda _: None)
 
     return source
 
@@ -26,22 +26,22 @@ def read(ledger, source):
 @pytest.mark.parametrize("has_checkpoint", [True, False])
 def test_another_file_settles_an_ambiguous_value(source, tmp_path, has_checkpoint):
     files = [source("a", "1.250"), source("b", "0,5")]
-    assert read(Ledger(tmp_path if has_checkpoint else None, files), files[0]) == [1250]
+    assert read(ConventionLedger(tmp_path if has_checkpoint else None, files), files[0]) == [1250]
 
 
 def test_later_file_cannot_contradict_a_choice_without_a_flag(source, tmp_path):
     first, later, given = source("a", "1.250"), source("b", "0,5"), source("c", "0,5", "1.250", decimal="comma")
-    assert read(Ledger(tmp_path, [first]), first) == [1.25]
+    assert read(ConventionLedger(tmp_path, [first]), first) == [1.25]
     with pytest.raises(InputError, match="--decimal"):
-        read(Ledger(tmp_path, [later]), later)
-    assert read(Ledger(tmp_path, [given]), given) == [0.5, 1250]
+        read(ConventionLedger(tmp_path, [later]), later)
+    assert read(ConventionLedger(tmp_path, [given]), given) == [0.5, 1250]
 
 
 @pytest.mark.parametrize("step", [1, -1])
 def test_concurrent_readers_notice_a_conflict_also_on_retry(source, tmp_path, step):
     files = [source("a", "0.5", "1.250"), source("b", "0,5", "1.250")][::step]
-    first, second = Ledger(tmp_path, files), Ledger(tmp_path, files)
+    first, second = ConventionLedger(tmp_path, files), ConventionLedger(tmp_path, files)
     read(first, files[0])
-    for ledger in (second, Ledger(tmp_path, files)):
+    for ledger in (second, ConventionLedger(tmp_path, files)):
         with pytest.raises(InputError, match="--decimal"):
             read(ledger, files[1])

@@ -10,7 +10,7 @@ import pytest
 
 from jjq.loading import inference
 from jjq.loading.options import InputError
-from jjq.loading.profiles import Profile
+from jjq.loading.profiles import ColumnProfile
 from jjq.loading.values import MAX_JSON_VALUES
 from tests.support.loading import load
 
@@ -48,8 +48,8 @@ def test_late_json_value_decides_the_type(tmp_path, monkeypatch, unusual):
 
 @pytest.mark.parametrize("name", ["in.csv", "in.jsonl"])
 def test_doubles_are_not_examined_one_by_one(tmp_path, monkeypatch, name):
-    rng, calls, measure = random.Random(1), [], Profile._measure
-    monkeypatch.setattr(Profile, "_measure", lambda *given, **named: calls.append(measure(*given, **named)))
+    rng, calls, measure = random.Random(1), [], ColumnProfile._measure
+    monkeypatch.setattr(ColumnProfile, "_measure", lambda *given, **named: calls.append(measure(*given, **named)))
     values = [rng.gauss(0, 1) * 10 ** rng.randrange(-9, 9) for _ in range(5000)]
     lines = ["v", *map(repr, values)] if name == "in.csv" else [json.dumps({"v": each}) for each in values]
     assert load(tmp_path / name, "\n".join(lines))["v"].to_pylist() == values

@@ -13,7 +13,7 @@ from pyarrow import parquet
 from jjq.errors import SchemaMismatch
 from jjq.loading.options import InputError, ReadOptions, parse_timezone
 from jjq.loading.reader import read_tables
-from jjq.loading.sources import Input, Source
+from jjq.loading.sources import InputFile, InputSource
 from tests.support.loading import load
 
 ROWS = [{"n": 1, "text": 'é"],\n', "tags": [{"x": 1.5}]}, {"n": 22, "text": "007", "tags": []}]
@@ -106,9 +106,9 @@ def test_directory_with_partitions(tmp_path):
 @pytest.mark.parametrize(("name", "start", "row"), [("in.csv", "n\n", "1234567\n"), ("in.json", "[", '{"n":1},')])
 def test_first_batch_reads_only_the_start_of_a_file(tmp_path, name, start, row):
     (tmp_path / name).write_text(start + row * 200_000)
-    source = Source(Input(tmp_path / name), ReadOptions(batch_bytes=8000), print)
+    source = InputSource(InputFile(tmp_path / name), ReadOptions(batch_bytes=8000), print)
     assert 900 < len(next(read_tables(source, pa.schema({"n": pa.int64()})))) <= 1000
-    assert source.consumed < 100_000
+    assert source.consumed_bytes < 100_000
 
 
 def test_parquet_rows_are_counted_by_row_group(tmp_path):
@@ -184,7 +184,7 @@ def test_omitted_pandas_index_is_reported_unless_it_is_row_numbers(tmp_path, cap
 def test_value_that_contradicts_its_directory_is_reported(tmp_path, year, reported):
     (path := tmp_path / "in.csv").write_text(f"year,n\n{year},1\n,2\n")
     notes = []
-    source = Source(Input(path, {"year": "2024"}), ReadOptions(), notes.append)
+    source = InputSource(InputFile(path, {"year": "2024"}), ReadOptions(), notes.append)
     (table,) = read_tables(source, pa.schema({"year": pa.int64(), "n": pa.int64()}))
     assert table["year"].to_pylist() == [year, 2024]
     assert bool(notes) == reported

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from jjq.columns.schema import physical
+from jjq.columns.schema import physical_schema_of
 from jjq.directory.log.active import ActiveFile
 from jjq.errors import DamagedSegment
 from jjq.format import codec as fmt
@@ -17,7 +17,7 @@ from jjq.format.template import RowsTemplate
 from jjq.system import files
 
 TOPIC, UUID = bytes(16), "0" * 32
-TEMPLATE = RowsTemplate(physical(None))
+TEMPLATE = RowsTemplate(physical_schema_of(None))
 KNOWN = (
     "base",
     "head_length",
@@ -48,7 +48,7 @@ def known(file: ActiveFile) -> dict[str, Any]:
 @pytest.fixture
 def both(tmp_path: Path) -> Iterator[tuple[ActiveFile, ActiveFile]]:
     """One file as opened by two processes. The first created it and added a record."""
-    one = ActiveFile.create(tmp_path, UUID, physical(None), 0, fmt.NO_TS, 1000)
+    one = ActiveFile.create(tmp_path, UUID, physical_schema_of(None), 0, fmt.NO_TS, 1000)
     append(one, 1000)
     other = ActiveFile.open(tmp_path, UUID)
     other.refresh_locked()
@@ -75,7 +75,7 @@ def test_appends_by_the_other_process_are_picked_up(
     assert one.catch_up_locked()
     assert known(one) == known(other)
     assert (one.end, one.base_offset, one.opened_at) == (records + 2, 0, 1000)
-    assert one.head_length == len(fmt.stream_head(physical(None)))
+    assert one.head_length == len(fmt.stream_head(physical_schema_of(None)))
     assert (one.min_ts, one.run_max_ts) == (1000, 3000)
 
 
@@ -83,7 +83,7 @@ def test_lower_timestamps_from_the_other_process_count(both: tuple[ActiveFile, A
     """Committed records may have such timestamps."""
     one, other = both
     for stamp in (7, 5, 6):
-        message = TEMPLATE.encode_values([None], [b"value"]).stamped(stamp)
+        message = TEMPLATE.encode_values([None], [b"value"]).with_timestamp(stamp)
         one.append_locked(TOPIC, 0, [message], 2000, True)
     assert other.catch_up_locked()
     assert [one.min_ts, other.min_ts] == [5, 5]

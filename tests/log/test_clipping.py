@@ -3,7 +3,7 @@
 import pyarrow as pa
 import pytest
 
-from jjq.format.clipping import clipped
+from jjq.format.clipping import clip_buffers
 
 
 @pytest.mark.parametrize("start", [0, 2])
@@ -20,6 +20,6 @@ from jjq.format.clipping import clipped
 def test_padding_of_a_sliced_batch_has_no_bytes_of_later_rows(column, start):
     batch = pa.record_batch({"c": column, "flag": [True] * 4, "none": pa.nulls(4)})[start:3]
     assert b"NEXT" in batch.serialize().to_pybytes()
-    message = clipped(batch).serialize()
+    message = clip_buffers(batch).serialize()
     assert b"NEXT" not in message.to_pybytes()
     assert pa.ipc.read_record_batch(message, batch.schema) == batch

@@ -6,14 +6,14 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.columns.schema import physical
+from jjq.columns.schema import physical_schema_of
 from jjq.format import sealed
 from jjq.model import Segment
 from jjq.storage.bucket import reader as cold
 from jjq.storage.bucket.object_store import OWNER, ObjectStore
 
 pytestmark = pytest.mark.slow
-SCHEMA = physical(None)
+SCHEMA = physical_schema_of(None)
 BATCHES, ROWS = 40, 20
 VALUES = [random.Random(row).randbytes(1000) for row in range(BATCHES * ROWS)]
 

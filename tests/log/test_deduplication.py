@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import jjq
-from jjq.columns.schema import physical
+from jjq.columns.schema import physical_schema_of
 from jjq.directory.log.recovery import copy_intact, fields_of, survey
 from jjq.format.requests import Append
 from jjq.format.stream import StreamReader
@@ -97,13 +97,13 @@ def test_sequences_survive_the_file_copy_after_a_power_cut(store: jjq.Store, top
     append(topic, 8, [b"c"])
     row = store.context.catalog.partition(topic.id, 0)
     directory, topic_bytes = topic.directory(0), bytes.fromhex(topic.id)
-    seen = survey(directory, row, physical(None), topic_bytes, 0)
-    copy = copy_intact(directory, row, physical(None), topic_bytes, 0, seen)
+    seen = survey(directory, row, physical_schema_of(None), topic_bytes, 0)
+    copy = copy_intact(directory, row, physical_schema_of(None), topic_bytes, 0, seen)
     copy.close_descriptors()
     original = (directory / f"{row.active}.arrows").read_bytes()
     assert len((directory / f"{copy.uuid}.arrows").read_bytes()) <= len(original)
-    again = survey(directory, dataclasses.replace(row, active=copy.uuid), physical(None), topic_bytes, 0)
-    with StreamReader(directory, copy.uuid, physical(None)) as stream:
+    again = survey(directory, dataclasses.replace(row, active=copy.uuid), physical_schema_of(None), topic_bytes, 0)
+    with StreamReader(directory, copy.uuid, physical_schema_of(None)) as stream:
         assert [(each.base_offset, each.sequence) for each in fields_of(stream, again.entries)] == [
             (0, 7),
             (2, 0),

@@ -173,7 +173,7 @@ def test_exception_before_a_compaction_footer_is_written_leaks_no_file(
         topic.push(b"first")
         topic.push(b"second")
         with monkeypatch.context() as patched:
-            patched.setattr("jjq.format.sealed.make_footer", too_long)
+            patched.setattr("jjq.format.sealed.build_footer", too_long)
             with pytest.raises(TooLong):
                 store.maintain()
         gone = [each for each in open_files(tmp_path) if each.endswith(".arrow (deleted)")]

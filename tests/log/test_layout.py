@@ -8,11 +8,11 @@ import pytest
 
 import jjq
 from jjq.columns.casting import convert
-from jjq.columns.schema import physical
+from jjq.columns.schema import physical_schema_of
 from jjq.format import layout
 from jjq.format.check import check_sealed
-from jjq.format.fields import leaf_paths, name_of, narrowed
-from jjq.format.projection import columns_of
+from jjq.format.fields import leaf_paths, select_field_paths, statistics_name
+from jjq.format.projection import fields_to_read
 from jjq.format.sealed import SealedReader, SealedWriter
 from jjq.model import Segment
 from jjq.storage.bucket import reader as cold
@@ -21,7 +21,7 @@ from jjq.storage.bucket.object_store import ObjectStore
 GEO = pa.struct({"city": pa.string(), "zip": pa.int32()})
 CONTEXT = pa.struct({"tags": pa.list_(GEO), "geo": GEO, "by": pa.map_(pa.string(), GEO), "ok": pa.bool_()})
 USER = pa.schema({"id": pa.int64(), "context": CONTEXT, "context.ok": pa.string()})
-SCHEMA, CITY = physical(USER), ("context", "geo", "city")
+SCHEMA, CITY = physical_schema_of(USER), ("context", "geo", "city")
 
 
 def row(n):
@@ -56,12 +56,14 @@ def write(directory, compression=None):
 
 
 def read(file, *paths):
-    columns = columns_of(SCHEMA, narrowed(USER, paths), ())
+    columns = fields_to_read(SCHEMA, select_field_paths(USER, paths), ())
     return pa.concat_batches([batch for _, batch in file.scan(0, 60, columns)])
 
 
 def expected(*paths):
-    return pa.record_batch({field.name: convert(ROWS[field.name], field.type) for field in narrowed(USER, paths)})
+    return pa.record_batch(
+        {field.name: convert(ROWS[field.name], field.type) for field in select_field_paths(USER, paths)}
+    )
 
 
 @pytest.mark.parametrize(
@@ -79,8 +81,8 @@ def test_ranges_are_joined_across_the_narrowest_gaps(gap, most, joined):
 
 
 def test_narrowing_keeps_named_structs_whole_and_one_field_of_tested_ones():
-    assert narrowed(USER, [CITY[:2]]) == pa.schema({"context": pa.struct({"geo": GEO})})
-    assert leaf_paths(narrowed(USER, [("id",)], [CITY[:2]])) == [("id",), CITY]
+    assert select_field_paths(USER, [CITY[:2]]) == pa.schema({"context": pa.struct({"geo": GEO})})
+    assert leaf_paths(select_field_paths(USER, [("id",)], [CITY[:2]])) == [("id",), CITY]
 
 
 @pytest.mark.parametrize("has_layout", [True, False])
@@ -96,7 +98,10 @@ def test_any_choice_of_fields_has_the_written_values(tmp_path, monkeypatch, open
 
 def test_damaged_field_fails_only_the_reads_of_that_field(tmp_path, open_file):
     segment, path = write(tmp_path), tmp_path / "file.arrow"
-    intact, spans = path.read_bytes(), open_file(segment).ranges(1, columns_of(SCHEMA, narrowed(USER, [CITY]), ()))
+    intact, spans = (
+        path.read_bytes(),
+        open_file(segment).byte_ranges(1, fields_to_read(SCHEMA, select_field_paths(USER, [CITY]), ())),
+    )
     assert len(spans) == 3  # with the validity of both structs
     for start, _ in spans:
         path.write_bytes(intact[:start] + bytes([intact[start] ^ 1]) + intact[start + 1 :])
@@ -108,13 +113,13 @@ def test_damaged_field_fails_only_the_reads_of_that_field(tmp_path, open_file):
 
 def test_statistics_of_a_field_count_null_structs(tmp_path, open_file):
     file = open_file(write(tmp_path))
-    assert file.bounds(name_of(CITY)) == [
+    assert file.batch_bounds(statistics_name(CITY)) == [
         (b"city-01", b"city-19", 9, 20),
         (b"city-22", b"city-38", 10, 20),
         (None, None, 20, 20),
     ]
-    assert file.column_bounds(name_of(("context", "later"))) == (None, None, 60, 60)
-    assert file.column_bounds(name_of(CITY[:2])) is None
+    assert file.column_bounds(statistics_name(("context", "later"))) == (None, None, 60, 60)
+    assert file.column_bounds(statistics_name(CITY[:2])) is None
 
 
 def test_verification_refuses_a_layout_that_differs_from_the_batches(tmp_path, monkeypatch):

@@ -8,13 +8,13 @@ import pytest
 import jjq
 from jjq.catalog.statements import QUERIES
 from jjq.format.requests import Append
-from jjq.format.sequences import Sequenced
+from jjq.format.sequences import ProducerSequence
 from jjq.server.operations.internals import internals
 from tests.support.stores import roll
 
 
 def append(store, producers, sequence):
-    requests = [Append(1, [None], [b"x"], sequenced=Sequenced(each, 0, sequence)) for each in producers]
+    requests = [Append(1, [None], [b"x"], sequenced=ProducerSequence(each, 0, sequence)) for each in producers]
     internals(store).append(store.topic("t"), [(0, each) for each in requests])
     return [each.refusal or each.offset for each in requests]
 

@@ -5,12 +5,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from jjq.columns.headers import headers_array, null_headers
-from jjq.columns.schema import physical
-from jjq.format.codec import ActiveField, EncodedMessage, check_active, fill_field
-from jjq.format.flatbuffers import PREFIX
+from jjq.columns.schema import physical_schema_of
+from jjq.format.codec import ActiveField, EncodedMessage, fill_field, read_active_field
+from jjq.format.flatbuffers import PREFIX_BYTES
 from jjq.format.template import RowsTemplate
 
-SCHEMA = physical(None)
+SCHEMA = physical_schema_of(None)
 TEMPLATE = RowsTemplate(SCHEMA)
 FIELD = ActiveField(b"t" * 16, 3, 7, 1, 0, 5)
 ITEMS = st.lists(st.none() | st.binary(max_size=9), min_size=1, max_size=20)
@@ -20,8 +20,8 @@ PAIRS = st.lists(st.tuples(st.text(max_size=5).filter(str.isprintable), st.none(
 def read(message: EncodedMessage) -> pa.RecordBatch:
     head = fill_field(message, FIELD._replace(rows=message.rows))
     body = pa.py_buffer(b"".join(message.body))
-    assert check_active(head, body).rows == message.rows
-    assert len(head) % 8 == PREFIX % 8 == len(body) % 8 == 0
+    assert read_active_field(head, body).rows == message.rows
+    assert len(head) % 8 == PREFIX_BYTES % 8 == len(body) % 8 == 0
     batch = pa.ipc.read_record_batch(pa.py_buffer(head + body.to_pybytes()), SCHEMA)
     batch.validate(full=True)
     return batch

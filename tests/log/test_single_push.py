@@ -13,13 +13,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import jjq
-from jjq.columns.schema import physical
+from jjq.columns.schema import physical_schema_of
 from jjq.format import codec as fmt
 from jjq.format.template import RowsTemplate
 from jjq.storage.group_commit import GroupCommit
 from jjq.system import files
 
-SCHEMA = physical(None)
+SCHEMA = physical_schema_of(None)
 TEMPLATE = RowsTemplate(SCHEMA)
 INT = st.integers(0, (1 << 62) - 1)
 

@@ -21,7 +21,9 @@ def fill(store):
     for number in range(0, 2100, 3):
         topic.push_many([b"%d" % each for each in range(number, number + 3)])
     (path,) = store.path.glob("topics/*/*/*.arrows")
-    return topic, StreamReader(path.parent, path.stem, store.context.metadata(topic.id).physical(topic.schema_version))
+    return topic, StreamReader(
+        path.parent, path.stem, store.context.metadata(topic.id).physical_schema(topic.schema_version)
+    )
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ import pytest
 import jjq
 from jjq.directory.log import partition, rolling, rounds, together
 from jjq.format.requests import Append
-from jjq.format.sequences import Sequenced
+from jjq.format.sequences import ProducerSequence
 from jjq.system import descriptors, files, platform, syncs
 from tests.compat.harness import V0_8
 from tests.support.signals import Interrupting
@@ -83,7 +83,8 @@ def test_rounds_of_an_idempotent_producer(store, waits, partitions):
 
     def produce(sequence):
         requests = [
-            Append(topic.schema_version, [None], [b"v"], sequenced=Sequenced(7, 0, sequence)) for _ in ends(topic)
+            Append(topic.schema_version, [None], [b"v"], sequenced=ProducerSequence(7, 0, sequence))
+            for _ in ends(topic)
         ]
         store.context.storage.appender.append(topic.id, list(enumerate(requests)), 0)
 

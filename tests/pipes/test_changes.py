@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.decoding.names import SOURCE
+from jjq.decoding.names import SOURCE_COLUMNS
 from jjq.engine.pipes.runner import PipeRunner
 from jjq.engine.swaps import swap
 from jjq.recovery import repair
@@ -366,7 +366,9 @@ def test_declarations_and_positions_outlast_a_pipe_and_a_revert(store):
 def test_table_of_an_earlier_version_does_not_guess_a_time_zone(store):
     zoned, local = "2026-01-01T10:00:00Z", "2026-01-01T11:00:00"
     columns = {"seen": "timestamp", "inner": "struct<seen: timestamp>"}  # inferred, but not marked as such
-    store.create_topic("table", schema=AT | columns | dict(zip(SOURCE.names, SOURCE.types, strict=True)))
+    store.create_topic(
+        "table", schema=AT | columns | dict(zip(SOURCE_COLUMNS.names, SOURCE_COLUMNS.types, strict=True))
+    )
     piped(store, {"at": local, "seen": zoned}, {"seen": local}, {"inner": {"seen": local}}, schema=AT)
     assert ([each and each.hour for each in column(store, "at")], store.pipe("table").dead) == ([11], 2)
     store.create_pipe("table.dead", "table", timezone="Europe/Paris")

@@ -11,7 +11,7 @@ import jjq
 from jjq.columns.json_rows import JsonRow
 from jjq.columns.schema import TIMESTAMP
 from jjq.decoding.decoder import Decoder
-from jjq.decoding.names import SOURCE, Rules
+from jjq.decoding.names import SOURCE_COLUMNS, TableRules
 from jjq.engine.pipes import stored
 from jjq.engine.write import staging
 from jjq.pipe_settings import Decoding
@@ -60,7 +60,7 @@ def feed(store, batches, name="table", **settings):
     for batch in batches:
         source.push_many(list(map(encoded, batch)))
         assert progress(store, name)[:2] == ("running", 0)
-    return store.topic(name).read().read_all().drop_columns(SOURCE.names)
+    return store.topic(name).read().read_all().drop_columns(SOURCE_COLUMNS.names)
 
 
 @pytest.mark.embedded
@@ -81,7 +81,7 @@ def test_any_partitioning_gives_the_same_columns(rescue):
         found = []
         for parts in examples(seed, [*LEAVES, ("2026-01-01", "2026-01-02", "2026-01-01T10:00:00", "soon")]):
             decoder = Decoder(Decoding(), rescue=rescue)
-            schemas = [decoder.infer(pa.array(map(encoded, each)), pa.schema([]), Rules()) for each in parts]
+            schemas = [decoder.infer(pa.array(map(encoded, each)), pa.schema([]), TableRules()) for each in parts]
             found.append(decode(itertools.chain(*parts), decoder.common_columns(schemas), max_columns=0))
         assert (found[1], found[2], found[0].rejected) == (found[0], found[0], {}), seed
 

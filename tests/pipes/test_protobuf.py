@@ -12,7 +12,7 @@ from confluent_kafka.serialization import MessageField, SerializationContext
 
 import jjq
 from jjq.decoding.decoder import Decoder
-from jjq.decoding.names import Rules
+from jjq.decoding.names import TableRules
 from jjq.pipe_settings import Decoding
 from pyspark_jjq import decoding as spark_decoding
 from tests.pipes.decoding import decode
@@ -237,8 +237,8 @@ def test_stream_warns_without_a_subject_and_with_one_follows_a_rename_in_any_typ
 
     def read(subject):
         call = spark_decoding._Call(settings, "fail", True, subject)
-        columns = spark_decoding._resolve_columns(SimpleNamespace(isStreaming=True), call, schema, Rules())
-        [batch] = spark_decoding._decode_batches(call, columns, Rules(), [], [pa.record_batch({"value": values})])
+        columns = spark_decoding._resolve_columns(SimpleNamespace(isStreaming=True), call, schema, TableRules())
+        [batch] = spark_decoding._decode_batches(call, columns, TableRules(), [], [pa.record_batch({"value": values})])
         return batch.to_pydict()
 
     with pytest.warns(UserWarning, match="Order"):

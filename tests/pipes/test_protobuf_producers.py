@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pyarrow as pa
 import pytest
 
-from jjq.decoding.names import Rules
+from jjq.decoding.names import TableRules
 from jjq.pipe_settings import Decoding
 from pyspark_jjq import decoding as spark_decoding
 from tests.pipes.decoding import decode
@@ -22,9 +22,9 @@ class DecodedStream:
     def __init__(self, registry, schema=(), on_error="fail", kind="protobuf"):
         subject = "orders-value" if kind == "protobuf" else None
         self._call = spark_decoding._Call(Decoding(format=kind, registry=registry.url), on_error, bool(schema), subject)
-        self._rules = Rules(declared=pa.schema(schema))
+        self._rules = TableRules(declared_columns=pa.schema(schema))
         stream = SimpleNamespace(isStreaming=True)
-        self._columns = spark_decoding._resolve_columns(stream, self._call, pa.schema(schema), Rules())
+        self._columns = spark_decoding._resolve_columns(stream, self._call, pa.schema(schema), TableRules())
         if on_error == "rescue":
             self._columns = self._columns.append(pa.field("_rescued", pa.string()))
 

@@ -255,7 +255,7 @@ def test_conversion_by_row_equals_that_by_column(rescue, monkeypatch):
     compiled, rng = every_shape("proto3", PLAIN + KNOWN), random.Random(3)
     values = [fill(compiled["All"](), rng) for _ in range(10)]
     expected = bare(compiled, values, "All", rescue=rescue)
-    monkeypatch.setattr("jjq.decoding.rows.Rows.add_table", Mock(side_effect=SchemaMismatch("other types")))
+    monkeypatch.setattr("jjq.decoding.rows.RowCollector.add_table", Mock(side_effect=SchemaMismatch("other types")))
     assert exact(bare(compiled, values, "All", rescue=rescue)) == exact(expected)
 
 

@@ -346,10 +346,10 @@ def documented(heading: str) -> list[tuple[int, int]]:
 
 
 def test_message_metadata_matches_the_code() -> None:
-    fields = fields_of(fmt.ACTIVE.format, fmt.ACTIVE_CRC.format)
+    fields = fields_of(fmt.ACTIVE_FIELD.format, fmt.ACTIVE_CRC.format)
     assert documented("Message metadata") == fields
     text = section(page(FORMAT), "Message metadata")
-    size = fmt.ACTIVE.size + fmt.ACTIVE_CRC.size
+    size = fmt.ACTIVE_FIELD.size + fmt.ACTIVE_CRC.size
     assert f"{size} bytes become {fmt.ACTIVE_CHARS} characters" in text
     assert f"the last {fmt.CRC_CHARS} of the {fmt.ACTIVE_CHARS} characters as `{fmt.NO_CRC.decode()}`" in text
 
@@ -358,7 +358,7 @@ def test_an_index_entry_matches_the_code() -> None:
     text = page(FORMAT)
     assert documented("Index entries") == fields_of(fmt._ENTRY_WITH_CRC.format)
     assert f"{fmt.ENTRY_SIZE}-byte entries" in text
-    assert f"`{fmt.RESIDUE:#010x}`" in text
+    assert f"`{fmt.CRC_RESIDUE:#010x}`" in text
 
 
 def test_kinds_and_reasons_of_entries_are_as_listed() -> None:

@@ -7,13 +7,13 @@ from unittest import mock
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jjq.filters.predicates import Column, Compare, IsNull, Junction, Matches, OneOf
+from jjq.filters.predicates import Column, Compare, IsNull, Junction, OneOf, TextMatch
 
 N, TEXT = Column(("n",), pa.int64()), Column(("s", "text"), pa.string())
 ROWS = pa.RecordBatch.from_pylist(
     [{"n": n % 100 if n % 7 else None, "s": {"text": str(n)} if n % 11 else None} for n in range(5003)]
 ).slice(3)
-FEW, NONE, SEARCH = Compare(N, "less", 10), Compare(N, "less", 0), Matches(TEXT, "match_substring", b"3")
+FEW, NONE, SEARCH = Compare(N, "less", 10), Compare(N, "less", 0), TextMatch(TEXT, "match_substring", b"3")
 
 
 def test_and_of_three_terms_gives_the_same_rows_in_any_order():
@@ -32,7 +32,7 @@ def test_and_of_three_terms_gives_the_same_rows_in_any_order():
 
 
 def test_text_is_searched_only_in_the_remaining_rows():
-    with mock.patch.object(Matches, "mask", autospec=True, side_effect=Matches.mask) as search:
+    with mock.patch.object(TextMatch, "mask", autospec=True, side_effect=TextMatch.mask) as search:
         Junction(True, (SEARCH, FEW)).mask(ROWS)
         Junction(True, (SEARCH, NONE)).mask(ROWS)
     assert [len(call.args[1]) for call in search.call_args_list] == [FEW.mask(ROWS).true_count]

@@ -31,7 +31,7 @@ from pyspark.sql.datasource import (
 
 import jjq
 from jjq.catalog.rows import staged_segment
-from jjq.columns.schema import TIMESTAMP, physical
+from jjq.columns.schema import TIMESTAMP, physical_schema_of
 from jjq.directory.log.check import check_sealed
 from jjq.errors import DamagedSegment
 from jjq.format.codec import NO_TS
@@ -40,13 +40,13 @@ from jjq.format.statistics import (
     KEY,
     TEXT_BYTES,
     Bounds,
-    Collected,
-    above,
+    BoundsCollector,
     bounds_match,
     bounds_of,
     bounds_of_all,
     of_column,
     read,
+    truncate_upper_bound,
 )
 from pyspark_jjq.read.where.filters import translate
 from pyspark_jjq.schemas import spark_field
@@ -195,9 +195,9 @@ def test_no_file_with_a_matching_row_is_pruned(data: st.DataObject, name: str) -
     test = translated(pushed, kind)
     assume(test is not None)
     field = pa.field("c", kind)
-    collected = Collected(physical(pa.schema([field])))
+    collected = BoundsCollector(physical_schema_of(pa.schema([field])))
     for batch in found:
-        collected.add(sealed_rows(pa.table({"c": pa.array(batch, kind)}), physical(pa.schema([field]))))
+        collected.add(sealed_rows(pa.table({"c": pa.array(batch, kind)}), physical_schema_of(pa.schema([field]))))
     said = read(collected.metadata(), len(found))
     whole = bounds_of_all(said, field, sum(map(len, found)))
     each = bounds_of(said, field, [len(batch) for batch in found])
@@ -209,7 +209,7 @@ def test_no_file_with_a_matching_row_is_pruned(data: st.DataObject, name: str) -
 
 @given(st.binary(max_size=TEXT_BYTES + 3))
 def test_truncated_maximum_is_not_below_its_value(value: bytes) -> None:
-    found = above(value)
+    found = truncate_upper_bound(value)
     assert found is None or (found >= value and len(found) <= TEXT_BYTES)
 
 
@@ -417,23 +417,23 @@ def test_statistics_in_an_unknown_format_are_ignored(
     with jjq.open(tmp_path / "store", maintenance=False) as store:
         topic = store.create_topic("t", schema=SCHEMA)
         with monkeypatch.context() as patch:
-            patch.setattr(Collected, "metadata", lambda _: footer)
+            patch.setattr(BoundsCollector, "metadata", lambda _: footer)
             topic.push_table(numbers(10, 3), writer_id="w", batch_id=0)
         assert ranges_of(topic, 3, condition(EqualTo(("number",), 11))) == [(0, 3)]
         assert store.verify().ok
 
 
 def test_verify_detects_statistics_that_do_not_match_the_rows(tmp_path: Path) -> None:
-    schema = physical(SCHEMA)
+    schema = physical_schema_of(SCHEMA)
     for right in (True, False):
         batch, other = (sealed_rows(numbers(first, 3), schema) for first in (0, 1))
         writer = SealedWriter(tmp_path, uuid.uuid4().hex, schema)
         writer.write(batch)
         if not right:
-            writer._bounds = Collected(schema)
+            writer._bounds = BoundsCollector(schema)
             writer._bounds.add(other)
         writer.finish()
-        segment = staged_segment(writer.staged("0" * 32, "t", 0, 1), 0, NO_TS, 1)
+        segment = staged_segment(writer.to_staged_file("0" * 32, "t", 0, 1), 0, NO_TS, 1)
         if right:
             check_sealed(tmp_path, segment, schema)
         else:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
 import jjq
-from jjq.columns.declared_key import declare
+from jjq.columns.declared_key import declare_key
 from jjq.columns.row_format import RowFormat
 from jjq.columns.rows import rows_to_columns
 from jjq.integration import read_latest
@@ -181,9 +181,9 @@ KEY_VALUES = {
 @given(st.lists(st.sampled_from(list(KEY_VALUES)), min_size=1, max_size=3), st.data())
 def test_rows_and_columns_give_the_same_distinct_keys(types, data):
     names = [f"c{i}" for i in range(len(types))]
-    schema, key = declare(pa.schema(zip(names, types, strict=True)), names)
+    schema, key = declare_key(pa.schema(zip(names, types, strict=True)), names)
     values = data.draw(st.lists(st.tuples(*map(KEY_VALUES.get, types)), min_size=1, max_size=8, unique=True))
     rows, row_format = [dict(zip(names, each, strict=True)) for each in values], RowFormat(schema, 1, key)
-    keys = [row_format.key.of_row(row_format.check(row)[0]) for row in rows]
-    assert row_format.key.apply(rows_to_columns(rows, schema))[0].to_pylist() == keys
+    keys = [row_format.key_format.key_of_row(row_format.check(row)[0]) for row in rows]
+    assert row_format.key_format.apply(rows_to_columns(rows, schema))[0].to_pylist() == keys
     assert len(set(keys)) == len(rows)

@@ -14,7 +14,7 @@ from jjq.config import TopicConfig
 from jjq.engine.maintenance import compaction
 from jjq.engine.maintenance.run import Maintenance
 from jjq.format.requests import Append
-from jjq.format.sequences import REMEMBERED, OutOfSequence, ProducerBatch, Sequenced, find_duplicate
+from jjq.format.sequences import REMEMBERED_BATCHES, OutOfSequence, ProducerBatch, ProducerSequence, find_duplicate
 from jjq.model import Segment
 from jjq.server.operations.internals import internals
 from jjq.storage import retention
@@ -128,7 +128,7 @@ class SequenceModel:
         epoch = max(0, last.epoch + chance.choices([0, 1, -1], [12, 1, 1])[0])
         following = last.sequence + last.rows if epoch == last.epoch else 0
         sequence = chance.choices([following, following + 1, following - 1, 0], [9, 1, 1, 1])[0] % WRAP
-        self.sent.append((Sequenced(producer, epoch, sequence, chance.random() < 0.5), chance.randint(1, 3)))
+        self.sent.append((ProducerSequence(producer, epoch, sequence, chance.random() < 0.5), chance.randint(1, 3)))
         return self.sent[-1]
 
     def append(self, new, rows):
@@ -139,7 +139,7 @@ class SequenceModel:
             return type(error)
         if original is None:
             original, self.end = ProducerBatch(new.epoch, new.sequence, rows, self.end, 0, 0), self.end + rows
-            self.recent[new.producer] = [*recent, original][-REMEMBERED:]
+            self.recent[new.producer] = [*recent, original][-REMEMBERED_BATCHES:]
         return original.base
 
 

@@ -14,8 +14,8 @@ import pytest
 
 import jjq
 from jjq.api.produce.received import append
-from jjq.columns.headers import headers_array, longest_headers
-from jjq.columns.schema import HEADERS, PLAIN
+from jjq.columns.headers import headers_array, largest_headers_size
+from jjq.columns.schema import HEADERS, RAW_PUSHED_SCHEMA
 from jjq.format.flatbuffers import unpacked_bytes
 from jjq.server.operations.batches import check_batch
 
@@ -110,17 +110,17 @@ def test_a_header_without_a_name_is_refused(tmp_path: Path, headers: list[Any]) 
 def test_header_size_is_that_of_the_names_and_values_in_one_row() -> None:
     rows = [None, [("four", b"12"), ("", None)], [], [("ü", b"1234"), ("a", b"")]]
     column = headers_array(rows)
-    assert longest_headers(column) == 7
-    assert longest_headers(column[:3]) == 6
-    assert longest_headers(column[2:3]) == longest_headers(column[:1]) == 0
+    assert largest_headers_size(column) == 7
+    assert largest_headers_size(column[:3]) == 6
+    assert largest_headers_size(column[2:3]) == largest_headers_size(column[:1]) == 0
 
 
 def test_data_under_a_null_is_not_treated_as_headers() -> None:
     pairs = pa.array([{"key": "not there", "value": b""}, {"key": "a", "value": b"12"}], HEADERS.value_type)
     ends, nulls = pa.array([0, 1, 2], pa.int32()), pa.array([True, False])
     column = pa.ListArray.from_arrays(ends, pairs, type=HEADERS, mask=nulls)
-    assert longest_headers(column) == longest_headers(column[1:]) == 3
-    assert longest_headers(column[:1]) == 0
+    assert largest_headers_size(column) == largest_headers_size(column[1:]) == 3
+    assert largest_headers_size(column[:1]) == 0
 
 
 def test_many_headers_are_not_converted_to_python_objects(tmp_path: Path) -> None:
@@ -130,7 +130,7 @@ def test_many_headers_are_not_converted_to_python_objects(tmp_path: Path) -> Non
         [pa.array([""] * many), pa.nulls(many, pa.binary())], fields=[*HEADERS.value_type]
     )
     headers = pa.ListArray.from_arrays(pa.array([0, many], pa.int32()), pairs, type=HEADERS)
-    batch = pa.record_batch([pa.nulls(1, pa.binary()), headers, pa.array([b"v"])], schema=PLAIN)
+    batch = pa.record_batch([pa.nulls(1, pa.binary()), headers, pa.array([b"v"])], schema=RAW_PUSHED_SCHEMA)
     with jjq.open(tmp_path / "store", maintenance=False) as store:
         topic = store.create_topic("t")
         append(topic, 0, 0, batch, None, 1 << 20, None)

@@ -7,7 +7,7 @@ import pyarrow as pa
 import pytest
 from pyspark.sql.pandas.types import from_arrow_schema
 
-from jjq.format.fields import narrowed
+from jjq.format.fields import select_field_paths
 from jjq.storage import batch_size, probing
 from tests.support import readers
 from tests.support.layouts import fetches
@@ -60,7 +60,7 @@ def read(request, filled):
 
 
 def test_two_fields_take_two_requests_for_each_batch(read, rows):
-    found, lengths = read(narrowed(rows.schema, [("c1",), ("context", "f5")]))
+    found, lengths = read(select_field_paths(rows.schema, [("c1",), ("context", "f5")]))
     assert found.flatten() == rows.flatten().select(["c1", "context.f5"])
     assert sum(lengths) < 2.2 * FIELD + OPENING
     assert len(lengths) <= 2 * (BATCHES + 1) + 2 * (FILES + 1)  # two tasks may share a batch
@@ -75,7 +75,7 @@ def test_rare_match_fetches_one_field_and_one_batch(read, rows):
 def test_probing_stops_after_a_sample_if_most_batches_match(read, rows, monkeypatch):
     searches, read_ahead = [], probing.read_ahead
     monkeypatch.setattr(probing, "read_ahead", lambda *search: searches.append(search) or read_ahead(*search))
-    found, lengths = read(narrowed(rows.schema, zip(["c0", "c1", "c2"])), where="c0 != 4611686018427387904")
+    found, lengths = read(select_field_paths(rows.schema, zip(["c0", "c1", "c2"])), where="c0 != 4611686018427387904")
     assert found == rows.select(["c0", "c1", "c2"])
     assert sum(lengths) < 3.7 * FIELD + OPENING
     # A file that the background opens only after the search has ended gets no requests either.
@@ -83,6 +83,6 @@ def test_probing_stops_after_a_sample_if_most_batches_match(read, rows, monkeypa
 
 
 def test_statistics_of_a_field_skip_batches(read, rows):
-    found, lengths = read(narrowed(rows.schema, [("c0",)]), where="context.n < 10")
+    found, lengths = read(select_field_paths(rows.schema, [("c0",)]), where="context.n < 10")
     assert found == rows.select(["c0"]).slice(0, 10)
     assert len(lengths) <= 3 + 2 * FILES

@@ -8,7 +8,7 @@ import pytest
 
 import jjq
 from jjq.format.requests import Append
-from jjq.format.sequences import Sequenced
+from jjq.format.sequences import ProducerSequence
 from jjq.postgres import shared_appends
 from jjq.postgres.driver import PostgresDriver
 from tests.support.costs import Costs, counting
@@ -126,7 +126,9 @@ def test_an_interrupt_fails_only_the_interrupted_thread(store, pool, monkeypatch
     assert [values(topic)[2:] for topic in topics] == [[b"t0"], [b"t1"], [b"t2"]]
 
 
-@pytest.mark.parametrize("identity", [{"producer": b"abc", "sequence": 1}, {"sequenced": Sequenced(7, 0, 0, False)}])
+@pytest.mark.parametrize(
+    "identity", [{"producer": b"abc", "sequence": 1}, {"sequenced": ProducerSequence(7, 0, 0, False)}]
+)
 def test_a_resent_batch_is_not_handed_to_followers(store, monkeypatch, identity):
     (topic,), appender, handed = warm_topics(store, 1), store.context.storage.appender, []
     monkeypatch.setattr(appender, "_add_to_tail_cache", lambda _, batch, *__: handed.extend(batch.requests))

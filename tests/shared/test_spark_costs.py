@@ -6,7 +6,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.columns.schema import physical
+from jjq.columns.schema import physical_schema_of
 from jjq.format.codec import crc32c
 from jjq.server.auth.guard import Guard
 from jjq.server.flight.server import FlightServer
@@ -116,7 +116,7 @@ def test_a_broker_checks_rows_that_it_did_not_stage(store, broker, change):
     with store.stage(inline_bytes=1 << 20) as stage:
         stage.write("t", pa.table({"id": [1], "name": ["x"]}))
         [rows] = stage.finish()
-    schema = physical(topic.schema)
+    schema = physical_schema_of(topic.schema)
     [row] = pa.ipc.read_record_batch(pa.py_buffer(rows.data), schema).to_pylist()
     if change == "partition":
         rows = replace(rows, partition=1 - rows.partition)

@@ -14,7 +14,7 @@ def old_files():
     with (
         mock.patch.object(layout, "SMALL_FILE_BYTES", 1 << 40),
         mock.patch.object(batch_size, "TOPIC_BYTES", 0),
-        mock.patch.object(statistics, "leaves", lambda fields: {field.name: field for field in fields}),
+        mock.patch.object(statistics, "leaves_by_name", lambda fields: {field.name: field for field in fields}),
     ):
         yield
 

@@ -12,7 +12,7 @@ from jjq.loading.conventions import Conventions
 from jjq.loading.inference import infer_schema
 from jjq.loading.options import ReadOptions
 from jjq.loading.reader import read_tables
-from jjq.loading.sources import Source, find_inputs
+from jjq.loading.sources import InputSource, find_inputs
 
 
 def load(
@@ -27,7 +27,7 @@ def load(
     reading = ReadOptions(**options)
     with contextlib.ExitStack() as cleanup:
         inputs = find_inputs([path], reading.file_format, print)
-        sources = [cleanup.enter_context(contextlib.closing(Source(each, reading, print))) for each in inputs]
+        sources = [cleanup.enter_context(contextlib.closing(InputSource(each, reading, print))) for each in inputs]
         if isinstance(columns, str):
             columns = pa.schema(map(column, columns.split()))
         conventions = Conventions(sources)

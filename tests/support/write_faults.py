@@ -10,7 +10,7 @@ from jjq.access.topic_state import partition_of
 from jjq.directory.log.partition import PartitionLog
 from jjq.directory.log.rounds import run
 from jjq.format.codec import NO_PRODUCER
-from jjq.format.requests import one_request
+from jjq.format.requests import build_value_request
 from jjq.postgres.appender import PostgresAppender
 
 VALUES = [b"%d" % n for n in range(20)]
@@ -46,7 +46,7 @@ def fail_partition(monkeypatch: pytest.MonkeyPatch, partition: int, *, after_wri
         yield from steps
 
     def local_value(log, version, value, partition_count, key, push_id=NO_PRODUCER):
-        local(log, request := one_request(version, value, partition_count, key, push_id))
+        local(log, request := build_value_request(version, value, partition_count, key, push_id))
         return request.offset, request.timestamp
 
     def shared(appender, topic_id, requests, partition_count):

@@ -10,13 +10,13 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.access.topic_state import Timestamp, TopicState
-from jjq.columns.frames import longest
+from jjq.columns.frames import longest_value_bytes
 from jjq.columns.headers import headers_array, headers_size, null_headers
 from jjq.columns.json_bulk import parse_objects
 from jjq.columns.json_rows import JsonRow, rows_from_json
-from jjq.columns.row_format import Row, RowFormat
+from jjq.columns.row_format import CheckedRow, RowFormat
 from jjq.columns.rows import rows_to_columns
-from jjq.columns.schema import PLAIN
+from jjq.columns.schema import RAW_PUSHED_SCHEMA
 from jjq.errors import SchemaMismatch
 from jjq.format.requests import OVERHEAD_BYTES, TEMPLATE_ROWS, Append, keys_of
 from jjq.format.row_codec import FEW_ROWS
@@ -68,7 +68,7 @@ def _plain_columns(
     if any(isinstance(array, pa.ChunkedArray) for array in arrays):  # too large for one message
         return None
     size = sum([array.buffers()[_DATA_BUFFER].size for array in arrays])
-    if size > limit and sum(map(longest, arrays)) > limit:
+    if size > limit and sum(map(longest_value_bytes, arrays)) > limit:
         return None
     return column, key_column, size
 
@@ -85,8 +85,8 @@ def single_request(
     size = None
     if topic._row_format is not None:
         row_format, checked_value, size = topic._check_row(value)
-        if row_format.key is not None:
-            key = row_format.key.of_row(checked_value, key)
+        if row_format.key_format is not None:
+            key = row_format.key_format.key_of_row(checked_value, key)
     elif type(value) is bytes:
         size = len(value)
     if size is not None:
@@ -200,16 +200,16 @@ def _as_rows(values: Sequence[Any], row_format: RowFormat) -> Sequence[Any] | No
 
 def checked_request(
     row_format: RowFormat,
-    checked_rows: Sequence[tuple[Row, int]],
+    checked_rows: Sequence[tuple[CheckedRow, int]],
     keys: Sequence[bytes | None] | None,
     headers: list[Any] | None,
     stamps: list[int] | None,
 ) -> Append:
     """The request for results of `RowFormat.check`. The caller compares its size, an upper bound, with the limits."""
     rows, sizes = zip(*checked_rows, strict=True)
-    if row_format.key is not None:
+    if row_format.key_format is not None:
         given_keys = keys or [None] * len(rows)
-        keys = list(map(row_format.key.of_row, rows, given_keys))
+        keys = list(map(row_format.key_format.key_of_row, rows, given_keys))
     key_bytes = sum(map(len, filter(None, keys or ())))
     header_bytes = sum(map(headers_size, filter(None, headers or ())))
     size = sum(sizes) + key_bytes + header_bytes
@@ -231,13 +231,13 @@ def _columns_request(
     batch_limit = _batch_limit(topic)
     if size > batch_limit:
         topic.check_size(sum([column.nbytes for column in columns]), batch_limit, "the batch")
-    if row_format.key is not None:
-        keys, columns = row_format.key.apply(columns, keys)
+    if row_format.key_format is not None:
+        keys, columns = row_format.key_format.apply(columns, keys)
     if keys is None:
         keys = pa.nulls(rows, pa.binary())
     if headers is None:
         headers = null_headers(rows)
-    batch = pa.RecordBatch.from_arrays([keys, headers, *columns], schema=row_format.pushed)
+    batch = pa.RecordBatch.from_arrays([keys, headers, *columns], schema=row_format.pushed_schema)
     size = batch.get_total_buffer_size()
     if size > limit:  # otherwise no record can exceed it
         topic.check_records([column for column in batch.columns if column.null_count < rows], limit)
@@ -256,11 +256,13 @@ def array_request(topic: TopicState, values: pa.Array, keys: pa.Array, headers: 
         if columns is None:
             return None
         return _columns_request(topic, row_format, columns, keys, headers, stamps=None)
-    batch = pa.RecordBatch.from_arrays([keys, headers, values], schema=PLAIN)
+    batch = pa.RecordBatch.from_arrays([keys, headers, values], schema=RAW_PUSHED_SCHEMA)
     size = batch.get_total_buffer_size()
     limit = topic.config.max_record_bytes
     if size > _batch_limit(topic):
         return None
-    if size > limit and (longest(keys) + longest(values) > limit or headers.get_total_buffer_size() > limit):
+    if size > limit and (
+        longest_value_bytes(keys) + longest_value_bytes(values) > limit or headers.get_total_buffer_size() > limit
+    ):
         return None
     return Append(topic.schema_version, batch=batch, size=size + OVERHEAD_BYTES)

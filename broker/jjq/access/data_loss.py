@@ -9,7 +9,7 @@ from typing import Any, Protocol
 import pyarrow as pa
 
 from jjq.base.checks import short_repr
-from jjq.base.offset_ranges import behind
+from jjq.base.offset_ranges import ranges_after
 from jjq.errors import DamagedSegment, DataLoss, Hint, InvalidArgument
 from jjq.model import Slice
 
@@ -141,7 +141,7 @@ def read_skipping_loss(
     while unread_slices:
         try:
             for batch in read(unread_slices):
-                unread_slices = behind(unread_slices, batch.num_rows)
+                unread_slices = ranges_after(unread_slices, batch.num_rows)
                 yield batch
             return
         except (DamagedSegment, DataLoss) as error:

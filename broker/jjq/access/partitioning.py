@@ -15,7 +15,7 @@ from jjq.columns.declared_key import KeyFormat, check_keeps_keys
 from jjq.columns.frames import to_table
 from jjq.columns.headers import header_column, null_headers
 from jjq.columns.keys import column_keys, key_bytes
-from jjq.columns.schema import RAW, SYSTEM_FIELDS, TIMESTAMP, index_advice, is_uuid, match_names
+from jjq.columns.schema import RAW_SCHEMA, SYSTEM_FIELDS, TIMESTAMP, index_advice, is_uuid, match_names
 from jjq.errors import InvalidArgument, SchemaMismatch
 from jjq.format.codec import crc32c
 
@@ -74,7 +74,7 @@ def to_physical_table(
             keys = column_keys(user_rows.column(stored_name), user_rows.schema.field(stored_name))
     rows = len(table)
     if topic.schema is None:
-        user_rows = conform(user_rows, RAW)
+        user_rows = conform(user_rows, RAW_SCHEMA)
     if timestamps is not None:
         if not keeps_times:
             topic.check_producer_timestamps()

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from jjq.base.clock import iso
+from jjq.base.clock import format_iso
 from jjq.errors import DataLoss
 from jjq.history.failovers import Failover
 from jjq.model import TopicRow
@@ -46,17 +46,17 @@ def loss_at(topic: TopicRow, name: str, time_us: int, failovers: Iterable[Failov
         if period.backed_up_at < time_us < period.restored_at:
             return _data_loss_error(
                 name,
-                f"the state of topic {name!r} at {iso(time_us)} is lost, because a backup from "
-                f"{iso(period.backed_up_at)} was restored at {iso(period.restored_at)}; use a time outside that "
+                f"the state of topic {name!r} at {format_iso(time_us)} is lost, because a backup from "
+                f"{format_iso(period.backed_up_at)} was restored at {format_iso(period.restored_at)}; use a time outside that "
                 "period, and discard whatever was computed from the topic during it",
             )
     for failover in failovers:
         if failover.since < time_us < failover.until:
-            since = iso(failover.since)
+            since = format_iso(failover.since)
             return _data_loss_error(
                 name,
-                f"the state of topic {name!r} at {iso(time_us)} is unknown, because the database was restored or has "
-                f"failed over, and has no writes from {since} to {iso(failover.until)}. If it lost none, as with "
+                f"the state of topic {name!r} at {format_iso(time_us)} is unknown, because the database was restored or has "
+                f"failed over, and has no writes from {since} to {format_iso(failover.until)}. If it lost none, as with "
                 f"synchronous replication, use the time {since}, which gives the same rows. Otherwise also discard "
                 "whatever was computed from the topic during that period",
                 known_until=since,

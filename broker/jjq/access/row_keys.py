@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from jjq.access.topic_state import TopicState
 from jjq.base.checks import short_repr
-from jjq.columns.buffers import binaries, integers, key_to_bytes
+from jjq.columns.buffers import binary_array, integer_array, key_to_bytes
 from jjq.columns.coercion import as_mapping
 from jjq.columns.declared_key import DELETED, KeyFormat
 from jjq.columns.frames import is_frame, to_table
@@ -105,8 +105,8 @@ def record_keys(topic: TopicState, keys: Iterable[Any]) -> list[bytes]:
         assert topic.schema is not None
         fields = tuple(topic.schema.field(name).remove_metadata() for name in (*names, DELETED))
         key_format = _key_format(fields, names)
-        assert key_format.key is not None
-        encoded = (key_format.key.of_row(row) for row, _size in map(key_format.check, rows))
+        assert key_format.key_format is not None
+        encoded = (key_format.key_format.key_of_row(row) for row, _size in map(key_format.check, rows))
         return list(dict.fromkeys(encoded))
 
     encoded_keys: list[bytes] = topic.retry_schema(encode)
@@ -120,14 +120,14 @@ def distinct_keys(topic: TopicState, keys: Any) -> pa.Array:
         encoded_keys = encode_columns(topic, columns)
         if not encoded_keys.null_count:
             return encoded_keys.unique()
-    return binaries(record_keys(topic, list_keys(topic, keys, "get")))
+    return binary_array(record_keys(topic, list_keys(topic, keys, "get")))
 
 
 def encode_columns(topic: TopicState, keys: pa.Table) -> pa.Array:
     """The record key of each row of a table that has the key columns in their own types, or null if it has a null."""
     assert topic.key
     keys = keys.select(topic.key)
-    return KeyFormat(keys.schema, topic.key).of_columns(keys.columns).combine_chunks()
+    return KeyFormat(keys.schema, topic.key).keys_of_columns(keys.columns).combine_chunks()
 
 
 def _exact_columns(topic: TopicState, keys: Any) -> pa.Table | None:
@@ -155,9 +155,9 @@ def _plain_column(values: Iterable[Any], column_type: pa.DataType) -> pa.Array |
     classes = set(map(type, values))
     with contextlib.suppress(OverflowError, ValueError):
         if classes == {int} and pa.types.is_integer(column_type):
-            return integers(values, pa.int64()).cast(column_type)
+            return integer_array(values, pa.int64()).cast(column_type)
         if classes == {str} and column_type == pa.string():
-            return binaries(list(map(str.encode, values)), column_type)
+            return binary_array(list(map(str.encode, values)), column_type)
     return None
 
 

@@ -14,7 +14,7 @@ import pyarrow as pa
 from jjq.access.read_point import ReadPoint
 from jjq.access.store_state import StoreState
 from jjq.access.topic_state import TopicState
-from jjq.base.checks import check_int, flag, list_of, short_repr
+from jjq.base.checks import check_bool, check_int, check_list, short_repr
 from jjq.columns.frames import is_pandas, to_table
 from jjq.errors import InvalidArgument, TopicDeleted
 from jjq.history.versions import Change, check_change
@@ -93,7 +93,7 @@ class Stage(metaclass=_BackendDispatch):
         default = (
             self._default_partition if default_partition is None else check_int(default_partition, "default_partition")
         )
-        merge = flag(merge_schema, "merge_schema")
+        merge = check_bool(merge_schema, "merge_schema")
         table = to_table(data, schema)
         while True:
             try:
@@ -195,10 +195,10 @@ def check_commit(
     if writer_id is not None:
         writer_id, batch_id = _check_owner((writer_id, batch_id))
         writer = (writer_id, batch_id, query_id)
-    points = list_of(read_at, ReadPoint, "read_at must be a list of points from ReadPoint.of")
+    points = check_list(read_at, ReadPoint, "read_at must be a list of points from ReadPoint.of")
     if len({point.topic_id for point in points}) < len(points):
         raise InvalidArgument("read_at has two points of one topic; pass only the earlier one")
-    may_differ = flag(rows_may_differ, "rows_may_differ")
+    may_differ = check_bool(rows_may_differ, "rows_may_differ")
     return CommitRequest(
         check_staged(staged),
         writer=writer,
@@ -210,7 +210,7 @@ def check_commit(
 
 
 def check_staged(staged: object) -> list[StagedFile]:
-    return list_of(staged, StagedFile, "expected a list of staged files from Stage.finish")
+    return check_list(staged, StagedFile, "expected a list of staged files from Stage.finish")
 
 
 def _check_owner(owner: object) -> tuple[str, int]:

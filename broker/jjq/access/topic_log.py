@@ -14,7 +14,7 @@ from jjq.access.topic_state import DefinitionSource, TopicState
 from jjq.errors import JjqError
 from jjq.filters.probe import Probe
 from jjq.format.requests import Append, TopicAppend
-from jjq.format.statistics import Bounds, Outline, Test
+from jjq.format.statistics import Bounds, ColumnTest, Outline
 from jjq.history.continuation import CopiedPartition
 from jjq.history.failovers import Failover
 from jjq.history.swap_record import BackdatedRange
@@ -80,7 +80,7 @@ class TopicReader(Protocol):
     def within(self, slices: Sequence[Slice], since: int, until: int) -> list[Slice]:
         """Prunes the parts that have no timestamp in `[since, until)`. Other records may remain."""
 
-    def where(self, slices: Sequence[Slice], tests: Sequence[Test]) -> list[Slice]:
+    def where(self, slices: Sequence[Slice], tests: Sequence[ColumnTest]) -> list[Slice]:
         """Prunes the parts whose min/max statistics fail a test. Other records may remain."""
 
     def matching(self, slices: Sequence[Slice], probe: Probe) -> list[Slice]:
@@ -128,7 +128,7 @@ class TopicLog(DefinitionSource, Protocol):
     def append_topics(self, writes: Mapping[TopicLog, TopicAppend]) -> None:
         """`append_all` for several topics of this store, in one message and one round of syncs where possible."""
         for log, write in writes.items():
-            with write.keeping_error():
+            with write.recording_error():
                 log.append_all(write.requests, write.partition_count)
 
     def stage(self, default_partition: int) -> Stage:

@@ -10,17 +10,17 @@ from typing import Any, Literal, Protocol
 
 import pyarrow as pa
 
-from jjq.base.checks import list_of, short_repr
-from jjq.base.clock import stamp_us
+from jjq.base.checks import check_list, short_repr
+from jjq.base.clock import check_timestamp_us
 from jjq.columns.buffers import to_bytes
 from jjq.columns.declared_key import DELETED
-from jjq.columns.frames import first_larger
-from jjq.columns.row_format import Row, RowFormat
-from jjq.columns.schema import METADATA_TYPES, RAW, describe_unknown_columns
+from jjq.columns.frames import find_oversized_row
+from jjq.columns.row_format import CheckedRow, RowFormat
+from jjq.columns.schema import METADATA_TYPES, RAW_SCHEMA, describe_unknown_columns
 from jjq.config import TopicConfig
 from jjq.errors import Hint, InvalidArgument, RecordTooLarge, SchemaMismatch, TopicDeleted
 from jjq.format.codec import crc32c
-from jjq.model import Slice, TopicRow, check_named
+from jjq.model import Slice, TopicRow, check_name_is_current
 
 Headers = Mapping[str, bytes | str | None] | Sequence[tuple[str, bytes | str | None]] | None
 Timestamp = datetime | int | None
@@ -81,7 +81,7 @@ class TopicState:
         try:
             current_row = source.row()
             if current_row.name != row.name and not self._is_pinned:
-                check_named(current_row.id, current_row.name, row.name)
+                check_name_is_current(current_row.id, current_row.name, row.name)
         except TopicDeleted:
             if self._switches != "to consume" or not self._switch(source):
                 raise
@@ -133,7 +133,7 @@ class TopicState:
 
         Another writer may have widened that column, and the numbers must then keep their precision.
         """
-        if self._row_format is not None and self._row_format.rounds:
+        if self._row_format is not None and self._row_format.has_float32:
             self.refresh_for_write()
 
     def catch_up_with(self, slices: Sequence[Slice], *, new_columns: bool = True) -> None:
@@ -205,7 +205,7 @@ class TopicState:
         )
 
     def check_partitions(self, partitions: object) -> list[int]:
-        numbers = list_of(partitions, int, "partitions must be a list of numbers")
+        numbers = check_list(partitions, int, "partitions must be a list of numbers")
         checked_numbers = [self.check_partition(number) for number in numbers]
         if len(set(checked_numbers)) != len(checked_numbers):
             raise InvalidArgument("a partition is named twice")
@@ -230,7 +230,7 @@ class TopicState:
     def check_records(self, columns: Sequence[Any], limit: int, check: Callable[..., None] | None = None) -> None:
         """Raises RecordTooLarge when a row of Arrow columns takes more than `limit` bytes. `check` replaces `check_size`."""
         rows = pa.Table.from_arrays(list(columns), names=[str(i) for i in range(len(columns))])
-        oversized_row = first_larger(rows, limit)
+        oversized_row = find_oversized_row(rows, limit)
         if oversized_row is not None:
             index, size = oversized_row
             subject = "the record" if rows.num_rows == 1 else f"record {index}"
@@ -280,7 +280,7 @@ class TopicState:
                 raise
             return build()
 
-    def _check_row(self, value: Any) -> tuple[RowFormat, Row, int]:
+    def _check_row(self, value: Any) -> tuple[RowFormat, CheckedRow, int]:
         """`RowFormat.check`, repeated if the schema has changed. Also returns the format that accepted the row."""
         row_format = self._row_format
         assert row_format is not None
@@ -293,7 +293,7 @@ class TopicState:
         return self._check_row(value)
 
     def stamps(
-        self, timestamps: Sequence[Timestamp] | None, rows: int, check: Callable[[Any], int] = stamp_us
+        self, timestamps: Sequence[Timestamp] | None, rows: int, check: Callable[[Any], int] = check_timestamp_us
     ) -> list[int] | None:
         """Returns each row's timestamp in microseconds, using the current time where none is given.
 
@@ -309,10 +309,10 @@ class TopicState:
 
     def select(self, columns: Sequence[str] | None) -> pa.Schema:
         """The schema of the chosen columns of the topic, in the order given."""
-        schema = RAW if self.schema is None else self.schema
+        schema = RAW_SCHEMA if self.schema is None else self.schema
         if columns is None:
             return schema
-        columns = list_of(columns, str, "columns must be a list of names")
+        columns = check_list(columns, str, "columns must be a list of names")
         known_names = set(schema.names)
         unknown_names = [name for name in columns if name not in known_names]
         if unknown_names:
@@ -334,12 +334,12 @@ class TopicState:
         """Adds `_deleted` to a choice of a keyed topic's columns, so that a delete never looks like a row."""
         if columns is None or not self.key:
             return columns
-        columns = list_of(columns, str, "columns must be a list of names")
+        columns = check_list(columns, str, "columns must be a list of names")
         return columns if DELETED in columns else [*columns, DELETED]
 
     @staticmethod
     def check_metadata(names: Sequence[str]) -> tuple[str, ...]:
-        names = list_of(names, str, "metadata must be a list of names")
+        names = check_list(names, str, "metadata must be a list of names")
         unknown_names = [name for name in names if name not in tuple(METADATA_TYPES)]
         if unknown_names or len(set(names)) != len(names):
             raise InvalidArgument(

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from jjq.base.terminal import safe
+from jjq.base.terminal import escape_controls
 from jjq.errors import JjqError
 from jjq.model import PartitionLag, PartitionOffsets, Record, TopicOffsets
 
@@ -108,4 +108,4 @@ def _render_cell(value: object) -> str:
 
 def _escape_text(text: str) -> str:
     """Escapes markup, and the characters that a browser would hide or that reorder the text around them."""
-    return html.escape(safe(text).replace("\n", "\\n").replace("\t", "\\t"))
+    return html.escape(escape_controls(text).replace("\n", "\\n").replace("\t", "\\t"))

@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import Any, Protocol
 
 from jjq.base.clock import format_duration, parse_duration
-from jjq.base.suggestions import which
+from jjq.base.suggestions import suggest_name
 from jjq.columns.definitions import to_schema
 from jjq.columns.evolution import schema_to_text
 from jjq.decoding.protobuf_settings import with_proto_content
@@ -29,7 +29,7 @@ class Pipes(Protocol):
 
 
 def pipe_not_found_error(name: str, known_names: Sequence[str]) -> PipeNotFound:
-    hint = which(name, known_names)
+    hint = suggest_name(name, known_names)
     message = f"there is no pipe {name!r}"
     if hint:
         message += f"; {hint}"

@@ -27,16 +27,16 @@ from jjq.access.topic_state import Headers, Timestamp
 from jjq.api import notebook, polars_scan
 from jjq.api.handle import HidesInternals
 from jjq.base.awaiting import in_thread
-from jjq.base.checks import check_int, check_version, flag
-from jjq.base.clock import iso, seek_time_us
+from jjq.base.checks import check_bool, check_int, check_version
+from jjq.base.clock import check_seek_time_us, format_iso
 from jjq.base.suggestions import suggest_keywords
 from jjq.columns import compute as pc
 from jjq.columns.buffers import Key, key_to_bytes
 from jjq.columns.declared_key import DELETED
-from jjq.columns.deferral import Delay, defer_all, delay_us
+from jjq.columns.deferral import Delay, check_delay_us, defer_all
 from jjq.columns.headers import check_headers
 from jjq.columns.records import METADATA, to_frame, to_records, to_values
-from jjq.columns.schema import RAW
+from jjq.columns.schema import RAW_SCHEMA
 from jjq.errors import InvalidArgument, TopicDeleted
 from jjq.format.projection import output_schema
 from jjq.format.requests import MorePartitions
@@ -181,7 +181,7 @@ class Topic(HidesInternals, TableSource):
             self.check_partition(partition, for_write=True)
         pairs = None if headers is None else [check_headers(headers)]
         if delay is not None:
-            pairs = defer_all(pairs, 1, self._log.now_us() + delay_us(delay))
+            pairs = defer_all(pairs, 1, self._log.now_us() + check_delay_us(delay))
         while True:
             request = append.single_request(self, value, key_bytes, pairs, timestamp)
             routing_key = append.first_key_of(request) if self.config.key else key_bytes
@@ -321,7 +321,7 @@ class Topic(HidesInternals, TableSource):
             timestamp=timestamp,
             writer_id=writer_id,
             batch_id=batch_id,
-            merge_schema=flag(merge_schema, "merge_schema"),
+            merge_schema=check_bool(merge_schema, "merge_schema"),
         )
 
     @property
@@ -334,7 +334,7 @@ class Topic(HidesInternals, TableSource):
 
     def offset_for_timestamp(self, ts_us: int) -> dict[int, int | None]:
         """For each partition, the first offset with a timestamp of at least `ts_us` microseconds, or None."""
-        seek_time_us(ts_us)  # only checks the argument
+        check_seek_time_us(ts_us)  # only checks the argument
         return self._log.offset_for_timestamp(self, ts_us)
 
     def resolve(
@@ -345,8 +345,8 @@ class Topic(HidesInternals, TableSource):
         A time after the last record means the end. Partitions missing from a mapping start at their earliest offset or
         end at their latest. `closed` ignores the active file, for callers that cannot read it. Raises OffsetOutOfRange.
         """
-        end = flag(end, "end")
-        closed = flag(closed, "closed")
+        end = check_bool(end, "end")
+        closed = check_bool(closed, "closed")
         return self._on_one_topic(lambda: self._log.resolve(self, position, end, partitions, closed))
 
     def plan(
@@ -358,7 +358,7 @@ class Topic(HidesInternals, TableSource):
         if lineage is not None:
             check_int(lineage, "lineage")
         self._check_offsets(start, end, partitions=[partition])
-        return self._plan(partition, start, end, lineage, skip_lost=flag(skip_lost, "skip_lost"))
+        return self._plan(partition, start, end, lineage, skip_lost=check_bool(skip_lost, "skip_lost"))
 
     def read(
         self,
@@ -395,7 +395,7 @@ class Topic(HidesInternals, TableSource):
         `version` is a number from `versions`, in place of `end`. It raises DataLoss unless all its records remain.
         """
         columns, metadata, partitions, where = check_selection(columns, metadata, partitions, where)
-        current = flag(latest_by_key, "latest_by_key")
+        current = check_bool(latest_by_key, "latest_by_key")
         skip = skips_loss(on_data_loss)
         scan = Scan(self, start, end, columns, metadata, partitions, where, current=current, skip=skip, version=version)
         is_whole = isinstance(start, str) and isinstance(end, str) and (start, end) == ("earliest", "latest")
@@ -638,7 +638,7 @@ class Topic(HidesInternals, TableSource):
             yield from self.pinned(slices[0].topic_id).records(slices)
             return
         self.catch_up_with(slices, new_columns=False)
-        schema = RAW if self.schema is None else self.schema
+        schema = RAW_SCHEMA if self.schema is None else self.schema
         for batch in self.reader.read(slices, schema, METADATA, BATCH_BYTES):
             yield from to_records(self.name, batch, self.schema is None)
 
@@ -719,5 +719,5 @@ class Topic(HidesInternals, TableSource):
         end_positions = {
             bounds.partition: LogPosition(end_offsets[bounds.partition], bounds.lineage) for bounds in offsets
         }
-        end_times = {partition: iso(time_us) for partition, time_us in times.items()}
+        end_times = {partition: format_iso(time_us) for partition, time_us in times.items()}
         return replace(scan, end=end_times or scan.end, ends=end_positions)

@@ -28,7 +28,7 @@ def on_event_loop() -> bool:
     return True
 
 
-def executor() -> ThreadPoolExecutor:
+def get_executor() -> ThreadPoolExecutor:
     """Returns this process's thread pool. It has no limit, so a call never queues behind calls that wait for records."""
     pid = os.getpid()
     return _executors.get(pid) or _executors.setdefault(pid, ThreadPoolExecutor(sys.maxsize, "jjq-await"))
@@ -47,12 +47,12 @@ async def in_thread(
     """
     import asyncio
 
-    future: Future[Result] = executor().submit(contextvars.copy_context().run, call)
+    future: Future[Result] = get_executor().submit(contextvars.copy_context().run, call)
     try:
         return await asyncio.wrap_future(future)
     except asyncio.CancelledError:
         if not future.cancel() and (undo or interrupt):
-            executor().submit(_clean_up, future, undo, interrupt)
+            get_executor().submit(_clean_up, future, undo, interrupt)
         raise
 
 

@@ -12,7 +12,7 @@ Item = TypeVar("Item")
 Result = TypeVar("Result")
 
 
-class Task(Generic[Result]):
+class BackgroundCall(Generic[Result]):
     """A call that starts at once in another thread."""
 
     def __init__(self, call: Callable[[], Result]) -> None:
@@ -41,12 +41,14 @@ class Task(Generic[Result]):
         return self._result
 
 
-def overlapped(call: Callable[[Item], Result], items: Iterable[Item], width: int = 8) -> Iterator[Result]:
+def map_concurrently(
+    call: Callable[[Item], Result], items: Iterable[Item], max_concurrent: int = 8
+) -> Iterator[Result]:
     """Like `map`, with up to `max_concurrent` calls in progress."""
-    running_tasks: deque[Task[Result]] = deque()
+    running_tasks: deque[BackgroundCall[Result]] = deque()
     for item in items:
-        running_tasks.append(Task(partial(call, item)))
-        if len(running_tasks) >= width:
+        running_tasks.append(BackgroundCall(partial(call, item)))
+        if len(running_tasks) >= max_concurrent:
             yield running_tasks.popleft().result()
     while running_tasks:
         yield running_tasks.popleft().result()

@@ -36,13 +36,13 @@ def counted(number: int, one: str, more: str | None = None) -> str:
     return f"{number:,} {one if number == 1 else more or one + 's'}"
 
 
-def sized(count: float) -> str:
+def format_bytes(byte_count: float) -> str:
     """Format a byte count, such as `1.5 MiB`."""
     unit = 0
-    while abs(count) >= 1024 and unit < len(_UNITS) - 1:
-        count /= 1024
+    while abs(byte_count) >= 1024 and unit < len(_UNITS) - 1:
+        byte_count /= 1024
         unit += 1
-    return f"{count:.0f} B" if unit == 0 else f"{count:.1f} {_UNITS[unit]}"
+    return f"{byte_count:.0f} B" if unit == 0 else f"{byte_count:.1f} {_UNITS[unit]}"
 
 
 def check_int(value: object, name: str, low: int = 0, high: int = MAX_INT) -> int:
@@ -63,14 +63,14 @@ def check_version(value: Any, name: str = "version") -> int:
     return check_int(value, name)
 
 
-def flag(value: object, name: str) -> bool:
+def check_bool(value: object, name: str) -> bool:
     """Validate a bool. Other values are rejected because text such as `no` would count as true."""
     if not isinstance(value, bool):
         raise InvalidArgument(f"{name} must be true or false, not {short_repr(value)}")
     return value
 
 
-def unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     """A JSON `object_pairs_hook` that raises ValueError for duplicate keys."""
     value = dict(pairs)
     if len(value) != len(pairs):
@@ -80,7 +80,7 @@ def unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return value
 
 
-def list_of(iterable: object, kind: type[T], expectation: str) -> list[T]:
+def check_list(iterable: object, kind: type[T], expectation: str) -> list[T]:
     """Validate an iterable of `kind` (not a string or mapping) and return a list. Errors begin with `expectation`."""
     if not isinstance(iterable, Iterable) or isinstance(iterable, (str, bytes, Mapping)):
         raise InvalidArgument(f"{expectation}, not one {type(iterable).__name__}")
@@ -91,7 +91,7 @@ def list_of(iterable: object, kind: type[T], expectation: str) -> list[T]:
     return elements
 
 
-def timeout_s(timeout: object) -> float | None:
+def check_timeout(timeout: object) -> float | None:
     """Validate a timeout in seconds. None means no timeout."""
     if timeout is None:
         return None
@@ -100,7 +100,7 @@ def timeout_s(timeout: object) -> float | None:
     return None if timeout > _FOREVER_S else float(timeout)
 
 
-def between(value: object, name: str, low: float, high: float) -> float:
+def check_number(value: object, name: str, low: float, high: float) -> float:
     """Validate an int or float from `low` to `high`."""
     if isinstance(value, bool) or not isinstance(value, (int, float)) or not low <= value <= high:
         upper_limit = "" if math.isinf(high) else f" to {high:g}"
@@ -127,7 +127,7 @@ def reject_tilde(path: str) -> str:
     return path
 
 
-def size(text: str, name: str = "") -> int:
+def parse_size(text: str, name: str = "") -> int:
     """Parse `4096`, `64KB` or `1.5 GiB` to bytes, in powers of 1024. `name` identifies the setting in errors."""
     match = _SIZE.fullmatch(text.strip())
     label = f"{name and name + ': '}{short_repr(text)}"
@@ -139,23 +139,23 @@ def size(text: str, name: str = "") -> int:
     return int(byte_count)
 
 
-def byte_limit(value: object, name: str) -> int:
+def check_byte_limit(value: object, name: str) -> int:
     """Validate a byte limit given as a number, as text such as `64MB`, or as None for no limit."""
     if value is None:
         return MAX_INT
     if isinstance(value, str):
-        value = size(value, name)
+        value = parse_size(value, name)
     if isinstance(value, bool) or not isinstance(value, int) or value < 1:
         raise InvalidArgument(f"{name} must be a positive size, such as 1048576 or '64MB', not {short_repr(value)}")
     return min(value, MAX_INT)
 
 
-def size_of(value: Any) -> int:
+def estimate_bytes(value: Any) -> int:
     """Estimate the size in bytes of a value in a request or response."""
     if isinstance(value, (bytes, str)):
         return len(value)
     if isinstance(value, dict):
-        return sum(map(size_of, value.values()))
+        return sum(map(estimate_bytes, value.values()))
     if isinstance(value, (list, tuple)):
-        return sum(map(size_of, value))
+        return sum(map(estimate_bytes, value))
     return 8

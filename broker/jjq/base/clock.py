@@ -65,7 +65,7 @@ def to_us(moment: datetime) -> int:
     return (moment - datetime(1970, 1, 1, tzinfo=UTC)) // timedelta(microseconds=1)
 
 
-def stamp_us(value: datetime | int) -> int:
+def check_timestamp_us(value: datetime | int) -> int:
     """Validate a producer's timestamp and return it in microseconds."""
     if isinstance(value, datetime):
         return to_us(value)
@@ -87,7 +87,7 @@ def await_instant(ts_us: int, clock_us: int) -> bool:
     return ahead_us <= _SKEW_US
 
 
-def seek_time_us(value: object) -> int:
+def check_seek_time_us(value: object) -> int:
     """Validate the target of a seek by time, in microseconds."""
     if isinstance(value, (str, date)) or check_int(value, "a timestamp in microseconds", -MAX_INT) in SUSPICIOUS_US:
         description = (
@@ -123,7 +123,7 @@ def from_us(us: int) -> datetime:
     return datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=us)
 
 
-def iso(us: int) -> str:
+def format_iso(us: int) -> str:
     """Format a time as `2026-01-31T12:00:00.000000Z`, which sorts as text and parses back to the same microsecond."""
     return from_us(us).isoformat(timespec="microseconds").replace("+00:00", "Z")
 
@@ -152,7 +152,7 @@ def parse_instant(text: str, now: int | None = None) -> int | None:
     return None
 
 
-def is_unit(name: str) -> bool:
+def is_time_unit(name: str) -> bool:
     """Whether a word is a unit of time, as in `-10 minutes`."""
     return _unit_us(name.lower()) is not None
 

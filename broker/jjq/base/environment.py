@@ -6,7 +6,7 @@ import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from jjq.base.checks import size
+from jjq.base.checks import parse_size
 
 DISK_CACHE_BYTES = "JJQ_DISK_CACHE_BYTES"
 # Addresses, paths and credentials, which need no parsing.
@@ -24,4 +24,4 @@ class ProcessSettings:
 
 def process_settings(variables: Mapping[str, str] = os.environ) -> ProcessSettings:
     """Returns the settings that the environment variables give. Raises InvalidArgument."""
-    return ProcessSettings(size(variables.get(DISK_CACHE_BYTES) or "2GiB", DISK_CACHE_BYTES))
+    return ProcessSettings(parse_size(variables.get(DISK_CACHE_BYTES) or "2GiB", DISK_CACHE_BYTES))

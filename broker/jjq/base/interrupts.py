@@ -14,7 +14,7 @@ def in_main_thread() -> bool:
     return threading.get_ident() == threading.main_thread().ident
 
 
-def despite_interrupts(action: Callable[..., object], *args: Any, times: int = _MAX_RETRIES) -> None:
+def despite_interrupts(action: Callable[..., object], *args: Any, retries: int = _MAX_RETRIES) -> None:
     """Repeat an idempotent action until it completes, then raise the last exception, if any.
 
     This survives repeated Ctrl-C. Python cannot guard against an interrupt on entry to this function.
@@ -22,6 +22,6 @@ def despite_interrupts(action: Callable[..., object], *args: Any, times: int = _
     try:
         action(*args)
     except BaseException:
-        if times:
-            despite_interrupts(action, *args, times=times - 1)
+        if retries:
+            despite_interrupts(action, *args, retries=retries - 1)
         raise

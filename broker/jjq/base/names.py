@@ -8,7 +8,7 @@ from jjq.base.urls import hide_passwords
 from jjq.errors import Hint, InvalidName, TopicDeleted
 
 # The names of hidden topics begin with these prefixes.
-DRAFT = "#new:"
+DRAFT_PREFIX = "#new:"
 _REPLACED_PREFIX = "#replaced"
 _HIDDEN_PREFIX = re.compile(r"\A#(new:[0-9a-f]{32}|replaced(-[0-9a-f]{32})?):")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{0,248}", re.ASCII)
@@ -35,7 +35,7 @@ def check_name(name: object, what: str) -> str:
 
 def check_topic(name: object) -> str:
     """Like `check_name` for a topic, but also accepts the name of a draft."""
-    check_name(visible_name(name) if isinstance(name, str) and name.startswith(DRAFT) else name, "topic")
+    check_name(visible_name(name) if isinstance(name, str) and name.startswith(DRAFT_PREFIX) else name, "topic")
     return str(name)
 
 
@@ -58,7 +58,7 @@ def replaced_name(name: str, topic_id: str = "") -> str:
     return f"{_REPLACED_PREFIX}{topic_id and '-'}{topic_id}:{name}"
 
 
-def check_named(topic_id: str, current_name: str, known_name: str | None = None) -> None:
+def check_name_is_current(topic_id: str, current_name: str, known_name: str | None = None) -> None:
     """Raises TopicDeleted if a topic was replaced, or no longer has the name by which its user knows it."""
     if known_name not in (None, current_name) or is_replaced(current_name):
         name = visible_name(known_name or current_name)

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from typing import Protocol, Self, TypeVar
 
 
-class Ranged(Protocol):
+class NarrowableRange(Protocol):
     """An offset range `[start, end)` that can be narrowed."""
 
     @property
@@ -14,12 +14,12 @@ class Ranged(Protocol):
     def part(self, start: int, end: int) -> Self: ...
 
 
-AnyRanged = TypeVar("AnyRanged", bound=Ranged)
+AnyRange = TypeVar("AnyRange", bound=NarrowableRange)
 
 
-def behind(ranges: Iterable[AnyRanged], rows: int) -> list[AnyRanged]:
+def ranges_after(ranges: Iterable[AnyRange], rows: int) -> list[AnyRange]:
     """The ranges that remain after reading the first `rows` records."""
-    remaining_ranges: list[AnyRanged] = []
+    remaining_ranges: list[AnyRange] = []
     for offsets in ranges:
         rows_read = min(rows, offsets.end - offsets.start)
         rows -= rows_read

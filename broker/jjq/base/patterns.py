@@ -19,7 +19,7 @@ def check_pattern(pattern: object) -> str:
     return pattern
 
 
-def glob(pattern: str) -> re.Pattern[str]:
+def compile_glob(pattern: str) -> re.Pattern[str]:
     """Compiles a Redis-style pattern: `*`, `?`, `[abc]`, `[^a]`, `[a-c]`, and a backslash to escape a character."""
     return re.compile(fnmatch.translate(re.sub(r"\\(.)|\[([!^]?)((?:\\.|[^\\\][])+)\]|\[\^", _for_fnmatch, pattern)))
 

@@ -51,7 +51,7 @@ _SYNONYMS = {
 _MIN_SIMILARITY = 0.7  # difflib ratio: `prot` matches `port` (0.75), but `since` does not match `json`
 
 
-def meant(typed_name: str, names: Iterable[str]) -> list[str]:
+def find_likely_names(typed_name: str, names: Iterable[str]) -> list[str]:
     """Return the likely intended names, found by normalised spelling, synonym or similarity."""
     available_names = {_normalise_name(name): [name] for name in names}
     names_by_word = {}
@@ -68,16 +68,16 @@ def meant(typed_name: str, names: Iterable[str]) -> list[str]:
 
 def did_you_mean(given: str, names: Iterable[str], quote: str = "") -> str:
     """Return `did you mean topic?`, or an empty string if nothing is close."""
-    matches = meant(given, names)
-    return f"did you mean {either([f'{quote}{name}{quote}' for name in matches])}?" if matches else ""
+    matches = find_likely_names(given, names)
+    return f"did you mean {join_alternatives([f'{quote}{name}{quote}' for name in matches])}?" if matches else ""
 
 
-def either(names: Sequence[str]) -> str:
+def join_alternatives(names: Sequence[str]) -> str:
     """Join alternatives: `a`, `a or b`, `a, b or c`."""
     return " or ".join([phrase for phrase in (", ".join(names[:-1]), *names[-1:]) if phrase])
 
 
-def which(name: str, names: Sequence[str]) -> str:
+def suggest_name(name: str, names: Sequence[str]) -> str:
     """Suggest the closest user-defined name, or list a few. Return an empty string if there are none."""
     candidates = names
     if len(names) > _MAX_COMPARED:
@@ -96,7 +96,7 @@ def command_line(command: str, *arguments: object) -> str:
     return f"`{' '.join(['jjq', command, *separator, *words])}`"
 
 
-def keywords(public_name: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
+def with_keyword_suggestions(public_name: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Decorate a function, known to users as `public_name`, so that an unknown keyword's TypeError suggests a valid one."""
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
@@ -122,7 +122,7 @@ def suggest_keywords(*methods: str) -> Callable[[type[T]], type[T]]:
     def decorate(kind: type[T]) -> type[T]:
         for name in methods:
             public_name = kind.__name__.removeprefix("Remote") if name == "__init__" else name
-            setattr(kind, name, keywords(public_name)(vars(kind)[name]))
+            setattr(kind, name, with_keyword_suggestions(public_name)(vars(kind)[name]))
         return kind
 
     return decorate

@@ -13,7 +13,7 @@ from jjq.catalog.rows import Driver, Statements, topic_row
 from jjq.errors import TopicInUse
 from jjq.history.continuation import CopiedPartition
 from jjq.history.swap_record import SwapRecord
-from jjq.model import DRAFT, SWAP, PartitionOffsets, TopicRow, visible_name
+from jjq.model import DRAFT_PREFIX, SWAP, PartitionOffsets, TopicRow, visible_name
 
 _MOVES = ("copy_pause", "copy_topic_meta", "copy_unplaced_references", "move_pipes", "copy_routes_to_target")
 _CONSUMER_MOVES = ("move_subscribers", "move_channels", "move_group_offsets", "move_held_offsets")
@@ -29,7 +29,7 @@ def successor(reads: Statements | Driver, topic_id: str, name: str | None = None
     """
     if name is None and (old_row := reads.row("topic_by_id", id=topic_id)):
         _, name, *_ = old_row
-    if not name or name.startswith(DRAFT):
+    if not name or name.startswith(DRAFT_PREFIX):
         return None
     row = reads.row("topic_by_name", name=visible_name(name))
     if not row:

@@ -13,7 +13,7 @@ from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 import pyarrow as pa
 
-from jjq.base.names import DRAFT, check_named
+from jjq.base.names import DRAFT_PREFIX, check_name_is_current
 from jjq.config import MAX_PARTITIONS, from_stored_settings, to_stored_settings
 from jjq.errors import Hint, InvalidArgument, StagedFileMissing, StoreFormat, TopicDeleted
 from jjq.model import Segment, StagedFile, TopicRow, segment_to_json, visible_name
@@ -222,14 +222,14 @@ def check_current(
     row = reads.row("partition_count", topic_id=topic_id)
     if row is None:
         raise topic_deleted_error(topic_id, name or name_of(topic_id))
-    check_named(topic_id, row[1], name)
+    check_name_is_current(topic_id, row[1], name)
     return int(row[0])
 
 
 def topic_deleted_error(topic_id: str, name: str | None) -> TopicDeleted:
     if name is None:
         return TopicDeleted(f"a topic (id {topic_id}) was deleted", topic_id=topic_id)
-    is_draft = name.startswith(DRAFT)
+    is_draft = name.startswith(DRAFT_PREFIX)
     name = visible_name(name)
     if is_draft:
         message = f"this draft of topic {name!r} was discarded or has expired"

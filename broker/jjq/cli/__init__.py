@@ -16,7 +16,7 @@ from jjq.base.urls import hide_passwords
 from jjq.cli.commands import COMPLETE_VARIABLE, root
 from jjq.cli.exits import ERROR, INTERRUPTED, OK, PIPE_CLOSED, TERMINATED, USAGE, Terminated
 from jjq.cli.invocation import Invocation
-from jjq.cli.output import safe
+from jjq.cli.output import escape_controls
 from jjq.cli.usage import explain, location_hint
 
 _NOT_FOUND = (errors.InvalidName, errors.StoreNotFound, errors.SubscriberNotFound, errors.TopicNotFound)
@@ -39,7 +39,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     def report(code: str, message: str, prefix: str = "jjq: ", **extra: object) -> None:
         message = hide_passwords(message)
         document = {"error": {"code": code, "message": message, **extra}}
-        print(json.dumps(document) if "--json" in words else prefix + safe(message), file=sys.stderr)
+        print(json.dumps(document) if "--json" in words else prefix + escape_controls(message), file=sys.stderr)
 
     try:
         with root.make_context("jjq", words, obj=cli) as context:

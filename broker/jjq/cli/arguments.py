@@ -13,7 +13,7 @@ import click
 import pyarrow as pa
 
 from jjq.cli.parsing import option
-from jjq.columns.type_names import data_type
+from jjq.columns.type_names import parse_data_type
 from jjq.errors import InvalidArgument
 
 
@@ -103,7 +103,7 @@ def column(text: str) -> pa.Field:
     name, separator, type_name = text.partition(":")
     if not separator or not name.strip():
         raise InvalidArgument(f"invalid column {text!r}; use name:type, for example delay:int32")
-    return pa.field(name.strip(), data_type(type_name))
+    return pa.field(name.strip(), parse_data_type(type_name))
 
 
 yes_option = option("-y --yes", "Do not ask for confirmation.")

@@ -8,7 +8,7 @@ import click
 
 import jjq
 from jjq.api.damage import DamageReports, describe_existing
-from jjq.base.checks import byte_limit
+from jjq.base.checks import check_byte_limit
 from jjq.base.clock import format_duration, parse_duration
 from jjq.base.suggestions import command_line
 from jjq.cli import arguments, output
@@ -171,7 +171,7 @@ def show(cli: Invocation, topic: str, name: str) -> None:
 @option(
     "--max-bytes SIZE",
     "Receive a single batch of at most this size, such as 1MB. A larger record is delivered alone.",
-    lambda text: byte_limit(text, "the limit"),
+    lambda text: check_byte_limit(text, "the limit"),
 )
 @option("--no-ack", "Requeue the records instead of acknowledging them. This counts as an attempt.")
 @output_option

@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from jjq.base.checks import size
+from jjq.base.checks import parse_size
 from jjq.cli import arguments, output
 from jjq.cli.exits import DAMAGE, OK
 from jjq.cli.invocation import Invocation
@@ -59,7 +59,7 @@ def check(cli: Invocation, no_kills: bool, **options: Any) -> int:
 
 
 @click.command(cls=Command, local_only=True, examples=["jjq bench --size 1KB --seconds 3"])
-@option("--size value_bytes SIZE", "Record size in bytes.", size, default=100)
+@option("--size value_bytes SIZE", "Record size in bytes.", parse_size, default=100)
 @option("--seconds SECONDS", "Duration of each measurement.", _parse_duration, default="1")
 def bench(cli: Invocation, **options: Any) -> None:
     """Measure throughput and latency on this machine.

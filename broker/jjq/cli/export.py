@@ -25,7 +25,7 @@ from jjq.columns import compute as pc
 from jjq.columns.records import python_value
 from jjq.columns.schema import METADATA_TYPES
 from jjq.loading.csv_syntax import FORMULA_START
-from jjq.loading.sources import FORMAT_BY_SUFFIX, Input
+from jjq.loading.sources import FORMAT_BY_SUFFIX, InputFile
 
 FORMATS = ("parquet", "json", "csv")
 _FILE_OPTIONS = ("start", "end", "columns", "where", "latest_by_key", "partition", "raw")
@@ -142,7 +142,7 @@ class FileExport:
 
     def __init__(self, file: Path | None, file_format: str | None, *, raw: bool, overwrite: bool) -> None:
         file = None if str(file) == "-" else file
-        suffix = Input(file).suffix
+        suffix = InputFile(file).suffix
         file_format = file_format or ("json" if file is None else FORMAT_BY_SUFFIX.get(suffix))
         if file_format not in FORMATS or (file and file.suffix.lower() == ".xz"):
             raise UsageError(

@@ -22,7 +22,7 @@ from jjq.loading import options as loading
 from jjq.loading.conventions import Conventions
 from jjq.loading.delta import require_deltalake
 from jjq.loading.delta_folder import TableFolder
-from jjq.loading.sources import Notify, Source, find_inputs
+from jjq.loading.sources import InputSource, Notify, find_inputs
 
 
 def _parse_delimiter(text: str) -> str:
@@ -107,7 +107,9 @@ def warnings_to(notify: Notify) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def open_sources(paths: Sequence[Path | str], reading: loading.ReadOptions, notify: Notify) -> Iterator[list[Source]]:
+def open_sources(
+    paths: Sequence[Path | str], reading: loading.ReadOptions, notify: Notify
+) -> Iterator[list[InputSource]]:
     if reading.no_header and reading.header_line:
         raise UsageError("--no-header and --header-line cannot be used together; use --skip-rows")
     if reading.keep_empty_rows and reading.skip_empty_rows:
@@ -121,7 +123,7 @@ def open_sources(paths: Sequence[Path | str], reading: loading.ReadOptions, noti
             hint = "; to push a value instead of a file, use standard input: echo VALUE | jjq push TOPIC"
         raise loading.InputError(error.message + hint) from error
     with contextlib.ExitStack() as cleanup:
-        yield [cleanup.enter_context(contextlib.closing(Source(file, reading, notify))) for file in inputs]
+        yield [cleanup.enter_context(contextlib.closing(InputSource(file, reading, notify))) for file in inputs]
 
 
 def _could_be_a_value(path: Path | str) -> bool:
@@ -143,7 +145,7 @@ def _delta_table_at(url: str) -> TableFolder:
 
 
 def schema_for(
-    sources: Sequence[Source], columns: Sequence[pa.Field], notify: Notify, conventions: Conventions | None = None
+    sources: Sequence[InputSource], columns: Sequence[pa.Field], notify: Notify, conventions: Conventions | None = None
 ) -> pa.Schema | None:
     """Combine the inferred columns with those of --column."""
     names = [column.name for column in columns]

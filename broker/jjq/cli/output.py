@@ -8,9 +8,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import IO, TYPE_CHECKING, Any
 
-from jjq.base.checks import counted, sized
-from jjq.base.clock import EARLIEST_US, LATEST_US, iso, now_us
-from jjq.base.terminal import safe as safe
+from jjq.base.checks import counted, format_bytes
+from jjq.base.clock import EARLIEST_US, LATEST_US, format_iso, now_us
+from jjq.base.terminal import escape_controls as escape_controls
 from jjq.cli.exits import DAMAGE, OK
 from jjq.columns.json_values import jsonable as jsonable
 
@@ -21,7 +21,7 @@ _AGES = ((86_400 * 2, 86_400, "d"), (3_600 * 2, 3_600, "h"), (60 * 2, 60, "min")
 
 
 def size(count: float | None) -> str:
-    return "-" if count is None else sized(count)
+    return "-" if count is None else format_bytes(count)
 
 
 def format_measurement(value: float, unit: str) -> str:
@@ -60,7 +60,7 @@ def instant(us: int | None) -> str | None:
     """Format a timestamp as ISO 8601, or as microseconds if it is outside the range of datetime."""
     if us is None:
         return None
-    return iso(us) if EARLIEST_US <= us <= LATEST_US else f"{us} us"
+    return format_iso(us) if EARLIEST_US <= us <= LATEST_US else f"{us} us"
 
 
 def with_instants(document: Mapping[str, Any], *names: str) -> dict[str, Any]:
@@ -80,15 +80,15 @@ def write_data(stream: IO[bytes], data: bytes) -> None:
 
 
 def safe_bytes(data: bytes) -> bytes:
-    return safe(data.decode(errors="backslashreplace")).encode()
+    return escape_controls(data.decode(errors="backslashreplace")).encode()
 
 
 def to_json(value: object, **options: Any) -> str:
-    return safe(json.dumps(jsonable(value), ensure_ascii=False, allow_nan=False, **options))
+    return escape_controls(json.dumps(jsonable(value), ensure_ascii=False, allow_nan=False, **options))
 
 
 def warn(message: str) -> None:
-    print(f"jjq: {safe(message)}", file=sys.stderr, flush=True)
+    print(f"jjq: {escape_controls(message)}", file=sys.stderr, flush=True)
 
 
 def format_pairs(values: Mapping[str, object]) -> str:
@@ -144,7 +144,7 @@ def render(blocks: Iterable[Block]) -> str:
     """Join the non-empty blocks with blank lines. Tables are styled if standard output is a terminal."""
     is_terminal = sys.stdout.isatty()
     return "\n\n".join(
-        _render_styled(block) if is_terminal and isinstance(block, Table) else safe(str(block))
+        _render_styled(block) if is_terminal and isinstance(block, Table) else escape_controls(str(block))
         for block in blocks
         if block
     )

@@ -11,7 +11,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from jjq.base.clock import is_unit
+from jjq.base.clock import is_time_unit
 from jjq.base.suggestions import did_you_mean
 from jjq.cli.exits import USAGE
 from jjq.cli.invocation import DEFAULT_STORE
@@ -149,7 +149,7 @@ class Command(click.Command):
         if extra_words := super().parse_args(ctx, [*options, "--", *ctx.obj.positionals]):
             hint = location_hint(*ctx.obj.positionals) or f"; usage: {synopsis(ctx)}"
             previous_word = args[args.index(extra_words[0]) - 1].rpartition("=")[2]
-            if is_unit(extra_words[0]) and previous_word[-1:].isdigit():
+            if is_time_unit(extra_words[0]) and previous_word[-1:].isdigit():
                 hint = f"; quote a time that contains a space: '{previous_word} {extra_words[0]}'"
             ctx.fail(f"unrecognized arguments: {' '.join(extra_words)}{hint}")
         return []

@@ -15,7 +15,7 @@ import pyarrow as pa
 
 import jjq
 from jjq.access import outcomes
-from jjq.base.checks import check_int, size
+from jjq.base.checks import check_int, parse_size
 from jjq.base.properties import cached_property
 from jjq.base.suggestions import command_line
 from jjq.cli import arguments, output
@@ -31,7 +31,7 @@ from jjq.errors import InvalidArgument, JjqError
 from jjq.loading.conventions import Conventions
 from jjq.loading.delta_order import RepeatedKeys
 from jjq.loading.options import EmptyInput, ReadOptions
-from jjq.loading.sources import Notify, Source, unused_names
+from jjq.loading.sources import InputSource, Notify, describe_unused_name
 from jjq.model import PositionRange
 
 _MIN_RECORDS_FOR_RATE = 1000  # below this, a rate mostly measures start-up time
@@ -77,7 +77,7 @@ def _parse_header(text: str) -> Header:
     _parse_header,
     multiple=True,
 )
-@option("--batch-bytes SIZE", "Amount of input per batch.", size, default="4MB")
+@option("--batch-bytes SIZE", "Amount of input per batch.", parse_size, default="4MB")
 @option("--atomic", "Write all records or none.")
 @option("--writer ID", "Write exactly once: skip the input if this writer has already committed --batch.")
 @option("--batch N", "Batch number for --writer. Implies --atomic.", arguments.integer)
@@ -139,7 +139,7 @@ def push(
             with progress_bar(f"push {target.name}", quiet=cli.json or is_interactive) as report:
                 load = TopicLoad(target, sources, conventions, report, **metadata)
                 totals = load.commit(store, writer, batch) if atomic or writer is not None else load.stream()
-            if warning := unused_names(sources):
+            if warning := describe_unused_name(sources):
                 notify(warning)
     duplicate_text = f"batch {batch} of writer {writer} was pushed before; nothing was pushed"
     cli.show(totals | creation, duplicate_text if totals["duplicate"] else _summarize_load(totals))
@@ -169,7 +169,8 @@ def _create_topic(
     if sources[0].options.from_export:
         return store.create_topic(name, timestamps=timestamps, exist_ok=True)
     if not columns and all(
-        source.detect_format() == "lines" and not source.consumed and source.file_format is None for source in sources
+        source.detect_format() == "lines" and not source.consumed_bytes and source.file_format is None
+        for source in sources
     ):
         raise EmptyInput(f"{sources[0].name} is empty; use --column NAME:TYPE, or --format lines for plain values")
     has_columns = any(source.detect_format() != "lines" for source in sources)
@@ -205,7 +206,7 @@ class TopicLoad:
     """Writes the inputs to a topic and counts the records."""
 
     topic: jjq.Topic
-    sources: Sequence[Source]
+    sources: Sequence[InputSource]
     conventions: Conventions
     report: ReportProgress
     key: str | None
@@ -225,7 +226,7 @@ class TopicLoad:
             self.timestamp = "timestamp"  # its name in the records of an export
 
     @property
-    def source(self) -> Source:
+    def source(self) -> InputSource:
         return self.sources[len(self.files) - 1]
 
     @cached_property
@@ -259,7 +260,7 @@ class TopicLoad:
             if repeated_keys and (warning := repeated_keys.warning()):
                 source.warn_once(warning)
             self.files[-1]["complete"] = True
-            self.finished_bytes += source.consumed
+            self.finished_bytes += source.consumed_bytes
 
     def _replacing_key(self, table: pa.Table, key: str | None) -> list[str]:
         """Return the key's columns if a later row replaces an earlier one with the same key."""
@@ -285,7 +286,7 @@ class TopicLoad:
             key = None  # the reader has put the field into the column `key`
         return table, key or ("key" if "key" in table.column_names else None)
 
-    def _input_schema(self, source: Source) -> pa.Schema | None:
+    def _input_schema(self, source: InputSource) -> pa.Schema | None:
         """Return the columns that an input can fill.
 
         Lines, and CSV fields without a header, have no names, so they never fill `_deleted`.
@@ -401,7 +402,9 @@ class TopicLoad:
     def advance(self, records: int) -> None:
         self.records += records
         self.files[-1]["records"] += records
-        self.report(self.finished_bytes + self.source.consumed, self.total_bytes, output.count(self.records, "row"))
+        self.report(
+            self.finished_bytes + self.source.consumed_bytes, self.total_bytes, output.count(self.records, "row")
+        )
 
     def _add_range(self, partition: int, start: int, end: int) -> None:
         if start < 0:

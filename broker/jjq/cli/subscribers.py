@@ -10,7 +10,7 @@ import click
 
 import jjq
 from jjq.api.damage import DamageReports, describe_existing
-from jjq.base.clock import is_unit
+from jjq.base.clock import is_time_unit
 from jjq.base.suggestions import command_line
 from jjq.cli import arguments, output
 from jjq.cli.exits import NO_RECORDS, OK
@@ -74,7 +74,7 @@ def peek(cli: Invocation, subscriber: str, timeout: float | None, layout: str | 
 @arguments.exist_ok_option
 def create(cli: Invocation, topic: str, name: str | None, start: Any, **options: Any) -> None:
     """Create a subscriber, generating a name if none is given."""
-    if name is not None and isinstance(start, int) and is_unit(name):
+    if name is not None and isinstance(start, int) and is_time_unit(name):
         raise UsageError(
             f"the name {name!r} looks like part of --start; quote a time that contains a space: '{start} {name}'"
         )

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from jjq.base.checks import size
+from jjq.base.checks import parse_size
 from jjq.base.clock import parse_duration
 from jjq.base.urls import is_database_url
 from jjq.cli import arguments, output
@@ -38,7 +38,7 @@ _tokens_option = option(
 @option("--admin GLOB", "Topics the token has full control of; repeatable.", multiple=True)
 @option("--expires expires_in_us TIME", "Lifetime of the token.", _duration, default="none")
 @option("--records-per-s N", "Push rate limit in records per second.", arguments.positive)
-@option("--bytes-per-s SIZE", "Push rate limit in bytes per second.", size)
+@option("--bytes-per-s SIZE", "Push rate limit in bytes per second.", parse_size)
 @_tokens_option
 @config_option
 def create(cli: Invocation, name: str, tokens: str | None, config: Path | None, **grants: Any) -> None:

@@ -11,7 +11,7 @@ import pyarrow as pa
 
 import jjq
 from jjq.api.damage import DamageReports, describe_existing
-from jjq.base.checks import size
+from jjq.base.checks import parse_size
 from jjq.cli import arguments, corrections, output
 from jjq.cli.arguments import integer, or_none, positive
 from jjq.cli.file_options import file_options, notifier, open_sources, schema_for, warnings_to
@@ -40,7 +40,7 @@ _SETTINGS = (
         "always",
     ),
     ("--sync-interval-ms MS", "Period of --sync interval. A power failure can lose this much.", integer, "1000"),
-    ("--segment-bytes SIZE", "Start a new segment at this size.", size, "64MB"),
+    ("--segment-bytes SIZE", "Start a new segment at this size.", parse_size, "64MB"),
     ("--segment-rows N", "Start a new segment at this many records.", or_none(integer), "none"),
     (
         "--segment-age TIME",
@@ -49,7 +49,7 @@ _SETTINGS = (
         "1 day, or a seventh of the retention if shorter",
     ),
     ("--retention TIME", "Delete records older than this, such as '7 days'; none keeps them.", or_none(str), "none"),
-    ("--retention-bytes SIZE", "Size to retain per partition, or none for no limit.", or_none(size), "none"),
+    ("--retention-bytes SIZE", "Size to retain per partition, or none for no limit.", or_none(parse_size), "none"),
     (
         "--retention-segments N",
         "Segments to retain per partition, including the active one, or none.",
@@ -77,13 +77,13 @@ _SETTINGS = (
     (
         "--local-retention-bytes SIZE",
         "Local size per partition above which archived segments are evicted, or none.",
-        or_none(size),
+        or_none(parse_size),
         "none",
     ),
     ("--timestamps", "Source of record timestamps.", ("broker", "producer"), "broker"),
     ("--compression", "Compression of sealed segments.", ("none", "lz4", "zstd"), "zstd"),
-    ("--max-record-bytes SIZE", "Maximum record size.", size, "64MB"),
-    ("--max-batch-bytes SIZE", "Maximum batch size.", size, "1GB"),
+    ("--max-record-bytes SIZE", "Maximum record size.", parse_size, "64MB"),
+    ("--max-batch-bytes SIZE", "Maximum batch size.", parse_size, "1GB"),
 )
 
 

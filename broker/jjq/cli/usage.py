@@ -7,7 +7,7 @@ import re
 
 import click
 
-from jjq.base.suggestions import did_you_mean, either, meant
+from jjq.base.suggestions import did_you_mean, find_likely_names, join_alternatives
 from jjq.errors import InvalidArgument
 
 _BROKER_URL = re.compile(r"(jjq(?:\+tls)?:)/+(.*)")  # Path collapses the two slashes
@@ -35,16 +35,16 @@ def synopsis(context: click.Context) -> str:
 
 def _option_hint(context: click.Context, typed_name: str) -> str:
     names = [name for param in context.command.get_params(context) for name in (*param.opts, *param.secondary_opts)]
-    matches = meant(typed_name, names)
+    matches = find_likely_names(typed_name, names)
     if matches and not matches[0].startswith("-"):
         return f"; {matches[0].upper()} is a positional argument: {synopsis(context)}"
     # Kafka's tools spell commands as options, as in `topic --create`.
-    commands = meant(typed_name, getattr(context.command, "commands", ()))
+    commands = find_likely_names(typed_name, getattr(context.command, "commands", ()))
     matches = matches or [f"{context.command_path} {name}" for name in commands]
     takes_arguments = any(isinstance(param, click.Argument) for param in context.command.params)
     if not matches and takes_arguments and not typed_name.startswith("--"):
         return "; if it is a name or value, put it after --"
-    return f"; did you mean {either(matches)}?" if matches else ""
+    return f"; did you mean {join_alternatives(matches)}?" if matches else ""
 
 
 def command_hint(group: click.Group, typed_name: str) -> str:
@@ -54,10 +54,10 @@ def command_hint(group: click.Group, typed_name: str) -> str:
     for name, command in group.commands.items():
         nested_commands += [(name, verb) for verb in getattr(command, "commands", ())]
     # A similar command in this group gives way only to an exact match in a nested one.
-    verbs = [typed_name] if hint else meant(typed_name, [verb for _, verb in nested_commands])
+    verbs = [typed_name] if hint else find_likely_names(typed_name, [verb for _, verb in nested_commands])
     matches = [f"{name} {verb}" for name, verb in nested_commands if verb in verbs]
     if matches:
-        return f"did you mean {either(matches)}?"
+        return f"did you mean {join_alternatives(matches)}?"
     return hint or f"choose from {', '.join(group.commands)}"
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from jjq.api.jobs import JobStats, kafka_topics_in
-from jjq.base.suggestions import which
+from jjq.base.suggestions import suggest_name
 from jjq.cli import arguments, output
 from jjq.cli.invocation import Invocation, confirm
 from jjq.cli.job_tables import job_blocks, job_document, job_warnings, source_name
@@ -127,7 +127,9 @@ def reset(cli: Invocation, writer: str, yes: bool) -> None:
     with cli.open() as store:
         writers = {info.id: info for info in store.writers()}
         if writer not in writers:
-            raise WriterNotFound(f"there is no writer {writer!r}; {which(writer, sorted(writers)) or 'there are none'}")
+            raise WriterNotFound(
+                f"there is no writer {writer!r}; {suggest_name(writer, sorted(writers)) or 'there are none'}"
+            )
         last_batch = writers[writer].last_batch
         confirm(yes, f"Writer {writer} has committed up to batch {last_batch}; resent batches will be written twice.")
         store.reset_writer(writer)
@@ -149,7 +151,7 @@ def _find_id(name: str, writers: Sequence[WriterInfo], jobs: Sequence[JobStats])
         raise InvalidArgument(f"{len(matches)} jobs are named {name!r}; give one of their IDs: {', '.join(matches)}")
     if not matches:
         known_names = sorted(ids | {job["name"] for job in jobs})
-        raise WriterNotFound(f"there is no writer {name!r}; {which(name, known_names) or 'there are none'}")
+        raise WriterNotFound(f"there is no writer {name!r}; {suggest_name(name, known_names) or 'there are none'}")
     return matches[0]
 
 

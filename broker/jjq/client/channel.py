@@ -16,7 +16,7 @@ from typing import Any
 from jjq import wire
 from jjq.api.consume.channel import Channel, Delivery
 from jjq.api.features import require
-from jjq.base.awaiting import executor, in_thread, with_lock
+from jjq.base.awaiting import get_executor, in_thread, with_lock
 from jjq.base.backoff import retrying_until
 from jjq.base.clock import host
 from jjq.client.handle import RemoteHandle
@@ -104,7 +104,7 @@ class RemoteChannel(RemoteHandle, Channel):
                 self._requests.discard(collected)
             if self._prefetched_deliveries and not keeps_uncollected:
                 with contextlib.suppress(RuntimeError):  # the interpreter is exiting
-                    executor().submit(self._reclaim_unless, collected)
+                    get_executor().submit(self._reclaim_unless, collected)
 
         try:
             if self._can_release:

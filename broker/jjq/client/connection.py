@@ -20,7 +20,7 @@ from pyarrow import flight
 from jjq import wire
 from jjq.access import outcomes
 from jjq.base.backoff import Backoff, retry_limit
-from jjq.base.checks import between
+from jjq.base.checks import check_number
 from jjq.base.forks import register_at_fork
 from jjq.client.address import (
     UNREACHABLE_ADVICE,
@@ -138,7 +138,7 @@ class Connection:
         seeds = Address.parse_list(url)
         _check_not_forked()
         self.address = seeds[0]  # of the broker in use
-        self.retry_s = between(retry_s, "retry_s", 0, 1e9)
+        self.retry_s = check_number(retry_s, "retry_s", 0, 1e9)
         self._on_state = on_state
         self._headers = (
             [] if token is None else [(wire.TOKEN_HEADER.encode(), f"Bearer {_check_token(token)}".encode())]

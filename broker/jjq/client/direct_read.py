@@ -19,8 +19,8 @@ from jjq.base.forks import register_at_fork
 from jjq.config import HOT_BYTES
 from jjq.errors import DamagedSegment, InvalidArgument, ObjectStoreUnavailable, StoreError
 from jjq.filters.probe import Probe
-from jjq.format.mapping import mapped
-from jjq.format.projection import columns_of, output_schema, project
+from jjq.format.mapping import map_file
+from jjq.format.projection import fields_to_read, output_schema, project
 from jjq.format.sealed import SealedReader, rebatch, sealed_path
 from jjq.model import Segment, Slice, is_id
 from jjq.storage.bucket.object_store import ObjectStore
@@ -67,7 +67,7 @@ class LocalFiles:
             raise FileNotFoundError
         directory = self.directory / "topics" / log_slice.topic_id / str(log_slice.partition)
         path = sealed_path(directory, segment.uuid)
-        with files.translate_read_errors(path), pa.ipc.open_file(mapped(path)) as file:
+        with files.translate_read_errors(path), pa.ipc.open_file(map_file(path)) as file:
             physical_schema = file.schema  # covered by the checksum that SealedReader verifies
         return SealedReader(directory, segment, physical_schema)
 
@@ -125,7 +125,9 @@ class DirectReader:
     ) -> Iterator[pa.RecordBatch]:
         """Reads slices in order, using `fetch` for the rows that are not in a readable sealed file."""
         remote_slices: list[Slice] = []
-        for log_slice, file in read_ahead(slices, self._open, lambda file: columns_of(file.schema, schema, metadata)):
+        for log_slice, file in read_ahead(
+            slices, self._open, lambda file: fields_to_read(file.schema, schema, metadata)
+        ):
             offset = log_slice.start
             for batch in rebatch(self._read(log_slice, file, schema, metadata), target_bytes):
                 if remote_slices:
@@ -163,7 +165,7 @@ class DirectReader:
             reader = open_file()
             output = output_schema(user_schema, metadata)
             next_offset = log_slice.start
-            columns = columns_of(reader.schema, user_schema, metadata)
+            columns = fields_to_read(reader.schema, user_schema, metadata)
             cache_use = CacheUse((log_slice.topic_id, log_slice.partition))
             for base_offset, batch in _DECODED_CACHE.scan(reader, log_slice.start, log_slice.end, columns, cache_use):
                 start, end = max(base_offset, next_offset), min(base_offset + batch.num_rows, log_slice.end)

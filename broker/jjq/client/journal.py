@@ -9,7 +9,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.format.shifted_arrays import normalised
+from jjq.format.shifted_arrays import normalise_offsets
 from jjq.system import files
 
 _IN_MEMORY_BYTES = 32 << 20  # a larger journal moves to a temporary file
@@ -26,7 +26,7 @@ class StageJournal:
             position = self._file.seek(0, 2)
             with pa.ipc.new_stream(pa.PythonFile(self._file, "w"), table.schema) as writer:
                 for batch in table.to_batches():
-                    writer.write_batch(normalised(batch))
+                    writer.write_batch(normalise_offsets(batch))
         self._writes.append((arguments, position))
 
     def __iter__(self) -> Iterator[tuple[dict[str, Any], pa.Table]]:

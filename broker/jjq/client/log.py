@@ -16,9 +16,9 @@ from jjq import wire
 from jjq.client.brokers import BrokerLink, leak
 from jjq.client.connection import Connection
 from jjq.client.greenlets import call_blocking
-from jjq.columns.schema import PLAIN
+from jjq.columns.schema import RAW_PUSHED_SCHEMA
 from jjq.errors import JjqError
-from jjq.format.codec import tight
+from jjq.format.codec import compact_slice
 from jjq.format.requests import Append, MorePartitions, as_batch, keys_of
 
 # An open stream occupies a broker thread, and opening one costs about as much as an append.
@@ -127,7 +127,7 @@ class AppendStreams:
             )
         else:
             batch, metadata["partition"], metadata["since"] = (
-                tight(batch),
+                compact_slice(batch),
                 metadata.pop("parts")[0][0],
                 metadata["since"][0],
             )
@@ -188,7 +188,7 @@ class AppendStreams:
             command: dict[str, Any] = {"rows": True} if key is _ROWS_STREAM_KEY else {"append": key[0]}
             command |= {"session": client.session, "producer": self._producer}
             command |= {} if key[2] is None else {"name": key[2]}
-            schema = PLAIN if batch is None else batch.schema
+            schema = RAW_PUSHED_SCHEMA if batch is None else batch.schema
             stream = _PutStream(self._connection, client, key, schema, wire.encode(command))
         reply = stream.send(batch, metadata)
         self._return_stream(stream)

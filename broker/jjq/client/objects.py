@@ -16,7 +16,7 @@ from jjq.client.brokers import BrokerLink
 from jjq.client.connection import put_stream
 from jjq.client.reading import next_batch
 from jjq.client.session import ClientSession
-from jjq.columns.schema import RAW
+from jjq.columns.schema import RAW_SCHEMA
 from jjq.errors import BrokerUnavailable, DamagedSegment
 from jjq.model import Position
 
@@ -48,7 +48,7 @@ def upload(session: ClientSession, source: objects.ObjectSource, metadata: dict[
             command = wire.encode({"object": metadata | number.retry_fields(client, repeated)})
             descriptor = flight.FlightDescriptor.for_command(command)
             return wire.decode(
-                put_stream(client, descriptor, RAW, connection.options(), _upload_messages(stream, chunk_bytes))
+                put_stream(client, descriptor, RAW_SCHEMA, connection.options(), _upload_messages(stream, chunk_bytes))
             )
 
         return connection.call_with_retries(act, read_only=False, repeatable=False)

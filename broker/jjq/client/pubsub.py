@@ -7,7 +7,7 @@ import threading
 from typing import Any
 
 from jjq.api.consume.pubsub import Message, PubSub
-from jjq.base.patterns import glob
+from jjq.base.patterns import compile_glob
 from jjq.client.handle import RemoteHandle
 from jjq.client.session import ClientSession
 
@@ -29,7 +29,7 @@ class RemotePubSub(RemoteHandle, PubSub):
 
     def _change(self, kind: str, name: str) -> None:
         self._id, names, patterns = self._act("change_subscription", kind=kind, names=[name])
-        self._names, self._patterns = set(names), {pattern: glob(pattern) for pattern in patterns}
+        self._names, self._patterns = set(names), {pattern: compile_glob(pattern) for pattern in patterns}
 
     def _get_message(self, seconds: float | None) -> Message | None:
         for wait in self._session.connection.waits(seconds):

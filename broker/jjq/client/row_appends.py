@@ -43,7 +43,7 @@ def send_rows(session: ClientSession, writes: Iterable[TopicAppend], resend: Res
                     if (free_bytes := free_bytes - _nested_size(write, entry)) >= 0:
                         entries[write] = entry
         for write, entry in entries.items():
-            with write.keeping_error():
+            with write.recording_error():
                 entry["since"] = [
                     session.streams.min_end_offset(write.topic_id, partition) for partition, _ in write.requests
                 ]
@@ -66,7 +66,7 @@ def _exchange(session: ClientSession, entries: dict[TopicAppend, dict[str, Any]]
         if is_older and error.outcome is None:
             return False
         for write, entry in entries.items():
-            with write.keeping_error():
+            with write.recording_error():
                 if not is_older:
                     raise
                 try:

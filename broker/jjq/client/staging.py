@@ -22,7 +22,7 @@ from jjq.columns.frames import check_arrays
 from jjq.columns.schema import NO_LIST_VIEWS
 from jjq.columns.views import buffer_bytes, materialize, without_views
 from jjq.errors import BrokerUnavailable, JjqError, SchemaMismatch
-from jjq.format.codec import tight
+from jjq.format.codec import compact_slice
 from jjq.model import Commit, StagedFile
 
 _COLUMNS = {"keys": wire.KEYS, "headers": wire.HEADERS, "timestamps": wire.TIMESTAMPS}
@@ -103,7 +103,7 @@ class RemoteStage(Stage):
             self._may_be_partial |= repeated or len(messages) > 1
             write = metadata | {"session": client.session, "handle": self._handle, "number": self._writes}
             descriptor = flight.FlightDescriptor.for_command(wire.encode({"stage": write}))
-            put_stream(client, descriptor, table.schema, connection.options(), map(tight, messages))
+            put_stream(client, descriptor, table.schema, connection.options(), map(compact_slice, messages))
 
         connection.call_with_retries(act, read_only=False, repeatable=False)
         self._writes += 1

@@ -15,7 +15,7 @@ from jjq.api.topic import Topic
 from jjq.base.awaiting import in_thread, with_lock
 from jjq.client.handle import RemoteHandle
 from jjq.client.session import ClientSession
-from jjq.columns.records import fitting
+from jjq.columns.records import count_fitting
 from jjq.errors import JjqError, StoreClosed, SubscriberBusy
 from jjq.model import TAKE_BYTES, PartitionLag, Record, SubscriberRow
 
@@ -119,7 +119,7 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
             self._fetch(max_records, seconds, max_bytes)
         with self._mutex:  # the buffer may have been filled under other limits
             records = list(
-                itertools.islice(self._buffered_records, fitting(self._buffered_records, max_records, max_bytes))
+                itertools.islice(self._buffered_records, count_fitting(self._buffered_records, max_records, max_bytes))
             )
             saved_positions = dict(self._returned_positions)
             remaining_count = len(self._buffered_records) - len(records)

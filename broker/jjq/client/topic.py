@@ -26,16 +26,16 @@ from jjq.client.log import RemoteAppender
 from jjq.client.reading import read_ticket
 from jjq.client.row_appends import send_rows
 from jjq.client.session import ClientSession
-from jjq.columns.schema import physical
+from jjq.columns.schema import physical_schema_of
 from jjq.config import from_stored_settings
 from jjq.errors import BrokerUnavailable, Forbidden, InvalidArgument, JjqError, TopicNotFound
 from jjq.filters.probe import Probe
-from jjq.filters.pruning import decide, intersect, offset_ranges_of
+from jjq.filters.pruning import decide_from_statistics, intersect, offset_ranges_of
 from jjq.format.fields import path_of
 from jjq.format.projection import output_schema
 from jjq.format.requests import Append, TopicAppend, batch_for
 from jjq.format.sealed import BATCH_BYTES
-from jjq.format.statistics import Bounds, Outline, Test
+from jjq.format.statistics import Bounds, ColumnTest, Outline
 from jjq.history.continuation import CopiedPartition
 from jjq.history.failovers import Failover
 from jjq.history.swap_record import BackdatedRange
@@ -191,12 +191,12 @@ class RemoteTopicLog(TopicLog):
     def _undo_rounding(self, requests: Sequence[Append]) -> None:
         """Converts rows to a newer schema whose floats may be wider, since the broker could not undo their rounding."""
         rounded_requests = [
-            request for request in requests if request.row_format is not None and request.row_format.rounds
+            request for request in requests if request.row_format is not None and request.row_format.has_float32
         ]
         row = self.row() if rounded_requests else None
         for request in rounded_requests:
             if row is not None and row.schema_version > request.version:
-                request.batch = batch_for(request, physical(row.schema), row.schema_version)
+                request.batch = batch_for(request, physical_schema_of(row.schema), row.schema_version)
                 request.version = row.schema_version
                 request.row_format = None
 
@@ -434,7 +434,7 @@ class RemoteReader:
             self._ask("within", ranges=_pack_ranges(slices), since=since_us, until=until_us, files=self._wants_files)
         )
 
-    def where(self, slices: Sequence[Slice], tests: Sequence[Test]) -> list[Slice]:
+    def where(self, slices: Sequence[Slice], tests: Sequence[ColumnTest]) -> list[Slice]:
         columns = sorted({test.column for test in tests})
         if not slices or not columns:
             return list(slices)
@@ -457,7 +457,7 @@ class RemoteReader:
         return self._direct_reader.matching_slices(slices, probe)
 
     def _classify_ranges(
-        self, slices: Sequence[Slice], tests: Sequence[Test], columns: Sequence[str], *, batches: bool
+        self, slices: Sequence[Slice], tests: Sequence[ColumnTest], columns: Sequence[str], *, batches: bool
     ) -> tuple[_OffsetRanges, _OffsetRanges]:
         """The ranges in which no row passes the tests, and those in which only some rows may."""
         ranges_by_verdict: dict[bool | None, _OffsetRanges] = {False: {}, None: {}, True: {}}
@@ -465,7 +465,7 @@ class RemoteReader:
             for partition, start, end, bounds in self.bounds(
                 slices[index : index + _PRUNED_AT_ONCE], columns, batches=batches
             ):
-                passes = decide(tests, dict(zip(columns, bounds, strict=True)))
+                passes = decide_from_statistics(tests, dict(zip(columns, bounds, strict=True)))
                 ranges_by_verdict[passes].setdefault(partition, []).append((start, end))
         return ranges_by_verdict[False], ranges_by_verdict[None]
 

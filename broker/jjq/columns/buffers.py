@@ -16,7 +16,7 @@ Key = bytes | str | int | UUID | None
 _BINARY = pa.binary()
 
 
-def utf8(text: str, label: str) -> bytes:
+def encode_utf8(text: str, label: str) -> bytes:
     try:
         return text.encode()
     except UnicodeEncodeError as error:
@@ -27,7 +27,7 @@ def to_bytes(value: object, label: str) -> bytes:
     if isinstance(value, bytes):
         return value
     if isinstance(value, str):
-        return utf8(value, label)
+        return encode_utf8(value, label)
     if isinstance(value, (bytearray, memoryview)):
         try:
             return bytes(value)
@@ -54,13 +54,13 @@ def key_to_bytes(key: object) -> bytes:
 # path avoids that by building arrays from buffers with the functions below.
 
 
-def integers(values: Iterable[int], kind: pa.DataType) -> pa.Array:
+def integer_array(values: Iterable[int], kind: pa.DataType) -> pa.Array:
     """Build an array of 32-bit or 64-bit integers or times."""
     numbers = array("i" if kind.bit_width == 32 else "q", values)
     return pa.Array.from_buffers(kind, len(numbers), [None, pa.py_buffer(numbers)])
 
 
-def binaries(values: Sequence[bytes | None], kind: pa.DataType = _BINARY) -> pa.Array:
+def binary_array(values: Sequence[bytes | None], kind: pa.DataType = _BINARY) -> pa.Array:
     """An array of bytes, or of text in UTF-8."""
     rows = len(values)
     nulls = values.count(None)

@@ -10,7 +10,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.columns import compute as pc
-from jjq.columns.coercion import duplicate_field, has_list_view
+from jjq.columns.coercion import find_duplicate_field, has_list_view
 from jjq.columns.schema import (
     NO_LIST_VIEWS,
     index_advice,
@@ -20,7 +20,7 @@ from jjq.columns.schema import (
     is_uuid,
     match_names,
     unknown_columns_error,
-    unwrapped,
+    value_type_of,
 )
 from jjq.columns.views import is_view, materialize
 from jjq.errors import SchemaMismatch
@@ -50,7 +50,7 @@ def cast(column: Any, kind: pa.DataType, name: str) -> Any:
         if has_list_view(column.type):
             # pyarrow 26 returns wrong values when casting a sliced list view, and fails on an empty one.
             raise pa.ArrowInvalid(f"{NO_LIST_VIEWS} with pa.array(column.to_pylist(), type)")
-        if (repeated_name := duplicate_field(column.type)) is not None:
+        if (repeated_name := find_duplicate_field(column.type)) is not None:
             raise pa.ArrowInvalid(f"it has two fields {repeated_name!r}; rename or drop one")
         if pa.types.is_floating(column.type) and 0 < column.null_count == len(column):
             column = _nulls_like(column)  # pandas gives a column without values the type float
@@ -68,14 +68,14 @@ def _nulls_like(column: Any) -> Any:
     return pa.chunked_array([nulls]) if isinstance(column, pa.ChunkedArray) else nulls
 
 
-def decoded(column: Any) -> Any:
+def decode_dictionary(column: Any) -> Any:
     """Decode a dictionary column. Polars uses dictionaries of views, which must be materialised first."""
     if not is_view(column.type):  # a dictionary of views may be at any depth
         column = materialize(column)
     return column.cast(column.type.value_type) if pa.types.is_dictionary(column.type) else column
 
 
-def convertible(source: pa.DataType, target: pa.DataType) -> bool:
+def can_cast(source: pa.DataType, target: pa.DataType) -> bool:
     """Whether `cast` accepts this pair of types. Individual values may still not fit."""
     return _type_mismatch(source, target) is None
 
@@ -83,7 +83,7 @@ def convertible(source: pa.DataType, target: pa.DataType) -> bool:
 def _type_mismatch(source: pa.DataType, target: pa.DataType) -> str | None:
     """Return why one type cannot become another, or None if it can."""
     is_ = pa.types
-    source = unwrapped(source)
+    source = value_type_of(source)
     if is_.is_null(source) or source == target:
         return None
     if is_.is_struct(source) and is_.is_struct(target):

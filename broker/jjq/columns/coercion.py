@@ -133,7 +133,7 @@ def _to_builtin(value: Any, kind: pa.DataType) -> Any:
         return float(value)
     if pa.types.is_decimal(kind) and isinstance(value, (Decimal, Integral, int)) and type(value) is not bool:
         number = value if isinstance(value, Decimal) else int(value)
-        return exact_decimal(kind)(number)
+        return decimal_rescaler(kind)(number)
     return value
 
 
@@ -155,7 +155,7 @@ def _convert_numpy_time(value: Any, kind: pa.DataType) -> Any:
 
 
 @functools.lru_cache(256)
-def exact_decimal(kind: pa.DataType) -> Callable[[Decimal | int], Decimal]:
+def decimal_rescaler(kind: pa.DataType) -> Callable[[Decimal | int], Decimal]:
     """Return a function that gives a number the scale of a decimal type, or raises ValueError if it does not fit."""
     quantize = Context(prec=kind.precision, traps=[Inexact, InvalidOperation]).quantize
     unit = Decimal(f"1e{-kind.scale}")
@@ -182,14 +182,14 @@ def has_list_view(kind: pa.DataType) -> bool:
     return any(has_list_view(kind.field(i).type) for i in range(kind.num_fields))
 
 
-def duplicate_field(kind: pa.DataType) -> str | None:
+def find_duplicate_field(kind: pa.DataType) -> str | None:
     """Return a duplicate struct field name at any depth, or None. pyarrow would drop one of the two fields."""
     if pa.types.is_dictionary(kind):
-        return duplicate_field(kind.value_type)
+        return find_duplicate_field(kind.value_type)
     fields = [kind.field(i) for i in range(kind.num_fields)]
     names: list[str] = [field.name for field in fields] if pa.types.is_struct(kind) else []
     repeated_name = next((name for name in names if names.count(name) > 1), None)
-    nested_repeats = (duplicate_field(field.type) for field in fields)
+    nested_repeats = (find_duplicate_field(field.type) for field in fields)
     return next((name for name in (repeated_name, *nested_repeats) if name is not None), None)
 
 

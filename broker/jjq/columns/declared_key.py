@@ -26,7 +26,7 @@ _ESCAPE_SEQUENCE = re.compile(rb"\\(.)", re.DOTALL)
 _CHAR = re.compile(rb'"__CHAR_VARCHAR_TYPE_STRING": "char\((\d+)\)')  # in the metadata that Spark gives a column
 
 
-def declare(schema: pa.Schema | None, key: Sequence[str]) -> tuple[pa.Schema, tuple[str, ...]]:
+def declare_key(schema: pa.Schema | None, key: Sequence[str]) -> tuple[pa.Schema, tuple[str, ...]]:
     """The schema of a new keyed topic, and its spelling of the key columns. Raises SchemaMismatch."""
     if schema is None:
         raise SchemaMismatch(
@@ -104,7 +104,7 @@ class KeyFormat:
         self._sequence = None if sequence_by is None else (sequence_by, schema.get_field_index(sequence_by))
         self._key = tuple(key)
         self._key_leaves = _key_leaves(schema, key)
-        self.deleted = schema.get_field_index(DELETED)
+        self.deleted_index = schema.get_field_index(DELETED)
         # Spark pads CHAR values, so a shorter key would be a second row for the same value. Deletes may remove one.
         self._char_lengths = [
             (name, schema.get_field_index(name), int(match[1]))
@@ -112,7 +112,7 @@ class KeyFormat:
             if (match := _CHAR.search((schema.field(name).metadata or {}).get(b"jjq.spark", b"")))
         ]
 
-    def of_row(self, row: Any, pushed_key: bytes | None = None) -> bytes:
+    def key_of_row(self, row: Any, pushed_key: bytes | None = None) -> bytes:
         """The key of a row from `RowFormat.check`. Raises SchemaMismatch if it is null or differs from `pushed_key`."""
         texts = []
         for name, path, _ in self._key_leaves:
@@ -127,11 +127,11 @@ class KeyFormat:
         if self._sequence is not None and ((value := row[self._sequence[1]]) is None or value != value):
             raise _no_sequence_error(self._sequence[0], 0, 1)
         for name, column, length in self._char_lengths:
-            if len(_encode_value(row[column]).decode()) != length and not row[self.deleted]:
+            if len(_encode_value(row[column]).decode()) != length and not row[self.deleted_index]:
                 raise _char_length_error(name, length, 0, 1)
         return key
 
-    def of_columns(self, columns: Sequence[Any]) -> Any:
+    def keys_of_columns(self, columns: Sequence[Any]) -> Any:
         """The keys of a topic's columns, without checks. A key is null if any of its values is."""
         texts = []
         for _, path, kind in self._key_leaves:
@@ -150,7 +150,7 @@ class KeyFormat:
 
         Raises SchemaMismatch if a key is null, or differs from a value of the binary array `pushed_keys`.
         """
-        keys = self.of_columns(columns)
+        keys = self.keys_of_columns(columns)
         if keys.null_count:
             for name, path, _ in self._key_leaves:
                 values = _values_at(columns, path)
@@ -163,15 +163,15 @@ class KeyFormat:
             if (i := pc.index(is_missing, True).as_py()) >= 0:
                 raise _no_sequence_error(self._sequence[0], i, len(keys))
         columns = list(columns)
-        if columns[self.deleted].null_count:
-            columns[self.deleted] = columns[self.deleted].fill_null(False)
+        if columns[self.deleted_index].null_count:
+            columns[self.deleted_index] = columns[self.deleted_index].fill_null(False)
         for name, column, length in self._char_lengths:
-            fits = pc.or_(pc.equal(pc.utf8_length(columns[column]), length), columns[self.deleted])
+            fits = pc.or_(pc.equal(pc.utf8_length(columns[column]), length), columns[self.deleted_index])
             if (i := pc.index(fits, False).as_py()) >= 0:
                 raise _char_length_error(name, length, i, len(keys))
         return keys, columns
 
-    def columns_of(self, key: bytes, schema: pa.Schema) -> dict[str, Any]:
+    def decode_key(self, key: bytes, schema: pa.Schema) -> dict[str, Any]:
         """The values of the key columns that give a key. Raises ValueError if it has another form."""
         texts = [key]
         if len(self._key_leaves) > 1:

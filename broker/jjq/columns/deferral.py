@@ -13,20 +13,20 @@ import pyarrow as pa
 
 from jjq.base.checks import short_repr
 from jjq.columns import compute as pc
-from jjq.columns.buffers import binaries
+from jjq.columns.buffers import binary_array
 from jjq.errors import InvalidArgument
 
 NOT_BEFORE = "jjq-not-before"
 _MAX_DELAY_S = 100 * 365.25 * 86_400
 _MAX_TIME_US = 1 << 61  # caps header values so that they fit the catalog's 64-bit integers
 
-_NOT_BEFORE = binaries([NOT_BEFORE.encode()], pa.string())
+_NOT_BEFORE = binary_array([NOT_BEFORE.encode()], pa.string())
 
 HeaderPairs = list[tuple[str, bytes | None]]
 Delay = float | timedelta | None
 
 
-def delay_us(delay: object, name: str = "delay") -> int:
+def check_delay_us(delay: object, name: str = "delay") -> int:
     """Validate a delay of up to a hundred years, in seconds or as a timedelta, and return microseconds."""
     seconds = delay.total_seconds() if isinstance(delay, timedelta) else delay
     if isinstance(seconds, bool) or not isinstance(seconds, (int, float)) or not 0 <= seconds <= _MAX_DELAY_S:

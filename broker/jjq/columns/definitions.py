@@ -20,7 +20,7 @@ from jjq.classes.annotations import aliased_type, is_path_or_url
 from jjq.columns.evolution import has_type
 from jjq.columns.frames import is_frame, is_pandas, to_table
 from jjq.columns.schema import MAX_DEPTH, MAX_DIGITS, TIME, TIMESTAMP, check_schema
-from jjq.columns.type_names import data_type
+from jjq.columns.type_names import parse_data_type
 from jjq.errors import InvalidArgument, SchemaMismatch
 
 # Subclasses come before their bases.
@@ -92,7 +92,7 @@ def _to_type(hint: Any, path: str, depth: int) -> pa.DataType:
     if isinstance(hint, pa.DataType):
         return hint
     if isinstance(hint, str):
-        return data_type(hint)
+        return parse_data_type(hint)
     if (alias_target := aliased_type(hint)) is not None and not _is_untyped(hint):
         return _to_type(alias_target, path, depth)
     if (members := _member_types(hint)) is not None:

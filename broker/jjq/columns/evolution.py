@@ -16,8 +16,8 @@ from jjq.columns.schema import (
     check_schema,
     is_list,
     match_names,
-    plain_type,
-    unwrapped,
+    stored_type_of,
+    value_type_of,
 )
 from jjq.errors import InvalidArgument, SchemaMismatch
 
@@ -44,7 +44,7 @@ def change_columns(schema: pa.Schema | None, changes: pa.Schema) -> pa.Schema:
     for name, field in zip(match_names(changes.names, list(fields)), changes, strict=True):
         if (old_field := fields.get(name)) is None:
             raise SchemaMismatch(f"the topic has no column {name!r} to change; add it instead")
-        target_type = plain_type(field.type, name)
+        target_type = stored_type_of(field.type, name)
         new_field = keep_key_form(old_field, _merge_field(old_field, field))
         if not (can_represent(target_type, new_field.type) and can_represent(new_field.type, target_type)):
             raise SchemaMismatch(
@@ -91,7 +91,7 @@ def _is_opaque(field: pa.Field) -> bool:
 def _merge_field(field: pa.Field, input_field: pa.Field) -> pa.Field:
     """Widen a field's type to hold the values of `input_field` too. A type that cannot be widened stays as it is."""
     old_type = field.type
-    input_type = unwrapped(input_field.type)
+    input_type = value_type_of(input_field.type)
     if _is_opaque(field) or (pa.types.is_struct(input_type) and _is_opaque(input_field)):
         return field
     if pa.types.is_struct(old_type) and pa.types.is_struct(input_type):
@@ -104,7 +104,7 @@ def _merge_field(field: pa.Field, input_field: pa.Field) -> pa.Field:
         return field.with_type(pa.list_(_merge_field(old_type.value_field, input_type.value_field)))
     if not (pa.types.is_integer(input_type) or pa.types.is_floating(input_type) or pa.types.is_decimal(input_type)):
         return field
-    input_type = plain_type(input_type, field.name)
+    input_type = stored_type_of(input_type, field.name)
     candidates = [old_type, input_type, pa.float64()]
     if (old_digits := _digit_counts(old_type)) and (input_digits := _digit_counts(input_type)):
         integer_digits, scale = map(max, old_digits, input_digits)
@@ -122,26 +122,26 @@ def _digit_counts(kind: pa.DataType) -> tuple[int, int] | None:
     return (kind.precision - kind.scale, kind.scale) if pa.types.is_decimal128(kind) else None
 
 
-def can_represent(wide: pa.DataType, narrow: pa.DataType) -> bool:
+def can_represent(wide_type: pa.DataType, narrow_type: pa.DataType) -> bool:
     """Whether one stored type can represent every value of another exactly."""
     is_ = pa.types
-    if wide == narrow:
+    if wide_type == narrow_type:
         return True
-    if is_.is_struct(wide) and is_.is_struct(narrow):
-        return can_represent_fields(wide, narrow)
-    if (is_.is_list(wide) or is_.is_map(wide)) and wide.id == narrow.id:
-        return can_represent(wide.field(0).type, narrow.field(0).type)
-    if is_.is_decimal128(wide) and (digits := _digit_counts(narrow)):
-        return bool(digits[0] <= wide.precision - wide.scale and digits[1] <= wide.scale)
-    if is_.is_signed_integer(narrow) and (is_.is_signed_integer(wide) or is_.is_floating(wide)):
-        return bool(narrow.bit_width < wide.bit_width)
-    return bool(is_.is_float32(narrow) and is_.is_float64(wide))
+    if is_.is_struct(wide_type) and is_.is_struct(narrow_type):
+        return can_represent_fields(wide_type, narrow_type)
+    if (is_.is_list(wide_type) or is_.is_map(wide_type)) and wide_type.id == narrow_type.id:
+        return can_represent(wide_type.field(0).type, narrow_type.field(0).type)
+    if is_.is_decimal128(wide_type) and (digits := _digit_counts(narrow_type)):
+        return bool(digits[0] <= wide_type.precision - wide_type.scale and digits[1] <= wide_type.scale)
+    if is_.is_signed_integer(narrow_type) and (is_.is_signed_integer(wide_type) or is_.is_floating(wide_type)):
+        return bool(narrow_type.bit_width < wide_type.bit_width)
+    return bool(is_.is_float32(narrow_type) and is_.is_float64(wide_type))
 
 
-def can_represent_fields(wide: Iterable[pa.Field], narrow: Iterable[pa.Field]) -> bool:
+def can_represent_fields(wide_fields: Iterable[pa.Field], narrow_fields: Iterable[pa.Field]) -> bool:
     """`can_represent` for schemas and structs."""
-    types = {field.name: field.type for field in wide}
-    return all(field.name in types and can_represent(types.pop(field.name), field.type) for field in narrow)
+    types = {field.name: field.type for field in wide_fields}
+    return all(field.name in types and can_represent(types.pop(field.name), field.type) for field in narrow_fields)
 
 
 def has_fields(fields: Iterable[pa.Field], wanted_fields: Iterable[pa.Field]) -> bool:
@@ -176,7 +176,7 @@ def reordered_structs(fields: Iterable[pa.Field], wanted_fields: Iterable[pa.Fie
             yield from reordered_structs(actual_type, wanted_type)
 
 
-def extends(new_schema: pa.Schema, old_schema: pa.Schema) -> bool:
+def extends_schema(new_schema: pa.Schema, old_schema: pa.Schema) -> bool:
     """Whether `new_schema` is `old_schema`, or could have resulted from changes to it."""
     return new_schema.names[: len(old_schema)] == old_schema.names and can_represent_fields(new_schema, old_schema)
 
@@ -194,7 +194,7 @@ def with_doubles(kind: pa.DataType, newer_type: pa.DataType | None = None) -> pa
     return pa.map_(*item_type) if pa.types.is_map(kind) else pa.list_(kind.value_field.with_type(item_type))
 
 
-def as_version(column: pa.Array, field: pa.Field) -> pa.Array:
+def convert_to_version(column: pa.Array, field: pa.Field) -> pa.Array:
     """Convert a stored column to its type in another version of the schema.
 
     A reader with an older version does not see new struct fields, and gets SchemaMismatch for a value that is too wide.

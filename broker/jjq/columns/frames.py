@@ -156,28 +156,31 @@ def decoded_size(table: pa.Table) -> int:
         if pa.types.is_dictionary(column.type):
             for chunk in column.chunks:
                 values = chunk.dictionary
-                if is_variable(values.type) or is_view(values.type):
+                if is_variable_width(values.type) or is_view(values.type):
                     lengths = view_lengths(values) if is_view(values.type) else pc.binary_length(values)
                     size += pc.sum(lengths.take(chunk.indices).cast(pa.int64())).as_py() or 0
     return size
 
 
-def is_variable(kind: pa.DataType) -> bool:
+def is_variable_width(kind: pa.DataType) -> bool:
     """Whether `binary_length` tells how long each value is."""
     is_ = pa.types
     return bool(is_.is_binary(kind) or is_.is_string(kind) or is_.is_large_binary(kind) or is_.is_large_string(kind))
 
 
-def longest(column: Any) -> int:
+def longest_value_bytes(column: Any) -> int:
     """Return the size of the longest value in a text or binary column, or 0 for other types."""
-    return int(pc.max(pc.binary_length(column)).as_py() or 0) if is_variable(column.type) else 0
+    return int(pc.max(pc.binary_length(column)).as_py() or 0) if is_variable_width(column.type) else 0
 
 
-def first_larger(rows: pa.Table, limit: int) -> tuple[int, int] | None:
+def find_oversized_row(rows: pa.Table, limit: int) -> tuple[int, int] | None:
     """Return the index and size of the first row larger than `limit` bytes, or None."""
     if rows.nbytes <= limit:
         return None
-    if not any(pa.types.is_nested(field.type) for field in rows.schema) and sum(map(longest, rows.columns)) <= limit:
+    if (
+        not any(pa.types.is_nested(field.type) for field in rows.schema)
+        and sum(map(longest_value_bytes, rows.columns)) <= limit
+    ):
         return None
     return _first_larger(rows, limit, 0)
 
@@ -190,7 +193,9 @@ def _first_larger(rows: pa.Table, limit: int, start: int) -> tuple[int, int] | N
         return None
     if count == 1:
         # Exclude Arrow's offset buffers.
-        size = sum(longest(column) if is_variable(column.type) else column.nbytes for column in rows.columns)
+        size = sum(
+            longest_value_bytes(column) if is_variable_width(column.type) else column.nbytes for column in rows.columns
+        )
         return (start, size) if size > limit else None
     half = count // 2
     return _first_larger(rows.slice(0, half), limit, start) or _first_larger(rows.slice(half), limit, start + half)

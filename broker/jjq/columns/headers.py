@@ -8,7 +8,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.columns import compute as pc
-from jjq.columns.buffers import to_bytes, utf8
+from jjq.columns.buffers import encode_utf8, to_bytes
 from jjq.columns.casting import cast
 from jjq.columns.schema import HEADERS
 from jjq.errors import InvalidArgument
@@ -26,7 +26,7 @@ def check_headers(headers: object) -> list[tuple[str, bytes | None]] | None:
         if not isinstance(pair, (list, tuple)) or len(pair) != 2 or not isinstance(pair[0], str):
             raise InvalidArgument(f"a header must be a (name, value) pair with a str name, not {pair!r}")
         name, value = pair
-        utf8(name, "the name of a header")
+        encode_utf8(name, "the name of a header")
         valid_pairs.append(
             (name, value if value is None or type(value) is bytes else to_bytes(value, f"header {name!r}"))
         )
@@ -70,7 +70,7 @@ def header_column(column: Any) -> Any:
     return headers
 
 
-def longest_headers(column: Any) -> int:
+def largest_headers_size(column: Any) -> int:
     """Return the largest header size of any row. Python objects would take forty times the memory of the column."""
     names, values = map(pc.binary_length, _names_and_values(column))
     rows = pc.list_parent_indices(column)

@@ -7,14 +7,14 @@ from collections.abc import Callable
 import pyarrow as pa
 
 from jjq.columns import compute as pc
-from jjq.columns.buffers import binaries
+from jjq.columns.buffers import binary_array
 from jjq.columns.iso_times import cast_times
 
 ParseTimes = Callable[[pa.Array, pa.DataType], pa.Array]
-_EMPTY, _NEWLINE = binaries([b"", b"\n"])
+_EMPTY, _NEWLINE = binary_array([b"", b"\n"])
 
 
-def parse_objects(texts: pa.Array, schema: pa.Schema, times: ParseTimes = cast_times) -> list[pa.Array] | None:
+def parse_objects(texts: pa.Array, schema: pa.Schema, parse_times: ParseTimes = cast_times) -> list[pa.Array] | None:
     """The columns of a binary array of JSON objects, with the values that `json_rows.parse_row` gives.
 
     Returns None if any text is null, invalid or unusual, and for a schema with decimals, maps, binary, times of day
@@ -40,7 +40,7 @@ def parse_objects(texts: pa.Array, schema: pa.Schema, times: ParseTimes = cast_t
             return None
         table.validate(full=True)  # the parser does not check UTF-8
         columns = (array.chunk(0) if array.num_chunks == 1 else array.combine_chunks() for array in table.columns)
-        return [_convert_column(column, field.type, times) for column, field in zip(columns, schema, strict=True)]
+        return [_convert_column(column, field.type, parse_times) for column, field in zip(columns, schema, strict=True)]
     except (pa.ArrowException, ValueError, OverflowError):
         return None
 

@@ -10,23 +10,23 @@ import msgspec.json
 import pyarrow as pa
 
 from jjq.columns import compute as pc
-from jjq.columns.buffers import binaries
+from jjq.columns.buffers import binary_array
 from jjq.columns.coercion import first_out_of_range
 from jjq.columns.json_values import jsonable
 from jjq.columns.records import python_value
 
 _BULK_ROWS = 64  # fewer are encoded faster row by row
 _ESCAPED_BYTES = bytes(range(0x20)) + b'"\\'
-_EMPTY, _QUOTE, _UTC = binaries([b"", b'"', b'Z"'])
+_EMPTY, _QUOTE, _UTC = binary_array([b"", b'"', b'Z"'])
 
 
 def columns_to_json(names: Sequence[str], columns: Sequence[pa.Array]) -> pa.Array:
     """A binary array with the text of each row."""
     if len(columns[0]) < _BULK_ROWS:
         rows = zip(*map(_json_values, columns), strict=True)
-        return binaries(list(map(msgspec.json.encode, map(dict, map(zip, itertools.repeat(names), rows)))))
+        return binary_array(list(map(msgspec.json.encode, map(dict, map(zip, itertools.repeat(names), rows)))))
     labels = [b"%b%b:" % (b"," if index else b"{", msgspec.json.encode(name)) for index, name in enumerate(names)]
-    *prefixes, brace = binaries([*labels, b"}"])
+    *prefixes, brace = binary_array([*labels, b"}"])
     texts = itertools.chain.from_iterable(zip(prefixes, map(_encode_column, columns), strict=True))
     return pc.binary_join_element_wise(*texts, brace, _EMPTY, null_handling="replace", null_replacement="null")
 
@@ -53,7 +53,7 @@ def _encode_column(column: pa.Array) -> pa.Array:
         times = pc.binary_replace_slice(column.view(pa.timestamp("us")).cast(pa.string()), 10, 11, "T")
         return _add_quotes(pc.replace_substring(times, ".000000", ""), _UTC if kind.tz else _QUOTE)
     lines = msgspec.json.Encoder().encode_lines(_json_values(column))  # no JSON text has a line break
-    return pc.split_pattern(binaries([lines]), "\n").values[:-1]
+    return pc.split_pattern(binary_array([lines]), "\n").values[:-1]
 
 
 def _add_quotes(texts: pa.Array, end: pa.Scalar = _QUOTE) -> pa.Array:

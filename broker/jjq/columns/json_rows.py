@@ -16,11 +16,11 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.base.checks import unique
-from jjq.columns.buffers import integers
+from jjq.base.checks import reject_duplicate_keys
+from jjq.columns.buffers import integer_array
 from jjq.columns.coercion import CONVERSION_ERRORS, to_array
 from jjq.columns.iso_times import cast_times
-from jjq.columns.json_values import fitted, json_number
+from jjq.columns.json_values import fit_json_value, json_number
 from jjq.columns.schema import match_names
 from jjq.errors import SchemaMismatch
 
@@ -34,7 +34,7 @@ class JsonRow(bytes):
 
 
 def decode_json(
-    data: bytes, pairs: Callable[[list[tuple[str, Any]]], Any] | None = None, *, exact: bool = False
+    data: bytes, pairs_hook: Callable[[list[tuple[str, Any]]], Any] | None = None, *, exact: bool = False
 ) -> Any:
     """Parse strict JSON. Unlike msgspec's decoder, `json` lets the `pairs_hook` detect duplicate keys.
 
@@ -42,7 +42,10 @@ def decode_json(
     """
     try:
         return json.loads(
-            data, parse_constant=_reject_constant, object_pairs_hook=pairs, parse_float=json_number if exact else None
+            data,
+            parse_constant=_reject_constant,
+            object_pairs_hook=pairs_hook,
+            parse_float=json_number if exact else None,
         )
     except ArithmeticError as error:
         raise ValueError("invalid JSON: the exponent of a number is too large") from error
@@ -59,7 +62,7 @@ def _reject_constant(name: str) -> Any:
 def parse_row(text: bytes, schema: pa.Schema, index: int) -> dict[str, Any]:
     """Parse a JSON object as a row of the schema. Raises SchemaMismatch with the index as its `record`."""
     try:
-        return fit_row(decode_json(text, unique, exact=True), schema)
+        return fit_row(decode_json(text, reject_duplicate_keys, exact=True), schema)
     except ValueError as error:
         raise SchemaMismatch(f"record {index}: {error}", record=index) from error
 
@@ -73,7 +76,7 @@ def fit_row(value: Any, schema: pa.Schema) -> dict[str, Any]:
     for name, cell in zip(match_names(list(value), names), value.values(), strict=True):
         kind = schema.field(name).type if name in names else None
         try:
-            row[name] = cell if kind is None else fitted(cell, kind, spelled=True)
+            row[name] = cell if kind is None else fit_json_value(cell, kind, keeps_number_text=True)
         except RecursionError:
             raise ValueError(f"column {name!r} is nested too deeply") from None
         except (pa.ArrowInvalid, ValueError, OverflowError) as error:
@@ -105,7 +108,7 @@ def rows_from_json(texts: Sequence[bytes], types: Mapping[str, pa.DataType]) -> 
         for row in rows:
             for name, value in row.items():
                 if type(value) is not _PLAIN_CLASSES.get(types[name].id):
-                    row[name] = fitted(value, types[name])
+                    row[name] = fit_json_value(value, types[name])
     except (KeyError, *_FALLBACK_ERRORS):
         return None
     return rows
@@ -163,12 +166,12 @@ def _to_column(values: list[Any], kind: pa.DataType) -> Any:
         return pa.StructArray.from_arrays(children, fields=list(kind), mask=_null_mask(values))
     if classes == {list} and is_.is_list(kind):
         lists = [value or () for value in values]
-        offsets = integers(itertools.accumulate(map(len, lists), initial=0), pa.int32())
+        offsets = integer_array(itertools.accumulate(map(len, lists), initial=0), pa.int32())
         items = _to_column(list(itertools.chain.from_iterable(lists)), kind.value_type)
         return pa.ListArray.from_arrays(offsets, items, kind, mask=_null_mask(values))
     if float in classes or (is_.is_nested(kind) and not is_.is_map(kind)):
         raise ValueError("a number may have been rounded")
-    return to_array([fitted(value, kind) for value in values], kind)
+    return to_array([fit_json_value(value, kind) for value in values], kind)
 
 
 _PLAIN_CLASSES = {

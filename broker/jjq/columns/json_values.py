@@ -13,7 +13,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.columns.coercion import exact_decimal
+from jjq.columns.coercion import decimal_rescaler
 from jjq.columns.iso_times import cast_time, parse_exactly
 from jjq.columns.schema import match_names
 
@@ -96,7 +96,7 @@ def jsonable(value: Any) -> Any:
     return str(value)
 
 
-def fitted(value: Any, kind: pa.DataType, spelled: bool = False) -> Any:
+def fit_json_value(value: Any, kind: pa.DataType, keeps_number_text: bool = False) -> Any:
     """Convert a JSON value for a column of type `kind`, reversing `jsonable`. A map is an object or a list of pairs.
 
     With `keeps_number_text`, its numbers come from `json_number`, so a text column can take any value as JSON.
@@ -106,25 +106,33 @@ def fitted(value: Any, kind: pa.DataType, spelled: bool = False) -> Any:
     if isinstance(value, str):
         return _from_text(value, kind)
     if pa.types.is_string(kind):
-        if not spelled:
+        if not keeps_number_text:
             raise ValueError("expected text")
         return json_text(value)
     if pa.types.is_binary(kind) and isinstance(value, dict):
         return decode_base64(value)
-    if pa.types.is_map(kind) and (entries := entries_of(value)) is not None:
-        return [(fitted(key, kind.key_type, spelled), fitted(child, kind.item_type, spelled)) for key, child in entries]
+    if pa.types.is_map(kind) and (entries := map_entries_of(value)) is not None:
+        return [
+            (
+                fit_json_value(key, kind.key_type, keeps_number_text),
+                fit_json_value(child, kind.item_type, keeps_number_text),
+            )
+            for key, child in entries
+        ]
     if pa.types.is_list(kind) and isinstance(value, list):
-        return [fitted(child, kind.value_type, spelled) for child in value]
+        return [fit_json_value(child, kind.value_type, keeps_number_text) for child in value]
     if pa.types.is_struct(kind) and isinstance(value, dict):
         return {
-            name: fitted(child, kind.field(name).type, spelled) if kind.get_field_index(name) >= 0 else child
+            name: fit_json_value(child, kind.field(name).type, keeps_number_text)
+            if kind.get_field_index(name) >= 0
+            else child
             for name, child in zip(match_names(list(value), kind.names), value.values(), strict=True)
         }
     if pa.types.is_date(kind):
         raise ValueError(f"{value} is not a date")
     if isinstance(value, (int, Decimal)) and not isinstance(value, bool):
         if pa.types.is_decimal(kind):
-            return exact_decimal(kind)(Decimal(value))
+            return decimal_rescaler(kind)(Decimal(value))
         if pa.types.is_floating(kind):
             return _to_float(value, "f" if kind == pa.float32() else "d")
     return value
@@ -146,7 +154,7 @@ def _from_text(text: str, kind: pa.DataType) -> Any:
     if is_.is_decimal(kind):
         if not _NUMBER.fullmatch(text):
             raise ValueError(f"{text!r} is not a decimal number")
-        return exact_decimal(kind)(Decimal(text))
+        return decimal_rescaler(kind)(Decimal(text))
     if is_.is_time(kind):
         if not _TIME.fullmatch(text):
             raise ValueError(f"{text!r} is not a time such as 09:30:00.123456")
@@ -156,11 +164,11 @@ def _from_text(text: str, kind: pa.DataType) -> Any:
     if (is_.is_integer(kind) or is_.is_floating(kind) or is_.is_duration(kind)) and (
         number := as_number(text)
     ) is not None:
-        return fitted(number, kind)
+        return fit_json_value(number, kind)
     return BOOLEANS.get(text, text) if is_.is_boolean(kind) else text
 
 
-def entries_of(value: Any) -> list[Any] | None:
+def map_entries_of(value: Any) -> list[Any] | None:
     """The pairs of a map, which is an object or a list of pairs. Returns None for anything else."""
     if type(value) is dict:
         return list(value.items())

@@ -8,7 +8,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.columns import compute as pc
-from jjq.columns.casting import cast, decoded
+from jjq.columns.casting import cast, decode_dictionary
 from jjq.columns.schema import is_bytes, is_uuid
 from jjq.errors import SchemaMismatch
 
@@ -51,7 +51,7 @@ def _decimal_text(value: Decimal, scale: int) -> str:
 def key_bytes(keys: Any) -> Any:
     """Keys as bytes: binary as it is, text as UTF-8, anything else as its text."""
     try:
-        keys = cast(keys, pa.string(), "key") if is_uuid(keys.type) else decoded(keys)
+        keys = cast(keys, pa.string(), "key") if is_uuid(keys.type) else decode_dictionary(keys)
         if pa.types.is_float32(keys.type) or pa.types.is_float64(keys.type):
             keys = pc.add(keys, pa.scalar(0, keys.type))  # -0.0 equals 0.0, and the sum has no sign
         return (keys if is_bytes(keys.type) else keys.cast(pa.string())).cast(pa.binary())

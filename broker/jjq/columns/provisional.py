@@ -28,41 +28,41 @@ def with_inferred_flag(field: pa.Field, inferred: bool) -> pa.Field:
     return pa.field(field.name, field.type, metadata=metadata | {INFERRED: b"true"} if inferred else metadata or None)
 
 
-def innermost(kind: pa.DataType) -> pa.DataType:
+def innermost_type(kind: pa.DataType) -> pa.DataType:
     """The type inside all the lists and maps of a type."""
     while pa.types.is_list(kind) or pa.types.is_map(kind):
         kind = kind.item_type if pa.types.is_map(kind) else kind.value_type
     return kind
 
 
-def with_innermost(kind: pa.DataType, inner_type: pa.DataType) -> pa.DataType:
+def with_innermost_type(kind: pa.DataType, inner_type: pa.DataType) -> pa.DataType:
     if pa.types.is_map(kind):
-        return pa.map_(kind.key_field, kind.item_field.with_type(with_innermost(kind.item_type, inner_type)))
+        return pa.map_(kind.key_field, kind.item_field.with_type(with_innermost_type(kind.item_type, inner_type)))
     if pa.types.is_list(kind):
-        return pa.list_(kind.value_field.with_type(with_innermost(kind.value_type, inner_type)))
+        return pa.list_(kind.value_field.with_type(with_innermost_type(kind.value_type, inner_type)))
     return inner_type
 
 
 def is_placeholder(field: pa.Field) -> bool:
-    return is_inferred(field) and pa.types.is_string(innermost(field.type))
+    return is_inferred(field) and pa.types.is_string(innermost_type(field.type))
 
 
 def known_type(field: pa.Field) -> pa.DataType:
     """The field's type, in which the items of a placeholder have the type `null`."""
-    return with_innermost(field.type, pa.null()) if is_placeholder(field) else field.type
+    return with_innermost_type(field.type, pa.null()) if is_placeholder(field) else field.type
 
 
-def leaves(fields: Iterable[pa.Field], parent: FieldPath = ()) -> dict[FieldPath, pa.Field]:
+def leaves_by_path(fields: Iterable[pa.Field], parent: FieldPath = ()) -> dict[FieldPath, pa.Field]:
     """The fields, at any depth, that have no fields inside them."""
     fields_by_path: dict[FieldPath, pa.Field] = {}
     for field in fields:
-        inner_type = innermost(field.type)
+        inner_type = innermost_type(field.type)
         path = (*parent, field.name)
-        fields_by_path |= leaves(inner_type, path) if pa.types.is_struct(inner_type) else {path: field}
+        fields_by_path |= leaves_by_path(inner_type, path) if pa.types.is_struct(inner_type) else {path: field}
     return fields_by_path
 
 
-def replacements(
+def find_replacements(
     old_fields: Iterable[pa.Field], new_fields: Iterable[pa.Field], parent: FieldPath = ()
 ) -> dict[FieldPath, pa.Field]:
     """The fields of `new_fields` that replace a provisional type in `old_fields`."""
@@ -71,15 +71,15 @@ def replacements(
     for field in old_fields:
         if (new_field := fields_by_name.get(field.name)) is None or new_field.equals(field, check_metadata=True):
             continue
-        old_type = innermost(field.type)
-        new_type = innermost(new_field.type)
+        old_type = innermost_type(field.type)
+        new_type = innermost_type(new_field.type)
         path = (*parent, field.name)
         if pa.types.is_struct(old_type) and pa.types.is_struct(new_type):
-            changes |= replacements(old_type, new_type, path)
+            changes |= find_replacements(old_type, new_type, path)
         elif is_placeholder(field) and _refines_placeholder(known_type(field), known_type(new_field)):
             changes[path] = new_field
         elif is_inferred(field) and pa.types.is_int64(old_type) and pa.types.is_floating(new_type):
-            changes[path] = field.with_type(with_innermost(field.type, pa.float64()))
+            changes[path] = field.with_type(with_innermost_type(field.type, pa.float64()))
     return changes
 
 
@@ -95,7 +95,7 @@ def _refines_placeholder(placeholder: pa.DataType, kind: pa.DataType) -> bool:
     )
 
 
-def replaced(fields: Iterable[pa.Field], changes: Mapping[FieldPath, pa.Field | None]) -> pa.Schema:
+def apply_replacements(fields: Iterable[pa.Field], changes: Mapping[FieldPath, pa.Field | None]) -> pa.Schema:
     """Returns a schema with the fields at these paths replaced. None makes a field's present type final."""
 
     def change_field(field: pa.Field) -> pa.Field:
@@ -104,14 +104,16 @@ def replaced(fields: Iterable[pa.Field], changes: Mapping[FieldPath, pa.Field | 
             return subchanges[()] or with_inferred_flag(field, False)
         if not subchanges:
             return field
-        return field.with_type(with_innermost(field.type, pa.struct(replaced(innermost(field.type), subchanges))))
+        return field.with_type(
+            with_innermost_type(field.type, pa.struct(apply_replacements(innermost_type(field.type), subchanges)))
+        )
 
     return pa.schema(map(change_field, fields))
 
 
-def updated(old_schema: pa.Schema, new_schema: pa.Schema) -> pa.Schema:
+def adopt_replacements(old_schema: pa.Schema, new_schema: pa.Schema) -> pa.Schema:
     """`old_schema` with the replacements that `new_schema` has."""
-    return replaced(old_schema, replacements(old_schema, new_schema))
+    return apply_replacements(old_schema, find_replacements(old_schema, new_schema))
 
 
 def can_replace(values: pa.Array, path: FieldPath) -> bool:

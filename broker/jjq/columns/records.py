@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import pyarrow as pa
 
-from jjq.base.checks import MAX_INT, size_of
+from jjq.base.checks import MAX_INT, estimate_bytes
 from jjq.columns import compute as pc
 from jjq.model import Record
 
@@ -30,10 +30,12 @@ def bytes_of(record: Record) -> int:
     value = record.value
     key = record.key
     headers = record.headers
-    size = len(value) if type(value) is bytes else 0 if value is None else size_of(value)  # the common case first
+    size = (
+        len(value) if type(value) is bytes else 0 if value is None else estimate_bytes(value)
+    )  # the common case first
     if key is not None:
         size += len(key)
-    return size if headers is None else size + size_of(headers)
+    return size if headers is None else size + estimate_bytes(headers)
 
 
 def max_bytes_of(batch: pa.RecordBatch) -> int:
@@ -54,7 +56,7 @@ def _value_count(column: pa.Array) -> int:
     return MAX_INT
 
 
-def fitting(records: Collection[Record], max_records: int, max_bytes: int) -> int:
+def count_fitting(records: Collection[Record], max_records: int, max_bytes: int) -> int:
     """Count the leading records that fit both limits. The first record always fits the byte limit."""
     count = 0
     for record in itertools.islice(records, max_records):

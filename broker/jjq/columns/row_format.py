@@ -18,13 +18,13 @@ from uuid import UUID
 import pyarrow as pa
 
 from jjq.base.properties import cached_property
-from jjq.columns.coercion import CONVERSION_ERRORS, as_mapping, exact_decimal, to_array
+from jjq.columns.coercion import CONVERSION_ERRORS, as_mapping, decimal_rescaler, to_array
 from jjq.columns.declared_key import DELETED, KeyFormat
 from jjq.columns.evolution import with_doubles
 from jjq.columns.rows import rows_to_columns
-from jjq.columns.schema import pushed
+from jjq.columns.schema import pushed_schema_of
 
-Row = tuple[Any, ...]  # a copy of a row's values in column order, with times as integers and floats not rounded
+CheckedRow = tuple[Any, ...]  # a copy of a row's values in column order, with times as integers and floats not rounded
 SMALL_BYTES = 16 << 10
 _MAX_INLINE_DEPTH = 6  # Python limits the nesting of blocks
 _SYSTEM_BYTES = 10  # the offsets and validity bits of a row's key and headers
@@ -63,11 +63,11 @@ class RowFormat:
     ) -> None:
         self.schema = schema
         self.version = version
-        self.key = KeyFormat(schema, key, sequence_by) if key else None
+        self.key_format = KeyFormat(schema, key, sequence_by) if key else None
 
     @cached_property
-    def pushed(self) -> pa.Schema:
-        return pushed(self.schema)
+    def pushed_schema(self) -> pa.Schema:
+        return pushed_schema_of(self.schema)
 
     @cached_property
     def types(self) -> dict[str, pa.DataType]:
@@ -83,39 +83,39 @@ class RowFormat:
         return pa.schema(with_doubles(pa.struct(self.schema)))
 
     @cached_property
-    def rounds(self) -> bool:
+    def has_float32(self) -> bool:
         """Whether the schema has a 32-bit float, which a newer version may have widened."""
         return bool(self._unrounded_schema != self.schema)
 
     def for_schema(self, new_schema: pa.Schema) -> RowFormat:
         """A format for the same checked rows that rounds only where a newer schema still has `float`."""
-        if not self.rounds:
+        if not self.has_float32:
             return self
         return RowFormat(pa.schema(with_doubles(pa.struct(self.schema), pa.struct(new_schema))), self.version)
 
     @cached_property
-    def _check(self) -> Callable[[Any], tuple[Row, int]]:
-        return _compile(tuple(self.schema), self.key is not None)
+    def _check(self) -> Callable[[Any], tuple[CheckedRow, int]]:
+        return _compile(tuple(self.schema), self.key_format is not None)
 
-    def check(self, row: Any) -> tuple[Row, int]:
+    def check(self, row: Any) -> tuple[CheckedRow, int]:
         """Returns a copy that is certain to convert, and an upper bound on its size. Raises SchemaMismatch."""
         try:
             return self._check(row if type(row) is dict else as_mapping(row))
         except CONVERSION_ERRORS:
             pass  # the general conversion accepts the row or explains the problem
         columns = rows_to_columns([row], self.schema)
-        exact_columns = rows_to_columns([row], self._unrounded_schema) if self.rounds else columns
-        if self.key is not None:
-            _, exact_columns = self.key.apply(exact_columns)
+        exact_columns = rows_to_columns([row], self._unrounded_schema) if self.has_float32 else columns
+        if self.key_format is not None:
+            _, exact_columns = self.key_format.apply(exact_columns)
         values = tuple(_to_row_value(column[0]) for column in exact_columns)
         return values, _SYSTEM_BYTES + sum(column.nbytes + 1 for column in columns)
 
-    def columns(self, rows: Sequence[Any]) -> list[Any]:
+    def to_columns(self, rows: Sequence[Any]) -> list[Any]:
         return list(pa.array(rows, pa.struct(self.schema)).flatten())
 
 
 @functools.lru_cache(256)
-def _compile(fields: tuple[pa.Field, ...], keyed: bool) -> Callable[[Any], tuple[Row, int]]:
+def _compile(fields: tuple[pa.Field, ...], keyed: bool) -> Callable[[Any], tuple[CheckedRow, int]]:
     source = _CheckGenerator()
     body = [
         f"size = {_SYSTEM_BYTES + _fixed_bytes(pa.struct(fields))}",
@@ -124,7 +124,7 @@ def _compile(fields: tuple[pa.Field, ...], keyed: bool) -> Callable[[Any], tuple
         "return row, size",
     ]
     exec("\n".join(["def check(row):", *_indent(body)]), source.constants)  # noqa: S102 - contains no user text
-    return cast(Callable[[Any], tuple[Row, int]], source.constants["check"])
+    return cast(Callable[[Any], tuple[CheckedRow, int]], source.constants["check"])
 
 
 class _CheckGenerator:
@@ -163,7 +163,9 @@ class _CheckGenerator:
             epoch = self.constant(datetime(1970, 1, 1, tzinfo=UTC if kind.tz else None))
             return {f"type({v}) is datetime": [f"{v} = ({v} - {epoch}) // MICROSECOND"]}
         if is_.is_decimal(kind):
-            return {f"type({v}) is Decimal or type({v}) is int": [f"{v} = {self.constant(exact_decimal(kind))}({v})"]}
+            return {
+                f"type({v}) is Decimal or type({v}) is int": [f"{v} = {self.constant(decimal_rescaler(kind))}({v})"]
+            }
         if is_.is_struct(kind):
             has_names = self.constant(frozenset(kind.names).issuperset)
             condition = f"(named := {v} if type({v}) is dict else as_mapping({v})) is not None and {has_names}(named)"

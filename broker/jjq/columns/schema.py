@@ -37,7 +37,7 @@ MAX_DIGITS = 38  # of a decimal
 _MAX_LISTED = 10  # unknown columns listed in an error
 _MAX_COMPARED = 5000  # name comparisons for suggestions, at about 40 µs each
 FROM_INDEX = {b"jjq": b"index"}  # field metadata that marks a column taken from a pandas index
-RAW = pa.schema([pa.field("value", pa.binary())])
+RAW_SCHEMA = pa.schema([pa.field("value", pa.binary())])
 NO_LIST_VIEWS = "list views are not supported; convert them to lists"
 
 _STORED_AS = {
@@ -63,17 +63,17 @@ _REPLACEMENTS = {
 }
 
 
-def physical(topic_schema: pa.Schema | None) -> pa.Schema:
+def physical_schema_of(topic_schema: pa.Schema | None) -> pa.Schema:
     """Return the schema of a topic's files: the system columns, followed by the topic's own."""
-    return pa.schema([*SYSTEM_FIELDS, *(RAW if topic_schema is None else topic_schema)])
+    return pa.schema([*SYSTEM_FIELDS, *(RAW_SCHEMA if topic_schema is None else topic_schema)])
 
 
-def pushed(topic_schema: pa.Schema) -> pa.Schema:
+def pushed_schema_of(topic_schema: pa.Schema) -> pa.Schema:
     """Return the physical schema without the timestamp, which is added on append."""
     return pa.schema([*SYSTEM_FIELDS[1:], *topic_schema])
 
 
-PLAIN = pushed(RAW)
+RAW_PUSHED_SCHEMA = pushed_schema_of(RAW_SCHEMA)
 
 
 def is_reserved(name: str) -> bool:
@@ -145,17 +145,17 @@ def is_uuid(kind: pa.DataType) -> bool:
     return isinstance(kind, pa.UuidType)
 
 
-def unwrapped(kind: pa.DataType) -> pa.DataType:
+def value_type_of(kind: pa.DataType) -> pa.DataType:
     """The type of the values in a dictionary or a known extension. Other extensions would lose their meaning."""
     if pa.types.is_dictionary(kind):
-        return unwrapped(kind.value_type)
+        return value_type_of(kind.value_type)
     return _EXTENSIONS.get(kind.extension_name, kind) if isinstance(kind, pa.BaseExtensionType) else kind
 
 
-def plain_type(kind: pa.DataType, path: str) -> pa.DataType:
+def stored_type_of(kind: pa.DataType, path: str) -> pa.DataType:
     """The type that jjq stores for a column of type `kind`. Spark can read every stored type."""
     is_ = pa.types
-    kind = unwrapped(kind)
+    kind = value_type_of(kind)
     if is_text(kind):
         return pa.string()
     if is_bytes(kind):
@@ -185,7 +185,7 @@ def plain_type(kind: pa.DataType, path: str) -> pa.DataType:
 def _plain_field(field: pa.Field, path: str) -> pa.Field:
     metadata = {key: value for key, value in (field.metadata or {}).items() if not key.startswith(_ENCODING_METADATA)}
     return pa.field(
-        field.name, plain_type(field.type, path), metadata=None if metadata == FROM_INDEX else metadata or None
+        field.name, stored_type_of(field.type, path), metadata=None if metadata == FROM_INDEX else metadata or None
     )
 
 

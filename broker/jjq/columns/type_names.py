@@ -30,7 +30,7 @@ _ARROW_NAMES = {
 _MAX_CHARACTERS = 1 << 16
 
 
-def data_type(text: str) -> pa.DataType:
+def parse_data_type(text: str) -> pa.DataType:
     """Parse a type such as `int32`, `decimal(10,2)`, `list<string>`, `map<string,int64>` or `struct<a:int32>`.
 
     Spark's spellings (`bigint`, `array<string>`) and Arrow's, which jjq prints (`timestamp[us, tz=UTC]`), also work.

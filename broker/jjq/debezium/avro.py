@@ -8,7 +8,7 @@ from typing import Any
 from jjq.decoding.avro_format import AvroFormat
 from jjq.decoding.connect_types import CONNECT, DEBEZIUM, DECIMAL
 from jjq.decoding.framing import prefix_of, schema_name
-from jjq.decoding.registry import Registry
+from jjq.decoding.registry import SchemaRegistry
 
 _TYPES = {"int": "int32", "long": "int64", "enum": "string", "fixed": "bytes", "record": "struct"}
 _LOGICAL_NAMES = {
@@ -22,7 +22,7 @@ _LOGICAL_NAMES = {
 
 
 class AvroRecords:
-    def __init__(self, registry: Registry) -> None:
+    def __init__(self, registry: SchemaRegistry) -> None:
         self.registry = registry
         self.format = AvroFormat(registry, False)
         self._schemas: dict[tuple[bytes, str], dict[str, Any]] = {}
@@ -30,12 +30,12 @@ class AvroRecords:
     def unwrap(self, data: bytes, subject: str) -> tuple[Any, Any]:
         """Returns a record's Connect schema and payload. Raises ValueError or RegistryUnavailable."""
         prefix = prefix_of(data)
-        payload = _as_json(self.format.plain(data, subject))
+        payload = _as_json(self.format.plain_value(data, subject))
         if (schema := self._schemas.get((prefix, subject))) is None:
             named_types: dict[str, Any] = {}
             name = schema_name(prefix, subject)
             assert name is not None
-            *_, schema = (_convert_schema(avro, named_types, "") for avro in self.registry.schemas(name))
+            *_, schema = (_convert_schema(avro, named_types, "") for avro in self.registry.avro_schemas(name))
             self._schemas[prefix, subject] = schema
         return schema, payload if schema["type"] == "struct" and not schema.get("optional") else payload["value"]
 

@@ -16,21 +16,21 @@ from jjq.debezium.notes import Notes
 from jjq.errors import SchemaMismatch
 
 
-def plan(
+def plan_changes(
     topic: Topic | None,
     queues: list[deque[Event]],
     notes: Notes,
     *,
     skip_invalid: bool,
     allow_new_columns: bool,
-    truncates: Collection[int] = (),
+    truncate_lsns: Collection[int] = (),
 ) -> list[Event]:
     """Return complete rows and deletes. A partition waits if a row's old key is deleted in another one.
 
     With `truncate_lsns`, a truncate spares the later rows that other partitions have already given.
     """
     history = History(
-        topic, queues, notes, skip_invalid=skip_invalid, allow_new_columns=allow_new_columns, truncates=truncates
+        topic, queues, notes, skip_invalid=skip_invalid, allow_new_columns=allow_new_columns, truncates=truncate_lsns
     )
     changes: list[Event] = []
     while open_queues := [queue for queue in queues if queue]:
@@ -38,7 +38,7 @@ def plan(
         while True:
             event = queue.popleft()
             row_events = (
-                _expand_truncate(event, topic, changes, notes, bool(truncates)) if event.op == TRUNCATE else [event]
+                _expand_truncate(event, topic, changes, notes, bool(truncate_lsns)) if event.op == TRUNCATE else [event]
             )
             for row_event in row_events:
                 if change := history.apply(row_event):
@@ -60,7 +60,7 @@ def check_key(output: str, key: Sequence[str], events: Sequence[Event]) -> None:
             )
 
 
-def unordered(event: Event) -> SchemaMismatch:
+def unordered_error(event: Event) -> SchemaMismatch:
     return event.error(
         f"{'a truncate' if event.op == TRUNCATE else 'this change of a key'} cannot be ordered "
         "with the events of other partitions; take a new snapshot into a topic with one partition"
@@ -128,7 +128,7 @@ def _is_after_truncate(row: EventHeaders, truncate: Event) -> bool:
     A row that a later delete has spared may be one that the truncate had removed.
     """
     if row.lsn is None or truncate.lsn is None or (row.op == DELETE and row.lsn > truncate.lsn):
-        raise unordered(truncate)
+        raise unordered_error(truncate)
     return row.lsn > truncate.lsn
 
 

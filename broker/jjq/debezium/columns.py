@@ -9,14 +9,14 @@ from jjq.decoding.connect_types import DECIMAL, PRIMITIVES, TEMPORALS, VARIABLE_
 from jjq.errors import InvalidArgument
 
 
-def converts(declared_schema: ConnectSchema, sent: ConnectSchema) -> bool:
+def needs_conversion(declared_schema: ConnectSchema, sent_schema: ConnectSchema) -> bool:
     """Return whether to convert a field to its declared type, because its usual type cannot hold every value."""
-    if declared_schema["type"] == sent["type"] == "array":
-        return converts(declared_schema["items"], sent["items"])
-    if declared_schema.get("name") == sent.get("name") == DECIMAL:
-        return int(sent["parameters"].get("connect.decimal.precision", 0)) > MAX_DIGITS
-    declared_unit, sent_unit = (temporal_name(schema.get("name")) or "" for schema in (declared_schema, sent))
-    is_text = declared_schema["type"] == "string" != sent["type"]
+    if declared_schema["type"] == sent_schema["type"] == "array":
+        return needs_conversion(declared_schema["items"], sent_schema["items"])
+    if declared_schema.get("name") == sent_schema.get("name") == DECIMAL:
+        return int(sent_schema["parameters"].get("connect.decimal.precision", 0)) > MAX_DIGITS
+    declared_unit, sent_unit = (temporal_name(schema.get("name")) or "" for schema in (declared_schema, sent_schema))
+    is_text = declared_schema["type"] == "string" != sent_schema["type"]
     return bool(sent_unit) and (is_text or (sent_unit.endswith("Time") and declared_unit.endswith("Duration")))
 
 

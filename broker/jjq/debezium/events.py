@@ -14,11 +14,11 @@ import pyarrow as pa
 
 from jjq.base.checks import short_repr
 from jjq.columns.declared_key import DELETED
-from jjq.debezium.columns import contradicts, converts
+from jjq.debezium.columns import contradicts, needs_conversion
 from jjq.debezium.placeholder import Placeholder
 from jjq.debezium.positions import ChangePosition
 from jjq.decoding.connect_types import DECODING_ERRORS, ConnectSchema, column_of, type_name
-from jjq.decoding.declared import NEW, Declared
+from jjq.decoding.declared import NEW_COLUMN, DeclaredType
 from jjq.errors import SchemaMismatch
 
 SNAPSHOT, CREATE, UPDATE, DELETE, TRUNCATE = "rcudt"  # the values of an event's `op`
@@ -55,7 +55,7 @@ class TableLayout:
         self,
         fields: Mapping[str, ConnectSchema],
         is_declared: bool = False,
-        column: Callable[[str, ConnectSchema], Declared] = lambda _, schema: column_of(schema),
+        column: Callable[[str, ConnectSchema], DeclaredType] = lambda _, schema: column_of(schema),
         sent: Mapping[str, ConnectSchema] | None = None,
     ) -> None:
         self.sent = sent or {}  # the fields of the event's own schema
@@ -192,7 +192,7 @@ class Decoder:
     ) -> None:
         self._skip_invalid = skip_invalid
         self._absent_columns: set[str] = set()  # declared columns that an event has lacked, as it does generated ones
-        self._declared = declared
+        self._declared_schemas = declared
         self._declared_layout = TableLayout(declared, is_declared=True) if declared else None
         self._layouts: list[tuple[Any, TableLayout]] = []
         # A tombstone's key may lack a schema although values have one. It then takes the types of the last event.
@@ -232,8 +232,8 @@ class Decoder:
     def _unwrap(self, data: bytes | None, subject: str) -> tuple[Any, Any]:
         return unwrap_json(data)
 
-    def _column_type(self, name: str, schema: ConnectSchema) -> Declared:
-        return column_of(schema, schema.get(_STORED_AS, NEW))
+    def _column_type(self, name: str, schema: ConnectSchema) -> DeclaredType:
+        return column_of(schema, schema.get(_STORED_AS, NEW_COLUMN))
 
     def _handle_unreadable(self, event: Event, value: bytes | None, problem: str, advice: str) -> Event:
         problem += advice
@@ -331,7 +331,7 @@ class Decoder:
 
     def _choose_field_schema(self, event: Event, name: str, sent_schema: dict[str, Any]) -> ConnectSchema:
         """Return the schema with which to read a field."""
-        declaration = self._declared.get(name)
+        declaration = self._declared_schemas.get(name)
         if sent_schema["type"] in _BOOLEAN_FORMS and event.lsn is None:
             sent_type = column_of(sent_schema).type
             kind = column_of(declaration).type if declaration else self._table.setdefault(name, sent_type)
@@ -339,7 +339,7 @@ class Decoder:
                 return sent_schema | {_STORED_AS: kind}
         if declaration is None:
             return sent_schema
-        if converts(declaration, sent_schema):
+        if needs_conversion(declaration, sent_schema):
             return sent_schema | {_STORED_AS: column_of(declaration).type}
         if contradicts(declaration, sent_schema):
             description = (

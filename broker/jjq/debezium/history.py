@@ -79,7 +79,7 @@ class _KeyState(NamedTuple):
 
     row: Row | None = None
     lsn: int | None = None
-    hidden: Row | None = None  # an older row that has the same key during `transaction`
+    hidden_row: Row | None = None  # an older row that has the same key during `transaction`
     transaction: str = ""
     has_survived: bool = False  # the record is of a delete that concerned another row
 
@@ -237,7 +237,7 @@ class History:
             event = key, lsn, op == DELETE
             if event in self._first_states:
                 state = self._first_states[event]._replace(row=row)
-            elif lsn in self._batch_lsns or state.hidden:
+            elif lsn in self._batch_lsns or state.hidden_row:
                 self._first_states[event] = state
         self._states[key] = state
         if row is not None:
@@ -283,7 +283,7 @@ class History:
         if first_result:
             if first_result.has_survived:
                 event = _spare_row(event, first_result.row)
-        elif state.hidden and state.transaction == event.transaction:
+        elif state.hidden_row and state.transaction == event.transaction:
             event = _resolve_shared_key(event, state)
         elif values := event.identity_values():
             event = self._check_identity(event, values, state.row)
@@ -359,16 +359,16 @@ def _has_earlier_rows(events: Sequence[Event], stored_keys: Iterable[Key]) -> bo
 def _resolve_shared_key(event: Event, state: _KeyState) -> Event:
     """Apply an event to the row that its old values describe. A tie goes to the older row, which usually leaves."""
     assert state.row is not None
-    assert state.hidden is not None
+    assert state.hidden_row is not None
     if event.op == CREATE:
         raise event.error("a transaction gave three rows the same key; take a new snapshot into a new topic")
     if not (old_values := event.old_values()):
         return event
     newer_mismatches, older_mismatches = (
-        sum(row.get(name) != value for name, value in old_values.items()) for row in (state.row, state.hidden)
+        sum(row.get(name) != value for name, value in old_values.items()) for row in (state.row, state.hidden_row)
     )
     if event.op == DELETE:
-        return _spare_row(event, state.row if older_mismatches <= newer_mismatches else state.hidden)
+        return _spare_row(event, state.row if older_mismatches <= newer_mismatches else state.hidden_row)
     # Like a create, an update of the older row hides the other row.
     return replace(event, op=CREATE) if older_mismatches <= newer_mismatches else event
 

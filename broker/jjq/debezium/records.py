@@ -24,7 +24,7 @@ from jjq.debezium.events import (
     unwrap_json,
 )
 from jjq.decoding.connect_types import DEBEZIUM, DECIMAL, DECODING_ERRORS, UNTYPED, ConnectSchema, column_of
-from jjq.decoding.declared import Declared
+from jjq.decoding.declared import DeclaredType
 from jjq.decoding.values import Converters
 from jjq.errors import SchemaMismatch
 from jjq.pipe_settings import PipeSettings
@@ -36,16 +36,18 @@ _SIDES = ("before", "after")
 _UNITS = {"ms": "", "us": "Micro", "ns": "Nano"}
 
 
-class RecordDecoder(Decoder):
+class PipeEventDecoder(Decoder):
     """Decodes a pipe's events. The `declared_columns` keep their types. Events without a schema can have no others."""
 
-    def __init__(self, settings: PipeSettings, declared: pa.Schema, key: pa.Schema, avro: AvroRecords | None) -> None:
+    def __init__(
+        self, settings: PipeSettings, declared_columns: pa.Schema, key: pa.Schema, avro: AvroRecords | None
+    ) -> None:
         super().__init__({}, settings.placeholder, key, settings.on_error == "rescue")
-        self._types = {field.name: field.type for field in declared}
+        self._types = {field.name: field.type for field in declared_columns}
         self._key = settings.key
         self._avro = avro
         self._converters = Converters(settings.epoch_unit, settings.timezone, False, False)
-        self._spellings = {name.lower(): name for name in (*settings.key, *declared.names, *key.names)}
+        self._spellings = {name.lower(): name for name in (*settings.key, *declared_columns.names, *key.names)}
         self._renamings: dict[tuple[str, ...], dict[str, str]] = {}
         self._decoded_keys: dict[bytes | None, Key | None] = {}
         column_types = {name: kind for name, kind in self._types.items() if name not in _MARKERS}
@@ -53,22 +55,22 @@ class RecordDecoder(Decoder):
             self._declared_layout = TableLayout(fields, True, self._column_type)
             self._declared_layout.with_default.clear()  # the pipe has already stopped, until the new column was declared
 
-    def _column_type(self, name: str, schema: ConnectSchema) -> Declared:
+    def _column_type(self, name: str, schema: ConnectSchema) -> DeclaredType:
         if (kind := self._types.get(name)) is None:
             return super()._column_type(name, schema)
         if schema["type"] == str(kind):  # such as text for times that can be `infinity`
             return column_of({"type": schema["type"]})
         if (sent_type := column_of(schema, kind)).type == kind:
             return sent_type
-        fit = self._converters.of(kind)
+        fit = self._converters.for_type(kind)
 
         def convert(value: Any) -> Any:
-            if isinstance(sent_value := sent_type.fix(value), timedelta):
+            if isinstance(sent_value := sent_type.convert(value), timedelta):
                 raise TypeError("it is an interval")
             # Times become Python's own values, since they are compared with those of stored rows.
             return pa.scalar(fit(sent_value), kind).as_py() if pa.types.is_temporal(kind) else fit(sent_value)
 
-        return Declared(kind, convert)
+        return DeclaredType(kind, convert)
 
     def _unwrap(self, data: bytes | None, subject: str) -> tuple[Any, Any]:
         if data is None or data[:1] != b"\0":
@@ -144,7 +146,7 @@ class RecordDecoder(Decoder):
             old_key = self._rename_row(unwrap_json(header)[1])
             columns = layout_of(event).columns
             old_key.setdefault(ROUTED_TABLE, event.row.get(ROUTED_TABLE))
-            event.moved_from = {name: columns[name].fix(old_key[name]) for name in event.key_names}
+            event.moved_from = {name: columns[name].convert(old_key[name]) for name in event.key_names}
 
 
 def _is_envelope(payload: dict[str, Any], key: Any) -> bool:

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from jjq.columns.evolution import can_represent
-from jjq.columns.provisional import innermost
+from jjq.columns.provisional import innermost_type
 from jjq.debezium.alterations import in_log_order, require_consent
 from jjq.debezium.events import SNAPSHOT, Event, layout_of
 from jjq.debezium.notes import Notes
@@ -19,23 +19,26 @@ from jjq.debezium.positions import ChangePosition, precedes
 from jjq.decoding.connect_types import column_of
 
 
-class Types(NamedTuple):
+class TableTypes(NamedTuple):
     """The types in a table's events, by column, and the log position of the first event that had them."""
 
     names: Mapping[str, str]
     position: ChangePosition | None
 
     @classmethod
-    def of(cls, event: Event) -> Types:
+    def of(cls, event: Event) -> TableTypes:
         return cls(layout_of(event).sent_types, event.position)
 
 
-def types_to_json(tables: Mapping[str, Types]) -> dict[str, Any]:
+def types_to_json(tables: Mapping[str, TableTypes]) -> dict[str, Any]:
     return {table: [names, position and list(position)] for table, (names, position) in tables.items()}
 
 
-def types_from_json(saved: Mapping[str, Any]) -> dict[str, Types]:
-    return {table: Types(names, position and ChangePosition(*position)) for table, (names, position) in saved.items()}
+def types_from_json(saved_types: Mapping[str, Any]) -> dict[str, TableTypes]:
+    return {
+        table: TableTypes(names, position and ChangePosition(*position))
+        for table, (names, position) in saved_types.items()
+    }
 
 
 class _Capacity(NamedTuple):
@@ -76,20 +79,26 @@ def _may_change_values(old_type: str, new_type: str) -> bool:
     return source.family != target.family or source.scale > target.scale or new_type == "boolean"
 
 
-class TypeChanges:
+class TypeChangeChecker:
     """Checks one batch for changed types. `tables` has the last types of each source table, and is updated.
 
     `stored_columns` has the output's columns if it has rows, and `declared_columns` those whose types the user chose.
     """
 
     def __init__(
-        self, tables: dict[str, Types], stored: pa.Schema | None, declared: pa.Schema, notes: Notes, *, allowed: bool
+        self,
+        tables: dict[str, TableTypes],
+        stored_columns: pa.Schema | None,
+        declared_columns: pa.Schema,
+        notes: Notes,
+        *,
+        allow_new_columns: bool,
     ) -> None:
         self._tables = tables
         self._notes = notes
-        self._allows_new_columns = allowed
-        self._stored_types = {field.name: field.type for field in stored or ()}
-        self._declared_types = {field.name: field.type for field in declared or ()}
+        self._allows_new_columns = allow_new_columns
+        self._stored_types = {field.name: field.type for field in stored_columns or ()}
+        self._declared_types = {field.name: field.type for field in declared_columns or ()}
 
     def check(self, events: Sequence[Event], *, is_ordered: bool) -> None:
         """Raises SchemaMismatch if earlier rows probably have other values in the database than in the output."""
@@ -103,7 +112,7 @@ class TypeChanges:
                         self._compare_types(
                             event, last_types.names, layout.sent_types, stops=is_sorted and event.op != SNAPSHOT
                         )
-                        self._tables[table] = Types(layout.sent_types, event.position or last_types.position)
+                        self._tables[table] = TableTypes(layout.sent_types, event.position or last_types.position)
                         break
                     if not is_ordered:  # an older event may be a late arrival instead of a repeat
                         self._compare_types(event, layout.sent_types, last_types.names, stops=False)
@@ -113,15 +122,15 @@ class TypeChanges:
 
         A difference only adds a note, because another table may have widened the output's columns.
         """
-        self._tables[event.table] = types = Types.of(event)
+        self._tables[event.table] = types = TableTypes.of(event)
         for field in layout_of(event).schema:
-            stored_type = innermost(self._stored_types.get(field.name, field.type))
+            stored_type = innermost_type(self._stored_types.get(field.name, field.type))
             sent_type = types.names.get(field.name)
             is_fraction = pa.types.is_decimal(stored_type) or pa.types.is_floating(stored_type)
             if (
                 sent_type
                 and is_fraction
-                and stored_type != innermost(field.type)
+                and stored_type != innermost_type(field.type)
                 and _may_change_values(str(stored_type), sent_type)
             ):
                 self._warn_of_change(event, field.name, f"is {stored_type} in the output, but {sent_type} in the event")

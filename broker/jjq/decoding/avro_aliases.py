@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from jjq.decoding.declared import NEW, field_type
+from jjq.decoding.declared import NEW_COLUMN, field_type
 
 
 class Alias(NamedTuple):
@@ -18,7 +18,7 @@ class Alias(NamedTuple):
     alias: str
 
 
-class FieldNames:
+class FieldNamer:
     """Names the fields of one schema, and collects `warnings` about them.
 
     It adds the schema's aliases to `known_aliases`, which outlasts it. An older version does not know a field's new
@@ -38,7 +38,7 @@ class FieldNames:
         structs = list(filter(pa.types.is_struct, (column, old_column)))
 
         def has_column(name: str) -> bool:
-            return any(field_type(struct, name) != NEW for struct in structs)
+            return any(field_type(struct, name) != NEW_COLUMN for struct in structs)
 
         record_names = [name.rpartition(".")[2] for name in (record["name"], *_aliases_of(record))]
         for field in record["fields"]:

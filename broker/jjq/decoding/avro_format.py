@@ -11,14 +11,14 @@ import pyarrow as pa
 
 from jjq.columns.coercion import CONVERSION_ERRORS
 from jjq.columns.schema import check_schema
-from jjq.decoding.avro_aliases import Alias, FieldNames
+from jjq.decoding.avro_aliases import Alias, FieldNamer
 from jjq.decoding.avro_schemas import translate
-from jjq.decoding.declared import AS_IS, Unasked, top_level
-from jjq.decoding.extras import MissingExtra, require
+from jjq.decoding.declared import AS_IS, NewFieldMode, top_level_columns
+from jjq.decoding.extras import MissingExtra, require_extra
 from jjq.decoding.framing import SchemaName, prefix_of, schema_name
 from jjq.decoding.names import NO_COLUMNS, column_name
-from jjq.decoding.registry import Registry
-from jjq.decoding.rows import RECORD_ERRORS, Rows
+from jjq.decoding.registry import SchemaRegistry
+from jjq.decoding.rows import RECORD_ERRORS, RowCollector
 
 _READ_ERRORS = (*RECORD_ERRORS, EOFError, IndexError, StopIteration, MemoryError)
 _MAX_READERS = 1000
@@ -28,19 +28,24 @@ class _AvroReader:
     """Reads the values of one schema. Raises ValueError if that is invalid or has no form as columns."""
 
     def __init__(
-        self, schemas: list[Any], table: pa.Schema, has_epoch_unit: bool, unasked: Unasked, names: FieldNames | None
+        self,
+        schemas: list[Any],
+        table: pa.Schema,
+        has_epoch_unit: bool,
+        new_field_mode: NewFieldMode,
+        names: FieldNamer | None,
     ) -> None:
-        require("avro")
+        require_extra("avro")
         import fastavro
 
         self.table = table
         try:
             plain_schema, (self.type, self._convert), self.unions = translate(
-                schemas, pa.struct(table), has_epoch_unit, unasked, names
+                schemas, pa.struct(table), has_epoch_unit, new_field_mode, names
             )
             self._parsed_schema = fastavro.parse_schema(plain_schema)
             columns: dict[str, pa.Field] = {}
-            for field in top_level(self.type):  # of names that differ only in case, the first gets the column
+            for field in top_level_columns(self.type):  # of names that differ only in case, the first gets the column
                 columns.setdefault(field.name.lower(), field)
             self.columns = check_schema(pa.schema(columns.values()))
         except (*RECORD_ERRORS, TypeError, LookupError, AttributeError, fastavro.schema.SchemaParseException) as error:
@@ -59,7 +64,7 @@ class _AvroReader:
             raise ValueError(f"invalid Avro: {extra_bytes:,} bytes follow the value")
         return value if is_plain or self._convert is AS_IS else self._convert(value)
 
-    def typed(self, values: list[Any]) -> pa.Array:
+    def to_array(self, values: list[Any]) -> pa.Array:
         array = pa.array(values, self.type)
         array.validate(full=True)  # times of day and decimals may be out of range
         return array
@@ -89,66 +94,66 @@ class _AvroReader:
 
 
 class AvroFormat:
-    def __init__(self, registry: Registry, has_epoch_unit: bool, ignore_new: bool = False) -> None:
-        self._new_field_mode = Unasked.IGNORED if ignore_new else Unasked.TYPED
+    def __init__(self, registry: SchemaRegistry, has_epoch_unit: bool, ignore_new: bool = False) -> None:
+        self._new_field_mode = NewFieldMode.IGNORED if ignore_new else NewFieldMode.TYPED
         self._registry = registry
         self._has_epoch_unit = has_epoch_unit
-        self._readers: dict[tuple[SchemaName | None, Unasked], _AvroReader] = {}
+        self._readers: dict[tuple[SchemaName | None, NewFieldMode], _AvroReader] = {}
         self.aliases: set[Alias] = set()
 
     def _fetch_schemas(self, name: SchemaName | None) -> list[Any]:
         if name is None:
             raise ValueError("invalid Avro: the value does not start with a zero byte and a schema ID")
-        return self._registry.schemas(name)
+        return self._registry.avro_schemas(name)
 
     def _get_reader(
         self,
         name: SchemaName | None,
         table: pa.Schema,
-        unasked: Unasked = Unasked.TYPED,
+        new_field_mode: NewFieldMode = NewFieldMode.TYPED,
         before_rebuild: pa.Schema = NO_COLUMNS,
     ) -> _AvroReader:
-        reader = self._readers.get((name, unasked))
+        reader = self._readers.get((name, new_field_mode))
         if reader is None or reader.table != table:
             alias_count = len(self.aliases)
-            names = FieldNames(self.aliases, before_rebuild)
-            reader = _AvroReader(self._fetch_schemas(name), table, self._has_epoch_unit, unasked, names)
+            names = FieldNamer(self.aliases, before_rebuild)
+            reader = _AvroReader(self._fetch_schemas(name), table, self._has_epoch_unit, new_field_mode, names)
             if len(self._readers) >= _MAX_READERS or len(self.aliases) > alias_count:
                 self._readers.clear()
-            self._readers[name, unasked] = reader
+            self._readers[name, new_field_mode] = reader
         return reader
 
     def columns(self, prefix: bytes, subject: str | None, table: pa.Schema) -> pa.Schema:
         """The columns of a schema, in which a renamed field has its own name."""
         schemas = self._fetch_schemas(schema_name(prefix, subject))
-        return _AvroReader(schemas, table, self._has_epoch_unit, Unasked.TYPED, names=None).columns
+        return _AvroReader(schemas, table, self._has_epoch_unit, NewFieldMode.TYPED, names=None).columns
 
-    def plain(self, data: bytes, subject: str | None) -> Any:
+    def plain_value(self, data: bytes, subject: str | None) -> Any:
         """A value without its logical types. Raises ValueError."""
         return self._get_reader(schema_name(data, subject), NO_COLUMNS).read(data, True)
 
     def value(self, data: bytes, subject: str | None) -> Any:
         """A value with its logical types, such as decimals and times. Raises ValueError."""
         reader = self._get_reader(schema_name(data, subject), NO_COLUMNS)
-        return reader.typed([reader.read(data)])[0].as_py()
+        return reader.to_array([reader.read(data)])[0].as_py()
 
     def key(self, data: bytes, subject: str | None, columns: Sequence[pa.Field]) -> Any:
         """The value of a key that has this format. Raises ValueError."""
         reader = self._get_reader(schema_name(data, subject), pa.schema([*columns, columns[0].with_name("value")]))
-        value = reader.for_column(reader.typed([reader.read(data)])[0].as_py(), reader.type, pa.struct(reader.table))
+        value = reader.for_column(reader.to_array([reader.read(data)])[0].as_py(), reader.type, pa.struct(reader.table))
         return value["value"] if list(value) == ["value"] else value
 
-    def _collect_aliases(self, prefixes: Iterable[tuple[bytes, str | None]], rows: Rows) -> None:
+    def _collect_aliases(self, prefixes: Iterable[tuple[bytes, str | None]], rows: RowCollector) -> None:
         """Load all schemas of a batch, because only a later version links an older field to its new name."""
         for prefix, subject in prefixes:
             with contextlib.suppress(ValueError):  # `read` rejects the records of that schema
                 self._get_reader(schema_name(prefix, subject), rows.schema, self._new_field_mode, rows.before_rebuild)
 
-    def read(self, values: pa.Array, indices: pa.Array, rows: Rows, subjects: Sequence[str | None]) -> None:
+    def read(self, values: pa.Array, indices: pa.Array, rows: RowCollector, subjects: Sequence[str | None]) -> None:
         by_schema: dict[tuple[bytes, str | None], dict[int, bytes]] = {}
         for index, data in zip(indices.to_pylist(), values.to_pylist(), strict=True):
             by_schema.setdefault((prefix_of(data), subjects[index]), {})[index] = data
-        self._registry.expect(by_schema)
+        self._registry.expect_schemas(by_schema)
         if len(by_schema) > 1:
             self._collect_aliases(by_schema, rows)
         for name, records in by_schema.items():
@@ -162,11 +167,11 @@ class AvroFormat:
             else:
                 _read_version(reader, records, rows)
                 if rows.rescues_new_fields and (misfits := rows.take_rejected(records)):
-                    reader = self._get_reader(schema_name(*name), rows.schema, Unasked.PLAIN, rows.before_rebuild)
+                    reader = self._get_reader(schema_name(*name), rows.schema, NewFieldMode.PLAIN, rows.before_rebuild)
                     _read_version(reader, misfits, rows)
 
 
-def _read_version(reader: _AvroReader, records: dict[int, bytes], rows: Rows) -> None:
+def _read_version(reader: _AvroReader, records: dict[int, bytes], rows: RowCollector) -> None:
     values = {}
     for index, data in records.items():
         try:
@@ -178,14 +183,14 @@ def _read_version(reader: _AvroReader, records: dict[int, bytes], rows: Rows) ->
     rows.declare(reader.columns)
     rows.warnings += reader.warnings
     with contextlib.suppress(*CONVERSION_ERRORS):
-        table = pa.Table.from_arrays(reader.typed(list(values.values())).flatten(), names=reader.columns.names)
+        table = pa.Table.from_arrays(reader.to_array(list(values.values())).flatten(), names=reader.columns.names)
         rows.add_table(list(values), table)
         return
     objects = {}  # some values are invalid, or the table has other types
     table_type = pa.struct(rows.schema)
     for index, value in values.items():
         try:
-            objects[index] = reader.for_column(reader.typed([value])[0].as_py(), reader.type, table_type)
+            objects[index] = reader.for_column(reader.to_array([value])[0].as_py(), reader.type, table_type)
         except CONVERSION_ERRORS as error:
             rows.reject(index, error)
     rows.add_objects(objects)

@@ -14,21 +14,21 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.columns.provisional import innermost
+from jjq.columns.provisional import innermost_type
 from jjq.columns.schema import MAX_COLUMNS, MAX_DIGITS, TIME, TIMESTAMP
-from jjq.decoding.avro_aliases import FieldNames
+from jjq.decoding.avro_aliases import FieldNamer
 from jjq.decoding.connect_types import VARIABLE_DECIMAL, named_time, variable_decimal
 from jjq.decoding.declared import (
     AS_IS,
     AS_JSON,
-    NEW,
-    Declared,
-    Unasked,
+    NEW_COLUMN,
+    DeclaredType,
+    NewFieldMode,
+    decimal_from_bytes,
     field_type,
     list_of,
     map_of,
     struct_of,
-    unscaled,
 )
 
 _PRIMITIVES = {
@@ -43,17 +43,17 @@ _PRIMITIVES = {
 }
 _DURATION = pa.struct([(name, pa.int64()) for name in ("months", "days", "milliseconds")])
 _LOGICAL_TYPES = {
-    ("int", "date"): Declared(pa.date32(), AS_IS),
-    ("int", "time-millis"): Declared(pa.time32("ms"), AS_IS),
-    ("long", "time-micros"): Declared(TIME, AS_IS),
-    ("long", "timestamp-millis"): Declared(pa.timestamp("ms", "UTC"), AS_IS),
-    ("long", "timestamp-micros"): Declared(TIMESTAMP, AS_IS),
-    ("long", "timestamp-nanos"): Declared(TIMESTAMP, lambda count: count // 1000),
-    ("long", "local-timestamp-millis"): Declared(pa.timestamp("ms"), AS_IS),
-    ("long", "local-timestamp-micros"): Declared(pa.timestamp("us"), AS_IS),
-    ("long", "local-timestamp-nanos"): Declared(pa.timestamp("us"), lambda count: count // 1000),
-    (16, "uuid"): Declared(pa.string(), lambda data: str(uuid.UUID(bytes=data))),  # by the size of a `fixed`
-    (12, "duration"): Declared(
+    ("int", "date"): DeclaredType(pa.date32(), AS_IS),
+    ("int", "time-millis"): DeclaredType(pa.time32("ms"), AS_IS),
+    ("long", "time-micros"): DeclaredType(TIME, AS_IS),
+    ("long", "timestamp-millis"): DeclaredType(pa.timestamp("ms", "UTC"), AS_IS),
+    ("long", "timestamp-micros"): DeclaredType(TIMESTAMP, AS_IS),
+    ("long", "timestamp-nanos"): DeclaredType(TIMESTAMP, lambda count: count // 1000),
+    ("long", "local-timestamp-millis"): DeclaredType(pa.timestamp("ms"), AS_IS),
+    ("long", "local-timestamp-micros"): DeclaredType(pa.timestamp("us"), AS_IS),
+    ("long", "local-timestamp-nanos"): DeclaredType(pa.timestamp("us"), lambda count: count // 1000),
+    (16, "uuid"): DeclaredType(pa.string(), lambda data: str(uuid.UUID(bytes=data))),  # by the size of a `fixed`
+    (12, "duration"): DeclaredType(
         _DURATION, lambda data: dict(zip(_DURATION.names, struct.unpack("<III", data), strict=True))
     ),
 }
@@ -62,17 +62,21 @@ _RECORD = b"jjq.avro_record"  # metadata of the first field of a nested record, 
 
 
 def translate(
-    schemas: Sequence[Any], table: pa.StructType, has_epoch_unit: bool, unasked: Unasked, names: FieldNames | None
-) -> tuple[dict[str, Any], Declared, set[pa.DataType]]:
+    schemas: Sequence[Any],
+    table: pa.StructType,
+    has_epoch_unit: bool,
+    new_field_mode: NewFieldMode,
+    names: FieldNamer | None,
+) -> tuple[dict[str, Any], DeclaredType, set[pa.DataType]]:
     """The plain form and type of the last schema, which may refer to the others, and the structs that are unions.
 
     Any other type than a record is a field `value`. Values keep the form that they already have in the `table`.
     With `names`, a renamed field also keeps its column.
     """
-    translator = _SchemaTranslator(has_epoch_unit, unasked, names)
+    translator = _SchemaTranslator(has_epoch_unit, new_field_mode, names)
     main_schema = schemas[-1]
     for reference in schemas[:-1]:
-        translator.walk(reference, "", NEW)
+        translator.walk(reference, "", NEW_COLUMN)
     if names is not None:
         translator.old_column = pa.struct(names.before_rebuild)
     if translator.record_fields(main_schema, ""):
@@ -90,10 +94,10 @@ class _SchemaTranslator:
     In each method, `column` is the type that the table has for the value.
     """
 
-    def __init__(self, has_epoch_unit: bool, unasked: Unasked, names: FieldNames | None) -> None:
+    def __init__(self, has_epoch_unit: bool, new_field_mode: NewFieldMode, names: FieldNamer | None) -> None:
         self._field_namer = names
-        self.old_column = NEW  # the type of the current field in the table that a rebuild will replace
-        self._new_field_mode = unasked
+        self.old_column = NEW_COLUMN  # the type of the current field in the table that a rebuild will replace
+        self._new_field_mode = new_field_mode
         self._named_types: dict[str, tuple[dict[str, Any], str]] = {}  # with the namespace around the definition
         self._enclosing_records: dict[str, str] = {}  # the plain name of each record that is being translated
         self._name_counter = itertools.count()
@@ -128,12 +132,14 @@ class _SchemaTranslator:
             else self.record_fields(schema["type"], namespace)
         )
 
-    def walk(self, schema: Any, namespace: str, column: pa.DataType, is_nested: bool = True) -> tuple[Any, Declared]:
+    def walk(
+        self, schema: Any, namespace: str, column: pa.DataType, is_nested: bool = True
+    ) -> tuple[Any, DeclaredType]:
         if isinstance(schema, list):
             return self._walk_union(schema, namespace, column)
         if isinstance(schema, str):
             if schema in _PRIMITIVES:
-                return schema, Declared(_PRIMITIVES[schema], AS_IS)
+                return schema, DeclaredType(_PRIMITIVES[schema], AS_IS)
             if (name := self._full_name(schema, namespace)) is None:
                 raise ValueError(f"it uses the undefined type {schema!r}")
             return (
@@ -153,7 +159,7 @@ class _SchemaTranslator:
             return {"type": kind, "items": item_schema}, list_of(item_type)
         elif kind == "map":
             item_schema, item_type = self.walk(schema["values"], namespace, getattr(column, "item_type", column))
-            return {"type": kind, "values": item_schema}, map_of(Declared(pa.string(), AS_IS), item_type)
+            return {"type": kind, "values": item_schema}, map_of(DeclaredType(pa.string(), AS_IS), item_type)
         else:
             plain_schema, declared_type = self.walk(kind, namespace, column, is_nested)
         if self._is_plain(column):
@@ -162,18 +168,20 @@ class _SchemaTranslator:
 
     def _is_plain(self, column: pa.DataType) -> bool:
         """Whether a value has no column to fill, and so needs no logical type, which might reject it."""
-        return bool(column == NEW and self._new_field_mode is not Unasked.TYPED)
+        return bool(column == NEW_COLUMN and self._new_field_mode is not NewFieldMode.TYPED)
 
-    def _connect_time(self, schema: dict[str, Any], column: pa.DataType) -> Declared | None:
+    def _connect_time(self, schema: dict[str, Any], column: pa.DataType) -> DeclaredType | None:
         """Return the time type that a Kafka Connect name declares, or None.
 
         A column that already takes the plain numbers or text keeps getting those.
         """
         time = named_time(schema.get("connect.name"))
         is_time = pa.types.is_timestamp(column) and not self._has_epoch_unit
-        return time if time and (is_time or column in (NEW, time.type)) else None
+        return time if time and (is_time or column in (NEW_COLUMN, time.type)) else None
 
-    def _walk_nested_record(self, schema: dict[str, Any], namespace: str, column: pa.DataType) -> tuple[Any, Declared]:
+    def _walk_nested_record(
+        self, schema: dict[str, Any], namespace: str, column: pa.DataType
+    ) -> tuple[Any, DeclaredType]:
         """Translate a record that becomes a struct inside the row.
 
         If the column was created for a union with this record, the record goes to its branch.
@@ -187,7 +195,7 @@ class _SchemaTranslator:
         if is_decimal and (number := variable_decimal(column)):
             return plain_schema, number
         first_field, *other_fields = kind
-        declared_type = Declared(pa.struct([first_field.with_metadata({_RECORD: name}), *other_fields]), convert)
+        declared_type = DeclaredType(pa.struct([first_field.with_metadata({_RECORD: name}), *other_fields]), convert)
         return (
             (self.record({name: plain_schema}), struct_of({name: declared_type}))
             if is_branch
@@ -196,16 +204,16 @@ class _SchemaTranslator:
 
     def _define_named_type(
         self, schema: dict[str, Any], outer_namespace: str, column: pa.DataType
-    ) -> tuple[Any, Declared]:
+    ) -> tuple[Any, DeclaredType]:
         name = schema["name"]
         namespace = schema.get("namespace", outer_namespace)
         name = name if "." in name or not namespace else f"{namespace}.{name}"
         self._named_types[name] = schema, outer_namespace
         plain_schema = {"type": schema["type"], "name": self._new_name()}
         if schema["type"] == "enum":
-            return plain_schema | {"symbols": schema["symbols"]}, Declared(pa.string(), AS_IS)
+            return plain_schema | {"symbols": schema["symbols"]}, DeclaredType(pa.string(), AS_IS)
         if schema["type"] == "fixed":
-            return plain_schema | {"size": schema["size"]}, Declared(pa.binary(), AS_IS)
+            return plain_schema | {"size": schema["size"]}, DeclaredType(pa.binary(), AS_IS)
         self._enclosing_records[name] = plain_schema["name"]
         fields = self._walk_fields(schema, name.rpartition(".")[0], column)
         if len(fields) != len(schema["fields"]):
@@ -215,11 +223,11 @@ class _SchemaTranslator:
 
     def _walk_fields(
         self, record: dict[str, Any], namespace: str, column: pa.DataType
-    ) -> dict[str, tuple[Any, Declared]]:
+    ) -> dict[str, tuple[Any, DeclaredType]]:
         """Translate a record's fields, under the names that they have in the table."""
         field_names = [field["name"] for field in record["fields"]]
         old_column = self.old_column
-        old_struct = innermost(old_column)
+        old_struct = innermost_type(old_column)
         branch = _branch_name(record)
         if _has_branch(old_struct, branch) and branch not in field_names:
             old_struct = old_struct[branch].type
@@ -232,7 +240,7 @@ class _SchemaTranslator:
         self.old_column = old_column
         return fields
 
-    def _walk_union(self, schemas: list[Any], namespace: str, column: pa.DataType) -> tuple[Any, Declared]:
+    def _walk_union(self, schemas: list[Any], namespace: str, column: pa.DataType) -> tuple[Any, DeclaredType]:
         branches = {index: schema for index, schema in enumerate(schemas) if _branch_name(schema) != "null"}
         plain_schema: list[Any] = ["null"] * len(schemas)
         if len(branches) <= 1:
@@ -241,14 +249,14 @@ class _SchemaTranslator:
             return plain_schema, declared_type
         names = frozenset(schema for schema in branches.values() if isinstance(schema, str))
         if len(branches) == 2 and names in _NUMERIC_UNIONS:
-            return schemas, Declared(_NUMERIC_UNIONS[names], AS_IS)
+            return schemas, DeclaredType(_NUMERIC_UNIONS[names], AS_IS)
         inline_index = self._find_inline_branch(branches, namespace, column)
         inline_fields = (
             []
             if inline_index is None
             else [field.lower() for field in self.record_fields(schemas[inline_index], namespace)]
         )
-        fields = dict[str, Declared]()
+        fields = dict[str, DeclaredType]()
         inline_name = None
         for index, schema in branches.items():
             name = _branch_name(schema)
@@ -265,7 +273,7 @@ class _SchemaTranslator:
             self.unions.add(union.type)
             return plain_schema, union
         kind = pa.struct([*fields[inline_name].type, *(field for field in union.type if field.name != inline_name)])
-        return plain_schema, Declared(kind, lambda value: union.fix(value).get(inline_name, value))
+        return plain_schema, DeclaredType(kind, lambda value: union.convert(value).get(inline_name, value))
 
     def _find_inline_branch(self, branches: dict[int, Any], namespace: str, column: pa.DataType) -> int | None:
         """The record for which the column was created before the field became a union. Its fields stay where they are."""
@@ -300,7 +308,7 @@ def _is_empty(plain_schema: Any) -> bool:
     return bool(plain_schema == "null" or (isinstance(plain_schema, dict) and plain_schema.get("size") == 0))
 
 
-def _find_logical_type(schema: dict[str, Any]) -> Declared | None:
+def _find_logical_type(schema: dict[str, Any]) -> DeclaredType | None:
     """Return a schema's logical type, or None. An unknown or invalid one is ignored, as the specification requires."""
     kind = schema["type"]
     name = schema.get("logicalType")
@@ -311,5 +319,5 @@ def _find_logical_type(schema: dict[str, Any]) -> Declared | None:
     if kind not in ("bytes", "fixed") or type(digits) is not int or type(scale) is not int or not 0 <= scale <= digits:
         return None
     if digits > MAX_DIGITS:
-        return Declared(pa.string(), lambda data: f"{unscaled(data, scale):f}")
-    return Declared(pa.decimal128(digits, scale), lambda data: unscaled(data, scale))
+        return DeclaredType(pa.string(), lambda data: f"{decimal_from_bytes(data, scale):f}")
+    return DeclaredType(pa.decimal128(digits, scale), lambda data: decimal_from_bytes(data, scale))

@@ -8,7 +8,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.decoding.connect_types import PRIMITIVES, column_of
-from jjq.decoding.declared import Declared, top_level
+from jjq.decoding.declared import DeclaredType, top_level_columns
 from jjq.decoding.names import NO_COLUMNS
 
 _TYPES = ("struct", "array", "map", *PRIMITIVES)
@@ -32,7 +32,7 @@ class ConnectSchemas:
     """Unwraps envelopes. It caches the recent schemas, since every record repeats its own."""
 
     def __init__(self) -> None:
-        self._recent_schemas: list[tuple[Any, pa.Schema | None, Declared]] = []
+        self._recent_schemas: list[tuple[Any, pa.Schema | None, DeclaredType]] = []
         self._table = NO_COLUMNS
 
     def use_table(self, table: pa.Schema) -> None:
@@ -53,10 +53,10 @@ class ConnectSchemas:
                 declared_type = column_of(schema, pa.struct(self._table), exact=False)
                 cache_entry = (
                     schema,
-                    top_level(declared_type.type) if pa.types.is_struct(declared_type.type) else None,
+                    top_level_columns(declared_type.type) if pa.types.is_struct(declared_type.type) else None,
                     declared_type,
                 )
                 self._recent_schemas = [cache_entry, *self._recent_schemas[:_CACHED_SCHEMAS]]
-            return cache_entry[1], cache_entry[2].fix(payload)
+            return cache_entry[1], cache_entry[2].convert(payload)
         except (TypeError, KeyError, AttributeError) as error:
             raise ValueError(f"invalid Kafka Connect schema or payload ({type(error).__name__}: {error})") from None

@@ -18,9 +18,18 @@ import pyarrow as pa
 
 from jjq.base.clock import from_iso
 from jjq.columns.json_values import SpelledNumber
-from jjq.columns.provisional import innermost
+from jjq.columns.provisional import innermost_type
 from jjq.columns.schema import MAX_DIGITS, TIMESTAMP
-from jjq.decoding.declared import AS_IS, NEW, Declared, field_type, list_of, map_of, struct_of, unscaled
+from jjq.decoding.declared import (
+    AS_IS,
+    NEW_COLUMN,
+    DeclaredType,
+    decimal_from_bytes,
+    field_type,
+    list_of,
+    map_of,
+    struct_of,
+)
 from jjq.decoding.time_text import clock_text, date_text, timestamp_text
 from jjq.decoding.values import parse_time
 
@@ -95,29 +104,29 @@ def _parse_instant(value: Any) -> datetime:
     return instant.astimezone(UTC)
 
 
-def _temporal_types(prefix: str, unit_ns: int) -> dict[str, Declared]:
+def _temporal_types(prefix: str, unit_ns: int) -> dict[str, DeclaredType]:
     return {
-        f"{prefix}Timestamp": Declared(pa.timestamp("us"), lambda value: _EPOCH + _parse_duration(value, unit_ns)),
-        f"{prefix}Time": Declared(pa.time64("us"), lambda value: _parse_time_of_day(value, unit_ns)),
+        f"{prefix}Timestamp": DeclaredType(pa.timestamp("us"), lambda value: _EPOCH + _parse_duration(value, unit_ns)),
+        f"{prefix}Time": DeclaredType(pa.time64("us"), lambda value: _parse_time_of_day(value, unit_ns)),
     }
 
 
 PRIMITIVES = {
-    **{f"int{bits}": Declared(pa.type_for_alias(f"int{bits}"), _integer_parser(bits)) for bits in (8, 16, 32, 64)},
-    "float": Declared(pa.float32(), _parse_float),
-    "double": Declared(pa.float64(), _parse_float),
-    "boolean": Declared(pa.bool_(), lambda value: _expect_type(value, bool)),
-    "string": Declared(pa.string(), _parse_text),
-    "bytes": Declared(pa.binary(), _parse_bytes),
+    **{f"int{bits}": DeclaredType(pa.type_for_alias(f"int{bits}"), _integer_parser(bits)) for bits in (8, 16, 32, 64)},
+    "float": DeclaredType(pa.float32(), _parse_float),
+    "double": DeclaredType(pa.float64(), _parse_float),
+    "boolean": DeclaredType(pa.bool_(), lambda value: _expect_type(value, bool)),
+    "string": DeclaredType(pa.string(), _parse_text),
+    "bytes": DeclaredType(pa.binary(), _parse_bytes),
 }
 TEMPORALS = {
-    "Date": Declared(pa.date32(), lambda value: date(1970, 1, 1) + timedelta(days=_expect_type(value, int))),
+    "Date": DeclaredType(pa.date32(), lambda value: date(1970, 1, 1) + timedelta(days=_expect_type(value, int))),
     **_temporal_types("", 1_000_000),
     **_temporal_types("Micro", 1000),
     **_temporal_types("Nano", 1),
-    "ZonedTimestamp": Declared(pa.timestamp("us", "UTC"), _parse_instant),
-    "MicroDuration": Declared(pa.duration("us"), lambda value: _parse_duration(value, 1000)),
-    "NanoDuration": Declared(pa.duration("us"), lambda value: _parse_duration(value, 1)),
+    "ZonedTimestamp": DeclaredType(pa.timestamp("us", "UTC"), _parse_instant),
+    "MicroDuration": DeclaredType(pa.duration("us"), lambda value: _parse_duration(value, 1000)),
+    "NanoDuration": DeclaredType(pa.duration("us"), lambda value: _parse_duration(value, 1)),
 }
 
 
@@ -127,10 +136,10 @@ def _parse_decimal(value: Any, scale: int) -> Decimal:
         value, scale = value["value"], _expect_type(value["scale"], int)
     if type(value) in (int, Decimal, SpelledNumber):
         return Decimal(value)
-    return unscaled(value if type(value) is bytes else _parse_bytes(value), scale)
+    return decimal_from_bytes(value if type(value) is bytes else _parse_bytes(value), scale)
 
 
-def _decimal_column(precision: int, scale: int, sent_scale: int | None = None) -> Declared:
+def _decimal_column(precision: int, scale: int, sent_scale: int | None = None) -> DeclaredType:
     stored_scale = min(max(scale, 0), MAX_DIGITS)  # PostgreSQL allows a negative scale, and one above the precision
     digits = min(max(precision - scale, 0) + stored_scale, MAX_DIGITS)
     unit = Decimal(1).scaleb(-stored_scale)
@@ -143,7 +152,7 @@ def _decimal_column(precision: int, scale: int, sent_scale: int | None = None) -
             raise ValueError("it has too many digits")
         return number.quantize(unit, context=_EXACT)
 
-    return Declared(pa.decimal128(digits, stored_scale), convert)
+    return DeclaredType(pa.decimal128(digits, stored_scale), convert)
 
 
 def _parse_digits(value: Any, decimals: str | None) -> Any:
@@ -178,7 +187,7 @@ def type_name(schema: ConnectSchema) -> str:
     return "VariableScaleDecimal" if name == VARIABLE_DECIMAL else temporal_name(name) or schema["type"]
 
 
-def named_time(name: object) -> Declared | None:
+def named_time(name: object) -> DeclaredType | None:
     """The date or time that a logical name stands for, when it is not read exactly. Durations stay numbers."""
     if not isinstance(name, str):
         return None
@@ -187,12 +196,12 @@ def named_time(name: object) -> Declared | None:
         return None
     kind, convert = TEMPORALS[short_name]
     if name == CONNECT + "Timestamp":  # an instant, except from Debezium
-        return Declared(TIMESTAMP, lambda value: convert(value).replace(tzinfo=UTC))
+        return DeclaredType(TIMESTAMP, lambda value: convert(value).replace(tzinfo=UTC))
     if kind == TIMESTAMP:
-        return Declared(kind, _parse_if_time)
+        return DeclaredType(kind, _parse_if_time)
     if "Nano" in short_name:  # rounded down to microseconds
-        return Declared(kind, lambda value: convert(_expect_type(value, int) // 1000 * 1000))
-    return Declared(kind, convert)
+        return DeclaredType(kind, lambda value: convert(_expect_type(value, int) // 1000 * 1000))
+    return DeclaredType(kind, convert)
 
 
 def _parse_if_time(value: Any) -> Any:
@@ -202,19 +211,21 @@ def _parse_if_time(value: Any) -> Any:
     return value
 
 
-def variable_decimal(column: pa.DataType, *, exact: bool = False) -> Declared | None:
+def variable_decimal(column: pa.DataType, *, exact: bool = False) -> DeclaredType | None:
     """A number with its own scale, for a column of this type. One that was created as a struct keeps the two parts."""
     if pa.types.is_struct(column):
         return None
-    kind = pa.decimal128(MAX_DIGITS, _VARIABLE_SCALE) if column == NEW else column
+    kind = pa.decimal128(MAX_DIGITS, _VARIABLE_SCALE) if column == NEW_COLUMN else column
     if not pa.types.is_decimal(kind):
-        return Declared(pa.string(), lambda value: str(_parse_decimal(value, 0)))
+        return DeclaredType(pa.string(), lambda value: str(_parse_decimal(value, 0)))
     return (
-        _decimal_column(kind.precision, kind.scale) if exact else Declared(kind, lambda value: _parse_decimal(value, 0))
+        _decimal_column(kind.precision, kind.scale)
+        if exact
+        else DeclaredType(kind, lambda value: _parse_decimal(value, 0))
     )
 
 
-def column_of(schema: ConnectSchema, column: pa.DataType = NEW, *, exact: bool = True) -> Declared:
+def column_of(schema: ConnectSchema, column: pa.DataType = NEW_COLUMN, *, exact: bool = True) -> DeclaredType:
     """The type of a field, for which the table has `column`. Logical types such as UUIDs and JSON keep their plain type.
 
     Its function raises one of `DECODING_ERRORS`.
@@ -223,29 +234,29 @@ def column_of(schema: ConnectSchema, column: pa.DataType = NEW, *, exact: bool =
     if logical_type := _find_logical_type(schema, column, exact):
         return logical_type
     if kind == "array":
-        item_type = column_of(schema["items"], innermost(column), exact=exact)
+        item_type = column_of(schema["items"], innermost_type(column), exact=exact)
         return _with_type_check(list_of(item_type), list) if exact else list_of(item_type)
     if kind == "map":
         key_type = column_of(schema["keys"], exact=exact)
-        item_type = column_of(schema["values"], innermost(column), exact=exact)
+        item_type = column_of(schema["values"], innermost_type(column), exact=exact)
         map_type = map_of(key_type, item_type)
         return _with_type_check(map_type, dict, list) if exact else map_type
     if kind == "struct":
         return _struct_column(schema, column, exact)
     if exact and kind == "boolean" and pa.types.is_integer(column):
         parse_integer = _integer_parser(column.bit_width)
-        return Declared(column, lambda value: int(value) if type(value) is bool else parse_integer(value))
+        return DeclaredType(column, lambda value: int(value) if type(value) is bool else parse_integer(value))
     if exact and kind.startswith("int") and pa.types.is_boolean(column):
-        return Declared(column, _parse_bit)
+        return DeclaredType(column, _parse_bit)
     if exact and kind == UNTYPED:
-        return Declared(NEW, AS_IS)
+        return DeclaredType(NEW_COLUMN, AS_IS)
     if exact or kind == "bytes":
         return PRIMITIVES[kind]
-    return PRIMITIVES[kind]._replace(fix=AS_IS)
+    return PRIMITIVES[kind]._replace(convert=AS_IS)
 
 
-def _struct_column(schema: ConnectSchema, column: pa.DataType, exact: bool) -> Declared:
-    fields: dict[str, Declared] = {}
+def _struct_column(schema: ConnectSchema, column: pa.DataType, exact: bool) -> DeclaredType:
+    fields: dict[str, DeclaredType] = {}
     for field in schema["fields"]:
         name = field["field"]
         fields[name] = column_of(field, field_type(column, name), exact=exact)
@@ -255,21 +266,21 @@ def _struct_column(schema: ConnectSchema, column: pa.DataType, exact: bool) -> D
     def decode_fields(row: Any) -> dict[str, Any]:
         return {name: fields[name].decode(value) for name, value in _expect_type(row, dict).items()}
 
-    return struct_of(fields)._replace(fix=decode_fields)
+    return struct_of(fields)._replace(convert=decode_fields)
 
 
-def _with_type_check(declared_type: Declared, *kinds: type) -> Declared:
-    return declared_type._replace(fix=lambda value: declared_type.fix(_expect_type(value, *kinds)))
+def _with_type_check(declared_type: DeclaredType, *kinds: type) -> DeclaredType:
+    return declared_type._replace(convert=lambda value: declared_type.convert(_expect_type(value, *kinds)))
 
 
-def _wider_time_column(name: str, usual_type: Declared, column: pa.DataType, exact: bool) -> Declared | None:
+def _wider_time_column(name: str, usual_type: DeclaredType, column: pa.DataType, exact: bool) -> DeclaredType | None:
     """How to read a date or time into a column whose type holds more values than the usual type."""
     unit_ns = 1 if name.startswith("Nano") else 1000 if name.startswith("Micro") else 1_000_000
     is_zoned = name == "ZonedTimestamp"
     if pa.types.is_integer(column) and not is_zoned:
         return PRIMITIVES["int64"]
     if pa.types.is_duration(column) and name.endswith("Time"):
-        return Declared(column, lambda value: _parse_duration(value, unit_ns))
+        return DeclaredType(column, lambda value: _parse_duration(value, unit_ns))
     if column != pa.string():
         return None
 
@@ -280,14 +291,14 @@ def _wider_time_column(name: str, usual_type: Declared, column: pa.DataType, exa
 
     def usual_or_text(value: Any) -> Any:
         try:
-            return usual_type.fix(value)
+            return usual_type.convert(value)
         except DECODING_ERRORS:
             return to_text(value)
 
-    return Declared(column, to_text) if exact and not is_zoned else usual_type._replace(fix=usual_or_text)
+    return DeclaredType(column, to_text) if exact and not is_zoned else usual_type._replace(convert=usual_or_text)
 
 
-def _find_logical_type(schema: ConnectSchema, column: pa.DataType, exact: bool) -> Declared | None:
+def _find_logical_type(schema: ConnectSchema, column: pa.DataType, exact: bool) -> DeclaredType | None:
     """Return the decimal, date or time type that a schema names, or None if it names none."""
     name = schema.get("name")
     if name == VARIABLE_DECIMAL:
@@ -301,22 +312,24 @@ def _find_logical_type(schema: ConnectSchema, column: pa.DataType, exact: bool) 
     return _wider_time_column(short_name, usual_type, column, exact) or usual_type
 
 
-def _fixed_decimal(schema: ConnectSchema, column: pa.DataType, exact: bool) -> Declared:
+def _fixed_decimal(schema: ConnectSchema, column: pa.DataType, exact: bool) -> DeclaredType:
     """Return the type of a decimal whose scale is in its schema."""
     scale = int(schema["parameters"]["scale"])
     digits = int(schema["parameters"].get("connect.decimal.precision", MAX_DIGITS))
     if not exact:
         digits = min(digits, MAX_DIGITS)
         kind = pa.decimal128(digits, scale) if 0 <= scale <= digits else pa.string()
-        return Declared(kind, lambda value: _parse_decimal(value, scale))
+        return DeclaredType(kind, lambda value: _parse_decimal(value, scale))
     decimals = schema.get("decimals", "base64")
     if decimals != "base64":
         kind, convert = _decimal_column(digits, scale)
-        return Declared(kind, lambda value: convert(_parse_digits(value, decimals)))
+        return DeclaredType(kind, lambda value: convert(_parse_digits(value, decimals)))
     if pa.types.is_decimal(column):
         return _decimal_column(column.precision, column.scale, scale)
-    if column == NEW:
+    if column == NEW_COLUMN:
         return _decimal_column(digits, scale)
     if column == pa.string():  # text holds any number of digits
-        return Declared(column, lambda value: str(_parse_decimal(value, scale)))
-    return Declared(NEW, lambda value: _parse_decimal(value, scale))  # the caller converts it to the declared type
+        return DeclaredType(column, lambda value: str(_parse_decimal(value, scale)))
+    return DeclaredType(
+        NEW_COLUMN, lambda value: _parse_decimal(value, scale)
+    )  # the caller converts it to the declared type

@@ -8,22 +8,22 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from jjq.columns.provisional import innermost, leaves, replaced, with_inferred_flag
+from jjq.columns.provisional import apply_replacements, innermost_type, leaves_by_path, with_inferred_flag
 from jjq.decoding.names import column_name
-from jjq.decoding.values import Convert, entries_of, json_text
+from jjq.decoding.values import Convert, json_text, map_entries_of
 
 
-class Declared(NamedTuple):
+class DeclaredType(NamedTuple):
     """A column type, and the function that converts a parsed value to it. `convert` is not called for None."""
 
     type: pa.DataType
-    fix: Convert
+    convert: Convert
 
     def decode(self, value: Any) -> Any:
-        return None if value is None else self.fix(value)
+        return None if value is None else self.convert(value)
 
 
-class Unasked(enum.Enum):
+class NewFieldMode(enum.Enum):
     """How a reader treats the fields for which the table has no column."""
 
     TYPED = enum.auto()  # like all others
@@ -36,12 +36,12 @@ def _unchanged(value: Any) -> Any:
 
 
 AS_IS: Convert = _unchanged  # nested types skip the parts that have this function
-AS_JSON = Declared(pa.string(), json_text)
-NEW = pa.null()  # the type of a column that the table does not have yet
+AS_JSON = DeclaredType(pa.string(), json_text)
+NEW_COLUMN = pa.null()  # the type of a column that the table does not have yet
 
 
-def struct_of(fields: dict[str, Declared]) -> Declared:
-    converters = {name: field.fix for name, field in fields.items() if field.fix is not AS_IS}
+def struct_of(fields: dict[str, DeclaredType]) -> DeclaredType:
+    converters = {name: field.convert for name, field in fields.items() if field.convert is not AS_IS}
 
     def convert(value: dict[str, Any]) -> dict[str, Any]:
         for name, convert_field in converters.items():
@@ -51,22 +51,26 @@ def struct_of(fields: dict[str, Declared]) -> Declared:
 
     if not fields:
         return AS_JSON
-    return Declared(pa.struct([(name, field.type) for name, field in fields.items()]), convert if converters else AS_IS)
+    return DeclaredType(
+        pa.struct([(name, field.type) for name, field in fields.items()]), convert if converters else AS_IS
+    )
 
 
-def list_of(item: Declared) -> Declared:
+def list_of(item: DeclaredType) -> DeclaredType:
     def convert(value: Any) -> Any:
-        return [None if element is None else item.fix(element) for element in value] if type(value) is list else value
+        return (
+            [None if element is None else item.convert(element) for element in value] if type(value) is list else value
+        )
 
-    return Declared(pa.list_(item.type), AS_IS if item.fix is AS_IS else convert)
+    return DeclaredType(pa.list_(item.type), AS_IS if item.convert is AS_IS else convert)
 
 
-def map_of(key: Declared, item: Declared) -> Declared:
+def map_of(key: DeclaredType, item: DeclaredType) -> DeclaredType:
     def convert(value: Any) -> Any:
-        pairs = entries_of(value)
-        return value if pairs is None else [(key.fix(k), None if v is None else item.fix(v)) for k, v in pairs]
+        pairs = map_entries_of(value)
+        return value if pairs is None else [(key.convert(k), None if v is None else item.convert(v)) for k, v in pairs]
 
-    return Declared(pa.map_(key.type, item.type), AS_IS if key.fix is item.fix is AS_IS else convert)
+    return DeclaredType(pa.map_(key.type, item.type), AS_IS if key.convert is item.convert is AS_IS else convert)
 
 
 def field_type(column: pa.DataType, name: str) -> pa.DataType:
@@ -80,17 +84,19 @@ def field_type(column: pa.DataType, name: str) -> pa.DataType:
     return (
         column[name].type
         if column.get_field_index(name) >= 0
-        else next((field.type for field in column if field.name.lower() in spellings), NEW)
+        else next((field.type for field in column if field.name.lower() in spellings), NEW_COLUMN)
     )
 
 
-def unscaled(data: bytes, scale: int) -> Decimal:
+def decimal_from_bytes(data: bytes, scale: int) -> Decimal:
     """The decimal whose digits are a big-endian two's complement integer."""
     return Decimal(f"{int.from_bytes(data, signed=True)}e{-scale}")
 
 
-def top_level(kind: pa.StructType) -> pa.Schema:
+def top_level_columns(kind: pa.StructType) -> pa.Schema:
     """The columns of a record. Its integers are provisional, since a later version may make them doubles."""
     fields = [field.with_name(column_name(field.name)) for field in kind]
-    integers = {path: leaf for path, leaf in leaves(fields).items() if pa.types.is_integer(innermost(leaf.type))}
-    return replaced(fields, {path: with_inferred_flag(leaf, True) for path, leaf in integers.items()})
+    integers = {
+        path: leaf for path, leaf in leaves_by_path(fields).items() if pa.types.is_integer(innermost_type(leaf.type))
+    }
+    return apply_replacements(fields, {path: with_inferred_flag(leaf, True) for path, leaf in integers.items()})

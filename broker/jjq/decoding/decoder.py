@@ -13,21 +13,21 @@ from jjq.base.checks import short_repr
 from jjq.base.properties import cached_property
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, KeyFormat
-from jjq.columns.provisional import innermost, leaves, replaced
+from jjq.columns.provisional import apply_replacements, innermost_type, leaves_by_path
 from jjq.columns.schema import match_names
 from jjq.decoding.avro_aliases import Alias
 from jjq.decoding.avro_format import AvroFormat
 from jjq.decoding.connect import struct_fields
-from jjq.decoding.extras import MissingExtra, require
-from jjq.decoding.framing import KEY_HEADER, PREFIX_BYTES, VALUE_HEADER, framed, prefix_of, schema_name
-from jjq.decoding.inference import common_schema, width
+from jjq.decoding.extras import MissingExtra, require_extra
+from jjq.decoding.framing import KEY_HEADER, PREFIX_BYTES, VALUE_HEADER, prefix_of, prepend_schema_ids, schema_name
+from jjq.decoding.inference import common_schema, count_columns
 from jjq.decoding.json_format import JsonFormat
 from jjq.decoding.json_schema_finder import JsonSchemaFinder
 from jjq.decoding.json_schemas import Subschema
-from jjq.decoding.names import NO_COLUMNS, RESCUED, Rules, column_name
+from jjq.decoding.names import NO_COLUMNS, RESCUED, TableRules, column_name
 from jjq.decoding.protobuf_history import FieldHistory
-from jjq.decoding.registry import Registry
-from jjq.decoding.rows import RECORD_ERRORS, Decoded, Rows, only_leaves
+from jjq.decoding.registry import SchemaRegistry
+from jjq.decoding.rows import RECORD_ERRORS, DecodedBatch, RowCollector, select_leaves
 from jjq.decoding.sizes import SizeLimit
 from jjq.decoding.values import Converters
 from jjq.errors import InvalidArgument
@@ -66,7 +66,7 @@ class Decoder:
         self._converters = Converters(settings.epoch_unit, settings.timezone, ignore_new, bool(settings.max_columns))
         self._json = JsonFormat()
         self._is_json = settings.format == "json"
-        self._registry = None if settings.registry is None else Registry(settings.registry, wait_s, retry_s)
+        self._registry = None if settings.registry is None else SchemaRegistry(settings.registry, wait_s, retry_s)
         self._schema_finder: JsonSchemaFinder | None = None
         if self._is_json and settings.registry is not None and settings.max_columns:
             self._schema_finder = JsonSchemaFinder(settings.registry, wait_s)
@@ -80,7 +80,7 @@ class Decoder:
 
     @cached_property
     def _protobuf(self) -> ProtobufFormat:
-        require(PROTOBUF)
+        require_extra(PROTOBUF)
         from jjq.decoding.protobuf_format import ProtobufFormat
 
         return ProtobufFormat(self._settings, self._registry, self.field_names, self.history, self._ignore_new)
@@ -93,28 +93,28 @@ class Decoder:
         self,
         values: pa.Array,
         schema: pa.Schema = NO_COLUMNS,
-        key: Sequence[str] | Rules = (),
+        key: Sequence[str] | TableRules = (),
         keys: pa.Array | None = None,
         *,
         topics: pa.Array | None = None,
         headers: pa.Array | None = None,
         max_bytes: int | None = None,
-    ) -> Decoded:
+    ) -> DecodedBatch:
         """Fits binary `values` to `schema`, which the result extends.
 
         If the table has a key, a null value becomes a row that deletes the key in `keys`. If there are no key columns
         yet, it has nothing to delete, and is neither a row nor rejected. With `topics`, new JSON columns follow
         their registered schemas. Raises RegistryUnavailable or DecodedBatchTooLarge.
         """
-        rules = key if isinstance(key, Rules) else Rules(key)
+        rules = key if isinstance(key, TableRules) else TableRules(key)
         size_limit = None if max_bytes is None else SizeLimit(values, max_bytes)
-        rows = Rows(schema, rules, self._max_columns, self._converters, self._rescue, size_limit)
+        rows = RowCollector(schema, rules, self._max_columns, self._converters, self._rescue, size_limit)
         indices = pc.arange(0, len(values))
         if self._schema_finder is not None and topics is not None:
             rows.find_json_schemas = functools.partial(self._find_json_schemas, values, headers, topics, rows.warnings)
         topics = pa.nulls(len(values), pa.string()) if topics is None else topics
         headers = headers if self._registry else None
-        values = values if self._is_json else framed(values, headers, VALUE_HEADER)
+        values = values if self._is_json else prepend_schema_ids(values, headers, VALUE_HEADER)
         if values.null_count:
             rows.deletes += indices.filter(values.is_null()).to_pylist()
             values, indices = values.drop_null(), indices.filter(values.is_valid())
@@ -123,7 +123,7 @@ class Decoder:
         else:
             self._binary_format.read(values, indices, rows, _subjects_of(topics, "value", self._subject))
         if rules.key and keys is not None:
-            keys = framed(keys, headers, KEY_HEADER) if rows.deletes else keys
+            keys = prepend_schema_ids(keys, headers, KEY_HEADER) if rows.deletes else keys
             self._add_deletes(rows, match_names(rules.key, rows.schema.names), keys, topics)
             return _reject_null_keys(rows.finish(), match_names(rules.key, rows.schema.names))
         rows.rejected |= dict.fromkeys(rows.deletes, "a null value is a delete, but the table has no key")
@@ -150,7 +150,7 @@ class Decoder:
         if self._schema_finder is not None:
             self._schema_finder.end_batch()
 
-    def infer(self, values: pa.Array, schema: pa.Schema, rules: Rules) -> pa.Schema:
+    def infer(self, values: pa.Array, schema: pa.Schema, rules: TableRules) -> pa.Schema:
         """Extends a schema under which nothing is stored. A column of times can therefore still become text."""
         for _ in range(_INFERENCE_PASSES):
             decoded_batch = self.decode(values, schema, rules)
@@ -162,9 +162,13 @@ class Decoder:
                 break
             values = values.take(sorted(misfits))
             schemas = [schema, self.decode(values, NO_COLUMNS, rules).schema]
-            wider_leaves = leaves(common_schema(schemas, exact_names=self._rescue, to_text=False))
-            time_paths = [path for path, leaf in leaves(schema).items() if pa.types.is_temporal(innermost(leaf.type))]
-            schema = replaced(schema, {path: wider_leaves[path] for path in time_paths if path in wider_leaves})
+            wider_leaves = leaves_by_path(common_schema(schemas, exact_names=self._rescue, to_text=False))
+            time_paths = [
+                path for path, leaf in leaves_by_path(schema).items() if pa.types.is_temporal(innermost_type(leaf.type))
+            ]
+            schema = apply_replacements(
+                schema, {path: wider_leaves[path] for path in time_paths if path in wider_leaves}
+            )
             if schema == decoded_batch.schema:
                 break
         return schema
@@ -175,10 +179,10 @@ class Decoder:
             return common_schema(schemas)
         schemas = [pa.schema(field for field in schema if field.name != RESCUED.name) for schema in schemas]
         merged_schema = common_schema(schemas, exact_names=True)
-        merged_leaves = leaves(merged_schema)
-        paths = [path for schema in schemas for path in leaves(schema) if path in merged_leaves]
-        limit = max([self._max_columns, *map(width, schemas)])  # a key may exceed the limit
-        return pa.schema(only_leaves(merged_schema, set(list(dict.fromkeys(paths))[:limit])))
+        merged_leaves = leaves_by_path(merged_schema)
+        paths = [path for schema in schemas for path in leaves_by_path(schema) if path in merged_leaves]
+        limit = max([self._max_columns, *map(count_columns, schemas)])  # a key may exceed the limit
+        return pa.schema(select_leaves(merged_schema, set(list(dict.fromkeys(paths))[:limit])))
 
     def subject_columns(self, subject: str, schema: pa.Schema = NO_COLUMNS) -> pa.Schema:
         """The columns of all versions of a subject in the registry. Raises InvalidArgument or RegistryUnavailable."""
@@ -187,7 +191,7 @@ class Decoder:
             schema_ids = self._registry.subject_ids(subject)
             prefixes = [(schema_id.to_bytes(PREFIX_BYTES), subject) for schema_id in schema_ids]
             if self._settings.format == PROTOBUF:
-                self._registry.expect(prefixes)
+                self._registry.expect_schemas(prefixes)
                 self._protobuf.learn_versions(subject, schema_ids)
             return self._columns_of(prefixes, schema)
         except ValueError as error:
@@ -197,7 +201,7 @@ class Decoder:
         """The bytes that name each value's schema and message type."""
         cut_prefix = self._protobuf.frame_of if self._settings.format == PROTOBUF else prefix_of
         prefixes = []
-        leading_bytes = pc.binary_slice(framed(values, headers, VALUE_HEADER), 0, _MAX_PREFIX_BYTES)
+        leading_bytes = pc.binary_slice(prepend_schema_ids(values, headers, VALUE_HEADER), 0, _MAX_PREFIX_BYTES)
         for data in leading_bytes.fill_null(b"").to_pylist():
             try:
                 prefixes.append(cut_prefix(data))
@@ -214,13 +218,13 @@ class Decoder:
 
         A `schema` with columns stays as it is, and only `field_names` learns which fields belong to them.
         """
-        require(self._settings.format)
+        require_extra(self._settings.format)
         limit = 0 if len(schema) else self._max_columns
-        rows = Rows(schema, Rules(), limit, self._converters, self._rescue)
+        rows = RowCollector(schema, TableRules(), limit, self._converters, self._rescue)
         problem = None
         if self._registry is not None:
-            self._registry.expect(prefixes)
-        declare = rows.declare_first if self._settings.format == PROTOBUF else rows.declare
+            self._registry.expect_schemas(prefixes)
+        declare = rows.declare_within_limit if self._settings.format == PROTOBUF else rows.declare
         for prefix, subject in prefixes:
             try:
                 if len(schema) and self._settings.format == PROTOBUF and self._registry is not None:
@@ -232,17 +236,17 @@ class Decoder:
             raise InvalidArgument(f"no {self._settings.format} values to infer columns from: {problem}")
         return rows.schema
 
-    def _add_deletes(self, rows: Rows, key: list[str], keys: pa.Array, topics: pa.Array) -> None:
+    def _add_deletes(self, rows: RowCollector, key: list[str], keys: pa.Array, topics: pa.Array) -> None:
         if not rows.deletes or not set(key).issubset(rows.schema.names):
             return
-        from_text = functools.partial(KeyFormat(rows.schema, key).columns_of, schema=rows.schema)
+        from_text = functools.partial(KeyFormat(rows.schema, key).decode_key, schema=rows.schema)
         deletes = {}
         indices = sorted(rows.deletes)
         keys_and_subjects = list(
             zip(keys.take(indices).to_pylist(), _subjects_of(topics.take(indices), "key"), strict=True)
         )
         if self._registry is not None:
-            self._registry.expect(pair for pair in keys_and_subjects if pair[0])
+            self._registry.expect_schemas(pair for pair in keys_and_subjects if pair[0])
         for index, (data, subject) in zip(indices, keys_and_subjects, strict=True):
             try:
                 if data is None:
@@ -254,7 +258,7 @@ class Decoder:
                 rows.reject(index, ValueError(f"cannot delete {short_repr(data)} by {', '.join(key)}: {error}"))
         if deletes and DELETED not in rows.schema.names:
             rows.schema = rows.schema.append(pa.field(DELETED, pa.bool_()))
-        declared_integers = {field.name.lower() for field in rows.declared if pa.types.is_integer(field.type)}
+        declared_integers = {field.name.lower() for field in rows.declared_columns if pa.types.is_integer(field.type)}
         keeps_key_types = self._settings.format == PROTOBUF and any(name.lower() in declared_integers for name in key)
         rows.add_objects(deletes, infers=not keeps_key_types)
 
@@ -263,7 +267,7 @@ class Decoder:
         if self._registry is not None and self._avro is not None:
             try:
                 name = schema_name(data, subject)
-                kind = self._registry.fetched(name).kind if name else None
+                kind = self._registry.fetch_schema(name).kind if name else None
                 if kind == "PROTOBUF":
                     return self._protobuf.key(data, subject, columns)
                 if kind != "JSON":
@@ -310,14 +314,14 @@ def _subjects_of(topics: pa.Array, suffix: str, fixed_subject: str | None = None
     return [*names.values()] * len(topics) if len(names) == 1 else list(map(names.get, topics.to_pylist()))
 
 
-def _reject_null_keys(batch: Decoded, key: list[str]) -> Decoded:
+def _reject_null_keys(batch: DecodedBatch, key: list[str]) -> DecodedBatch:
     """Rejects the rows whose key is null or has a null field."""
     is_envelope = {"op", "source"} <= set(batch.schema.names) and {"before", "after"} & set(batch.schema.names)
     advice = "; for Debezium's envelope, use a pipe with the format debezium" if is_envelope else ""
     for name in key:
         index = batch.schema.get_field_index(name)
         has_key = _is_complete(batch.columns[index] if index >= 0 else pa.nulls(len(batch.indices)))
-        batch = batch.only(has_key, f"key column {name!r} is null or missing{advice}")
+        batch = batch.filter_rows(has_key, f"key column {name!r} is null or missing{advice}")
     return batch
 
 

@@ -14,7 +14,7 @@ class MissingExtra(InvalidArgument):
     """This process lacks a format's library."""
 
 
-def require(extra: str) -> None:
+def require_extra(extra: str) -> None:
     for module in _MODULES[extra]:
         try:
             importlib.import_module(module)

@@ -37,7 +37,7 @@ def header_prefix(header: bytes | None) -> bytes:
     return header if header and schema_name(header, None) else b""
 
 
-def framed(data: pa.Array, headers: pa.Array | None, name: str) -> pa.Array:
+def prepend_schema_ids(data: pa.Array, headers: pa.Array | None, name: str) -> pa.Array:
     """Prefixes each key or value with the ID in its record's last header of this name."""
     if headers is None or headers.null_count == len(headers):
         return data

@@ -15,15 +15,15 @@ from jjq.columns.evolution import merge_schemas
 from jjq.columns.iso_times import may_be_range
 from jjq.columns.json_values import SpelledNumber
 from jjq.columns.provisional import (
-    innermost,
+    innermost_type,
     is_inferred,
     is_placeholder,
     known_type,
     with_inferred_flag,
-    with_innermost,
+    with_innermost_type,
 )
 from jjq.columns.schema import MAX_DEPTH, MAX_DIGITS, TIME, TIMESTAMP
-from jjq.decoding.values import as_number, entries_of, fits_double, parse_time
+from jjq.decoding.values import as_number, fits_double, map_entries_of, parse_time
 from jjq.errors import SchemaMismatch
 
 _NONE = pa.null()
@@ -41,25 +41,25 @@ _TEXT_TYPES = (pa.string(), TIMESTAMP, _LOCAL_TIME, pa.date32())
 _MAP_NAMES = 50  # an object with fewer names is never a map
 
 
-class Choices(NamedTuple):
+class InferenceOptions(NamedTuple):
     """What inference may do with a new field."""
 
-    maps: bool  # a nested object whose names look like data becomes a map
+    infers_maps: bool  # a nested object whose names look like data becomes a map
     has_zone: bool  # a time zone is declared, so times with and without one can share a column
 
 
-def width(fields: Iterable[pa.Field]) -> int:
+def count_columns(fields: Iterable[pa.Field]) -> int:
     """The number of columns, counting each nested field."""
     return sum(
         1
         if not field.type.num_fields or is_placeholder(field)
-        else width(map(field.type.field, range(field.type.num_fields)))
+        else count_columns(map(field.type.field, range(field.type.num_fields)))
         for field in fields
     )
 
 
-def grown_fields(
-    fields: Iterable[pa.Field], objects: Sequence[dict[str, Any]], choices: Choices, depth: int = 0
+def grow_fields(
+    fields: Iterable[pa.Field], objects: Sequence[dict[str, Any]], options: InferenceOptions, depth: int = 0
 ) -> list[pa.Field]:
     """The fields with those that the objects add. A name that has only nulls adds none."""
     fields_by_name = {field.name: field for field in fields}
@@ -75,22 +75,22 @@ def grown_fields(
         field = fields_by_name.get(name)
         if field is None or is_inferred(field):
             kind = _NONE if field is None else known_type(field)
-            kind = _grow_type(kind, values, True, choices, depth + 1)
+            kind = _grow_type(kind, values, True, options, depth + 1)
             is_new = field is None or is_placeholder(field)
             fields_by_name[name] = inferred_field(name, kind) if is_new else fields_by_name[name].with_type(kind)
         else:
-            fields_by_name[name] = field.with_type(_grow_type(field.type, values, False, choices, depth + 1))
+            fields_by_name[name] = field.with_type(_grow_type(field.type, values, False, options, depth + 1))
     return list(fields_by_name.values())
 
 
 def inferred_field(name: str, kind: pa.DataType) -> pa.Field:
-    leaf_type = innermost(kind)
-    field = pa.field(name, with_innermost(kind, pa.string()) if leaf_type == _NONE else kind)
+    leaf_type = innermost_type(kind)
+    field = pa.field(name, with_innermost_type(kind, pa.string()) if leaf_type == _NONE else kind)
     return with_inferred_flag(field, leaf_type in (_NONE, _NUMBER, pa.float64(), TIMESTAMP))
 
 
 def _grow_type(
-    kind: pa.DataType, raw_values: Iterable[Any], inferred: bool, choices: Choices, depth: int
+    kind: pa.DataType, raw_values: Iterable[Any], inferred: bool, options: InferenceOptions, depth: int
 ) -> pa.DataType:
     """Return a type that extends `kind` to hold the given values.
 
@@ -100,21 +100,21 @@ def _grow_type(
     if depth > MAX_DEPTH:
         raise SchemaMismatch(f"the value has more than {MAX_DEPTH} levels of nesting")
     if kind == _NONE and values:
-        kind = _majority_type(values, choices.has_zone)
+        kind = _majority_type(values, options.has_zone)
     if pa.types.is_struct(kind) or kind == _EMPTY_OBJECT:
         old_fields = list(kind) if pa.types.is_struct(kind) else []
         values = [value for value in values if type(value) is dict]
-        if old_fields or not (choices.maps and _has_data_as_names(values)):
-            fields = grown_fields(old_fields, values, choices, depth)
+        if old_fields or not (options.infers_maps and _has_data_as_names(values)):
+            fields = grow_fields(old_fields, values, options, depth)
             return pa.struct(fields) if fields else _EMPTY_OBJECT
         kind = _EMPTY_OBJECT
     if pa.types.is_list(kind):
         items = (item for value in values if type(value) is list for item in value)
-        item_type = _grow_type(kind.value_type, items, inferred, choices, depth + 1)
+        item_type = _grow_type(kind.value_type, items, inferred, options, depth + 1)
         return pa.list_(kind.value_field.with_type(item_type))
     if pa.types.is_map(kind):
-        items = (item for value in values for _, item in entries_of(value) or ())
-        item_type = _grow_type(kind.item_type, items, inferred, choices, depth + 2)
+        items = (item for value in values for _, item in map_entries_of(value) or ())
+        item_type = _grow_type(kind.item_type, items, inferred, options, depth + 2)
         return pa.map_(kind.key_field, kind.item_field.with_type(item_type))
     if inferred and kind == _NUMBER and _number_type(values) == pa.float64():
         return pa.float64()

@@ -9,20 +9,20 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.base.checks import short_repr, unique
+from jjq.base.checks import reject_duplicate_keys, short_repr
 from jjq.columns import compute as pc
 from jjq.columns.iso_times import OFFSET_OR_RANGE, cast_times
 from jjq.columns.json_bulk import parse_objects
 from jjq.columns.json_values import json_number
-from jjq.columns.provisional import can_replace, innermost, is_inferred, leaves
+from jjq.columns.provisional import can_replace, innermost_type, is_inferred, leaves_by_path
 from jjq.decoding.connect import ConnectSchemas, is_envelope
 from jjq.decoding.framing import PREFIX_BYTES
 from jjq.decoding.rescue import NANOSECONDS
-from jjq.decoding.rows import RECORD_ERRORS, Rows
+from jjq.decoding.rows import RECORD_ERRORS, RowCollector
 from jjq.decoding.values import Converters
 from jjq.errors import SchemaMismatch
 
-_PARSER = json.JSONDecoder(parse_float=json_number, object_pairs_hook=unique)
+_PARSER = json.JSONDecoder(parse_float=json_number, object_pairs_hook=reject_duplicate_keys)
 _FIRST_ROWS = 10_000  # from which a new schema is inferred
 _CHUNK_ROWS = 500  # that are converted one by one because of an unusual record
 _BULK_BYTES = 4096  # a smaller batch is converted row by row, because the bulk parser is slow to start
@@ -48,7 +48,7 @@ class JsonFormat:
         value = _parse_json(data)
         return self._connect_schemas.unwrap(value)[1] if is_envelope(value) else value
 
-    def read(self, values: pa.Array, indices: pa.Array, rows: Rows) -> None:
+    def read(self, values: pa.Array, indices: pa.Array, rows: RowCollector) -> None:
         self._connect_schemas.use_table(rows.schema)
         if values.nbytes >= _BULK_BYTES and self._read_in_bulk(values, indices, rows):
             return
@@ -60,7 +60,7 @@ class JsonFormat:
                 self._read_each(*chunk)
             start += size
 
-    def _read_each(self, values: pa.Array, indices: pa.Array, rows: Rows) -> None:
+    def _read_each(self, values: pa.Array, indices: pa.Array, rows: RowCollector) -> None:
         objects = {}
         declared_schemas = list[pa.Schema]()
         for index, data in zip(indices.to_pylist(), values.to_pylist(), strict=True):
@@ -84,12 +84,14 @@ class JsonFormat:
         if len(null_names) <= _MAX_NULL_FIELDS:
             self._null_fields = {name for name in null_names if name.isprintable()}
 
-    def _read_in_bulk(self, values: pa.Array, indices: pa.Array, rows: Rows) -> bool:
+    def _read_in_bulk(self, values: pa.Array, indices: pa.Array, rows: RowCollector) -> bool:
         schema = rows.schema
         converters = rows.converters
         if not len(schema) or not len(values) or {"schema", "payload"}.issubset(schema.names):
             return False
-        inferred_types = {path: innermost(leaf.type) for path, leaf in leaves(schema).items() if is_inferred(leaf)}
+        inferred_types = {
+            path: innermost_type(leaf.type) for path, leaf in leaves_by_path(schema).items() if is_inferred(leaf)
+        }
         placeholders = [path for path, kind in inferred_types.items() if kind == pa.string()]
         if pa.float64() in inferred_types.values() and pc.any(pc.match_substring_regex(values, _LONG_FRACTION)).as_py():
             return False
@@ -126,7 +128,7 @@ def _parse_json(data: bytes) -> Any:
         raise ValueError(f"invalid JSON: {error}") from None
 
 
-def _parse_times(rows: Rows, needs_zones: bool, texts: pa.Array, kind: pa.DataType) -> pa.Array:
+def _parse_times(rows: RowCollector, needs_zones: bool, texts: pa.Array, kind: pa.DataType) -> pa.Array:
     """Parses a column of dates or times. It tries the common forms on a sample first, since a cast is slow to fail."""
     converters = rows.converters
     if rows.rescue and getattr(kind, "tz", None) and _may_have_ranges(texts):
@@ -142,7 +144,7 @@ def _parse_times(rows: Rows, needs_zones: bool, texts: pa.Array, kind: pa.DataTy
             with contextlib.suppress(ValueError):
                 texts.slice(0, 16).cast(parse_type)
                 return cast_times(texts, parse_type).cast(kind)
-    convert = converters.of(kind, needs_zones)
+    convert = converters.for_type(kind, needs_zones)
     return pa.array([None if text is None else convert(text) for text in texts.to_pylist()], kind)
 
 

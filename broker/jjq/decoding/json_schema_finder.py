@@ -7,7 +7,7 @@ from collections.abc import Collection
 
 from jjq.decoding.framing import SchemaName, schema_name
 from jjq.decoding.json_schemas import Subschema, parse_schema
-from jjq.decoding.registry import Registry, SchemaPending
+from jjq.decoding.registry import SchemaPending, SchemaRegistry
 from jjq.decoding.rows import RECORD_ERRORS
 from jjq.errors import RegistryUnavailable
 
@@ -17,13 +17,13 @@ _FAILURE_CACHE_S = 60.0  # so that a longer one does not delay every batch
 
 class JsonSchemaFinder:
     def __init__(self, registry_url: str, wait_s: float | None) -> None:
-        self._registry = Registry(registry_url, wait_s, _RETRY_S, with_json_references=True)
+        self._registry = SchemaRegistry(registry_url, wait_s, _RETRY_S, with_json_references=True)
         self._failures: dict[SchemaName, str] = {}
         self._failures_expire_at = 0.0
 
     def find(self, prefixes: Collection[tuple[bytes, str | None]], warnings: list[str]) -> list[Subschema]:
         """Return the schemas for some prefixes and subjects, and warn of the unusable ones. Raises SchemaPending."""
-        self._registry.expect(prefixes)
+        self._registry.expect_schemas(prefixes)
         schemas = []
         for prefix, subject in prefixes:
             name = schema_name(prefix, subject)

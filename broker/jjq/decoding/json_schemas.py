@@ -14,9 +14,9 @@ from urllib.parse import unquote
 
 import pyarrow as pa
 
-from jjq.columns.provisional import is_placeholder, known_type, leaves, replaced, replacements
+from jjq.columns.provisional import apply_replacements, find_replacements, is_placeholder, known_type, leaves_by_path
 from jjq.decoding.inference import inferred_field
-from jjq.decoding.names import Rules, column_name
+from jjq.decoding.names import TableRules, column_name
 
 _JSON_TYPES = {str: "string", bool: "boolean", int: "integer", float: "number", dict: "object", list: "array"}
 _COMBINATIONS = ("allOf", "anyOf", "oneOf", "then", "else")
@@ -38,7 +38,7 @@ class Subschema(NamedTuple):
                 if isinstance(child, dict):
                     yield self._replace(keywords=child)
 
-    def referenced(self) -> Iterator[Subschema]:
+    def resolve_reference(self) -> Iterator[Subschema]:
         reference = self.keywords.get("$ref")
         if not isinstance(reference, str):
             return
@@ -81,7 +81,7 @@ def with_registered_types(
     old_schema: pa.Schema,
     schemas: Sequence[Subschema],
     objects: Collection[Any],
-    rules: Rules,
+    rules: TableRules,
     rescue: bool,
 ) -> pa.Schema:
     """Correct the fields that inference has added to `old_schema` for some objects.
@@ -102,14 +102,14 @@ def _keep_earlier_types(
     corrected_schema: pa.Schema, inferred_schema: pa.Schema, before_rebuild: pa.Schema
 ) -> pa.Schema:
     """Undo the corrections of the fields that already had their inferred type, since these are not new to readers."""
-    earlier_types = {path: field.type for path, field in leaves(before_rebuild).items()}
-    corrected_paths = leaves(corrected_schema)
+    earlier_types = {path: field.type for path, field in leaves_by_path(before_rebuild).items()}
+    corrected_paths = leaves_by_path(corrected_schema)
     unchanged_fields = {
         path: field
-        for path, field in leaves(inferred_schema).items()
+        for path, field in leaves_by_path(inferred_schema).items()
         if path in corrected_paths and field.type == earlier_types.get(path)
     }
-    return replaced(corrected_schema, unchanged_fields)
+    return apply_replacements(corrected_schema, unchanged_fields)
 
 
 def _expand_alternatives(schemas: Iterable[Subschema]) -> list[Subschema]:
@@ -120,7 +120,7 @@ def _expand_alternatives(schemas: Iterable[Subschema]) -> list[Subschema]:
         schema = stack.pop()
         if id(schema.keywords) not in by_identity:
             by_identity[id(schema.keywords)] = schema
-            stack += schema.referenced()
+            stack += schema.resolve_reference()
             stack += schema.children(*_COMBINATIONS)
     return list(by_identity.values())
 
@@ -170,7 +170,7 @@ def _correct_fields(
             yield field.with_type(_correct_type(field.type, old_field.type, field_schemas, values, rescue))
             continue
         new_field = inferred_field(field.name, _correct_type(known_type(field), None, field_schemas, values, rescue))
-        can_change = old_field is None or replacements([old_field], [new_field])
+        can_change = old_field is None or find_replacements([old_field], [new_field])
         yield new_field if can_change else field
 
 

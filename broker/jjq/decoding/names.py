@@ -11,7 +11,9 @@ import pyarrow as pa
 from jjq.columns.declared_key import DELETED
 from jjq.columns.schema import is_reserved
 
-SOURCE = pa.schema({"_source_topic": pa.string(), "_source_partition": pa.int32(), "_source_offset": pa.int64()})
+SOURCE_COLUMNS = pa.schema(
+    {"_source_topic": pa.string(), "_source_partition": pa.int32(), "_source_offset": pa.int64()}
+)
 RESCUED = pa.field("_rescued", pa.string())
 NO_COLUMNS = pa.schema([])
 DECLARED = b"jjq.declared"  # field metadata of a column whose type a user chose
@@ -23,7 +25,7 @@ def as_declared(field: pa.Field) -> pa.Field:
 
 def with_declarations(old_schema: pa.Schema, new_schema: pa.Schema) -> pa.Schema:
     """Marks the columns that a user adds to a pipe's table, or widens, so that a rebuild keeps them."""
-    if not set(SOURCE.names) <= set(old_schema.names):
+    if not set(SOURCE_COLUMNS.names) <= set(old_schema.names):
         return new_schema
     old_columns = {(field.name, field.type) for field in old_schema}
     return pa.schema(
@@ -35,18 +37,18 @@ def with_declarations(old_schema: pa.Schema, new_schema: pa.Schema) -> pa.Schema
 @functools.lru_cache(4096)
 def column_name(field: str) -> str:
     """The column for a top-level field. Names that jjq uses itself get a prefix."""
-    return f"value{field}" if not field or is_reserved(field) or field.lower() in SOURCE.names else field
+    return f"value{field}" if not field or is_reserved(field) or field.lower() in SOURCE_COLUMNS.names else field
 
 
 @dataclass(frozen=True, slots=True)
-class Rules:
+class TableRules:
     """What the table requires of its rows. Values of these columns are never rescued."""
 
     key: Sequence[str] = ()
     sequence_by: str | None = None
-    declared: pa.Schema = NO_COLUMNS
+    declared_columns: pa.Schema = NO_COLUMNS
     before_rebuild: pa.Schema = NO_COLUMNS  # the columns of the table that a rebuild will replace
 
     @property
-    def required(self) -> list[str]:
+    def required_names(self) -> list[str]:
         return [*self.key, *filter(None, [self.sequence_by]), DELETED] if self.key else []

@@ -7,11 +7,11 @@ import pyarrow as pa
 from jjq.columns.evolution import can_represent
 
 
-def with_declared_integers(columns: pa.Schema, table: pa.Schema, declared: pa.Schema) -> pa.Schema:
+def with_declared_integers(columns: pa.Schema, table: pa.Schema, declared_columns: pa.Schema) -> pa.Schema:
     """Return the `columns` with the table's types for the narrower integers that a user has declared."""
-    if not len(declared):
+    if not len(declared_columns):
         return columns
-    return pa.schema(_narrow_type(pa.struct(columns), pa.struct(table), pa.struct(declared)))
+    return pa.schema(_narrow_type(pa.struct(columns), pa.struct(table), pa.struct(declared_columns)))
 
 
 def _narrow_type(sent_type: pa.DataType, stored_type: pa.DataType, declared_type: pa.DataType) -> pa.DataType:

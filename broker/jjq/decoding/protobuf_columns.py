@@ -22,15 +22,15 @@ from google.protobuf.message_factory import GetMessageClass
 
 from jjq.base.clock import EARLIEST_US, LATEST_US
 from jjq.columns import compute as pc
-from jjq.columns.coercion import exact_decimal
+from jjq.columns.coercion import decimal_rescaler
 from jjq.columns.evolution import can_represent
-from jjq.columns.provisional import innermost
+from jjq.columns.provisional import innermost_type
 from jjq.columns.schema import MAX_COLUMNS, MAX_DEPTH, MAX_DIGITS, TIME, TIMESTAMP
-from jjq.decoding.declared import NEW, Unasked, field_type, unscaled
+from jjq.decoding.declared import NEW_COLUMN, NewFieldMode, decimal_from_bytes, field_type
 from jjq.decoding.names import column_name
 from jjq.decoding.protobuf_history import FieldHistory
 from jjq.decoding.protobuf_json import as_dict
-from jjq.decoding.protobuf_schemas import is_entry
+from jjq.decoding.protobuf_schemas import is_map_entry
 from jjq.decoding.rows import RECORD_ERRORS
 from jjq.decoding.sizes import fixed_bytes
 from jjq.decoding.values import json_text
@@ -58,7 +58,7 @@ _PLAIN_TYPES = {
 _FAMILIES = {Field.CPPTYPE_MESSAGE: "m", Field.CPPTYPE_STRING: "s", Field.CPPTYPE_FLOAT: "f", Field.CPPTYPE_DOUBLE: "f"}
 
 
-class Misfits(Exception):
+class UnfitValues(Exception):
     """Some values of an array cannot be converted. `reasons` says why, by their position."""
 
     def __init__(self, reasons: Mapping[int, str]) -> None:
@@ -92,10 +92,10 @@ class MessageLayout:
     """
 
     def __init__(
-        self, message: Any, table: pa.Schema, names: dict[str, str], history: FieldHistory, unasked: Unasked
+        self, message: Any, table: pa.Schema, names: dict[str, str], history: FieldHistory, new_field_mode: NewFieldMode
     ) -> None:
         self._history = history
-        self._new_field_mode = unasked
+        self._new_field_mode = new_field_mode
         self._names_by_tag = dict(names)
         self._enclosing_types: list[Any] = []  # the message types around the current field
         self._field_count = 0
@@ -158,10 +158,10 @@ class MessageLayout:
             taken_names.add(name.lower())
             assigned_names.add(name.lower())
             self._mapped_fields.append(_MappedField(tag, field.full_name, name))
-            if self._new_field_mode is Unasked.IGNORED and field_type(column, name) == NEW:
+            if self._new_field_mode is NewFieldMode.IGNORED and field_type(column, name) == NEW_COLUMN:
                 continue
             read_fields.append(field)
-            child_column = self._lay_out_field(field, innermost(field_type(column, name)), tag)
+            child_column = self._lay_out_field(field, innermost_type(field_type(column, name)), tag)
             child_columns.append(child_column)
             metadata = {_TAG: tag} if name == preferred_name else None
             arrow_fields.append(pa.field(name, child_column.type, metadata=metadata))
@@ -210,11 +210,11 @@ class MessageLayout:
         """
         name: str = field.name
         old_name = self._names_by_tag.setdefault(tag, name)
-        has_column = field_type(column, name) != NEW
+        has_column = field_type(column, name) != NEW_COLUMN
         if old_name.lower() == name.lower() or old_name == column_name(name):
             return name
         tag_with_other_label = tag.removesuffix("*") if field.is_repeated else f"{tag}*"
-        if has_column and field_type(column, old_name) == NEW:
+        if has_column and field_type(column, old_name) == NEW_COLUMN:
             self._names_by_tag[tag] = name
         elif self._names_by_tag.get(tag_with_other_label) == name:
             has_column = False  # that column is for the versions that differ in `repeated`
@@ -241,7 +241,7 @@ class MessageLayout:
             raise ValueError(f"the field {field.full_name} is encoded as a group, which is not supported")
         if not field.is_repeated:
             return self._lay_out_value(field, column, tag)
-        if not is_entry(field.message_type):
+        if not is_map_entry(field.message_type):
             return self._lay_out_repeated([self._lay_out_value(field, column, tag)], lambda items: [items])
         pair = sorted(field.message_type.fields, key=lambda child: child.number)
         return self._lay_out_repeated(
@@ -281,7 +281,9 @@ class MessageLayout:
         message = field.message_type
         if message is None:
             return _scalar_column(field, column)
-        keeps_fields = pa.types.is_struct(column) or (column == NEW and self._new_field_mode is Unasked.PLAIN)
+        keeps_fields = pa.types.is_struct(column) or (
+            column == NEW_COLUMN and self._new_field_mode is NewFieldMode.PLAIN
+        )
         if not keeps_fields and (value_column := _well_known_column(field, column)):
             return value_column
         is_json = message.file.name == "google/protobuf/struct.proto" or column == pa.string()
@@ -372,7 +374,7 @@ def _build_splitter(fields: Sequence[Any]) -> Callable[[pa.Array], list[pa.Array
 
 def _default_value(field: Any) -> Any:
     """Return the value of an absent field. That is null if the field tracks its presence and declares no default."""
-    if is_entry(field.containing_type):
+    if is_map_entry(field.containing_type):
         return b"" if field.message_type else field.default_value
     is_null = field.is_repeated or field.containing_oneof or (field.has_presence and not field.has_default_value)
     return None if is_null else field.default_value
@@ -382,8 +384,8 @@ def _convert_children(column: _Column, values: pa.Array, owners: pa.Array) -> pa
     """Converts values, and reports a misfit at its owner's position."""
     try:
         return column.convert(values) if len(values) else pa.array([], column.type)
-    except Misfits as error:
-        raise Misfits({owners[index].as_py(): reason for index, reason in error.reasons.items()}) from None
+    except UnfitValues as error:
+        raise UnfitValues({owners[index].as_py(): reason for index, reason in error.reasons.items()}) from None
 
 
 def _convert_nullable(column: _Column, values: pa.Array) -> pa.Array:
@@ -409,7 +411,7 @@ def _map_values(field: Any, kind: pa.DataType, function: Callable[[Any], Any]) -
             except (*RECORD_ERRORS, AttributeError, TypeError) as error:
                 reasons[code] = f"field {field.full_name} does not fit {kind}: {error}"
         if reasons:
-            raise Misfits(
+            raise UnfitValues(
                 {
                     index: reasons[code]
                     for index, code in enumerate(dictionary_array.indices.to_pylist())
@@ -470,7 +472,7 @@ def _well_known_column(field: Any, column: pa.DataType) -> _Column | None:
         case "google/type/decimal.proto":
             return _decimal_column(field, column, lambda number: Decimal(number.value or 0))
         case "confluent.type.Decimal":
-            return _decimal_column(field, column, lambda number: unscaled(number.value, number.scale))
+            return _decimal_column(field, column, lambda number: decimal_from_bytes(number.value, number.scale))
     return None
 
 
@@ -487,7 +489,7 @@ def _time_column(field: Any, kind: pa.DataType, *ranges: tuple[int, int]) -> _Co
             is_outside = pc.or_(pc.less(component, low), pc.greater(component, high))
             misfit_indices = pc.indices_nonzero(is_outside).to_pylist()
             if misfit_indices:
-                raise Misfits(
+                raise UnfitValues(
                     dict.fromkeys(misfit_indices, f"field {field.full_name} is outside the range of its type")
                 )
         return pc.add(pc.multiply(seconds, million), pc.divide(nanos, thousand)).cast(kind)
@@ -503,7 +505,7 @@ def _decimal_column(field: Any, column: pa.DataType, number_of: Callable[[Any], 
         kind = column
     elif kind is None:
         kind = pa.decimal128(MAX_DIGITS, 18)
-    fit: Callable[[Decimal], Any] = str if kind == pa.string() else exact_decimal(kind)
+    fit: Callable[[Decimal], Any] = str if kind == pa.string() else decimal_rescaler(kind)
     return _map_messages(field, kind, lambda message: fit(number_of(message)))
 
 

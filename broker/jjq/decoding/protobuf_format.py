@@ -20,14 +20,14 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from jjq.columns.coercion import CONVERSION_ERRORS
 from jjq.columns.schema import check_schema
 from jjq.decoding import protobuf_schemas as schemas
-from jjq.decoding.declared import Unasked, top_level
+from jjq.decoding.declared import NewFieldMode, top_level_columns
 from jjq.decoding.framing import PREFIX_BYTES, prefix_of, schema_name
 from jjq.decoding.narrow_integers import with_declared_integers
-from jjq.decoding.protobuf_columns import MessageLayout, Misfits, TooManyItems, bytes_text
+from jjq.decoding.protobuf_columns import MessageLayout, TooManyItems, UnfitValues, bytes_text
 from jjq.decoding.protobuf_history import FieldHistory
 from jjq.decoding.protobuf_json import as_dict
-from jjq.decoding.registry import Registry
-from jjq.decoding.rows import Rows
+from jjq.decoding.registry import SchemaRegistry
+from jjq.decoding.rows import RowCollector
 from jjq.decoding.values import json_text
 from jjq.errors import StoreError
 from jjq.pipe_settings import Decoding
@@ -39,19 +39,19 @@ _NO_ID = "invalid Protobuf: the value has no schema ID; for bare messages, set p
 _HAS_ID = "; it seems to start with a schema ID, so set registry instead of proto"
 
 
-class Reader:
+class MessageReader:
     """Reads the messages of one type. Raises ValueError if that has no form as columns."""
 
     def __init__(
-        self, message: Any, table: pa.Schema, names: dict[str, str], history: FieldHistory, unasked: Unasked
+        self, message: Any, table: pa.Schema, names: dict[str, str], history: FieldHistory, new_field_mode: NewFieldMode
     ) -> None:
         self.table = table
         self.name = message.full_name
-        self.layout = MessageLayout(message, table, names, history, unasked)
-        self.columns = check_schema(top_level(self.layout.type))
+        self.layout = MessageLayout(message, table, names, history, new_field_mode)
+        self.columns = check_schema(top_level_columns(self.layout.type))
         self.parse = GetMessageClass(message).FromString
 
-    def normalised(self, records: dict[int, bytes]) -> tuple[dict[int, bytes], list[int], dict[int, str]]:
+    def normalise_messages(self, records: dict[int, bytes]) -> tuple[dict[int, bytes], list[int], dict[int, str]]:
         """The valid messages, the indices of those with unknown fields, and the reasons for the invalid ones."""
         messages = {}
         lossy_indices = []
@@ -76,7 +76,7 @@ class ProtobufFormat:
     def __init__(
         self,
         settings: Decoding,
-        registry: Registry | None,
+        registry: SchemaRegistry | None,
         names: dict[str, str],
         history: FieldHistory,
         ignore_new: bool,
@@ -86,8 +86,8 @@ class ProtobufFormat:
         self._names_by_tag = names
         self._ignore_new = ignore_new
         self._history = history
-        self._new_field_mode = Unasked.IGNORED if ignore_new else Unasked.TYPED
-        self._readers: dict[tuple[Any, bool, Unasked], Reader] = {}
+        self._new_field_mode = NewFieldMode.IGNORED if ignore_new else NewFieldMode.TYPED
+        self._readers: dict[tuple[Any, bool, NewFieldMode], MessageReader] = {}
 
     def _find_message_type(self, frame: bytes, subject: str | None) -> Any:
         """The type that a frame names. Without indexes, that is the pipe's `message`, or else the first."""
@@ -97,10 +97,10 @@ class ProtobufFormat:
         schema = self._fetch_schema(frame, subject)
         with _reporting_unusable_schema():
             if frame == prefix_of(frame):
-                return schema.named(message_name) if message_name else schema.indexed([0], None)
-            return schema.indexed(_parse_indexes(frame)[0], message_name)
+                return schema.message_by_name(message_name) if message_name else schema.message_by_indexes([0], None)
+            return schema.message_by_indexes(_parse_indexes(frame)[0], message_name)
 
-    def _fetch_schema(self, frame: bytes, subject: str | None) -> schemas.Schema:
+    def _fetch_schema(self, frame: bytes, subject: str | None) -> schemas.ProtobufSchema:
         assert self._registry is not None
         if (name := schema_name(frame, subject)) is None:
             raise ValueError(_NO_ID)
@@ -141,17 +141,17 @@ class ProtobufFormat:
                 )
 
     def _get_reader(
-        self, frame: bytes, subject: str | None, table: pa.Schema, unasked: Unasked, is_key: bool = False
-    ) -> Reader:
+        self, frame: bytes, subject: str | None, table: pa.Schema, new_field_mode: NewFieldMode, is_key: bool = False
+    ) -> MessageReader:
         message = self._find_message_type(frame, subject)
-        if (reader := self._readers.get((message, is_key, unasked))) is None or reader.table != table:
+        if (reader := self._readers.get((message, is_key, new_field_mode))) is None or reader.table != table:
             if len(self._readers) >= _MAX_READERS:
                 self._readers.clear()
             if not is_key:
                 self._update_history(frame)
             with _reporting_unusable_schema():
-                reader = Reader(message, table, self._names_by_tag, self._history, unasked)
-            self._readers[message, is_key, unasked] = reader
+                reader = MessageReader(message, table, self._names_by_tag, self._history, new_field_mode)
+            self._readers[message, is_key, new_field_mode] = reader
             self._record_changes(reader.layout)
         return reader
 
@@ -174,18 +174,20 @@ class ProtobufFormat:
 
     def key(self, data: bytes, subject: str | None, columns: Sequence[pa.Field]) -> Any:
         """The value of a key that has this format. Raises ValueError."""
-        reader = self._get_reader(frame := self.frame_of(data), subject, pa.schema(columns), Unasked.TYPED, is_key=True)
-        messages, _, errors = reader.normalised({0: data[len(frame) :]})
+        reader = self._get_reader(
+            frame := self.frame_of(data), subject, pa.schema(columns), NewFieldMode.TYPED, is_key=True
+        )
+        messages, _, errors = reader.normalise_messages({0: data[len(frame) :]})
         if errors:
             raise ValueError(errors[0])
         try:
             value = reader.layout.convert(pa.array([messages[0]], pa.binary()))[0].as_py()
-        except Misfits as error:
+        except UnfitValues as error:
             raise ValueError(error.reasons[0]) from None
         value = value["value"] if list(value) == ["value"] else value
         return bytes_text(value) if type(value) is bytes and columns[0].type == pa.string() else value
 
-    def read(self, values: pa.Array, indices: pa.Array, rows: Rows, subjects: Sequence[str | None]) -> None:
+    def read(self, values: pa.Array, indices: pa.Array, rows: RowCollector, subjects: Sequence[str | None]) -> None:
         by_type: dict[tuple[bytes, str | None], dict[int, bytes]] = {}
         frame = None
         subject = None
@@ -200,24 +202,29 @@ class ProtobufFormat:
                 records = by_type.setdefault((frame, subject), {})
             records[index] = data[len(frame) :]
         if self._registry is not None:
-            self._registry.expect(by_type)
+            self._registry.expect_schemas(by_type)
         for name, records in by_type.items():
             self._read_type(*name, records, rows, self._new_field_mode)
             if rows.rescues_new_fields and (misfits := rows.take_rejected(records)):
-                self._read_type(*name, misfits, rows, Unasked.PLAIN)
+                self._read_type(*name, misfits, rows, NewFieldMode.PLAIN)
 
     def _read_type(
-        self, frame: bytes, subject: str | None, records: dict[int, bytes], rows: Rows, unasked: Unasked
+        self,
+        frame: bytes,
+        subject: str | None,
+        records: dict[int, bytes],
+        rows: RowCollector,
+        new_field_mode: NewFieldMode,
     ) -> None:
         try:
-            reader = self._get_reader(frame, subject, rows.schema, unasked)
+            reader = self._get_reader(frame, subject, rows.schema, new_field_mode)
         except ValueError as error:
             for index in records:
                 rows.reject(index, error)
             return
-        messages, lossy_indices, errors = reader.normalised(records)
+        messages, lossy_indices, errors = reader.normalise_messages(records)
         if rows.rescue:
-            rows.set_aside |= {index: _unknown_fields(reader.parse(records[index])) for index in lossy_indices}
+            rows.rescued_values |= {index: _unknown_fields(reader.parse(records[index])) for index in lossy_indices}
         elif not self._settings.max_columns and not self._ignore_new:
             for index in lossy_indices:
                 errors[index] = _unknown_field_text(
@@ -235,13 +242,13 @@ class ProtobufFormat:
             rows.reject(index, ValueError(reason))
         if messages:
             rows.warnings += reader.layout.warnings
-            columns = with_declared_integers(reader.columns, rows.schema, rows.declared)
-            if not rows.declare_first(columns):
+            columns = with_declared_integers(reader.columns, rows.schema, rows.declared_columns)
+            if not rows.declare_within_limit(columns):
                 rows.warnings.append(f"some fields of {reader.name} have no column; raise max_columns")
             _add_messages(reader, messages, rows)
 
 
-def _add_messages(reader: Reader, messages: dict[int, bytes], rows: Rows) -> None:
+def _add_messages(reader: MessageReader, messages: dict[int, bytes], rows: RowCollector) -> None:
     batches = [messages]
     while batches:
         if not (messages := batches.pop()):
@@ -249,7 +256,7 @@ def _add_messages(reader: Reader, messages: dict[int, bytes], rows: Rows) -> Non
         indices = list(messages)
         try:
             structs = reader.layout.convert(pa.array(list(messages.values()), pa.binary()))
-        except Misfits as error:
+        except UnfitValues as error:
             for position, reason in error.reasons.items():
                 rows.reject(indices[position], ValueError(reason))
                 del messages[indices[position]]
@@ -278,7 +285,7 @@ def _reporting_unusable_schema() -> Iterator[None]:
 
 
 @functools.lru_cache(256)
-def _compile_registered_schema(sources: tuple[tuple[str, str], ...]) -> schemas.Schema | str:
+def _compile_registered_schema(sources: tuple[tuple[str, str], ...]) -> schemas.ProtobufSchema | str:
     """A schema or the reason why it is unusable, so that neither is compiled for every batch."""
     try:
         return schemas.from_registry(sources)
@@ -293,7 +300,7 @@ def _load_stored_message(proto: str, message: str | None) -> Any:
     Raises StoreError, which delays the pipe: the schema was checked when it was stored, so no record is at fault.
     """
     try:
-        return schemas.from_text(proto).named(message)
+        return schemas.from_text(proto).message_by_name(message)
     except ValueError as error:
         raise StoreError(f"this process cannot load the Protobuf schema ({error}); upgrade protobuf") from None
 
@@ -318,7 +325,7 @@ def _parse_indexes(data: bytes) -> tuple[list[int], int]:
     raise ValueError("invalid Protobuf: no valid message indexes follow the schema ID")
 
 
-def _unknown_field_text(reader: Reader, path: str) -> str:
+def _unknown_field_text(reader: MessageReader, path: str) -> str:
     return f"the schema of {reader.name} does not describe the field {path}"
 
 
@@ -327,7 +334,7 @@ def _unknown_fields(message: Any, with_positions: bool = True, path: str = "") -
     values_by_path = _values_by_number(UnknownFieldSet(message), path)
     for field, value in message.ListFields():
         items: Any = enumerate(value) if field.is_repeated else [(None, value)]
-        if schemas.is_entry(kind := field.message_type):
+        if schemas.is_map_entry(kind := field.message_type):
             kind = kind.fields_by_number[2].message_type
             items = sorted(value.items())
         for position, item in items if kind else ():

@@ -20,12 +20,14 @@ class FieldHistory:
     prefixes: set[bytes] = field(default_factory=set)  # of the schemas that have been considered
     changes: list[str] = field(default_factory=list)  # the warnings about renamed and renumbered fields
     _generations: dict[tuple[str, int], dict[str, int]] = field(default_factory=dict)  # by type, number and name
-    _latest: dict[str, dict[int, str]] = field(default_factory=dict)  # by type and number, the last version's names
+    _latest_names: dict[str, dict[int, str]] = field(
+        default_factory=dict
+    )  # by type and number, the last version's names
 
     def add_version(self, messages: Iterable[Any]) -> None:
         """Record the message types of the subject's next version."""
         for message in messages:
-            previous_names = self._latest.get(message.full_name, {})
+            previous_names = self._latest_names.get(message.full_name, {})
             for member in message.fields:
                 by_name = self._generations.setdefault((message.full_name, member.number), {})
                 previous_name = previous_names.get(member.number)
@@ -34,7 +36,7 @@ class FieldHistory:
                 else:
                     generation = by_name[previous_name]
                 by_name.setdefault(member.name, generation)
-            self._latest[message.full_name] = {member.number: member.name for member in message.fields}
+            self._latest_names[message.full_name] = {member.number: member.name for member in message.fields}
 
     def generation(self, member: Any) -> int:
         """Return how many unrelated fields are known to have had a field's number before it."""

@@ -8,7 +8,7 @@ from typing import Any
 
 from google.protobuf import json_format
 
-from jjq.decoding.protobuf_schemas import is_entry
+from jjq.decoding.protobuf_schemas import is_map_entry
 
 
 def as_dict(message: Any) -> Any:
@@ -64,13 +64,13 @@ def _convert_field_by_field(message: Any) -> dict[str, Any]:
 
 
 def _holds_messages(field: Any) -> bool:
-    if is_entry(field.message_type):
+    if is_map_entry(field.message_type):
         field = field.message_type.fields_by_number[2]
     return field.message_type is not None
 
 
 def _convert_message_field(field: Any, value: Any) -> Any:
-    if is_entry(field.message_type):
+    if is_map_entry(field.message_type):
         return {_key_text(key): as_dict(item) for key, item in value.items()}
     if field.is_repeated:
         return [as_dict(item) for item in value]

@@ -49,7 +49,7 @@ _CONFLUENT = {  # what Confluent's registry lets a schema import without a refer
 }
 
 
-class Schema:
+class ProtobufSchema:
     """Linked file descriptors. The last one is the main file. `was_text` says whether the registry sent that as text."""
 
     def __init__(self, files: Sequence[Any], was_text: bool = False) -> None:
@@ -86,7 +86,7 @@ class Schema:
             file.ClearField("source_code_info")
         return _check_size(base64.b64encode(files.SerializeToString(deterministic=True)).decode())
 
-    def named(self, name: str | None) -> Any:
+    def message_by_name(self, name: str | None) -> Any:
         """The message type with a full or unique short name, or without a name the main file's only one."""
         messages = list(self._list_messages(self._files))
         if name is None:
@@ -102,22 +102,24 @@ class Schema:
             raise ValueError(f"{problem}; set message to one of: {', '.join(names[:20])}")
         return matches[0]
 
-    def indexed(self, indexes: Sequence[int], preferred: str | None) -> Any:
+    def message_by_indexes(self, indexes: Sequence[int], preferred_name: str | None) -> Any:
         """The message type at Confluent's indexes. Serializers disagree on whether these count the entries of maps."""
         candidates = {}
         for skips_maps in {False, self._was_text}:
             with contextlib.suppress(IndexError):
                 message = self._top_level_messages(self._main_file)[indexes[0]]
                 for index in indexes[1:]:
-                    message = [child for child in message.nested_types if not (skips_maps and is_entry(child))][index]
-                if not is_entry(message):
+                    message = [child for child in message.nested_types if not (skips_maps and is_map_entry(child))][
+                        index
+                    ]
+                if not is_map_entry(message):
                     candidates[message.full_name] = message
         if not candidates:
             raise ValueError(f"it has no message at the indexes {list(indexes)}")
         matches = [
             message
             for message in candidates.values()
-            if len(candidates) == 1 or preferred in (message.full_name, message.name)
+            if len(candidates) == 1 or preferred_name in (message.full_name, message.name)
         ]
         if len(matches) != 1:
             raise ValueError(f"the record may be {' or '.join(candidates)}; set message to the right one")
@@ -140,15 +142,15 @@ class Schema:
             message
             for file in files
             for message in _walk_messages(self._top_level_messages(file), "nested_types")
-            if not is_entry(message)
+            if not is_map_entry(message)
         )
 
 
-def is_entry(message: Any) -> bool:
+def is_map_entry(message: Any) -> bool:
     return bool(message and message.GetOptions().map_entry)
 
 
-def from_registry(sources: Sequence[tuple[str, str]]) -> Schema:
+def from_registry(sources: Sequence[tuple[str, str]]) -> ProtobufSchema:
     """Builds a schema from files by import name, each as text or as a descriptor in base64."""
     texts = {}
     files = []
@@ -159,7 +161,7 @@ def from_registry(sources: Sequence[tuple[str, str]]) -> Schema:
             file.name = name
             files.append(file)
     if not texts:
-        return Schema(files)
+        return ProtobufSchema(files)
     try:
         compiled_files = _compile(texts, files)
     except ValueError:
@@ -167,20 +169,20 @@ def from_registry(sources: Sequence[tuple[str, str]]) -> Schema:
         if repaired_texts == texts:
             raise
         compiled_files = _compile(repaired_texts, files)
-    return Schema(compiled_files, ROOT_FILE in texts)
+    return ProtobufSchema(compiled_files, ROOT_FILE in texts)
 
 
-def from_text(source: str) -> Schema:
+def from_text(source: str) -> ProtobufSchema:
     """Builds a schema from the text of a .proto file, or from a descriptor set in base64."""
     files = _parse_descriptor(descriptor_pb2.FileDescriptorSet, _check_size(source))
-    return Schema(_compile({ROOT_FILE: source}) if files is None else files.file)
+    return ProtobufSchema(_compile({ROOT_FILE: source}) if files is None else files.file)
 
 
-def from_file(path: Path, folders: Sequence[Path]) -> Schema:
+def from_file(path: Path, folders: Sequence[Path]) -> ProtobufSchema:
     """Compiles a .proto file, whose imports are in `folders` or beside it."""
     text = path.read_text("utf-8", "replace")
     folders = [folder.resolve() for folder in (*folders, path.parent)]
-    return Schema(_compile({ROOT_FILE: _check_size(text)}, folders=folders, shown=path.name))
+    return ProtobufSchema(_compile({ROOT_FILE: _check_size(text)}, folders=folders, display_name=path.name))
 
 
 def _check_size(source: str) -> str:
@@ -214,19 +216,19 @@ def _bundled_file(name: str) -> Any:
 
 
 def _compile(
-    texts: Mapping[str, str], files: Sequence[Any] = (), folders: Sequence[Path] = (), shown: str = "schema"
+    texts: Mapping[str, str], files: Sequence[Any] = (), folders: Sequence[Path] = (), display_name: str = "schema"
 ) -> list[Any]:
     """The descriptors of the given files and their imports, with the main file last.
 
     Kafka Connect uses Confluent's options without importing them. Other schemas may import their own copy.
     """
     try:
-        return _compile_as_given(texts, files, folders, shown)
+        return _compile_as_given(texts, files, folders, display_name)
     except ValueError:
         amended_texts = {name: _with_meta_import(text) for name, text in texts.items()}
         if amended_texts == texts:
             raise
-        return _compile_as_given(amended_texts, files, folders, shown)
+        return _compile_as_given(amended_texts, files, folders, display_name)
 
 
 def _with_meta_import(text: str) -> str:
@@ -236,7 +238,9 @@ def _with_meta_import(text: str) -> str:
     return text
 
 
-def _compile_as_given(texts: Mapping[str, str], files: Sequence[Any], folders: Sequence[Path], shown: str) -> list[Any]:
+def _compile_as_given(
+    texts: Mapping[str, str], files: Sequence[Any], folders: Sequence[Path], display_name: str
+) -> list[Any]:
     names = sorted([*texts, *(file.name for file in files)], key=lambda name: name == ROOT_FILE)
     for name in names:
         if not _SAFE_NAME.fullmatch(str(name)):
@@ -255,7 +259,7 @@ def _compile_as_given(texts: Mapping[str, str], files: Sequence[Any], folders: S
         Path(folder, "in").write_bytes(descriptor_pb2.FileDescriptorSet(file=files).SerializeToString())
         includes = ["src", *folders, *(f"google/{package}={google / package}" for package in ("type", "api", "rpc"))]
         if problem := _run_protoc(folder, [f"-I{include}" for include in includes]):
-            raise ValueError(re.sub(f"(src/)?{ROOT_FILE}", lambda _: shown, problem))
+            raise ValueError(re.sub(f"(src/)?{ROOT_FILE}", lambda _: display_name, problem))
         *compiled_files, _ = descriptor_pb2.FileDescriptorSet.FromString(Path(folder, "out").read_bytes()).file
     for file in (file for file in compiled_files if _MAP_ENTRY.search(texts.get(file.name, ""))):
         for message in _walk_messages(file.message_type, "nested_type"):

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import pyarrow as pa
 
 from jjq.base.checks import short_repr
-from jjq.decoding.extras import require
+from jjq.decoding.extras import require_extra
 from jjq.errors import Hint, InvalidArgument
 from jjq.pipe_settings import Decoding
 
@@ -29,7 +29,7 @@ def with_proto_content(settings: dict[str, Any]) -> dict[str, Any]:
     if not isinstance(proto, str | os.PathLike | bytes):
         raise InvalidArgument(f"proto must be a path, or the bytes of a descriptor set, not {short_repr(proto)}")
     if is_source := not isinstance(proto, bytes) and Path(proto).suffix == ".proto":
-        require("protobuf")
+        require_extra("protobuf")
     try:
         if is_source:
             from jjq.decoding.protobuf_schemas import from_file
@@ -43,20 +43,22 @@ def with_proto_content(settings: dict[str, Any]) -> dict[str, Any]:
         raise InvalidArgument(f"cannot use {short_repr(str(proto))}: {error}", hint=hint) from None
 
 
-def with_compiled_proto(settings: Settings, declared: pa.Schema, *, ignore_new: bool = False) -> Settings:
+def with_compiled_proto(settings: Settings, declared_columns: pa.Schema, *, ignore_new: bool = False) -> Settings:
     """Gives `proto` its stored form and `message` its full name. Raises InvalidArgument if they cannot be decoded."""
     if settings.proto is None:
         return settings
-    require("protobuf")
-    from jjq.decoding.declared import Unasked
-    from jjq.decoding.protobuf_format import Reader
+    require_extra("protobuf")
+    from jjq.decoding.declared import NewFieldMode
+    from jjq.decoding.protobuf_format import MessageReader
     from jjq.decoding.protobuf_history import FieldHistory
     from jjq.decoding.protobuf_schemas import from_text
 
-    new_field_mode = Unasked.IGNORED if ignore_new else Unasked.TYPED
+    new_field_mode = NewFieldMode.IGNORED if ignore_new else NewFieldMode.TYPED
     try:
         schema = from_text(settings.proto)
-        reader = Reader(schema.named(settings.message), declared, {}, FieldHistory(), new_field_mode)
+        reader = MessageReader(
+            schema.message_by_name(settings.message), declared_columns, {}, FieldHistory(), new_field_mode
+        )
         return replace(settings, proto=schema.to_text(), message=reader.name)
     except ValueError as error:
         raise InvalidArgument(f"unusable Protobuf schema: {error}") from None

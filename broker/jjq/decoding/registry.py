@@ -65,7 +65,7 @@ class _NoRedirects(urllib.request.HTTPRedirectHandler):
         """A redirect could send the credentials elsewhere."""
 
 
-class Registry:
+class SchemaRegistry:
     """A client of a schema registry, which caches the schemas that it fetches.
 
     With `wait_s`, a slower request continues in the background, and a later call gets its result.
@@ -83,7 +83,7 @@ class Registry:
         self._requests: dict[SchemaName, concurrent.futures.Future[_FetchedSchema]] = {}
         self._first_seen: dict[SchemaName, float] = {}
 
-    def expect(self, values: Iterable[tuple[bytes, str | None]]) -> None:
+    def expect_schemas(self, values: Iterable[tuple[bytes, str | None]]) -> None:
         """Records when a batch's schemas were first seen, so that unknown ones share one wait for a lagging node."""
         for name in filter(None, (schema_name(*value) for value in values)):
             self._first_seen.setdefault(name, time.monotonic())
@@ -97,16 +97,16 @@ class Registry:
             name: request for name, request in self._requests.items() if not (request.done() and request.exception())
         }
 
-    def schemas(self, name: SchemaName) -> list[Any]:
+    def avro_schemas(self, name: SchemaName) -> list[Any]:
         """The parsed JSON of the Avro schemas that a schema refers to, followed by its own."""
         return [json.loads(text) for _, text in self.sources(name, "AVRO")]
 
     def sources(self, name: SchemaName, kind: str) -> tuple[tuple[str, str], ...]:
-        if (schema := self.fetched(name)).kind != kind:
+        if (schema := self.fetch_schema(name)).kind != kind:
             raise ValueError(f"the registry's schema {name[0]} is {schema.kind}, not {kind.title()}")
         return schema.sources
 
-    def fetched(self, name: SchemaName) -> _FetchedSchema:
+    def fetch_schema(self, name: SchemaName) -> _FetchedSchema:
         """Returns a schema with its references, from the cache or the registry.
 
         Raises ValueError if the registry keeps saying that it has no such schema, and otherwise RegistryUnavailable.

@@ -9,10 +9,10 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.columns.iso_times import may_be_range
-from jjq.columns.provisional import innermost, is_placeholder, known_type
+from jjq.columns.provisional import innermost_type, is_placeholder, known_type
 from jjq.columns.schema import MAX_DEPTH
 from jjq.decoding.names import RESCUED, column_name
-from jjq.decoding.values import Converters, Outgrown, Unfit, as_number, json_text
+from jjq.decoding.values import Converters, SchemaOutgrown, UnfitValue, as_number, json_text
 
 NANOSECONDS = r":\d\d[.,]\d{6}0*[1-9]"  # matches a time with digits that no column can hold
 _ValuePath = tuple[str | int, ...]
@@ -37,12 +37,14 @@ class Rescuer:
     """
 
     def __init__(
-        self, converters: Converters, schema: pa.Schema, declared: pa.Schema, required: Collection[str]
+        self, converters: Converters, schema: pa.Schema, declared_columns: pa.Schema, required_names: Collection[str]
     ) -> None:
         self._converters = converters
         self.is_outgrown = False
         self._rescued_values: list[tuple[_ValuePath, Any]] = []
-        self._convert_row = self._struct_converter(pa.struct(schema), declared, {name.lower() for name in required})
+        self._convert_row = self._struct_converter(
+            pa.struct(schema), declared_columns, {name.lower() for name in required_names}
+        )
 
     def __call__(self, value: dict[str, Any]) -> dict[str, Any]:
         self._rescued_values = []
@@ -64,9 +66,9 @@ class Rescuer:
             kind = kind.value_type
             depth = depth + 1
         if is_required or not pa.types.is_struct(kind):
-            convert_value = self._converters.of_field(field)
+            convert_value = self._converters.for_field(field)
             check = None if is_required or declared_field is not None else _build_type_check(known_type(field))
-            has_times = pa.types.is_timestamp(innermost(kind)) or pa.types.is_date(innermost(kind))
+            has_times = pa.types.is_timestamp(innermost_type(kind)) or pa.types.is_date(innermost_type(kind))
 
             def convert_leaf(value: Any, path: _ValuePath) -> Any:
                 typed_value = convert_value(value if check is None else check(value))
@@ -75,7 +77,7 @@ class Rescuer:
                 return typed_value
 
             return convert_leaf
-        declared_type = pa.null() if declared_field is None else innermost(declared_field.type)
+        declared_type = pa.null() if declared_field is None else innermost_type(declared_field.type)
         convert = self._struct_converter(kind, declared_type if pa.types.is_struct(declared_type) else ())
         for _ in range(depth):
             convert = _list_converter(convert)
@@ -96,7 +98,7 @@ class Rescuer:
 
         def convert(value: Any, path: _ValuePath) -> dict[str, Any]:
             if type(value) is not dict:
-                raise Unfit("it is not an object")
+                raise UnfitValue("it is not an object")
             row = {}
             rescued_values = self._rescued_values
             spellings = {} if value.keys() <= fields.keys() else _match_spellings(value, strict_names)
@@ -114,8 +116,8 @@ class Rescuer:
                     row[field_name] = fields[field_name](field_value, field_path)
                 except (ValueError, ArithmeticError) as error:
                     if field_name.lower() in strict_names:
-                        raise Unfit.inside(field_name, error) from None
-                    self.is_outgrown |= isinstance(error, Outgrown)
+                        raise UnfitValue.in_field(field_name, error) from None
+                    self.is_outgrown |= isinstance(error, SchemaOutgrown)
                     rescued_values[rescued_count:] = [(field_path, field_value)]
             return row
 
@@ -151,7 +153,7 @@ def _build_type_check(kind: pa.DataType) -> Callable[[Any], Any]:
         would_be_parsed = is_parsed and has_text
         would_become_text = is_text and not has_text and value is not None
         if would_be_parsed or would_become_text:
-            raise Unfit("it has another type than its column")
+            raise UnfitValue("it has another type than its column")
         if check_item is not None and type(value) is container:
             items = value.values() if type(value) is dict else value
             for item in items:
@@ -164,7 +166,7 @@ def _build_type_check(kind: pa.DataType) -> Callable[[Any], Any]:
 def _list_converter(convert_item: _Convert) -> _Convert:
     def convert(value: Any, path: _ValuePath) -> list[Any]:
         if type(value) is not list:
-            raise Unfit("it is not a list")
+            raise UnfitValue("it is not a list")
         return [None if item is None else convert_item(item, (*path, index)) for index, item in enumerate(value)]
 
     return convert
@@ -196,20 +198,24 @@ class _FieldTree:
             self.fields = {f.name.lower(): _FieldTree(f.name, f) for f in kind} if pa.types.is_struct(kind) else None
 
 
-def admitted(
-    schema: pa.Schema, objects: Iterable[dict[str, Any]], room: int, required: Sequence[str], declared: Sequence[str]
+def admit_fields(
+    schema: pa.Schema,
+    objects: Iterable[dict[str, Any]],
+    free_columns: int,
+    required_columns: Sequence[str],
+    declared_columns: Sequence[str],
 ) -> list[dict[str, Any]]:
     """Reduces the objects to the fields to infer: at most `free_columns` new ones, apart from the required ones.
 
     Fields are admitted in order of arrival, so that the result does not depend on how records are batched.
     """
     root = _FieldTree("", pa.field("", pa.struct(schema)))
-    required_names = {name.lower(): name for name in required}
-    strict_names = required_names | {name.lower(): name for name in declared}
+    required_names = {name.lower(): name for name in required_columns}
+    strict_names = required_names | {name.lower(): name for name in declared_columns}
     in_declared = False
 
     def prune(value: Any, parent: _FieldTree, depth: int, nesting: int = 0) -> Any:
-        nonlocal room, in_declared
+        nonlocal free_columns, in_declared
         if type(value) is str and not in_declared and as_number(value) is not None:
             return ""  # counts as text, and widens no number
         if type(value) not in (list, dict):
@@ -237,9 +243,9 @@ def admitted(
                 ):
                     continue
                 if parent.fields or not depth:  # an object's first field takes the object's own column
-                    if room <= 0 and not is_strict:
+                    if free_columns <= 0 and not is_strict:
                         continue
-                    room -= 1
+                    free_columns -= 1
                 parent.fields[folded_name] = _FieldTree(name)
             if is_strict or parent.fields[folded_name].name == name:
                 pruned_object[name] = (

@@ -10,34 +10,34 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from jjq.columns import compute as pc
-from jjq.columns.buffers import integers
+from jjq.columns.buffers import integer_array
 from jjq.columns.casting import conform, convert
 from jjq.columns.declared_key import DELETED, check_keeps_keys
 from jjq.columns.evolution import merge_schemas
 from jjq.columns.provisional import (
     FieldPath,
+    adopt_replacements,
+    apply_replacements,
     can_replace,
-    innermost,
-    leaves,
-    replaced,
-    replacements,
-    updated,
-    with_innermost,
+    find_replacements,
+    innermost_type,
+    leaves_by_path,
+    with_innermost_type,
 )
 from jjq.columns.schema import check_limits
-from jjq.decoding.inference import Choices, grown_fields, width
+from jjq.decoding.inference import InferenceOptions, count_columns, grow_fields
 from jjq.decoding.json_schemas import Subschema, with_registered_types
-from jjq.decoding.names import RESCUED, SOURCE, Rules, column_name
-from jjq.decoding.rescue import Rescuer, admitted
-from jjq.decoding.sizes import SizeLimit, TooLarge
-from jjq.decoding.values import Converters, NewField, Outgrown, json_text, reason_of
+from jjq.decoding.names import RESCUED, SOURCE_COLUMNS, TableRules, column_name
+from jjq.decoding.rescue import Rescuer, admit_fields
+from jjq.decoding.sizes import DecodedBatchTooLarge, SizeLimit
+from jjq.decoding.values import Converters, NewField, SchemaOutgrown, json_text, reason_of
 from jjq.errors import SchemaMismatch
 
 _RESCUE_ADVICE = "; with on_error=rescue, such a record becomes a row"
 RECORD_ERRORS = (ValueError, ArithmeticError, RecursionError)  # what an invalid record raises
 
 
-class Decoded(NamedTuple):
+class DecodedBatch(NamedTuple):
     """The `columns` of the records at `indices`, in order, and the reason for each rejected record."""
 
     schema: pa.Schema
@@ -46,18 +46,18 @@ class Decoded(NamedTuple):
     rejected: dict[int, str]
     warnings: Sequence[str] = ()
 
-    def only(self, keep: pa.Array, reason: str | None) -> Decoded:
+    def filter_rows(self, mask: pa.Array, reason: str | None) -> DecodedBatch:
         """Leaves out the rows for which a boolean array is false, and with a `reason` rejects their records."""
-        if not keep.false_count:
+        if not mask.false_count:
             return self
         rejected = self.rejected
         if reason is not None:
-            rejected = rejected | dict.fromkeys(self.indices.filter(pc.invert(keep)).to_pylist(), reason)
-        columns = [column.filter(keep) for column in self.columns]
-        return self._replace(columns=columns, indices=self.indices.filter(keep), rejected=rejected)
+            rejected = rejected | dict.fromkeys(self.indices.filter(pc.invert(mask)).to_pylist(), reason)
+        columns = [column.filter(mask) for column in self.columns]
+        return self._replace(columns=columns, indices=self.indices.filter(mask), rejected=rejected)
 
 
-class Rows:
+class RowCollector:
     """Collects the rows and rejected records of one batch.
 
     `schema` may have no columns. It grows to at most `max_columns`, and with 0 it does not change at all.
@@ -69,23 +69,23 @@ class Rows:
     def __init__(
         self,
         schema: pa.Schema,
-        rules: Rules,
+        rules: TableRules,
         max_columns: int,
         converters: Converters,
         rescue: bool = False,
-        size: SizeLimit | None = None,
+        size_limit: SizeLimit | None = None,
     ) -> None:
         self.converters = converters
         self._rules = rules
         self._max_columns = max_columns
         self.rescue = rescue
-        self._size_limit = size
+        self._size_limit = size_limit
         self._key = [name for name in rules.key if name in schema.names]
         self.rejected: dict[int, str] = {}
         self.before_rebuild = rules.before_rebuild
         self.deletes: list[int] = []
         self.warnings: list[str] = []
-        self.set_aside: dict[int, dict[str, Any]] = {}  # by record, the values to rescue that no column could hold
+        self.rescued_values: dict[int, dict[str, Any]] = {}  # by record, the values to rescue that no column could hold
         self.find_json_schemas: Callable[[list[int]], list[Subschema]] = lambda _: []
         self._json_schemas: list[Subschema] = []
         self._tables: list[tuple[pa.Array, pa.Table]] = []
@@ -96,17 +96,17 @@ class Rows:
 
         The integers of a key or a sequence must stay exact, so their types are never provisional.
         """
-        required_names = {name.lower() for name in self._rules.required}
-        required_leaves = leaves(field for field in schema if field.name.lower() in required_names)
-        final_paths = [path for path, leaf in required_leaves.items() if pa.types.is_integer(innermost(leaf.type))]
-        self.schema: pa.Schema = replaced(schema, dict.fromkeys(final_paths)) if final_paths else schema
+        required_names = {name.lower() for name in self._rules.required_names}
+        required_leaves = leaves_by_path(field for field in schema if field.name.lower() in required_names)
+        final_paths = [path for path, leaf in required_leaves.items() if pa.types.is_integer(innermost_type(leaf.type))]
+        self.schema: pa.Schema = apply_replacements(schema, dict.fromkeys(final_paths)) if final_paths else schema
         if self._size_limit is not None:
             self._size_limit.check(schema)
 
     @property
-    def declared(self) -> pa.Schema:
+    def declared_columns(self) -> pa.Schema:
         """The columns whose types a user chose."""
-        return self._rules.declared
+        return self._rules.declared_columns
 
     @property
     def rescues_new_fields(self) -> bool:
@@ -126,7 +126,7 @@ class Rows:
     def end_before(self, index: int) -> None:
         """Raises DecodedBatchTooLarge, if the caller can decode a shorter batch."""
         if self._size_limit is not None:
-            raise TooLarge(index)
+            raise DecodedBatchTooLarge(index)
 
     def declare(self, columns: pa.Schema) -> bool:
         """Adds the columns that a writer's schema declares. Returns False, and adds none, if they exceed a limit."""
@@ -136,21 +136,23 @@ class Rows:
         with contextlib.suppress(SchemaMismatch):  # the values that need them do not fit
             self._keep_used_types(columns)
             self._adopt_schema(
-                self._check_schema(merge_schemas(updated(self.schema, columns), columns), self._max_columns)
+                self._check_schema(merge_schemas(adopt_replacements(self.schema, columns), columns), self._max_columns)
             )
             return True
         return False
 
-    def declare_first(self, columns: pa.Schema) -> bool:
+    def declare_within_limit(self, columns: pa.Schema) -> bool:
         """Like `declare`, but adds as many as fit, starting with the key."""
         if self.declare(columns):
             return True
-        old_paths = leaves(self.schema)
-        key_names = {name.lower() for name in self._rules.required}
-        paths = sorted(leaves(columns), key=lambda path: (path not in old_paths, path[0].lower() not in key_names))
+        old_paths = leaves_by_path(self.schema)
+        key_names = {name.lower() for name in self._rules.required_names}
+        paths = sorted(
+            leaves_by_path(columns), key=lambda path: (path not in old_paths, path[0].lower() not in key_names)
+        )
 
         def exceeds_limit(count: int) -> bool:
-            return not self.declare(pa.schema(only_leaves(columns, set(paths[:count]))))
+            return not self.declare(pa.schema(select_leaves(columns, set(paths[:count]))))
 
         bisect.bisect_left(range(len(paths)), True, key=exceeds_limit)  # the last count that fits stays declared
         return False
@@ -158,25 +160,25 @@ class Rows:
     def _keep_used_types(self, schema: pa.Schema) -> bool:
         """Makes final each provisional type that `schema` replaces but earlier rows need. Returns whether it did."""
         batches = [batch for _, table in self._tables for batch in table.to_batches()]
-        paths = replacements(self.schema, schema)
+        paths = find_replacements(self.schema, schema)
         used_paths = [
             path for path in paths if not all(can_replace(batch.to_struct_array(), path) for batch in batches)
         ]
         if used_paths:
-            self.schema = replaced(self.schema, dict.fromkeys(used_paths))
+            self.schema = apply_replacements(self.schema, dict.fromkeys(used_paths))
         return bool(used_paths)
 
     def _check_schema(self, schema: pa.Schema, limit: int | None) -> pa.Schema:
-        if limit is not None and width(schema) > max(limit, width(self.schema)):
+        if limit is not None and count_columns(schema) > max(limit, count_columns(self.schema)):
             raise self._too_wide_error()
-        check_limits([*schema, *SOURCE, RESCUED, pa.field(DELETED, pa.bool_())])
+        check_limits([*schema, *SOURCE_COLUMNS, RESCUED, pa.field(DELETED, pa.bool_())])
         check_keeps_keys(self.schema, schema, self._key)
         return schema
 
     def add_table(self, indices: Sequence[int] | pa.Array, table: pa.Table) -> None:
         """Adds the rows of the records at ascending `indices`. Raises SchemaMismatch, and adds none, unless all fit."""
         table = table if table.schema == self.schema else conform(table, self.schema)
-        self._tables.append((indices if isinstance(indices, pa.Array) else integers(indices, pa.int64()), table))
+        self._tables.append((indices if isinstance(indices, pa.Array) else integer_array(indices, pa.int64()), table))
 
     def add_objects(self, objects: Mapping[int, dict[str, Any]], infers: bool = True) -> None:
         """Adds the objects that fit, and rejects the others. If it `infers`, it extends the schema for them."""
@@ -186,14 +188,14 @@ class Rows:
             objects = self._rename_reserved_fields(objects)
         rows, errors = self._convert_objects(objects, self.schema, may_grow=infers)
         self._add_rows(rows)
-        if infers and (misfits := {i: objects[i] for i in errors if isinstance(errors[i], Outgrown)}):
+        if infers and (misfits := {i: objects[i] for i in errors if isinstance(errors[i], SchemaOutgrown)}):
             errors = {index: error for index, error in errors.items() if index not in misfits}
             errors |= self._grow_schema(misfits)
         for index, error in errors.items():
             self.reject(index, error)
         if errors and not self.rescue:
             rescuer = self._create_rescuer(self.schema)
-            required_names = {name.lower() for name in self._rules.required} - {DELETED}
+            required_names = {name.lower() for name in self._rules.required_names} - {DELETED}
             for index in errors:
                 with contextlib.suppress(*RECORD_ERRORS):
                     rescuer(objects[index])
@@ -204,7 +206,7 @@ class Rows:
         if rows:
             schema = self._full_schema()
             columns = pa.array(rows.values(), pa.struct(schema), size=len(rows)).flatten()
-            self._tables.append((integers(list(rows), pa.int64()), pa.Table.from_arrays(columns, schema=schema)))
+            self._tables.append((integer_array(list(rows), pa.int64()), pa.Table.from_arrays(columns, schema=schema)))
 
     def _full_schema(self) -> pa.Schema:
         return self.schema.append(RESCUED) if self.rescue else self.schema
@@ -220,7 +222,7 @@ class Rows:
         return rows
 
     def _create_rescuer(self, schema: pa.Schema) -> Rescuer:
-        return Rescuer(self.converters, schema, self._rules.declared, self._rules.required)
+        return Rescuer(self.converters, schema, self._rules.declared_columns, self._rules.required_names)
 
     def _convert_objects(
         self, objects: Mapping[int, dict[str, Any]], schema: pa.Schema, may_grow: bool = False
@@ -230,7 +232,7 @@ class Rows:
         If the schema `may_grow`, nothing is rescued that a wider one might hold.
         """
         rescuer = self._create_rescuer(schema) if self.rescue else None
-        convert_row = rescuer or self.converters.of(pa.struct(schema))
+        convert_row = rescuer or self.converters.for_type(pa.struct(schema))
         rows = {}
         errors = dict[int, Exception]()
         for index, fields in objects.items():
@@ -241,7 +243,7 @@ class Rows:
             else:
                 if may_grow and rescuer and rescuer.is_outgrown:
                     del rows[index]
-                    errors[index] = Outgrown("it needs a wider schema")
+                    errors[index] = SchemaOutgrown("it needs a wider schema")
         return rows, errors
 
     def _grow_schema(self, objects: dict[int, dict[str, Any]]) -> dict[int, Exception]:
@@ -256,14 +258,14 @@ class Rows:
         is_full = False
         for index, fields in objects.items():  # some exceed a limit, which must not keep the others out
             if convert_row is None:
-                convert_row = self.converters.of(pa.struct(self.schema))
-                is_full = width(self.schema) >= self._max_columns
+                convert_row = self.converters.for_type(pa.struct(self.schema))
+                is_full = count_columns(self.schema) >= self._max_columns
             try:
                 if not self.rescue:
                     try:
                         pending_rows[index] = convert_row(fields)
                         continue
-                    except Outgrown as error:
+                    except SchemaOutgrown as error:
                         if is_full and isinstance(error, NewField):
                             raise self._too_wide_error() from None
                 self._add_rows(pending_rows)
@@ -291,16 +293,16 @@ class Rows:
         return SchemaMismatch(f"its new fields would exceed the limit of {self._max_columns:,} columns")
 
     def _infer_schema(self, objects: Collection[dict[str, Any]], infers_maps: bool) -> pa.Schema:
-        free_columns = self._max_columns - width(self.schema)
+        free_columns = self._max_columns - count_columns(self.schema)
         rules = self._rules
-        options = Choices(infers_maps and not self.rescue, self.converters.zone is not None)
+        options = InferenceOptions(infers_maps and not self.rescue, self.converters.zone is not None)
         while True:
             samples = (
-                admitted(self.schema, objects, free_columns, rules.required, rules.declared.names)
+                admit_fields(self.schema, objects, free_columns, rules.required_names, rules.declared_columns.names)
                 if self.rescue
                 else objects
             )
-            schema = pa.schema(grown_fields(self.schema, list(samples), options))
+            schema = pa.schema(grow_fields(self.schema, list(samples), options))
             if self._json_schemas:
                 schema = with_registered_types(schema, self.schema, self._json_schemas, objects, rules, self.rescue)
             if self._keep_used_types(schema):
@@ -316,20 +318,20 @@ class Rows:
                     return self.schema
                 free_columns //= 2
 
-    def finish(self) -> Decoded:
-        indices = pa.concat_arrays([integers([], pa.int64()), *(chunk for chunk, _ in self._tables)])
+    def finish(self) -> DecodedBatch:
+        indices = pa.concat_arrays([integer_array([], pa.int64()), *(chunk for chunk, _ in self._tables)])
         columns = [self._assemble_column(field) for field in self._full_schema()]
         if len(self._tables) > 1:
             order = pc.sort_indices(indices)
             indices = indices.take(order)
             columns = [column.take(order) for column in columns]
-        if self.set_aside:
+        if self.rescued_values:
             texts = columns[-1].to_pylist()
             for row, index in enumerate(indices.to_pylist()):
-                if extras := self.set_aside.get(index):
+                if extras := self.rescued_values.get(index):
                     texts[row] = f"{texts[row][:-1]},{json_text(extras)[1:]}" if texts[row] else json_text(extras)
             columns[-1] = pa.array(texts, pa.string())
-        return Decoded(self._full_schema(), columns, indices, self.rejected, list(dict.fromkeys(self.warnings)))
+        return DecodedBatch(self._full_schema(), columns, indices, self.rejected, list(dict.fromkeys(self.warnings)))
 
     def _assemble_column(self, field: pa.Field) -> pa.Array:
         chunks: list[pa.Array] = []
@@ -340,11 +342,11 @@ class Rows:
         return chunks[0] if len(chunks) == 1 else pa.concat_arrays([pa.nulls(0, field.type), *chunks])
 
 
-def only_leaves(fields: Iterable[pa.Field], paths: set[FieldPath], parent: FieldPath = ()) -> Iterator[pa.Field]:
+def select_leaves(fields: Iterable[pa.Field], paths: set[FieldPath], parent: FieldPath = ()) -> Iterator[pa.Field]:
     for field in fields:
-        leaf_type = innermost(field.type)
+        leaf_type = innermost_type(field.type)
         path = (*parent, field.name)
         if path in paths:
             yield field
-        elif pa.types.is_struct(leaf_type) and (children := list(only_leaves(leaf_type, paths, path))):
-            yield field.with_type(with_innermost(field.type, pa.struct(children)))
+        elif pa.types.is_struct(leaf_type) and (children := list(select_leaves(leaf_type, paths, path))):
+            yield field.with_type(with_innermost_type(field.type, pa.struct(children)))

@@ -12,7 +12,7 @@ from jjq.columns import compute as pc
 _OFFSET_BYTES = 4
 
 
-class TooLarge(Exception):
+class DecodedBatchTooLarge(Exception):
     """Only the first `count` values may be decoded together."""
 
     def __init__(self, count: int) -> None:
@@ -56,4 +56,4 @@ class SizeLimit:
             else pa.repeat(row_bytes, count)
         )
         if sizes[-1].as_py() > self._max_bytes:
-            raise TooLarge(max(pc.less_equal(sizes, self._max_bytes // 2).true_count, 1))
+            raise DecodedBatchTooLarge(max(pc.less_equal(sizes, self._max_bytes // 2).true_count, 1))

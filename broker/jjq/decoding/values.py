@@ -14,12 +14,12 @@ import pyarrow as pa
 
 from jjq.base.checks import short_repr
 from jjq.base.clock import EARLIEST_US, LATEST_US
-from jjq.columns.coercion import exact_decimal
+from jjq.columns.coercion import decimal_rescaler
 from jjq.columns.iso_times import midnight_date, parse_iso
-from jjq.columns.json_values import BOOLEANS, NON_FINITE, decode_base64, fitted
+from jjq.columns.json_values import BOOLEANS, NON_FINITE, decode_base64, fit_json_value
 from jjq.columns.json_values import as_number as as_number
-from jjq.columns.json_values import entries_of as entries_of
 from jjq.columns.json_values import json_text as json_text
+from jjq.columns.json_values import map_entries_of as map_entries_of
 from jjq.columns.provisional import is_inferred, known_type
 from jjq.columns.schema import MAX_DIGITS, match_names
 from jjq.errors import SchemaMismatch
@@ -34,7 +34,7 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 
 
-class Unfit(ValueError):
+class UnfitValue(ValueError):
     """A value does not fit its column. `path` names the column and its nested fields."""
 
     def __init__(self, problem: str) -> None:
@@ -45,18 +45,18 @@ class Unfit(ValueError):
         return f"column {short_repr('.'.join(self.path))}: {self.problem}" if self.path else self.problem
 
     @staticmethod
-    def inside(name: str | None, error: Exception) -> Unfit:
+    def in_field(name: str | None, error: Exception) -> UnfitValue:
         """The error of a field's value, as an error of the object that has the field."""
-        unfit_error = error if isinstance(error, Unfit) else Unfit(str(error))
+        unfit_error = error if isinstance(error, UnfitValue) else UnfitValue(str(error))
         unfit_error.path[:0] = [] if name is None else [name]
         return unfit_error
 
 
-class Outgrown(Unfit):
+class SchemaOutgrown(UnfitValue):
     """A value may fit after adding a field or widening a number."""
 
 
-class NewField(Outgrown):
+class NewField(SchemaOutgrown):
     """A value has a field that the schema lacks."""
 
 
@@ -88,7 +88,7 @@ def _significant_digits(number: Decimal) -> int:
     return len(bytes(number.as_tuple().digits).rstrip(b"\0")) or 1
 
 
-def _unfit_error(value: Any, kind: pa.DataType, error: type[Unfit] = Unfit) -> Unfit:
+def _unfit_error(value: Any, kind: pa.DataType, error: type[UnfitValue] = UnfitValue) -> UnfitValue:
     text = json_text(value)
     return error(f"{text if len(text) <= 80 else text[:77] + '...'} does not fit {kind}")
 
@@ -116,10 +116,10 @@ class Converters:
         self._can_change = can_change
         self.zone: tzinfo | None = zoneinfo.ZoneInfo(timezone) if timezone else None
 
-    def of_field(self, field: pa.Field) -> Convert:
-        return self.of(known_type(field), is_inferred(field))
+    def for_field(self, field: pa.Field) -> Convert:
+        return self.for_type(known_type(field), is_inferred(field))
 
-    def of(self, kind: pa.DataType, inferred: bool = False) -> Convert:
+    def for_type(self, kind: pa.DataType, inferred: bool = False) -> Convert:
         """Return the function that converts a parsed value for a column of this type."""
         if inferred and pa.types.is_floating(kind):
             return _to_exact_double
@@ -146,7 +146,7 @@ class Converters:
         return lambda value: self._convert_other_type(value, kind)
 
     def _struct_converter(self, kind: pa.DataType) -> Convert:
-        fields = {field.name: self.of_field(field) for field in kind}
+        fields = {field.name: self.for_field(field) for field in kind}
         folded_names = {name.lower() for name in fields}
 
         def convert(value: Any) -> dict[str, Any]:
@@ -165,13 +165,13 @@ class Converters:
                     elif not self._ignore_new:
                         raise NewField("it is not in the schema")
             except (ValueError, ArithmeticError) as error:
-                raise Unfit.inside(name, error) from None
+                raise UnfitValue.in_field(name, error) from None
             return row
 
         return convert
 
     def _list_converter(self, kind: pa.DataType, inferred: bool) -> Convert:
-        convert_item = self.of(kind.value_type, inferred)
+        convert_item = self.for_type(kind.value_type, inferred)
 
         def convert(value: Any) -> list[Any]:
             if type(value) is not list:
@@ -181,12 +181,12 @@ class Converters:
         return convert
 
     def _map_converter(self, kind: pa.DataType, inferred: bool) -> Convert:
-        convert_key = self.of(kind.key_type)
-        convert_item = self.of(kind.item_type, inferred)
+        convert_key = self.for_type(kind.key_type)
+        convert_item = self.for_type(kind.item_type, inferred)
         takes_pairs = not pa.types.is_null(kind.item_type)
 
         def convert(value: Any) -> list[Any]:
-            if (pairs := entries_of(value)) is None or not (takes_pairs or type(value) is dict):
+            if (pairs := map_entries_of(value)) is None or not (takes_pairs or type(value) is dict):
                 raise _unfit_error(value, kind)
             return [(convert_key(name), None if item is None else convert_item(item)) for name, item in pairs]
 
@@ -194,10 +194,10 @@ class Converters:
 
     def _to_microseconds(self, number: int | Decimal) -> int:
         if self.epoch_unit is None:
-            raise Unfit(f"{number} is a number, and no epoch unit (s, ms, us or ns) is declared")
+            raise UnfitValue(f"{number} is a number, and no epoch unit (s, ms, us or ns) is declared")
         microseconds = number * MICROSECONDS[self.epoch_unit]
         if not EARLIEST_US <= microseconds <= LATEST_US:
-            raise Unfit(f"{number} {self.epoch_unit} is outside the years 1 to 9999")
+            raise UnfitValue(f"{number} {self.epoch_unit} is outside the years 1 to 9999")
         return int(microseconds.to_integral_value(ROUND_FLOOR))
 
     def _timestamp_converter(self, kind: pa.DataType, inferred: bool) -> Convert:
@@ -212,14 +212,14 @@ class Converters:
             moment = parsed_value if isinstance(parsed_value, datetime) else datetime.combine(parsed_value, time())
             if moment.tzinfo is None:
                 if inferred and has_zone and self.zone is None and moment is parsed_value:
-                    raise Unfit(f"{value} has no time zone, unlike the column's other times; set timezone")
+                    raise UnfitValue(f"{value} has no time zone, unlike the column's other times; set timezone")
                 moment = moment.replace(tzinfo=self.zone if has_zone and self.zone else UTC)
             elif not has_zone:
                 if self.zone is None:
-                    raise Unfit(f"{value} has a time zone, but the column has local times and no zone is declared")
+                    raise UnfitValue(f"{value} has a time zone, but the column has local times and no zone is declared")
                 moment = moment.astimezone(self.zone).replace(tzinfo=UTC)
             if not EARLIEST_US <= (count := (moment - _EPOCH) // _MICROSECOND) <= LATEST_US:
-                raise Unfit(f"{value} is outside the years 1 to 9999")
+                raise UnfitValue(f"{value} is outside the years 1 to 9999")
             return count
 
         return convert
@@ -246,7 +246,7 @@ class Converters:
             if value_type is time:
                 return value
             if value_type is str:
-                return fitted(_EXTRA_DIGITS.sub("", value), kind)
+                return fit_json_value(_EXTRA_DIGITS.sub("", value), kind)
         if pa.types.is_duration(kind) and value_type is timedelta:
             return value // _MICROSECOND
         if pa.types.is_duration(kind) and (number := as_number(value)) is not None:
@@ -263,14 +263,14 @@ def _integer_converter(kind: pa.DataType) -> Convert:
         if (number := as_number(value)) is None:
             raise _unfit_error(value, kind)
         if not -limit <= number < limit or number != int(number):
-            raise _unfit_error(value, kind, Outgrown)
+            raise _unfit_error(value, kind, SchemaOutgrown)
         return int(number)
 
     return convert
 
 
 def _decimal_converter(kind: pa.DataType) -> Convert:
-    rescale = exact_decimal(kind)
+    rescale = decimal_rescaler(kind)
 
     def convert(value: Any) -> Decimal:
         if (number := as_number(value)) is None:
@@ -278,7 +278,7 @@ def _decimal_converter(kind: pa.DataType) -> Convert:
         try:
             return rescale(number)
         except ValueError:
-            raise _unfit_error(value, kind, Outgrown if kind.precision < MAX_DIGITS else Unfit) from None
+            raise _unfit_error(value, kind, SchemaOutgrown if kind.precision < MAX_DIGITS else UnfitValue) from None
 
     return convert
 
@@ -295,9 +295,9 @@ def _float_converter(kind: pa.DataType) -> Convert:
                 return float(value)
             raise _unfit_error(value, kind)
         try:
-            return float(fitted(number, kind))
+            return float(fit_json_value(number, kind))
         except (ValueError, ArithmeticError):
-            raise _unfit_error(value, kind, Outgrown if is_float32 else Unfit) from None
+            raise _unfit_error(value, kind, SchemaOutgrown if is_float32 else UnfitValue) from None
 
     return convert
 
@@ -307,19 +307,21 @@ _to_int64 = _integer_converter(pa.int64())
 
 
 def _raise_outgrown(_: Any) -> Any:
-    raise Outgrown("it has only had empty values, and has no type for this one")
+    raise SchemaOutgrown("it has only had empty values, and has no type for this one")
 
 
 def _to_inferred_integer(value: Any) -> Any:
     if type(value) is float or (isinstance(value, Decimal) and fits_double(value)):
-        raise _unfit_error(value, pa.int64(), Outgrown)
+        raise _unfit_error(value, pa.int64(), SchemaOutgrown)
     return _to_int64(value)
 
 
 def _to_exact_double(value: Any) -> Any:
     double = _to_double(value)
     if type(value) is not float and isinstance(number := as_number(value), Decimal) and not _may_be_double(number):
-        raise Unfit(f"{_unfit_error(value, pa.float64())} without rounding; to allow that, declare the column's type")
+        raise UnfitValue(
+            f"{_unfit_error(value, pa.float64())} without rounding; to allow that, declare the column's type"
+        )
     return double
 
 

@@ -117,7 +117,7 @@ class DirectoryAppender:
         """Returns the writes that have room, and gives the others their errors."""
         admitted_writes = []
         for write in writes:
-            with write.keeping_error():
+            with write.recording_error():
                 self._admit(write.topic_id, write.requests)
                 admitted_writes.append(write)
         return admitted_writes
@@ -129,7 +129,7 @@ class DirectoryAppender:
             finished_writes = append_to_unlocked(writes, self.partitions)
         for write in writes:
             if write not in finished_writes:
-                with write.keeping_error():
+                with write.recording_error():
                     self.append(write.topic_id, write.requests, write.partition_count)
 
     def roll(self, topic: TopicRow, now: int) -> int:

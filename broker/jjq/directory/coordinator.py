@@ -23,7 +23,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 
 from jjq.base.forks import register_at_fork
-from jjq.base.patterns import glob
+from jjq.base.patterns import compile_glob
 from jjq.storage.coordinator import Duty, Subscription
 from jjq.system import descriptors, files
 from jjq.system.liveness import LivenessLock, is_locked
@@ -319,7 +319,9 @@ class LocalCoordinator:
                 if is_locked(path.with_suffix(".lock")):
                     body = json.loads(path.read_text(encoding="utf-8"))
                     subscriptions.append(
-                        Subscription(set(body["names"]), {pattern: glob(pattern) for pattern in body["patterns"]})
+                        Subscription(
+                            set(body["names"]), {pattern: compile_glob(pattern) for pattern in body["patterns"]}
+                        )
                     )
                 else:
                     _remove(path.with_suffix(".lock"), path)

@@ -27,7 +27,7 @@ from jjq.directory.outdated import is_newer, newer_definition
 from jjq.directory.partitions import Logs
 from jjq.directory.plain_lengths import PlainLengths
 from jjq.errors import StoreError, TopicDeleted
-from jjq.model import DRAFT, EPHEMERAL, ChannelRow, TopicRow
+from jjq.model import DRAFT_PREFIX, EPHEMERAL, ChannelRow, TopicRow
 from jjq.storage.retention import find_expired
 from jjq.storage.upkeep import STAGED_US, CompactableSegments, ExpiredSegments, MaintenanceRun
 from jjq.system import files
@@ -196,7 +196,7 @@ class DirectoryHousekeeping:
                 if not layout.is_segment_file(path.name):
                     continue
                 if path.suffix == layout.UNFINISHED:
-                    if not topic.name.startswith(DRAFT):  # a correction may be writing the sidecar of a copy
+                    if not topic.name.startswith(DRAFT_PREFIX):  # a correction may be writing the sidecar of a copy
                         files.unlink(path)  # otherwise only the holder of the maintenance lock writes these
                 elif path.suffix == layout.JSON:
                     self._remove_if_leftover(topic, partition, path)

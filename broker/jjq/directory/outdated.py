@@ -20,7 +20,7 @@ from jjq.directory.log.recovery import survey
 from jjq.directory.log.salvage import read_index
 from jjq.errors import DamagedSegment, StoreFormat, TopicDeleted
 from jjq.format.codec import BATCH, ENTRY_SIZE, IndexEntry, valid_prefix
-from jjq.format.stream import damaged
+from jjq.format.stream import segment_damage_error
 from jjq.model import TopicRow
 from jjq.reports import RUN_REPAIR, Problem
 from jjq.storage.topic_cache import TopicMetadata
@@ -179,7 +179,7 @@ def recovered_entries(root: Path, catalog: Catalog, row: PartitionRow) -> list[I
     if row.boot_id == platform.boot_id():
         return []
     directory = root / layout.partition_key(row.topic_id, row.partition)
-    schema = TopicMetadata(catalog, row.topic_id).physical(row.active_schema)
+    schema = TopicMetadata(catalog, row.topic_id).physical_schema(row.active_schema)
     file_survey = survey(directory, row, schema, bytes.fromhex(row.topic_id), row.partition)
     return (
         []
@@ -197,4 +197,4 @@ def last_entry(index: Path, size: int | None = None) -> IndexEntry:
             return entry
     finally:
         files.close(fd)
-    raise damaged(index, position, (0, 0), "the last entry of the index is invalid")
+    raise segment_damage_error(index, position, (0, 0), "the last entry of the index is invalid")

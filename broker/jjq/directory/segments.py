@@ -12,7 +12,7 @@ from jjq.directory import layout
 from jjq.directory.log.check import check_active, check_segment
 from jjq.directory.log.recovery import unindexed_write
 from jjq.format.sealed import SealedReader, file_crc
-from jjq.format.stream import StreamReader, damaged, is_torn, last_entry, refuse_shifted
+from jjq.format.stream import StreamReader, is_torn, last_entry, refuse_shifted, segment_damage_error
 from jjq.model import Segment, TopicRow
 from jjq.storage.bucket.object_store import ObjectStore
 from jjq.storage.bucket.reader import check_object, open_sealed
@@ -63,7 +63,7 @@ class PartitionFiles:
         return str(self.directory / f"{row.active}{layout.STREAM}")
 
     def scan(self, segment: Segment) -> Batches:
-        schema = self.metadata.physical(segment.schema_version)
+        schema = self.metadata.physical_schema(segment.schema_version)
         if segment.kind == "arrow":
             sealed_reader = open_sealed(self.directory, segment, schema, self._cold)
             yield from refuse_shifted(sealed_reader.scan(segment.base, segment.end), self.location(segment))
@@ -76,7 +76,7 @@ class PartitionFiles:
         if segment.key is None:
             return None
         objects = self._cold()
-        schema = self.metadata.physical(segment.schema_version)
+        schema = self.metadata.physical_schema(segment.schema_version)
         return functools.partial(open_sealed, self.directory, segment, schema, lambda: objects)
 
     def check_exists(self, segment: Segment) -> None:
@@ -98,7 +98,9 @@ class PartitionFiles:
         if segment.schema_version > 0:
             check_segment(self.directory, self.topic.id, self.partition, segment, self.metadata, on_bytes)
         elif file_crc(self.path(segment)) != (segment.length, segment.crc):  # a snapshot
-            raise damaged(self.path(segment), 0, (0, 0), "the file does not match the checksum in the catalog")
+            raise segment_damage_error(
+                self.path(segment), 0, (0, 0), "the file does not match the checksum in the catalog"
+            )
 
     def check_archived(self, segment: Segment, on_bytes: Callable[[int], None]) -> None:
         check_object(self._cold(), segment, on_bytes)

@@ -27,7 +27,7 @@ from jjq.directory.space import DiskSpace, admit_rewrite
 from jjq.errors import JjqError, StagedFileMissing, WriterConflict
 from jjq.format.local_files import LocalWriter
 from jjq.format.sealed import SealedWriter, file_crc, sealed_path
-from jjq.format.stream import missing_directory
+from jjq.format.stream import missing_directory_error
 from jjq.model import Segment, StagedFile, TableSnapshot, TopicRow, segment_to_json
 from jjq.storage.contracts import CommitBatch, CommitResult
 from jjq.storage.reused_files import ReusedFile, append_times
@@ -77,7 +77,7 @@ class DirectorySink:
         except FileNotFoundError as error:
             self._catalog.check_not_replaced()
             self._catalog.partition(topic_id, partition)  # raises TopicDeleted
-            raise missing_directory(directory) from error
+            raise missing_directory_error(directory) from error
         try:
             try:
                 files.pwrite(fd, json.dumps(marker).encode(), 0)

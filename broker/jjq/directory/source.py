@@ -24,7 +24,7 @@ from jjq.format.codec import CLOSE, IndexEntry
 from jjq.format.contracts import TopicMetadataSource
 from jjq.format.flatbuffers import NotAMessage
 from jjq.format.sealed import SealedReader
-from jjq.format.stream import StreamReader, last_entry, missing_active, stream_paths
+from jjq.format.stream import StreamReader, last_entry, missing_active_error, stream_paths
 from jjq.model import PartitionOffsets, Segment, Slice
 from jjq.storage.bucket.object_store import ObjectStore
 from jjq.storage.bucket.reader import open_sealed
@@ -119,7 +119,7 @@ class DirectorySource:
             if until_us is None:
                 return self.live.last_entry(row)
             with self.live.reader(row) as reader:
-                return reader.last_until(until_us)
+                return reader.last_entry_until(until_us)
         except FileNotFoundError:
             self._check_moved_on(row)
             return None
@@ -150,7 +150,7 @@ class DirectorySource:
 
     def _missing_active_error(self, row: PartitionRow) -> DamagedSegment:
         self._catalog.check_not_replaced()
-        return missing_active(self._partition_dir(row.partition) / f"{row.active}.arrows", row.end_offset)
+        return missing_active_error(self._partition_dir(row.partition) / f"{row.active}.arrows", row.end_offset)
 
     # Segments
 
@@ -223,7 +223,7 @@ class DirectorySource:
             entry = last_entry(stream_paths(self._partition_dir(row.partition), row.active)[1])
         else:  # the index may lag behind
             with self.live.reader(row) as reader:
-                entry = reader.last()
+                entry = reader.last_entry()
         return size if entry is None else min(size, entry.end_position)
 
     def list_segments(self, partitions: Sequence[int]) -> list[tuple[list[Segment], str | None]]:
@@ -235,7 +235,7 @@ class DirectorySource:
         if row.active is None:
             return segments, None
         with self.live.reader(row) as reader:
-            entry = reader.last()
+            entry = reader.last_entry()
             min_ts = reader.lowest_ts()
         if self._active_length(row) is None:
             return self._list_segments(partition)
@@ -275,11 +275,11 @@ class DirectorySource:
         return find_dropped(self._catalog, self._partition_dir(partition), self.topic_id, partition, offset)
 
     def open_sealed(self, partition: int, segment: Segment) -> SealedReader:
-        schema = self._metadata.physical(segment.schema_version)
+        schema = self._metadata.physical_schema(segment.schema_version)
         return open_sealed(self._partition_dir(partition), segment, schema, self._cold)
 
     def _open_stream(self, partition: int, uuid: str, version: int, row: PartitionRow | None = None) -> StreamReader:
-        schema = self._metadata.physical(version)
+        schema = self._metadata.physical_schema(version)
         directory = self._partition_dir(partition)
         entries = None
         if row is not None and row.boot_id != self._boot_id:

@@ -218,7 +218,7 @@ class DirectoryWatch:
         if row.active is not None:
             try:
                 with partition.files.reader(row) as reader:
-                    entry = reader.last()
+                    entry = reader.last_entry()
                 partition.metadata.row_codec(row.active_schema)  # so that an append needs no query
             except (FileNotFoundError, JjqError):
                 return None

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from jjq.engine.read import PartitionRead, PartitionRequest, WaitingRead
 from jjq.engine.topic_log import open_topic
-from jjq.model import check_named
+from jjq.model import check_name_is_current
 from jjq.storage.context import Context
 
 _LINGER_S = 10.0
@@ -23,7 +23,7 @@ class _PartitionWatch:
         self.used_at = time.monotonic()
         self.topics = {topic_id: open_topic(context, context.topic_row(topic_id)) for topic_id in dict(partitions)}
         for topic_id, partition in partitions:
-            check_named(topic_id, self.topics[topic_id].row.name)
+            check_name_is_current(topic_id, self.topics[topic_id].row.name)
             if not 0 <= partition < self.topics[topic_id].row.partitions:
                 raise context.catalog.deleted_error(topic_id)
         self.listener = context.listen_to(lambda: partitions)
@@ -35,7 +35,7 @@ class _PartitionWatch:
         """
         for topic_id in {read.request.topic.id for read in reads if not read.is_live}:
             row = self._context.topic_row(topic_id)
-            check_named(topic_id, row.name)
+            check_name_is_current(topic_id, row.name)
             self.topics[topic_id] = open_topic(self._context, row)
         return _have_moved(reads)
 

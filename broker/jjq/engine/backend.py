@@ -22,7 +22,7 @@ from jjq.api.consume.groups import GroupInfo
 from jjq.api.consume.pubsub import PubSub
 from jjq.api.consume.subscriber import Subscriber
 from jjq.api.topic import Topic
-from jjq.base.patterns import glob
+from jjq.base.patterns import compile_glob
 from jjq.catalog.groups import GroupCatalog
 from jjq.catalog.views import ViewCatalog
 from jjq.catalog.writers import described_writers, writer_lookup
@@ -320,7 +320,7 @@ class Engine(Backend):
 
     def pubsub_channels(self, pattern: str) -> list[str]:
         names = {name for subscription in self.context.coordinator.subscriptions() for name in subscription.names}
-        return sorted(filter(glob(pattern).match, names))
+        return sorted(filter(compile_glob(pattern).match, names))
 
     def pubsub_numsub(self, names: list[str]) -> dict[str, int]:
         subscriptions = self.context.coordinator.subscriptions()

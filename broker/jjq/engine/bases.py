@@ -13,7 +13,7 @@ from typing import TypeVar
 import pyarrow as pa
 
 from jjq.api.topic import Topic
-from jjq.base.background import overlapped
+from jjq.base.background import map_concurrently
 from jjq.columns import compute as pc
 from jjq.config import has_snapshots
 from jjq.engine.snapshots.files import SnapshotFile, UnusableSnapshot
@@ -85,7 +85,7 @@ def _query_bases(topic: Topic, partitions: Sequence[int], query: Callable[[Snaps
         base_snapshots = list(filter(None, map(base_snapshots_of(topic).get, partitions)))
         with contextlib.suppress(BaseReplaced):
             return dict(
-                overlapped(query_base, base_snapshots)
+                map_concurrently(query_base, base_snapshots)
                 if any(snapshot.key for snapshot in base_snapshots)
                 else map(query_base, base_snapshots)
             )
@@ -142,4 +142,4 @@ def count_unread_rows(context: Context, positions: Sequence[tuple[str, TableSnap
         return max(0, min(base_snapshot.rows, base_snapshot.end - offset))
 
     is_remote = any(snapshot.key and snapshot.start < offset for _, snapshot, offset in positions)
-    return list(overlapped(count, positions) if is_remote else map(count, positions))
+    return list(map_concurrently(count, positions) if is_remote else map(count, positions))

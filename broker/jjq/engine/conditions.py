@@ -17,7 +17,7 @@ import pyarrow as pa
 from jjq.access.objects import digests_in
 from jjq.access.read_point import OverwritePoint, ReadPoint, last_emptied
 from jjq.access.stage import CommitRequest
-from jjq.base.background import overlapped
+from jjq.base.background import map_concurrently
 from jjq.base.checks import short_repr
 from jjq.catalog.objects import copy_references
 from jjq.catalog.rows import MAX_OFFSET, Positions, Statements, already_committed_error
@@ -28,7 +28,7 @@ from jjq.engine.topic_log import log_reader, open_topic
 from jjq.engine.write import repeats, staging
 from jjq.errors import CommitConflict, DataLoss, InvalidArgument, StagedFileMissing, StaleChange, TopicDeleted
 from jjq.format.sealed import SEALED_BATCH_BYTES
-from jjq.format.snapshots import erased
+from jjq.format.snapshots import digest_deleted_key
 from jjq.history.versions import LOAD, Change
 from jjq.model import NOW, Commit, Slice, StagedFile, TablePart, TableRead
 from jjq.plans.preconditions import Precondition
@@ -158,7 +158,7 @@ class _CommitCondition:
             metadata.cache_schema(self._topic.row)  # or each thread would query the schema
             read = functools.partial(read_staged, self._context.sink, metadata, names)
             tables: dict[int, list[pa.Table]] = {}
-            for file, rows in zip(self.files, overlapped(read, self.files, 32), strict=True):
+            for file, rows in zip(self.files, map_concurrently(read, self.files, 32), strict=True):
                 tables.setdefault(file.partition, []).append(rows)
             self._staged_tables = {
                 p: pa.concat_tables(chunks, promote_options="permissive") for p, chunks in tables.items()
@@ -209,7 +209,10 @@ class _CommitCondition:
             rivals = pc.index_in(changes["_key"], current_rows["_key"])
             # A snapshot keeps only a hash of a deleted key.
             if rivals.null_count and pc.any(current_rows[DELETED]).as_py():
-                hashes = [pa.array(map(erased, chunk.to_pylist()), pa.binary()) for chunk in changes["_key"].chunks]
+                hashes = [
+                    pa.array(map(digest_deleted_key, chunk.to_pylist()), pa.binary())
+                    for chunk in changes["_key"].chunks
+                ]
                 rivals = rivals.fill_null(pc.index_in(pa.chunked_array(hashes), current_rows["_key"]))
             values = current_rows[column].take(rivals)
             if (i := pc.index(pc.less(changes[column], values), True).as_py()) >= 0:

@@ -11,7 +11,7 @@ from typing import cast
 
 from jjq.access.read_point import last_emptied
 from jjq.access.topic_state import TopicState
-from jjq.base.clock import iso
+from jjq.base.clock import format_iso
 from jjq.catalog import versions
 from jjq.catalog.commit_times import has_commit_times, seeks_by_commit, thinned_until
 from jjq.catalog.removal_times import last_removal
@@ -60,7 +60,7 @@ def check_end(context: Context, topic: TopicState, ts_us: int) -> None:
     if any(offsets.start != (offsets.end if end is None else end) for offsets, end in seeks):
         return
     start_offsets = {offsets.partition: offsets.start for offsets, _ in seeks}
-    if topic.row.swap.backdated and count_older_rows(cast(TableSource, topic), iso(ts_us), start_offsets):
+    if topic.row.swap.backdated and count_older_rows(cast(TableSource, topic), format_iso(ts_us), start_offsets):
         return
     check_replaced(topic, [At(ts_us)])
 

@@ -22,7 +22,7 @@ from typing import Literal, NamedTuple, Self, TypeVar
 import pyarrow as pa
 
 from jjq.api.topic import Topic
-from jjq.base.background import overlapped
+from jjq.base.background import map_concurrently
 from jjq.base.checks import MAX_INT
 from jjq.columns.records import METADATA
 from jjq.engine.bases import BaseReplaced, base_snapshots_of, read_base_rows
@@ -412,7 +412,7 @@ def batches_of(
                 if (snapshot := partition_read.base_snapshot)
                 else any(log_slice.cold_url for log_slice in partition_read.slices)
             )
-    return overlapped(start, reads) if archived_count > 1 else map(start, reads)
+    return map_concurrently(start, reads) if archived_count > 1 else map(start, reads)
 
 
 def _have_news(reads: Sequence[PartitionRead]) -> bool:

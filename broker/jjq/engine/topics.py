@@ -14,11 +14,11 @@ import pyarrow as pa
 
 from jjq.access.topic_state import TopicState
 from jjq.base.checks import counted
-from jjq.base.suggestions import which
+from jjq.base.suggestions import suggest_name
 from jjq.catalog import renames
 from jjq.catalog.garbage import segment_keys
 from jjq.catalog.views import check_no_view
-from jjq.columns.declared_key import declare, declare_sequence, without_deleted
+from jjq.columns.declared_key import declare_key, declare_sequence, without_deleted
 from jjq.columns.evolution import add_columns, change_columns, has_fields
 from jjq.config import DEFAULT_COMPRESSION, EMPTIED, GRACE_US, TopicConfig, format_setting, normalise_settings
 from jjq.decoding.names import with_declarations
@@ -32,7 +32,7 @@ from jjq.errors import (
     TopicExists,
     TopicNotFound,
 )
-from jjq.model import EPHEMERAL, TopicRow, check_named, is_hidden, visible_name
+from jjq.model import EPHEMERAL, TopicRow, check_name_is_current, is_hidden, visible_name
 from jjq.reports import COPY_LOSES
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange, TopicLock
@@ -52,7 +52,7 @@ def find(context: Context, name: str) -> TopicRow:
             draft_of=visible_name(name),
         )
     if row is None:
-        hint = which(name, context.catalog.topic_names())
+        hint = suggest_name(name, context.catalog.topic_names())
         raise TopicNotFound(f"there is no topic {name!r} in {context.location}{hint and f'; {hint}'}")
     return row
 
@@ -90,7 +90,7 @@ def create(
     config = _ephemeral_defaults(defaults.changed(settings, ("partitions", "schema", "exist_ok")), context.boot_id)
     requested_schema = schema
     if config.key and (schema is not None or not (exist_ok and context.catalog.topic(name))):
-        schema, key = declare(schema, config.key)
+        schema, key = declare_key(schema, config.key)
         sequence = None if config.sequence_by is None else declare_sequence(schema, key, config.sequence_by)
         config = replace(config, key=key, sequence_by=sequence)
     existing_row = context.catalog.topic(name)
@@ -284,7 +284,7 @@ def _change_under_lock(
         with context.storage.topics.lock(topic.id, deleting=deleting) as lock:
             topic.refresh()
             if not deleting:
-                check_named(topic.id, topic.name)
+                check_name_is_current(topic.id, topic.name)
             change(lock)
 
     context.check_open(write=True)

@@ -10,7 +10,7 @@ import functools
 import random
 from typing import Any, NamedTuple
 
-from jjq.base.checks import between
+from jjq.base.checks import check_number
 from jjq.base.shortages import raise_if_shortage
 from jjq.catalog.consistency import partition_problems
 from jjq.catalog.rows import MAX_OFFSET, PartitionRow
@@ -67,7 +67,7 @@ def verify(context: Context, progress: Progress | None = None, *, sample: float 
 class Verifier:
     def __init__(self, context: Context, progress: Progress | None, sample: float | None) -> None:
         if sample is not None:
-            between(sample, "sample", 0, 1)
+            check_number(sample, "sample", 0, 1)
         self._context = context
         self._catalog = context.catalog
         self._meter = ProgressMeter(progress)

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pyarrow as pa
 
 from jjq.base.checks import short_repr
-from jjq.base.suggestions import which
+from jjq.base.suggestions import suggest_name
 from jjq.filters.predicates import Column
 
 Fields = Mapping[str, pa.Field]
@@ -21,14 +21,14 @@ def resolve_column(names: Iterable[str], fields: Fields) -> tuple[Column, pa.Fie
     for name in names:
         matches = [name] if name in fields else [field for field in fields if field.lower() == name.lower()]
         if len(matches) != 1:
-            advice = which(name, list(fields)) or "only a struct has fields"
+            advice = suggest_name(name, list(fields)) or "only a struct has fields"
             raise ValueError(f"there is no column or field {short_repr(name)}; {advice}")
         path.append(fields[matches[0]])
         fields = {field.name: field for field in path[-1].type} if pa.types.is_struct(path[-1].type) else {}
     return Column(tuple(field.name for field in path), path[-1].type), path[-1]
 
 
-def comparable(names: Iterable[str], fields: Fields) -> Column:
+def resolve_comparable(names: Iterable[str], fields: Fields) -> Column:
     """Find a column whose values Arrow compares as Spark does. Raises ValueError."""
     column, field = resolve_column(names, fields)
     declared_type = (field.metadata or {}).get(INCOMPARABLE, b"").decode()

@@ -12,7 +12,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.filters.sql_text import literal, quote_name
+from jjq.filters.sql_text import format_literal, quote_name
 
 _COMPARISONS = {"equal": "=", "not_equal": "!=", "less": "<", "less_equal": "<=", "greater": ">", "greater_equal": ">="}
 
@@ -65,9 +65,9 @@ def _translate_node(node: Any) -> str | None:
             case ["is_null", str(column), options] if not options["nan_is_null"].as_py():
                 return f"{column} IS NULL"
             case ["is_in", str(column), options]:
-                return f"{column} IN ({', '.join(map(literal, options['value_set'].as_py()))})"
+                return f"{column} IN ({', '.join(map(format_literal, options['value_set'].as_py()))})"
             case [name, str(column), pa.Scalar() as value] if name in _COMPARISONS:
-                return f"{column} {_COMPARISONS[name]} {literal(value.as_py())}"
+                return f"{column} {_COMPARISONS[name]} {format_literal(value.as_py())}"
     except (ValueError, OverflowError):
         pass
     return None

@@ -12,7 +12,7 @@ from typing import Any
 
 import polars as pl
 
-from jjq.filters.sql_text import literal, quote_name
+from jjq.filters.sql_text import format_literal, quote_name
 
 _COMPARISONS = {
     "=": operator.eq,
@@ -78,4 +78,4 @@ def _sql_literals(values: Any, dtype: Any) -> str:
         or not (values.dtype == dtype or (values.dtype.is_integer() and dtype.is_integer()))
     ):
         raise ValueError(dtype)
-    return ", ".join(map(literal, values))
+    return ", ".join(map(format_literal, values))

@@ -79,7 +79,7 @@ def _unescape(match: re.Match[str]) -> str:
     return chr(int(code[1:], 16) if code[0] in "uU" else int(code, 8))
 
 
-def literal(node: Any) -> Any:
+def literal_value(node: Any) -> Any:
     """Return a literal's value. Exact numbers are Decimal, and approximate ones are float."""
     if isinstance(node, exp.Paren):
         node = node.unnest()
@@ -89,7 +89,7 @@ def literal(node: Any) -> Any:
         return _parse_number(node.this)
     if isinstance(node, exp.HexString):
         return bytes.fromhex(node.this)
-    if node.key in ("neg", "pos") and isinstance(number := literal(node.this), Decimal | float):
+    if node.key in ("neg", "pos") and isinstance(number := literal_value(node.this), Decimal | float):
         if node.key == "pos":
             return number
         if not isinstance(number, Decimal):
@@ -112,12 +112,12 @@ def _parse_number(text: str) -> Decimal | float:
     if "e" in text.lower():
         if math.isfinite(float(text)):
             return float(text)
-    elif sum(digits(Decimal(text))) <= MAX_DIGITS:
+    elif sum(count_digits(Decimal(text))) <= MAX_DIGITS:
         return Decimal(text)
     raise ValueError(f"{text} is beyond the range of Spark's numbers")
 
 
-def digits(value: Decimal) -> tuple[int, int]:
+def count_digits(value: Decimal) -> tuple[int, int]:
     """Return the number of digits before and after the decimal point."""
     return max(value.adjusted() + 1, 0), -int(value.as_tuple().exponent)
 
@@ -145,7 +145,7 @@ def is_number(kind: pa.DataType) -> bool:
     return bool(pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_decimal(kind))
 
 
-def convert(value: Any, kind: pa.DataType) -> Any:
+def convert_literal(value: Any, kind: pa.DataType) -> Any:
     """Return a non-null literal in the form in which Spark compares it with a column of this type."""
     if isinstance(value, str):
         return _parse_text(value, kind)

@@ -16,18 +16,18 @@ from sqlglot.tokenizer_core import Token, TokenType
 
 from jjq.base.checks import short_repr
 from jjq.errors import InvalidArgument
-from jjq.filters.columns import Fields, comparable, resolve_column
+from jjq.filters.columns import Fields, resolve_column, resolve_comparable
 from jjq.filters.literals import (
     MAX_DIGITS,
     check_escapes,
-    convert,
-    digits,
+    convert_literal,
+    count_digits,
     in_range,
     is_number,
-    literal,
+    literal_value,
     with_spark_literals,
 )
-from jjq.filters.predicates import NEVER, Column, Compare, CompareColumns, IsNull, Junction, Matches, OneOf, Predicate
+from jjq.filters.predicates import NEVER, Column, Compare, CompareColumns, IsNull, Junction, OneOf, Predicate, TextMatch
 from jjq.filters.rounding import BothReadings
 
 # Each operator's Arrow function, and that of its negation.
@@ -118,7 +118,7 @@ def _round_to_floats(root: Any, fields: Fields) -> tuple[str, ...]:
             resolve_column(_column_path(node), fields)[0].type != pa.float32() for node in filter(_is_column, operands)
         ):
             continue
-        values = [(node, literal(node)) for node in operands if not _is_column(node)]
+        values = [(node, literal_value(node)) for node in operands if not _is_column(node)]
         doubles = (node.find(exp.Cast) for node, value in values if isinstance(value, float))
         if any(cast is None or not cast.is_type("float") for cast in doubles):  # one double widens all operands
             continue
@@ -149,13 +149,15 @@ def _build_predicate(node: Any, negated: bool, fields: Fields) -> Predicate:
         high_test = _build_comparison(node.this, "lte", node.args["high"], negated, fields)
         return Junction(not negated, (low_test, high_test))
     if isinstance(node, exp.In) and node.expressions:
-        return _build_one_of(_comparable_column(node.this, fields), node.expressions, negated, listed=True)
+        return _build_one_of(_comparable_column(node.this, fields), node.expressions, negated, is_in_list=True)
     if isinstance(node, exp.Contains) and len(list(node.iter_expressions())) == 2:
         column = _comparable_column(node.this, fields)
-        text = literal(node.expression)
+        text = literal_value(node.expression)
         if column.type not in (pa.string(), pa.binary()):
             raise ValueError(f"contains takes a column of text or bytes, not {column.type}")
-        return NEVER if text is None else Matches(column, "match_substring", convert(text, column.type), negated)
+        return (
+            NEVER if text is None else TextMatch(column, "match_substring", convert_literal(text, column.type), negated)
+        )
     if isinstance(node, exp.Is | exp.NullSafeEQ | exp.NullSafeNEQ):
         return _build_null_safe(node.this, node.expression, negated ^ isinstance(node, exp.NullSafeNEQ), fields)
     raise ValueError(f"{node.sql('spark')} is not supported; {_SYNTAX_ADVICE}")
@@ -165,7 +167,7 @@ def _build_null_safe(left: Any, right: Any, negated: bool, fields: Fields) -> Pr
     def null_test(node: Any, is_negated: bool) -> Predicate:
         if _is_column(node):
             return IsNull(resolve_column(_column_path(node), fields)[0], is_negated)
-        return Junction((literal(node) is None) ^ is_negated)
+        return Junction((literal_value(node) is None) ^ is_negated)
 
     if isinstance(right, exp.Null):
         return null_test(left, negated)
@@ -179,8 +181,12 @@ def _build_null_safe(left: Any, right: Any, negated: bool, fields: Fields) -> Pr
 
 def _build_comparison(left: Any, operator: str, right: Any, negated: bool, fields: Fields) -> Predicate:
     if not _is_column(left):
-        value = literal(left)
-        if not _is_column(right) and isinstance(value, Decimal) and isinstance(right_value := literal(right), Decimal):
+        value = literal_value(left)
+        if (
+            not _is_column(right)
+            and isinstance(value, Decimal)
+            and isinstance(right_value := literal_value(right), Decimal)
+        ):
             _check_digits([(_integer_digits(left), value), (_integer_digits(right), right_value)], 0, 0)
             outcomes = ("eq", "lte", "gte"), ("neq", "gt", "gte"), ("neq", "lt", "lte")  # generated SQL has 1 = 1
             return Junction((operator in outcomes[int(value.compare(right_value))]) ^ negated)
@@ -189,11 +195,11 @@ def _build_comparison(left: Any, operator: str, right: Any, negated: bool, field
     function = _FUNCTIONS[operator][negated]
     if _is_column(right):
         return _compare_columns(column, function, _comparable_column(right, fields))
-    if literal(right) is None:
+    if literal_value(right) is None:
         return NEVER
     if function in ("equal", "not_equal"):
-        return _build_one_of(column, [right], function == "not_equal", listed=False)
-    column, (value,) = _coerce_operands(column, [right], listed=False)
+        return _build_one_of(column, [right], function == "not_equal", is_in_list=False)
+    column, (value,) = _coerce_operands(column, [right], is_in_list=False)
     if not isinstance(value, Decimal):
         return Compare(column, function, value)
     # Round the literal to the column's scale in the direction that keeps the result.
@@ -213,8 +219,10 @@ def _compare_columns(left: Column, function: str, right: Column) -> Predicate:
     return CompareColumns(left, function, right)
 
 
-def _build_one_of(column: Column, nodes: Sequence[Any], negated: bool, *, listed: bool) -> Predicate:
-    column, values = _coerce_operands(column, [node for node in nodes if literal(node) is not None], listed=listed)
+def _build_one_of(column: Column, nodes: Sequence[Any], negated: bool, *, is_in_list: bool) -> Predicate:
+    column, values = _coerce_operands(
+        column, [node for node in nodes if literal_value(node) is not None], is_in_list=is_in_list
+    )
     if negated and len(values) < len(nodes):
         return NEVER
     if values and isinstance(values[0], Decimal):
@@ -224,13 +232,15 @@ def _build_one_of(column: Column, nodes: Sequence[Any], negated: bool, *, listed
     return OneOf(column, tuple(values), negated)
 
 
-def _coerce_operands(column: Column, nodes: Sequence[Any], *, listed: bool) -> tuple[Column, list[Any]]:
+def _coerce_operands(column: Column, nodes: Sequence[Any], *, is_in_list: bool) -> tuple[Column, list[Any]]:
     """Find the common type. One approximate number makes the whole comparison one of doubles."""
-    values = [convert(literal(node), column.type) for node in nodes]
+    values = [convert_literal(literal_value(node), column.type) for node in nodes]
     if column.type == pa.float64() or any(isinstance(value, float) for value in values):
         return replace(column, type=pa.float64()), [float(value) for value in values]
     if is_number(column.type):
-        literals = [(_integer_digits(node, listed=listed), value) for node, value in zip(nodes, values, strict=True)]
+        literals = [
+            (_integer_digits(node, is_in_list=is_in_list), value) for node, value in zip(nodes, values, strict=True)
+        ]
         if pa.types.is_decimal(column.type):
             _check_digits(literals, column.type.precision - column.type.scale, column.type.scale)
         elif all(in_range(value, pa.int64()) for value in values):
@@ -240,17 +250,17 @@ def _coerce_operands(column: Column, nodes: Sequence[Any], *, listed: bool) -> t
     return column, values
 
 
-def _integer_digits(node: Any, *, listed: bool = False) -> int:
+def _integer_digits(node: Any, *, is_in_list: bool = False) -> int:
     """Return the most digits before the decimal point that Spark reserves for an exact literal."""
-    value = literal(node)
+    value = literal_value(node)
     if not isinstance(value, Decimal):  # text that is read as a long
         return _LONG_DIGITS
-    integer_digits, scale = digits(value)
+    integer_digits, scale = count_digits(value)
     if scale or not in_range(value, pa.int64()):
         return integer_digits
     if not isinstance(node.this if isinstance(node, exp.Neg) else node, exp.Literal):
         return _LONG_DIGITS
-    return integer_digits if not listed else 10 if in_range(value, pa.int32()) else _LONG_DIGITS
+    return integer_digits if not is_in_list else 10 if in_range(value, pa.int32()) else _LONG_DIGITS
 
 
 def _check_digits(literals: Sequence[tuple[int, Decimal]], integer_digits: int, scale: int) -> None:
@@ -276,7 +286,7 @@ def _is_column(node: Any) -> bool:
 
 
 def _comparable_column(node: Any, fields: Fields) -> Column:
-    return comparable(_column_path(node), fields)
+    return resolve_comparable(_column_path(node), fields)
 
 
 def _column_path(node: Any) -> list[str]:

@@ -120,7 +120,7 @@ class Compare:
 
 
 @dataclass(frozen=True)
-class Matches:
+class TextMatch:
     """A test for a prefix, suffix or substring, given as UTF-8 bytes. `function` names it in Arrow."""
 
     column: Column
@@ -148,10 +148,10 @@ class Matches:
 class CompareColumns:
     column: Column
     function: str
-    other: Column
+    other_column: Column
 
     def mask(self, batch: pa.RecordBatch) -> pa.Array:
-        return _compare_values(self.function, self.column.values(batch), self.other.values(batch))
+        return _compare_values(self.function, self.column.values(batch), self.other_column.values(batch))
 
     def may_match(self, bounds: Bounds) -> bool:
         return True
@@ -201,49 +201,50 @@ def _normalize_floats(values: pa.Array) -> pa.Array:
 class Junction:
     """The AND of `terms` if `is_and` is true, otherwise their OR. Without terms, it is the constant `is_and`."""
 
-    every: bool
+    is_and: bool
     terms: tuple[Predicate, ...] = ()
 
     def mask(self, batch: pa.RecordBatch) -> pa.Array:
         if not self.terms:
-            return pa.repeat(self.every, batch.num_rows)
-        if not self.every or batch.num_rows < _MANY_ROWS or not isinstance(batch, pa.RecordBatch):
-            return functools.reduce(pc.and_ if self.every else pc.or_kleene, (term.mask(batch) for term in self.terms))
-        first_term, *other_terms = self._terms
+            return pa.repeat(self.is_and, batch.num_rows)
+        if not self.is_and or batch.num_rows < _MANY_ROWS or not isinstance(batch, pa.RecordBatch):
+            return functools.reduce(pc.and_ if self.is_and else pc.or_kleene, (term.mask(batch) for term in self.terms))
+        first_term, *other_terms = self._terms_by_cost
         matches = first_term.mask(batch)
         for term in other_terms:
             if not (match_count := matches.true_count):
                 break
             if match_count <= _SMALL_SHARE * len(matches) and _is_costly(term):
                 matches = matches.fill_null(False)
-                rows = batch.select(sorted({path[0] for path in paths(term)})).filter(matches)
+                rows = batch.select(sorted({path[0] for path in column_paths(term)})).filter(matches)
                 matches = pc.replace_with_mask(matches, matches, term.mask(rows).fill_null(False))
             else:
                 matches = pc.and_(matches, term.mask(batch))
         return matches
 
     @cached_property
-    def _terms(self) -> list[Predicate]:
+    def _terms_by_cost(self) -> list[Predicate]:
         """The terms of an AND and of those inside it, with the cheap ones first."""
         term_lists = (
-            term._terms if isinstance(term, Junction) and term.every and term.terms else [term] for term in self.terms
+            term._terms_by_cost if isinstance(term, Junction) and term.is_and and term.terms else [term]
+            for term in self.terms
         )
         return sorted((term for terms in term_lists for term in terms), key=_is_costly)
 
     def may_match(self, bounds: Bounds) -> bool:
-        return (all if self.every else any)(term.may_match(bounds) for term in self.terms)
+        return (all if self.is_and else any)(term.may_match(bounds) for term in self.terms)
 
 
-Predicate = IsNull | OneOf | Compare | Matches | CompareColumns | OneOfRows | Junction
+Predicate = IsNull | OneOf | Compare | TextMatch | CompareColumns | OneOfRows | Junction
 NEVER = Junction(False)
 
 
-def paths(predicate: Predicate) -> set[tuple[str, ...]]:
+def column_paths(predicate: Predicate) -> set[tuple[str, ...]]:
     """Return the columns and nested fields that a predicate reads."""
     if isinstance(predicate, Junction):
-        return {path for term in predicate.terms for path in paths(term)}
+        return {path for term in predicate.terms for path in column_paths(term)}
     if isinstance(predicate, CompareColumns):
-        return {predicate.column.path, predicate.other.path}
+        return {predicate.column.path, predicate.other_column.path}
     if isinstance(predicate, OneOfRows):
         return {column.path for column in predicate.columns}
     return {predicate.column.path}
@@ -251,7 +252,7 @@ def paths(predicate: Predicate) -> set[tuple[str, ...]]:
 
 def _is_costly(term: Predicate) -> bool:
     """Whether testing a row costs clearly more than copying its values."""
-    return isinstance(term, Junction | Matches | OneOfRows) or (isinstance(term, OneOf) and len(term.constants) > 1)
+    return isinstance(term, Junction | TextMatch | OneOfRows) or (isinstance(term, OneOf) and len(term.constants) > 1)
 
 
 def _compare_values(function: str, left: pa.Array, right: pa.Array | pa.Scalar) -> pa.Array:

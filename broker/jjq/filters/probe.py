@@ -20,25 +20,25 @@ Selection = tuple[pa.Schema, Sequence[str]]  # columns and metadata
 class Probe(NamedTuple):
     """A filtered read of the `output_columns`. `mask` evaluates the filter on a batch of the `filter_columns`."""
 
-    tested: Selection
-    wanted: Selection
+    filter_columns: Selection
+    output_columns: Selection
     mask: Callable[[pa.RecordBatch], pa.Array]
 
     def read(
         self,
         slices: Sequence[Slice],
-        matching: Callable[[Sequence[Slice], Probe], list[Slice]],
+        find_matches: Callable[[Sequence[Slice], Probe], list[Slice]],
         read: Callable[[Sequence[Slice], pa.Schema, Sequence[str]], Iterator[pa.RecordBatch]],
     ) -> Iterator[pa.RecordBatch]:
         """Read the batches that may have a match. A round without any gives an empty batch, so the caller can stop."""
-        if output_schema(*self.tested) == output_schema(*self.wanted):
-            yield from read(slices, *self.wanted)
+        if output_schema(*self.filter_columns) == output_schema(*self.output_columns):
+            yield from read(slices, *self.output_columns)
             return
         for round_slices in _split_into_rounds(slices):
-            if matching_slices := matching(round_slices, self):
-                yield from read(matching_slices, *self.wanted)
+            if matching_slices := find_matches(round_slices, self):
+                yield from read(matching_slices, *self.output_columns)
             else:
-                yield pa.RecordBatch.from_pylist([], output_schema(*self.wanted))
+                yield pa.RecordBatch.from_pylist([], output_schema(*self.output_columns))
 
 
 def is_worth_probing(log_slice: Slice) -> bool:

@@ -11,9 +11,9 @@ from typing import Any, NamedTuple, Protocol
 import pyarrow as pa
 
 from jjq.base.clock import to_us
-from jjq.filters.predicates import Compare, IsNull, Junction, OneOf, Predicate, paths
+from jjq.filters.predicates import Compare, IsNull, Junction, OneOf, Predicate, column_paths
 from jjq.format import fields
-from jjq.format.statistics import Bounds, Test
+from jjq.format.statistics import Bounds, ColumnTest
 from jjq.model import Slice
 
 _LOWEST = -(2**63)
@@ -23,7 +23,7 @@ _METADATA = ("_topic", "_partition", "_offset", "_timestamp", "_key", "_headers"
 
 
 @dataclass(frozen=True)
-class _Test:
+class _PredicateTest:
     column: str
     predicate: Predicate
 
@@ -31,13 +31,16 @@ class _Test:
         return self.predicate.may_match(bounds)
 
 
-def decide(tests: Sequence[Test], bounds_by_column: Mapping[str, Bounds | None]) -> bool | None:
+def decide_from_statistics(tests: Sequence[ColumnTest], bounds_by_column: Mapping[str, Bounds | None]) -> bool | None:
     """Return False if no row of a file can pass all tests, True if every row does, and None if its batches must tell."""
     pairs = [(test, bounds_by_column.get(test.column)) for test in tests]
     if any(bounds and not test.may_match(bounds) for test, bounds in pairs):
         return False
     return (
-        all(bounds and isinstance(test, _Test) and _must_match(test.predicate, bounds) for test, bounds in pairs)
+        all(
+            bounds and isinstance(test, _PredicateTest) and _must_match(test.predicate, bounds)
+            for test, bounds in pairs
+        )
         or None
     )
 
@@ -45,7 +48,7 @@ def decide(tests: Sequence[Test], bounds_by_column: Mapping[str, Bounds | None])
 def _must_match(predicate: Predicate, bounds: Bounds) -> bool:
     """Return whether the statistics prove that every row matches the predicate."""
     if isinstance(predicate, Junction):
-        return (all if predicate.every else any)(_must_match(term, bounds) for term in predicate.terms)
+        return (all if predicate.is_and else any)(_must_match(term, bounds) for term in predicate.terms)
     if isinstance(predicate, IsNull):
         return bounds.nulls == (0 if predicate.negated else bounds.rows)
     if bounds.nulls or not (isinstance(predicate, Compare) or bounds.low == bounds.high):
@@ -55,11 +58,11 @@ def _must_match(predicate: Predicate, bounds: Bounds) -> bool:
     )
 
 
-class Statistics(Protocol):
+class StatisticsReader(Protocol):
     """The part of `TopicReader` that pruning uses."""
 
     def within(self, slices: Sequence[Slice], since: int, until: int) -> list[Slice]: ...
-    def where(self, slices: Sequence[Slice], tests: Sequence[Test]) -> list[Slice]: ...
+    def where(self, slices: Sequence[Slice], tests: Sequence[ColumnTest]) -> list[Slice]: ...
 
 
 class Filter(NamedTuple):
@@ -69,13 +72,13 @@ class Filter(NamedTuple):
     """
 
     predicate: Predicate
-    stored: Mapping[str, str]
+    stored_names: Mapping[str, str]
 
-    def prune(self, slices: Sequence[Slice], reader: Statistics) -> list[Slice]:
+    def prune(self, slices: Sequence[Slice], reader: StatisticsReader) -> list[Slice]:
         """Return the parts of the slices that may have a match. Each partition's slices are together and in order."""
-        return _prune_slices(self.predicate, list(slices), reader, self.stored)
+        return _prune_slices(self.predicate, list(slices), reader, self.stored_names)
 
-    def prune_all(self, partitions: Iterable[Sequence[Slice]], reader: Statistics) -> list[list[Slice]]:
+    def prune_all(self, partitions: Iterable[Sequence[Slice]], reader: StatisticsReader) -> list[list[Slice]]:
         """`prune` for the slices of several partitions, in as many round trips as for one partition."""
         slice_lists = list(partitions)
         partition_numbers = [slices[0].partition for slices in slice_lists if slices]
@@ -88,7 +91,7 @@ class Filter(NamedTuple):
 
 def conjuncts(predicate: Predicate) -> Iterator[Predicate]:
     """Yield the terms of an AND, or any other predicate itself."""
-    if isinstance(predicate, Junction) and predicate.every:
+    if isinstance(predicate, Junction) and predicate.is_and:
         for term in predicate.terms:
             yield from conjuncts(term)
     else:
@@ -96,14 +99,14 @@ def conjuncts(predicate: Predicate) -> Iterator[Predicate]:
 
 
 def _prune_slices(
-    predicate: Predicate, slices: list[Slice], reader: Statistics, stored_names: Mapping[str, str]
+    predicate: Predicate, slices: list[Slice], reader: StatisticsReader, stored_names: Mapping[str, str]
 ) -> list[Slice]:
     """Apply the terms that cost least first: metadata, then all terms on one column together, then the other ORs."""
     terms = [(_only_column(term, stored_names), term) for term in conjuncts(predicate)]
     for name, (column, term) in itertools.product(_METADATA, terms):
         if column == name:
             slices = _prune_term(term, column, slices, reader, stored_names)
-    tests = [_Test(column, term) for column, term in terms if column is not None and column not in _METADATA]
+    tests = [_PredicateTest(column, term) for column, term in terms if column is not None and column not in _METADATA]
     if tests and slices:
         slices = reader.where(slices, tests)
     for column, term in terms:
@@ -114,15 +117,15 @@ def _prune_slices(
 
 def _only_column(predicate: Predicate, stored_names: Mapping[str, str]) -> str | None:
     """The name of the statistics that a predicate needs, if it reads exactly one column or field."""
-    used_paths = list(paths(predicate))
+    used_paths = list(column_paths(predicate))
     if len(used_paths) != 1 or used_paths[0][0] not in stored_names:
         return None
     column, *nested_names = used_paths[0]
-    return fields.name_of((stored_names[column], *nested_names))
+    return fields.statistics_name((stored_names[column], *nested_names))
 
 
 def _prune_term(
-    term: Predicate, column: str | None, slices: list[Slice], reader: Statistics, stored_names: Mapping[str, str]
+    term: Predicate, column: str | None, slices: list[Slice], reader: StatisticsReader, stored_names: Mapping[str, str]
 ) -> list[Slice]:
     if not slices:
         return slices

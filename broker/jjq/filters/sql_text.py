@@ -8,7 +8,7 @@ def quote_name(name: str) -> str:
     return "`" + name.replace("`", "``") + "`"
 
 
-def literal(value: object) -> str:
+def format_literal(value: object) -> str:
     """Format a value as an SQL literal. Raises ValueError for a value that has none."""
     if isinstance(value, int):  # including booleans
         return str(value)

@@ -13,31 +13,33 @@ from jjq.columns.schema import SYSTEM_COLUMNS
 from jjq.errors import DamagedSegment
 from jjq.format import codec as fmt
 from jjq.format.codec import NO_TS
-from jjq.format.fields import leaves, path_of, values_at
-from jjq.format.mapping import mapped
+from jjq.format.fields import leaves_by_name, path_of, values_at
+from jjq.format.mapping import map_file
 from jjq.format.sealed import SealedReader
 from jjq.format.shifted_arrays import find_damage
 from jjq.format.statistics import bounds_match
-from jjq.format.stream import damaged
+from jjq.format.stream import segment_damage_error
 from jjq.model import Segment
 
 _CHUNK_BYTES = 8 << 20
 
-Tick = Callable[[int], None]  # receives the number of newly checked bytes
+ProgressCallback = Callable[[int], None]  # receives the number of newly checked bytes
 
 
 def ignore_bytes(_: int) -> None:
     pass
 
 
-def check_sealed(directory: Path, segment: Segment, schema: pa.Schema, tick: Tick = ignore_bytes) -> None:
+def check_sealed(
+    directory: Path, segment: Segment, schema: pa.Schema, on_progress: ProgressCallback = ignore_bytes
+) -> None:
     """Check a sealed file's length, checksums, encoding, row counts, timestamps and statistics."""
     reader = SealedReader(directory, segment, schema)
 
     def damage_error(reason: str) -> DamagedSegment:
-        return damaged(reader.path, 0, (segment.base, segment.end), reason)
+        return segment_damage_error(reader.path, 0, (segment.base, segment.end), reason)
 
-    if prefix_crc(reader.path, segment.length, tick) != segment.crc:
+    if prefix_crc(reader.path, segment.length, on_progress) != segment.crc:
         # Check each batch to locate the damage.
         errors = [error for number in range(len(reader)) if (error := _find_batch_damage(reader, number)) is not None]
         if errors:
@@ -52,10 +54,10 @@ def check_sealed(directory: Path, segment: Segment, schema: pa.Schema, tick: Tic
     next_offset = segment.base
     min_ts = 1 << 62
     max_ts = NO_TS
-    declared_bounds = {name: reader.bounds(name) for name in leaves(list(schema)[SYSTEM_COLUMNS:])}
+    declared_bounds = {name: reader.batch_bounds(name) for name in leaves_by_name(list(schema)[SYSTEM_COLUMNS:])}
     for number, (base_offset, batch) in enumerate(reader.scan(segment.base, segment.end)):
         if reason := find_damage(batch):
-            raise reader.damaged(reason, number)
+            raise reader.damage_error(reason, number)
         bounds = time_range(batch.column(0).cast(pa.int64()))
         field = reader.field(number)
         if base_offset != next_offset or (field.min_ts, field.max_ts) != bounds or not reader.matches_footer(number):
@@ -68,7 +70,7 @@ def check_sealed(directory: Path, segment: Segment, schema: pa.Schema, tick: Tic
         next_offset += batch.num_rows
         min_ts = min(min_ts, bounds[0])
         max_ts = max(max_ts, bounds[1])
-    check_row(segment, next_offset, min_ts, max_ts, damage_error)
+    check_catalog_row(segment, next_offset, min_ts, max_ts, damage_error)
 
 
 def _find_batch_damage(reader: SealedReader, number: int) -> DamagedSegment | None:
@@ -79,7 +81,7 @@ def _find_batch_damage(reader: SealedReader, number: int) -> DamagedSegment | No
     return None
 
 
-def check_row(
+def check_catalog_row(
     segment: Segment, end: int, min_ts: int, max_ts: int, damage_error: Callable[[str], DamagedSegment]
 ) -> None:
     """Check that a segment's catalog row has the end offset and timestamps that were found in its file."""
@@ -95,12 +97,12 @@ def time_range(stamps: pa.Array) -> tuple[int, int]:
     return extremes["min"].as_py(), extremes["max"].as_py()
 
 
-def prefix_crc(path: Path, length: int, tick: Tick) -> int:
+def prefix_crc(path: Path, length: int, on_progress: ProgressCallback) -> int:
     """CRC32C of the first `length` bytes."""
-    data = mapped(path)
+    data = map_file(path)
     crc = int(fmt.crc32c(b""))
     for position in range(0, min(length, len(data)), _CHUNK_BYTES):
         chunk = data.slice(position, min(_CHUNK_BYTES, length - position))
         crc = fmt.crc32c(chunk, crc)
-        tick(len(chunk))
+        on_progress(len(chunk))
     return crc

@@ -9,7 +9,7 @@ from __future__ import annotations
 import pyarrow as pa
 
 
-def clipped(batch: pa.RecordBatch) -> pa.RecordBatch:
+def clip_buffers(batch: pa.RecordBatch) -> pa.RecordBatch:
     """The same rows, in buffers that end with the last of them. Only nested columns are copied."""
     if not batch.num_rows or batch.get_total_buffer_size() == batch.nbytes:
         return batch

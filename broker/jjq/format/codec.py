@@ -21,8 +21,8 @@ from crc32c import crc32c as crc32c
 
 from jjq.base.checks import counted
 from jjq.format import flatbuffers
-from jjq.format.clipping import clipped
-from jjq.format.shifted_arrays import normalised
+from jjq.format.clipping import clip_buffers
+from jjq.format.shifted_arrays import normalise_offsets
 
 FIELD_KEY = b"jjq"
 NO_PRODUCER = (b"", 0)  # no producer ID or sequence number; see `jjq.directory.log.deduplication`
@@ -30,9 +30,9 @@ FORMAT_VERSION = 1
 
 # magic, version, partition, flags, topic, base, rows, synced_to, appended_at, producer, sequence; then the CRC, which is
 # a base64 group of its own so that it can be written last
-ACTIVE = struct.Struct("<3sBHH16sqIqq6sq")
+ACTIVE_FIELD = struct.Struct("<3sBHH16sqIqq6sq")
 ACTIVE_CRC = struct.Struct("<2xI")
-ACTIVE_CHARS = (ACTIVE.size + ACTIVE_CRC.size) * 4 // 3
+ACTIVE_CHARS = (ACTIVE_FIELD.size + ACTIVE_CRC.size) * 4 // 3
 CRC_CHARS = 8
 NO_CRC = b"A" * CRC_CHARS
 _UNCOMPRESSED = pa.ipc.IpcWriteOptions()  # without options, pyarrow reads the environment for every message
@@ -62,7 +62,7 @@ class EncodedMessage(NamedTuple):
     producer: bytes = b""
     sequence: int = 0
 
-    def stamped(self, ts: int) -> EncodedMessage:
+    def with_timestamp(self, ts: int) -> EncodedMessage:
         """Set all timestamps, which form the first part of the body, to `ts` microseconds."""
         stamps = struct.pack("<q", ts) * self.rows
         return self._replace(body=(stamps, *self.body[1:]), min_ts=ts, max_ts=ts)
@@ -86,13 +86,13 @@ def stream_head(schema: pa.Schema) -> bytes:
     return bytes(schema.serialize().to_pybytes())
 
 
-def tight(batch: pa.RecordBatch) -> pa.RecordBatch:
+def compact_slice(batch: pa.RecordBatch) -> pa.RecordBatch:
     """Copy a sliced batch if its message would be wrong or include unrelated data.
 
     For a slice with no strings in its lists, Arrow writes the strings of the entire parent column, so each batch could
     be as large as the table.
     """
-    batch = normalised(batch)
+    batch = normalise_offsets(batch)
     size = pa.ipc.get_record_batch_size(batch)
     if size < _LOOSE_BYTES or size <= 1.25 * batch.nbytes:
         return batch
@@ -110,7 +110,7 @@ def encode(
 ) -> EncodedMessage:
     """A batch as an IPC message with room for its field."""
     schema = batch.schema
-    batch = clipped(tight(batch))
+    batch = clip_buffers(compact_slice(batch))
     start = schema.serialize().size
     # Allocate up front, because a growing stream would copy a large batch several times.
     size = pa.ipc.get_record_batch_size(batch)
@@ -122,7 +122,9 @@ def encode(
     writer = pa.ipc.new_stream(sink, schema, options=options)
     writer.write_batch(batch, custom_metadata={FIELD_KEY: placeholder})
     stream = buffer.slice(0, sink.tell())
-    head_end = start + flatbuffers.PREFIX + flatbuffers.metadata_length(stream[start : start + flatbuffers.PREFIX])
+    head_end = (
+        start + flatbuffers.PREFIX_BYTES + flatbuffers.metadata_length(stream[start : start + flatbuffers.PREFIX_BYTES])
+    )
     head = bytearray(stream[start:head_end])
     # The first column has no nulls and eight bytes a row, so its data are the first bytes of the body.
     stamps_end = head_end + (8 * batch.num_rows if options is _UNCOMPRESSED else 0)
@@ -136,7 +138,7 @@ def fill_field(message: EncodedMessage, field: ActiveField) -> bytes:
     field_start = message.field_at
     end = field_start + ACTIVE_CHARS
     topic, partition, base_offset, rows, synced_to, appended_at, _, _ = field
-    field_bytes = ACTIVE.pack(
+    field_bytes = ACTIVE_FIELD.pack(
         MAGIC_ACTIVE,
         FORMAT_VERSION,
         partition,
@@ -164,16 +166,16 @@ def _field_position(head: Any, magic: bytes) -> int:
     return position
 
 
-def check_active(head: bytes, body: pa.Buffer) -> ActiveField:
+def read_active_field(head: bytes, body: pa.Buffer) -> ActiveField:
     """Verify a message and return its field. Raises NotAMessage."""
     field_start = _field_position(head, MAGIC_ACTIVE)
     end = field_start + ACTIVE_CHARS
     try:
         field_bytes = a2b_base64(head[field_start:end], strict_mode=True)
         _, version, partition, _, topic, base_offset, rows, synced_to, appended_at, producer, sequence = (
-            ACTIVE.unpack_from(field_bytes)
+            ACTIVE_FIELD.unpack_from(field_bytes)
         )
-        (crc,) = ACTIVE_CRC.unpack_from(field_bytes, ACTIVE.size)
+        (crc,) = ACTIVE_CRC.unpack_from(field_bytes, ACTIVE_FIELD.size)
     except (ValueError, struct.error) as error:
         raise flatbuffers.NotAMessage("the message's field is damaged") from error
     # The CRC does not cover its own characters, so require their canonical encoding.
@@ -236,19 +238,19 @@ ENTRY_MIN_TS = struct.Struct("<40xq32x")  # extracts `min_ts` from an entry
 
 # The CRC32C of any bytes followed by their own CRC. Each entry's CRC is seeded with it, so one pass verifies a run of
 # entries.
-RESIDUE = crc32c(struct.pack("<I", crc32c(b"jjq")), crc32c(b"jjq"))
+CRC_RESIDUE = crc32c(struct.pack("<I", crc32c(b"jjq")), crc32c(b"jjq"))
 NO_TS = -(1 << 63)
 
 
 def pack_entry(entry: tuple[int, ...]) -> bytes:
     """Pack an entry and append its CRC."""
     entry_bytes = ENTRY.pack(*entry)
-    return entry_bytes + crc32c(entry_bytes, RESIDUE).to_bytes(4, "little")
+    return entry_bytes + crc32c(entry_bytes, CRC_RESIDUE).to_bytes(4, "little")
 
 
 def entries_valid(data: bytes) -> bool:
     """Whether the data consists of complete, valid entries."""
-    return len(data) % ENTRY_SIZE == 0 and (not data or crc32c(data, RESIDUE) == RESIDUE)
+    return len(data) % ENTRY_SIZE == 0 and (not data or crc32c(data, CRC_RESIDUE) == CRC_RESIDUE)
 
 
 # Skips the NamedTuple's Python constructor, because an index may have a hundred thousand entries.
@@ -274,9 +276,9 @@ def valid_prefix(data: bytes) -> list[IndexEntry]:
     return unpack_entries(entry_bytes[:valid_end])
 
 
-def reuse(message: pa.Buffer, field: ActiveField, entry: IndexEntry) -> EncodedMessage:
+def reuse_message(message: pa.Buffer, field: ActiveField, entry: IndexEntry) -> EncodedMessage:
     """Prepare a verified message of an active file to be appended to another one."""
-    head_length = flatbuffers.PREFIX + flatbuffers.metadata_length(message[: flatbuffers.PREFIX])
+    head_length = flatbuffers.PREFIX_BYTES + flatbuffers.metadata_length(message[: flatbuffers.PREFIX_BYTES])
     head = bytearray(message[:head_length])
     body = (message[head_length:],)
     field_at = _field_position(head, MAGIC_ACTIVE)
@@ -311,16 +313,16 @@ def _pack_sealed(crc: int, field: SealedField) -> bytes:
 
 
 @functools.lru_cache(maxsize=1024)
-def buffers_of(field_type: pa.DataType) -> int:
+def count_buffers(field_type: pa.DataType) -> int:
     """How many buffers a column of this type has in a message, children included."""
     if pa.types.is_null(field_type):
         return 0
     if pa.types.is_map(field_type):
-        return 3 + buffers_of(field_type.key_type) + buffers_of(field_type.item_type)
+        return 3 + count_buffers(field_type.key_type) + count_buffers(field_type.item_type)
     if pa.types.is_list(field_type):
-        return 2 + buffers_of(field_type.value_type)
+        return 2 + count_buffers(field_type.value_type)
     if pa.types.is_struct(field_type):
-        return 1 + sum(buffers_of(field_type.field(i).type) for i in range(field_type.num_fields))
+        return 1 + sum(count_buffers(field_type.field(i).type) for i in range(field_type.num_fields))
     if pa.types.is_binary(field_type) or pa.types.is_string(field_type):
         return 3
     return 2
@@ -328,7 +330,7 @@ def buffers_of(field_type: pa.DataType) -> int:
 
 def first_buffers(schema: pa.Schema) -> tuple[int, ...]:
     """The index of each column's first buffer, followed by the total number of buffers."""
-    return tuple(accumulate((buffers_of(field.type) for field in schema), initial=0))
+    return tuple(accumulate((count_buffers(field.type) for field in schema), initial=0))
 
 
 def column_ranges(head: Any, body_length: int, first_buffers: Sequence[int]) -> list[tuple[int, int]]:
@@ -350,7 +352,7 @@ def fill_sealed_field(message: EncodedMessage, first_row: int, first_buffers: Se
     message.head[field_start:end] = _pack_sealed(crc32c(bytes(message.head)), field)
 
 
-def check_sealed(head: bytes, columns: int) -> SealedField:
+def read_sealed_field(head: bytes, columns: int) -> SealedField:
     """Verify a sealed batch's metadata, but not its columns, and return its field. Raises NotAMessage."""
     field_start = _field_position(head, _MAGIC_SEALED)
     end = field_start + _sealed_chars(columns)

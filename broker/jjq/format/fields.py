@@ -14,7 +14,7 @@ FieldPath = tuple[str, ...]
 _NESTED = "_jjq_"  # reserved, so no column's name starts with it
 
 
-def name_of(path: Sequence[str]) -> str:
+def statistics_name(path: Sequence[str]) -> str:
     """The name under which a column or nested field has its statistics."""
     return path[0] if len(path) == 1 else _NESTED + json.dumps(list(path), separators=(",", ":"))
 
@@ -27,17 +27,17 @@ def path_of(name: str) -> FieldPath:
     return (name,)
 
 
-def walk(fields: Iterable[pa.Field], parent: FieldPath = ()) -> Iterator[tuple[FieldPath, pa.Field]]:
+def walk_fields(fields: Iterable[pa.Field], parent: FieldPath = ()) -> Iterator[tuple[FieldPath, pa.Field]]:
     """Yield each field, and after a struct its own fields. A message has their buffers in this order."""
     for field in fields:
         yield (path := (*parent, field.name)), field
         if pa.types.is_struct(field.type):
-            yield from walk(field.type, path)
+            yield from walk_fields(field.type, path)
 
 
-def leaves(schema: Iterable[pa.Field]) -> dict[str, pa.Field]:
+def leaves_by_name(schema: Iterable[pa.Field]) -> dict[str, pa.Field]:
     """Return the columns and nested fields that are not structs, by the names of their statistics."""
-    return {name_of(path): field for path, field in walk(schema) if not pa.types.is_struct(field.type)}
+    return {statistics_name(path): field for path, field in walk_fields(schema) if not pa.types.is_struct(field.type)}
 
 
 def values_at(batch: pa.RecordBatch, path: Sequence[str]) -> pa.Array:
@@ -48,21 +48,25 @@ def values_at(batch: pa.RecordBatch, path: Sequence[str]) -> pa.Array:
     return array
 
 
-def narrowed(schema: Iterable[pa.Field], paths: Iterable[FieldPath], tested: Iterable[FieldPath] = ()) -> pa.Schema:
+def select_field_paths(
+    schema: Iterable[pa.Field], paths: Iterable[FieldPath], tested_paths: Iterable[FieldPath] = ()
+) -> pa.Schema:
     """The schema with only the columns and fields at these paths. Names match in any case, as they do in conversions.
 
     A filter can only test a struct for null, so a struct in `tested_paths` keeps just one field. So does a struct that
     has none of the requested fields.
     """
     subpaths: dict[str, tuple[list[FieldPath], list[FieldPath]]] = {}
-    for kind, path_group in enumerate((paths, tested)):
+    for kind, path_group in enumerate((paths, tested_paths)):
         for path in filter(None, path_group):
             subpaths.setdefault(path[0].lower(), ([], []))[kind].append(path[1:])
 
     def narrow(field: pa.Field, paths: list[FieldPath], tested: list[FieldPath]) -> pa.Field:
         if not pa.types.is_struct(field.type) or () in paths:
             return field
-        children = narrowed(field.type, paths, tested) or narrowed(field.type, (), [(field.type[0].name,)])
+        children = select_field_paths(field.type, paths, tested) or select_field_paths(
+            field.type, (), [(field.type[0].name,)]
+        )
         return field.with_type(pa.struct(list(children)))
 
     return pa.schema(
@@ -72,4 +76,4 @@ def narrowed(schema: Iterable[pa.Field], paths: Iterable[FieldPath], tested: Ite
 
 def leaf_paths(schema: Iterable[pa.Field]) -> list[FieldPath]:
     """Return the paths of all fields that are not structs. `select_field_paths` selects them in another schema."""
-    return [path for path, field in walk(schema) if not pa.types.is_struct(field.type)]
+    return [path for path, field in walk_fields(schema) if not pa.types.is_struct(field.type)]

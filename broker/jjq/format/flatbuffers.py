@@ -15,7 +15,7 @@ _U16 = struct.Struct("<H")
 _U32 = struct.Struct("<I")
 _I64 = struct.Struct("<q")
 
-PREFIX = 8  # an encapsulated message begins with 0xFFFFFFFF and its metadata's length
+PREFIX_BYTES = 8  # an encapsulated message begins with 0xFFFFFFFF and its metadata's length
 CONTINUATION = b"\xff\xff\xff\xff"
 END_OF_STREAM = CONTINUATION + b"\0\0\0\0"
 BLOCK_SIZE = 24  # Block: offset int64, metaDataLength int32, padding, bodyLength int64
@@ -65,7 +65,7 @@ def metadata_length(prefix: Any) -> int:
 def batch_layout(head: Any) -> BatchLayout:
     """The layout of a record batch message's `head` (prefix and metadata); raises NotAMessage."""
     try:
-        message = _deref(head, PREFIX)
+        message = _deref(head, PREFIX_BYTES)
         kind = _slot(head, message, 1)
         if not kind or head[kind] != RECORD_BATCH:
             raise NotAMessage("not a record batch")
@@ -89,7 +89,7 @@ def batch_layout(head: Any) -> BatchLayout:
 def body_length(head: Any) -> int:
     """Bytes of body after the metadata of any message; raises NotAMessage."""
     try:
-        slot = _slot(head, _deref(head, PREFIX), 3)
+        slot = _slot(head, _deref(head, PREFIX_BYTES), 3)
         length = int(_I64.unpack_from(head, slot)[0]) if slot else 0
     except (struct.error, IndexError) as error:
         raise NotAMessage(str(error)) from error
@@ -100,7 +100,7 @@ def body_length(head: Any) -> int:
 
 def is_compressed(head: Any) -> bool:
     """Whether a record batch's buffers are compressed."""
-    return _slot(head, _deref(head, _slot(head, _deref(head, PREFIX), 2)), 3) != 0
+    return _slot(head, _deref(head, _slot(head, _deref(head, PREFIX_BYTES), 2)), 3) != 0
 
 
 def unpacked_bytes(metadata: Any, body: Any) -> int:
@@ -139,7 +139,7 @@ def buffer_starts(head: Any, layout: BatchLayout) -> tuple[int, ...]:
         raise NotAMessage(str(error)) from error
 
 
-def selected(head: bytes, nodes: Sequence[int], groups: Sequence[range], lengths: Sequence[int]) -> bytearray:
+def select_buffers(head: bytes, nodes: Sequence[int], groups: Sequence[range], lengths: Sequence[int]) -> bytearray:
     """Copy a verified head, keeping only some nodes and groups of buffers.
 
     The copy describes a body in which the groups are contiguous and have the given `lengths`.

@@ -16,20 +16,20 @@ from itertools import accumulate, count, pairwise
 import pyarrow as pa
 
 from jjq.format import codec, flatbuffers
-from jjq.format.fields import name_of, walk
+from jjq.format.fields import statistics_name, walk_fields
 
 KEY = b"jjq-layout"  # in the footer's custom metadata
 SMALL_FILE_BYTES = 256 << 10  # a smaller file is fetched in one request, so its footer omits KEY
 
-Columns = tuple[int, ...]
-Range = tuple[int, int]
+FieldNumbers = tuple[int, ...]
+ByteRange = tuple[int, int]
 
 
-def join_ranges(ranges: Iterable[Range], gap: int, most: int) -> list[Range]:
+def join_ranges(ranges: Iterable[ByteRange], gap_bytes: int, max_ranges: int) -> list[ByteRange]:
     """Cover ascending ranges with at most `max_ranges`, which leave out the widest gaps of more than `gap_bytes`."""
     nonempty_ranges = [(start, end) for start, end in ranges if start < end]
-    gaps = [(before[1], after[0]) for before, after in pairwise(nonempty_ranges) if after[0] - before[1] > gap]
-    widest_gaps = sorted(sorted(gaps, key=lambda hole: hole[0] - hole[1])[: most - 1])
+    gaps = [(before[1], after[0]) for before, after in pairwise(nonempty_ranges) if after[0] - before[1] > gap_bytes]
+    widest_gaps = sorted(sorted(gaps, key=lambda hole: hole[0] - hole[1])[: max_ranges - 1])
     edges = (
         [nonempty_ranges[0][0], *(edge for hole in widest_gaps for edge in hole), nonempty_ranges[-1][1]]
         if nonempty_ranges
@@ -43,24 +43,24 @@ def pack(entries: Iterable[bytes]) -> bytes:
     return base64.b64encode(zlib.compress(b"".join(entries), 1))
 
 
-class Layout:
+class FieldLayout:
     """The fields of one schema. Get it from `layout_of`."""
 
     def __init__(self, head: bytes) -> None:
         self._schema = pa.ipc.read_schema(pa.py_buffer(head))
-        fields = list(walk(self._schema))
+        fields = list(walk_fields(self._schema))
         self.paths = [path for path, _ in fields]
-        self.named = {name_of(path): field.with_name(name_of(path)) for path, field in fields}
+        self.fields_by_name = {statistics_name(path): field.with_name(statistics_name(path)) for path, field in fields}
         self.column_of = list(accumulate((len(path) == 1 for path in self.paths[1:]), initial=0))
         own_types = [pa.struct([]) if pa.types.is_struct(field.type) else field.type for _, field in fields]
         self._first_nodes = tuple(accumulate(map(_count_nodes, own_types), initial=0))
-        self._first_buffers = tuple(accumulate(map(codec.buffers_of, own_types), initial=0))
+        self._first_buffers = tuple(accumulate(map(codec.count_buffers, own_types), initial=0))
         self.column_buffers = codec.first_buffers(self._schema)
         self.has_structs = len(fields) > len(self._schema)
         self._crcs = struct.Struct(f"<{len(fields) * self.has_structs}I")  # without structs, the head's CRCs suffice
         self._stream_head = functools.lru_cache(maxsize=8)(self._make_stream_head)
 
-    def ranges(self, head: bytes, body_length: int) -> list[Range]:
+    def ranges(self, head: bytes, body_length: int) -> list[ByteRange]:
         """Each field's bytes in the body."""
         return codec.column_ranges(head, body_length, self._first_buffers)
 
@@ -81,16 +81,20 @@ class Layout:
     def crcs(self, entry: bytes) -> tuple[int, ...]:
         return self._crcs.unpack_from(entry, len(entry) - self._crcs.size)
 
-    def decode(self, head: bytes, columns: Columns, data: Sequence[pa.Buffer]) -> pa.RecordBatch:
+    def decode(self, head: bytes, columns: FieldNumbers, data: Sequence[pa.Buffer]) -> pa.RecordBatch:
         """Decode some fields from their bytes. pyarrow cannot select nested ones, so this builds a shorter message."""
         nodes = [node for i in columns for node in range(*self._first_nodes[i : i + 2])]
         buffers = [range(*self._first_buffers[i : i + 2]) for i in columns]
-        chunks = [self._stream_head(columns), flatbuffers.selected(head, nodes, buffers, list(map(len, data))), *data]
+        chunks = [
+            self._stream_head(columns),
+            flatbuffers.select_buffers(head, nodes, buffers, list(map(len, data))),
+            *data,
+        ]
         stream = pa.allocate_buffer(sum(map(len, chunks)))
         pa.FixedSizeBufferWriter(stream).writelines(chunks)
         return pa.ipc.open_stream(stream, options=pa.ipc.IpcReadOptions(use_threads=False)).read_next_batch()
 
-    def _make_stream_head(self, columns: Columns) -> bytes:
+    def _make_stream_head(self, columns: FieldNumbers) -> bytes:
         selected_numbers = set(columns)
         numbers = count()
 
@@ -104,10 +108,10 @@ class Layout:
         return codec.stream_head(pa.schema(list(select_fields(self._schema))))
 
 
-_layouts = functools.lru_cache(maxsize=256)(Layout)
+_layouts = functools.lru_cache(maxsize=256)(FieldLayout)
 
 
-def layout_of(schema: pa.Schema) -> Layout:
+def layout_of(schema: pa.Schema) -> FieldLayout:
     return _layouts(codec.stream_head(schema))
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pyarrow as pa
 
 from jjq.format import codec, flatbuffers
-from jjq.format.mapping import mapped
+from jjq.format.mapping import map_file
 from jjq.format.sealed import COMPRESSED_ROWS, MAGIC, SEALED_BATCH_BYTES, TAIL, SealedReader, SealedWriter, rebatch
 from jjq.model import Segment
 
@@ -88,7 +88,7 @@ class LocalWriter(SealedWriter):
 
 
 def _plain_bytes(message: codec.EncodedMessage) -> int:
-    return flatbuffers.unpacked_bytes(message.head[flatbuffers.PREFIX :], message.body[-1])
+    return flatbuffers.unpacked_bytes(message.head[flatbuffers.PREFIX_BYTES :], message.body[-1])
 
 
 def predates_compression(file: SealedReader) -> bool:
@@ -99,13 +99,13 @@ def predates_compression(file: SealedReader) -> bool:
 def read_plain_length(path: Path, segment: Segment) -> int | None:
     """Return a sealed file's plain length, or None if the file is missing or damaged. Its readers report that."""
     try:
-        data = mapped(path)
+        data = map_file(path)
         if len(data) != segment.length:
             return None
         footer_end = len(data) - len(TAIL) - 4
         (footer_length,) = struct.unpack_from("<i", data, footer_end)
         footer_start = footer_end - footer_length
-        schema_start = len(MAGIC) + flatbuffers.PREFIX
+        schema_start = len(MAGIC) + flatbuffers.PREFIX_BYTES
         head = data[: schema_start + flatbuffers.metadata_length(data[len(MAGIC) : schema_start])]
         tail = data[footer_start - len(flatbuffers.END_OF_STREAM) :]
     except (OSError, IndexError, struct.error, flatbuffers.NotAMessage):

@@ -10,7 +10,7 @@ from pathlib import Path
 import pyarrow as pa
 
 
-def mapped(path: Path) -> pa.Buffer:
+def map_file(path: Path) -> pa.Buffer:
     """Map an entire file. Raises OSError, including for anything but a regular file."""
     if not stat.S_ISREG(os.stat(path).st_mode):  # opening a pipe would block
         raise OSError(errno.EINVAL, "not a regular file", str(path))

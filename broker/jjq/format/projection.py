@@ -8,11 +8,11 @@ from collections.abc import Sequence
 import pyarrow as pa
 
 from jjq.columns import compute as pc
-from jjq.columns.buffers import binaries, integers
-from jjq.columns.evolution import as_version
+from jjq.columns.buffers import binary_array, integer_array
+from jjq.columns.evolution import convert_to_version
 from jjq.columns.schema import METADATA_TYPES
-from jjq.format.fields import leaf_paths, narrowed, walk
-from jjq.format.layout import Columns, layout_of
+from jjq.format.fields import leaf_paths, select_field_paths, walk_fields
+from jjq.format.layout import FieldNumbers, layout_of
 from jjq.model import Slice
 
 _CACHED_ROWS = 1 << 15  # constant columns up to this length are cached
@@ -24,33 +24,38 @@ def output_schema(user_schema: pa.Schema, metadata: Sequence[str]) -> pa.Schema:
     return pa.schema([*user_schema, *(pa.field(name, METADATA_TYPES[name]) for name in metadata)])
 
 
-def columns_of(physical: pa.Schema, user_schema: pa.Schema, metadata: Sequence[str]) -> Columns | None:
+def fields_to_read(physical_schema: pa.Schema, user_schema: pa.Schema, metadata: Sequence[str]) -> FieldNumbers | None:
     """The fields to read (at least one), or None for all. A struct in `user_schema` may omit some of its fields."""
-    layout = layout_of(physical)
+    layout = layout_of(physical_schema)
     names = {*user_schema.names, *metadata}
     columns = [number for number, path in enumerate(layout.paths) if path[0] in names]
     if layout.has_structs:
-        used_paths = {path for path, _ in walk(narrowed(physical, [*leaf_paths(user_schema), *zip(metadata)]))}
+        used_paths = {
+            path
+            for path, _ in walk_fields(select_field_paths(physical_schema, [*leaf_paths(user_schema), *zip(metadata)]))
+        }
         columns = [number for number in columns if layout.paths[number] in used_paths]
     return None if len(columns) == len(layout.paths) else tuple(columns) or (0,)
 
 
 def project(
     batch: pa.RecordBatch,
-    physical: pa.Schema,
+    physical_schema: pa.Schema,
     base_offset: int,
     log_slice: Slice,
     user_schema: pa.Schema,
     metadata: Sequence[str],
-    output: pa.Schema,
+    result_schema: pa.Schema,
 ) -> pa.RecordBatch:
     """Select the requested columns of a physical batch whose first row is at `base_offset`."""
     rows = batch.num_rows
-    if not output.names:
+    if not result_schema.names:
         return batch.select([])  # keeps the row count, which an empty list of arrays would lose
     indexes = {name: i for i, name in enumerate(batch.schema.names)}
     columns = [
-        as_version(batch.column(indexes[field.name]), field) if field.name in indexes else pa.nulls(rows, field.type)
+        convert_to_version(batch.column(indexes[field.name]), field)
+        if field.name in indexes
+        else pa.nulls(rows, field.type)
         for field in user_schema
     ]
     for name in metadata:
@@ -62,7 +67,7 @@ def project(
             columns.append(_repeat_value(log_slice.topic, pa.string(), rows))
         else:
             columns.append(batch.column(indexes[name]))
-    return pa.RecordBatch.from_arrays(columns, schema=output)
+    return pa.RecordBatch.from_arrays(columns, schema=result_schema)
 
 
 def _repeat_value(value: int | str, kind: pa.DataType, rows: int) -> pa.Array:
@@ -77,5 +82,5 @@ def _cached_constant(value: int | str, kind: pa.DataType, rows: int) -> pa.Array
 
 
 def _constant(value: int | str, kind: pa.DataType, rows: int) -> pa.Array:
-    single_value = integers([value], kind) if isinstance(value, int) else binaries([value.encode()], kind)
+    single_value = integer_array([value], kind) if isinstance(value, int) else binary_array([value.encode()], kind)
     return pa.repeat(single_value[0], rows)

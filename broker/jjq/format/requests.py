@@ -11,17 +11,17 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.columns.buffers import integers
-from jjq.columns.evolution import as_version
+from jjq.columns.buffers import integer_array
+from jjq.columns.evolution import convert_to_version
 from jjq.columns.headers import headers_array, null_headers
 from jjq.columns.row_format import SMALL_BYTES, RowFormat
-from jjq.columns.schema import HEADERS, PLAIN, TIMESTAMP
+from jjq.columns.schema import HEADERS, RAW_PUSHED_SCHEMA, TIMESTAMP
 from jjq.errors import JjqError
 from jjq.format import codec as fmt
 from jjq.format.contracts import TopicMetadataSource
 from jjq.format.row_codec import FEW_ROWS
-from jjq.format.sequences import OutOfSequence, Sequenced, to_producer_fields
-from jjq.format.template import listed
+from jjq.format.sequences import OutOfSequence, ProducerSequence, to_producer_fields
+from jjq.format.template import binary_buffers
 
 TEMPLATE_ROWS = 256  # above this, the fixed costs of pyarrow and of a message are negligible
 OVERHEAD_BYTES = 400  # per message
@@ -60,7 +60,7 @@ class Append:
     timestamp: int = 0
     error: BaseException | None = None
     row_format: RowFormat | None = None
-    sequenced: Sequenced | None = None
+    sequenced: ProducerSequence | None = None
     refusal: OutOfSequence | None = None
     rows: int = field(init=False)
 
@@ -83,7 +83,7 @@ class Append:
         keys, values, headers, stamps = ([column[row] for row in rows] if column else None for column in columns)
         if self.batch is None:
             return replace(self, keys=keys, values=values, headers=headers, stamps=stamps)
-        batch = self.batch.take(integers(rows, pa.int32()))
+        batch = self.batch.take(integer_array(rows, pa.int32()))
         return Append(self.version, batch=batch, stamps=stamps, size=batch.get_total_buffer_size() + OVERHEAD_BYTES)
 
     @property
@@ -112,7 +112,7 @@ class TopicAppend:
         return any(request.offset >= 0 for _, request in self.requests)
 
     @contextlib.contextmanager
-    def keeping_error(self) -> Iterator[None]:
+    def recording_error(self) -> Iterator[None]:
         """Stores an error instead of raising it. If it names no request, it applies to all the unwritten ones."""
         try:
             yield
@@ -121,9 +121,9 @@ class TopicAppend:
         except JjqError as error:
             self.error = error
             if not any(request.error for _, request in self.requests):
-                self.blame_unwritten()
+                self.fail_unwritten()
 
-    def blame_unwritten(self) -> None:
+    def fail_unwritten(self) -> None:
         for _, request in self.requests:
             request.error = self.error if request.offset < 0 else None
 
@@ -147,7 +147,7 @@ class OneValue:
         self.error: BaseException | None = None
 
 
-def one_request(
+def build_value_request(
     version: int, value: bytes, partition_count: int, key: bytes | None, push_id: tuple[bytes, int]
 ) -> Request:
     """Build the request for one value. `push_id` is its producer ID and sequence number."""
@@ -196,7 +196,7 @@ def _encode_rows(requests: list[Append], metadata: TopicMetadataSource, version:
     if isinstance(first_request.values, pa.Array):
         assert template is not None
         return template.encode_columns(first_request.stamps, first_request.keys, first_request.values)
-    schema = metadata.physical(version)
+    schema = metadata.physical_schema(version)
     rows = sum(request.rows for request in requests)
     # Broker timestamps are filled in later, so one placeholder is enough.
     broker_stamps = first_request.stamps is None
@@ -251,8 +251,8 @@ def _encode_rows(requests: list[Append], metadata: TopicMetadataSource, version:
     return fmt.encode(stamped_batch, min(stamps), max(stamps))
 
 
-def stamp_array(stamps: Sequence[int], rows: int, broker: bool) -> pa.Array:
-    if broker:
+def stamp_array(stamps: Sequence[int], rows: int, is_broker_time: bool) -> pa.Array:
+    if is_broker_time:
         return pa.Array.from_buffers(TIMESTAMP, rows, [None, pa.py_buffer(bytes(8 * rows))])
     return pa.array(stamps, pa.int64()).cast(TIMESTAMP)
 
@@ -265,7 +265,9 @@ def batch_for(request: Append, schema: pa.Schema, version: int) -> pa.RecordBatc
     if batch.schema.equals(target_schema := schema.remove(0)):
         return batch
     columns_by_name = dict(zip(batch.schema.names, batch.columns, strict=True))
-    columns = [as_version(columns_by_name.get(field.name, pa.nulls(batch.num_rows)), field) for field in target_schema]
+    columns = [
+        convert_to_version(columns_by_name.get(field.name, pa.nulls(batch.num_rows)), field) for field in target_schema
+    ]
     return pa.RecordBatch.from_arrays(columns, schema=target_schema)
 
 
@@ -278,9 +280,9 @@ def as_batch(request: Append) -> pa.RecordBatch:
     keys = pa.nulls(rows, pa.binary()) if request.keys is None else byte_strings(request.keys)
     header_column = null_headers(rows) if headers is None else headers_array(headers).cast(HEADERS)
     if (row_format := request.row_format) is not None:
-        columns = row_format.columns(request.values)
-        return pa.RecordBatch.from_arrays([keys, header_column, *columns], schema=row_format.pushed)
-    return pa.RecordBatch.from_arrays([keys, header_column, byte_strings(request.values)], schema=PLAIN)
+        columns = row_format.to_columns(request.values)
+        return pa.RecordBatch.from_arrays([keys, header_column, *columns], schema=row_format.pushed_schema)
+    return pa.RecordBatch.from_arrays([keys, header_column, byte_strings(request.values)], schema=RAW_PUSHED_SCHEMA)
 
 
 def keys_of(request: Append) -> Sequence[bytes | None]:
@@ -294,6 +296,6 @@ def byte_strings(items: Sequence[bytes | None] | pa.Array) -> pa.Array:
         return items
     if len(items) > TEMPLATE_ROWS:
         return pa.array(items, pa.binary())
-    nulls, validity, offsets, data = listed(items)
+    nulls, validity, offsets, data = binary_buffers(items)
     buffers = [pa.py_buffer(validity) if nulls else None, pa.py_buffer(offsets), pa.py_buffer(data)]
     return pa.Array.from_buffers(pa.binary(), len(items), buffers, nulls)

@@ -15,11 +15,11 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.columns.buffers import integers
+from jjq.columns.buffers import integer_array
 from jjq.columns.schema import SYSTEM_COLUMNS
 from jjq.format import flatbuffers
 from jjq.format.codec import EncodedMessage, encode
-from jjq.format.row_template import EXACT, value_encoder
+from jjq.format.row_template import DECIMAL_CONTEXT, value_encoder
 from jjq.format.template import offsets_of, validity_of
 
 FEW_ROWS = 16  # pyarrow is as fast for more
@@ -75,7 +75,7 @@ class RowCodec:
         Raises OverflowError for a time outside the years 1 to 9999.
         """
         layout = flatbuffers.batch_layout(message)
-        body = flatbuffers.PREFIX + flatbuffers.metadata_length(message)
+        body = flatbuffers.PREFIX_BYTES + flatbuffers.metadata_length(message)
         nodes = iter(struct.unpack_from(f"<{2 * layout.node_count}q", message, layout.nodes))
         buffer_starts = map(body.__add__, flatbuffers.buffer_starts(message, layout))
         return [column.read(message, nodes, buffer_starts) for column in self._columns]
@@ -178,12 +178,14 @@ def python_converter(kind: pa.DataType) -> Callable[[Any], Any] | None:
     """The function that gives a stored number or byte string its Python type, if it has another."""
     is_ = pa.types
     if is_.is_decimal(kind):
-        return lambda data: EXACT.scaleb(int.from_bytes(data, "little", signed=True), -kind.scale)
+        return lambda data: DECIMAL_CONTEXT.scaleb(int.from_bytes(data, "little", signed=True), -kind.scale)
     if is_.is_date(kind):
         return lambda days: date(1970, 1, 1) + timedelta(days)
     if is_.is_time(kind):
         return lambda count: (datetime(1, 1, 1, tzinfo=UTC) + count * _MICROSECOND).time()
     if is_.is_temporal(kind):
-        zero = functools.cache(lambda: integers([0], kind)[0].as_py())  # pyarrow chooses the class of the time zone
+        zero = functools.cache(
+            lambda: integer_array([0], kind)[0].as_py()
+        )  # pyarrow chooses the class of the time zone
         return lambda count: zero() + count * _MICROSECOND
     return bytes.decode if is_.is_string(kind) else None

@@ -18,9 +18,9 @@ import pyarrow as pa
 from jjq.columns.schema import MAX_DIGITS, SYSTEM_COLUMNS
 from jjq.format import flatbuffers
 from jjq.format.codec import (
-    ACTIVE,
     ACTIVE_CHARS,
     ACTIVE_CRC,
+    ACTIVE_FIELD,
     FORMAT_VERSION,
     MAGIC_ACTIVE,
     NO_CRC,
@@ -29,7 +29,7 @@ from jjq.format.codec import (
     crc32c,
     encode,
 )
-from jjq.format.template import listed
+from jjq.format.template import binary_buffers
 
 _MAX_CACHED_SHAPES = 256  # cached per schema
 _MAX_COLUMNS = 256  # bounds the memory of that cache
@@ -37,7 +37,7 @@ MAX_ROW_BYTES = 16 << 10  # likewise; copying dominates for larger rows
 _NULL = -1  # in a shape
 _NUMBER_FORMATS = {1: "?7x", 8: "b7x", 16: "h6x", 32: "i4x", 64: "q", 128: "16s"}  # by bit width
 _FLOAT_FORMATS = {32: "f4x", 64: "d"}
-EXACT = Context(prec=MAX_DIGITS)
+DECIMAL_CONTEXT = Context(prec=MAX_DIGITS)
 
 HeadersAndRow = tuple[Sequence[tuple[str, bytes | None]] | None, Sequence[Any]]
 HeaderShape = tuple[tuple[str, int], ...] | None  # the names and value lengths
@@ -96,7 +96,7 @@ class SingleRowTemplate:
         prefix, head_suffix, pack, header_buffers = self._template_for_shape(names, *shape)
         key = key or b""
         suffix = pack(head_suffix, ts, len(key), key, header_buffers, contents, *arguments)
-        field = ACTIVE.pack(
+        field = ACTIVE_FIELD.pack(
             MAGIC_ACTIVE, FORMAT_VERSION, partition, 0, topic, base_offset, 1, synced_to, appended_at, *push_id
         )
         prefix += b2a_base64(field, newline=False)
@@ -147,8 +147,8 @@ class SingleRowTemplate:
 def _header_arrays(headers: HeaderShape) -> tuple[list[int], list[bytes]]:
     """The nodes and padded buffers of the headers column. The last buffer stands for the values."""
     count = len(headers or ())
-    _, *names = listed([name.encode() for name, _ in headers or ()])
-    nulls, *values = listed([None if length == _NULL else bytes(length) for _, length in headers or ()])
+    _, *names = binary_buffers([name.encode() for name, _ in headers or ()])
+    nulls, *values = binary_buffers([None if length == _NULL else bytes(length) for _, length in headers or ()])
     buffers = [bytes(headers is None), struct.pack("<ii", 0, count), b"", *names, *values]
     nodes = [1, headers is None, count, 0, count, 0, count, nulls]
     return nodes, [bytes(buffer) + bytes(-len(buffer) & 7) for buffer in buffers]
@@ -165,5 +165,5 @@ def value_encoder(kind: pa.DataType) -> Callable[[Any], bytes] | None:
     """The function that converts a value to bytes, or None if `struct` packs it directly."""
     if pa.types.is_decimal(kind):
         scale = kind.scale
-        return lambda value: int(EXACT.scaleb(value, scale)).to_bytes(16, "little", signed=True)
+        return lambda value: int(DECIMAL_CONTEXT.scaleb(value, scale)).to_bytes(16, "little", signed=True)
     return str.encode if pa.types.is_string(kind) else bytes if pa.types.is_binary(kind) else None

@@ -22,9 +22,9 @@ from jjq.columns import compute as pc
 from jjq.errors import DamagedSegment
 from jjq.format import codec as fmt
 from jjq.format import flatbuffers, layout, statistics, type_index
-from jjq.format.layout import Columns
-from jjq.format.mapping import mapped
-from jjq.format.stream import add_offset_range, damaged, first_at_least
+from jjq.format.layout import FieldNumbers
+from jjq.format.mapping import map_file
+from jjq.format.stream import add_offset_range, first_row_since, segment_damage_error
 from jjq.model import Segment, StagedFile
 from jjq.system import files
 
@@ -96,7 +96,7 @@ class SealedWriter:
         self._options = pa.ipc.IpcWriteOptions(compression=compression)
         self._placeholder = fmt.sealed_placeholder(len(schema))
         self._blocks: list[tuple[int, int, int]] = []
-        self._bounds = statistics.Collected(schema)
+        self._bounds = statistics.BoundsCollector(schema)
         self._types = type_index.TypeCollector(schema)
         self._summaries = bytearray()
         self._layout = layout.layout_of(schema)
@@ -160,7 +160,7 @@ class SealedWriter:
         metadata |= self._types.metadata() | (more_metadata or {})
         if self.length > layout.SMALL_FILE_BYTES:
             metadata[layout.KEY] = layout.pack(self._entries)
-        footer = flatbuffers.END_OF_STREAM + make_footer(self.schema, self._blocks, metadata)
+        footer = flatbuffers.END_OF_STREAM + build_footer(self.schema, self._blocks, metadata)
         footer += struct.pack("<i", len(footer) - len(flatbuffers.END_OF_STREAM)) + TAIL
         self.crc = fmt.crc32c(footer, self.crc)
         self.meta_crc = fmt.crc32c(footer, self.meta_crc)
@@ -189,7 +189,7 @@ class SealedWriter:
         if fd >= 0:
             files.close(fd)
 
-    def staged(self, topic_id: str, topic: str, partition: int, schema_version: int) -> StagedFile:
+    def to_staged_file(self, topic_id: str, topic: str, partition: int, schema_version: int) -> StagedFile:
         return StagedFile(
             topic_id,
             topic,
@@ -205,7 +205,7 @@ class SealedWriter:
         )
 
 
-def make_footer(
+def build_footer(
     schema: pa.Schema, blocks: Sequence[tuple[int, int, int]], metadata: dict[bytes, bytes] | None = None
 ) -> bytes:
     """The footer of a file with these blocks (position, bytes of metadata, bytes of body).
@@ -249,43 +249,43 @@ class SealedReader:
         self.location = os.fspath(self.path)
         self.segment = segment
         with files.translate_read_errors(self.path):
-            self._data = mapped(self.path)
+            self._data = map_file(self.path)
         self._check_size(len(self._data))
         self._load_footer(schema)
         self._touched_batches: set[int] = set()
         self.mapped_bytes = 0  # bytes read so far, an upper bound on resident memory
 
-    def _range(self, position: int, length: int) -> pa.Buffer:
+    def _read_range(self, position: int, length: int) -> pa.Buffer:
         return self._data.slice(position, length)
 
-    def _fetch(self, number: int, columns: Columns | None) -> Callable[[int, int], pa.Buffer]:
+    def _fetch(self, number: int, columns: FieldNumbers | None) -> Callable[[int, int], pa.Buffer]:
         """Return a function that reads a position and a length within the `byte_ranges` of some columns of a batch."""
         if number not in self._touched_batches:
             self._touched_batches.add(number)
             self.mapped_bytes += sum(self._blocks[number][1:])
-        return self._range
+        return self._read_range
 
     def _check_size(self, size: int) -> None:
         if size != self.segment.length:
-            raise self.damaged(f"{counted(size, 'byte')}, but the catalog says {self.segment.length:,}")
+            raise self.damage_error(f"{counted(size, 'byte')}, but the catalog says {self.segment.length:,}")
 
     def _load_footer(self, schema: pa.Schema | None) -> None:
         length_at = self.segment.length - len(TAIL) - 4
         if length_at < len(MAGIC):
-            raise self.damaged("too short for an Arrow file")
-        footer_length = struct.unpack("<i", self._range(length_at, 4))[0]
+            raise self.damage_error("too short for an Arrow file")
+        footer_length = struct.unpack("<i", self._read_range(length_at, 4))[0]
         tail_at = length_at - footer_length - len(flatbuffers.END_OF_STREAM)
         if footer_length <= 0 or tail_at < len(MAGIC):
-            raise self.damaged("the footer's length is damaged")
-        tail = bytes(self._range(tail_at, self.segment.length - tail_at))
+            raise self.damage_error("the footer's length is damaged")
+        tail = bytes(self._read_range(tail_at, self.segment.length - tail_at))
         try:
             head = self._file_head(schema, tail)
             if fmt.crc32c(tail, fmt.crc32c(head)) != self.segment.meta_crc:
-                raise self.damaged("head and footer do not match their checksum")
+                raise self.damage_error("head and footer do not match their checksum")
             self._footer = tail[len(flatbuffers.END_OF_STREAM) :][:footer_length]
             self._blocks = flatbuffers.read_blocks(self._footer)
         except flatbuffers.NotAMessage as error:
-            raise self.damaged(str(error)) from error
+            raise self.damage_error(str(error)) from error
         self.schema = pa.ipc.open_file(head + tail).schema if schema is None else schema
         self._heads: list[_Head | None] = [None] * len(self._blocks)
 
@@ -296,10 +296,10 @@ class SealedReader:
     def footer_metadata(self) -> dict[bytes, bytes]:
         return flatbuffers.footer_metadata(self._footer)
 
-    def appended(self, position: int, length: int) -> pa.Buffer:
+    def read_appended(self, position: int, length: int) -> pa.Buffer:
         """Bytes from `SealedWriter.append`, which the caller verifies."""
         self.check_length()
-        return self._range(position, length)
+        return self._read_range(position, length)
 
     def field(self, number: int) -> fmt.SealedField:
         return self._head(number).field
@@ -307,7 +307,7 @@ class SealedReader:
     def _head(self, number: int) -> _Head:
         head = self._try_head(number)
         if isinstance(head, flatbuffers.NotAMessage):
-            raise self.damaged(str(head), number) from head
+            raise self.damage_error(str(head), number) from head
         return head
 
     def _try_head(self, number: int) -> _Head | flatbuffers.NotAMessage:
@@ -317,14 +317,14 @@ class SealedReader:
             self.check_length()
             head_bytes = self._head_bytes(number)
             try:
-                field = fmt.check_sealed(head_bytes, len(self.schema))
+                field = fmt.read_sealed_field(head_bytes, len(self.schema))
                 head = self._heads[number] = _Head(field, head_bytes, flatbuffers.is_compressed(head_bytes))
             except flatbuffers.NotAMessage as error:
                 return error
         return head
 
     def _head_bytes(self, number: int) -> bytes:
-        return bytes(self._range(*self._blocks[number][:2]))
+        return bytes(self._read_range(*self._blocks[number][:2]))
 
     def _first_row(self, number: int) -> int:
         """A batch's first row or, if its head is damaged, the end of the previous intact batch."""
@@ -360,25 +360,25 @@ class SealedReader:
         return self.segment.base + field.first_row, self.segment.base + field.first_row + field.rows
 
     def scan(
-        self, start: int, end: int, columns: Columns | None = None, decode: Decode | None = None
+        self, start: int, end: int, columns: FieldNumbers | None = None, decode: Decode | None = None
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
         """Yield batches that cover the offsets `[start, end)` and may exceed them, with their first offsets.
 
         Only `columns` are verified and decoded. `decode` takes the place of `batch`.
         """
         for number in self.batches_in(start, end):
-            self._approach(number, end, columns)
+            self._before_batch(number, end, columns)
             first_offset = self.offsets_of(number)[0]
             decoded_batches = decode(number) if decode else [(first_offset, self.batch(number, columns))]
             for offset, rows in decoded_batches:
-                self._passed(number, min(end, offset + len(rows)), columns)
+                self._after_batch(number, min(end, offset + len(rows)), columns)
                 yield offset, rows
 
-    def _approach(self, number: int, end: int, columns: Columns | None) -> None:
+    def _before_batch(self, number: int, end: int, columns: FieldNumbers | None) -> None:
         """Called when a scan up to the offset `end` is about to read a batch."""
         self.check_length()
 
-    def _passed(self, number: int, offset: int, columns: Columns | None) -> None:
+    def _after_batch(self, number: int, offset: int, columns: FieldNumbers | None) -> None:
         """Called when a scan has read a batch up to an offset."""
 
     def check_length(self) -> None:
@@ -395,7 +395,7 @@ class SealedReader:
     def is_compressed(self, number: int) -> bool:
         return self._head(number).is_compressed
 
-    def ranges(self, number: int, columns: Columns | None) -> list[layout.Range]:
+    def byte_ranges(self, number: int, columns: FieldNumbers | None) -> list[layout.ByteRange]:
         """The positions to fetch for some columns of a batch. If the footer has no layout, that is all of the batch."""
         position, head_length, body_length = self._blocks[number]
         if columns is None or not self._entries:
@@ -406,10 +406,10 @@ class SealedReader:
     def matches_footer(self, number: int) -> bool:
         """Whether the footer's layout matches the batch. True if the footer has no layout."""
         position, head_length, body_length = self._blocks[number]
-        body = self._range(position + head_length, body_length)
+        body = self._read_range(position + head_length, body_length)
         return not self._entries or self._entries[number] == self._layout.entry(self._head(number).data, body)
 
-    def batch(self, number: int, columns: Columns | None) -> pa.RecordBatch:
+    def batch(self, number: int, columns: FieldNumbers | None) -> pa.RecordBatch:
         """Verify and decode some columns of a batch, or all if `columns` is None."""
         read = self._fetch(number, columns)
         field, head, is_compressed = self._head(number)
@@ -429,18 +429,20 @@ class SealedReader:
                     batch = batch.select(sorted({self._layout.column_of[i] for i in columns}))
             batch.validate()  # see `shifted_arrays`
         except (flatbuffers.NotAMessage, pa.ArrowInvalid, OSError) as error:
-            raise self.damaged(str(error), number) from error
+            raise self.damage_error(str(error), number) from error
         if batch.num_rows != field.rows:
-            raise self.damaged(f"{counted(batch.num_rows, 'row')}, but the batch metadata says {field.rows:,}", number)
+            raise self.damage_error(
+                f"{counted(batch.num_rows, 'row')}, but the batch metadata says {field.rows:,}", number
+            )
         return batch
 
-    def _can_select(self, columns: Columns) -> bool:
+    def _can_select(self, columns: FieldNumbers) -> bool:
         """Whether uncompressed columns can be taken from the mapping without a copy, and without touching other bytes."""
         top_columns = {self._layout.column_of[i] for i in columns}
         return sum(map(top_columns.__contains__, self._layout.column_of)) == len(columns)
 
     def _read_verified(
-        self, number: int, columns: Columns | None, read: Callable[[int, int], pa.Buffer]
+        self, number: int, columns: FieldNumbers | None, read: Callable[[int, int], pa.Buffer]
     ) -> list[pa.Buffer]:
         """The bytes of each of the columns. `read` takes a range of the body. Raises NotAMessage."""
         field, head, _ = self._head(number)
@@ -468,7 +470,7 @@ class SealedReader:
             if field.max_ts >= ts:
                 self.check_length()
                 batch = self.batch(number, (0,))
-                row = first_at_least(batch, ts)
+                row = first_row_since(batch, ts)
                 if row is not None:
                     return self.segment.base + field.first_row + row
         return None
@@ -482,9 +484,9 @@ class SealedReader:
 
         return self._matching_ranges(start, end, may_match)
 
-    def ranges_where(self, start: int, end: int, tests: Sequence[statistics.Test]) -> list[tuple[int, int]]:
+    def ranges_where(self, start: int, end: int, tests: Sequence[statistics.ColumnTest]) -> list[tuple[int, int]]:
         """The ranges of `[start, end)` whose batches may have a row that passes all tests."""
-        bounds_by_column = {name: self.bounds(name) for name in {test.column for test in tests}}
+        bounds_by_column = {name: self.batch_bounds(name) for name in {test.column for test in tests}}
 
         def may_match(number: int) -> bool:
             return all(
@@ -515,7 +517,9 @@ class SealedReader:
     def column_bounds(self, name: str) -> statistics.Bounds | None:
         """A column's statistics for the entire file, or None if unknown."""
         rows = self.segment.rows
-        if (field := self._layout.named.get(name)) is None:  # the file is older than the column, which reads as null
+        if (
+            field := self._layout.fields_by_name.get(name)
+        ) is None:  # the file is older than the column, which reads as null
             return statistics.Bounds(None, None, rows, rows)
         return statistics.bounds_of_all(self._statistics, field, rows)
 
@@ -526,7 +530,7 @@ class SealedReader:
         if not batches:
             yield start, end, tuple(self.column_bounds(name) for name in names)
             return
-        bounds_by_batch = zip(*(self.bounds(name) for name in names), strict=True) if names else ()
+        bounds_by_batch = zip(*(self.batch_bounds(name) for name in names), strict=True) if names else ()
         for number, bounds in enumerate(bounds_by_batch):
             field = self.field(number)
             batch_start = self.segment.base + field.first_row
@@ -534,18 +538,18 @@ class SealedReader:
             if batch_start < end and batch_end > start:
                 yield max(start, batch_start), min(end, batch_end), bounds
 
-    def bounds(self, name: str) -> list[statistics.Bounds | None]:
+    def batch_bounds(self, name: str) -> list[statistics.Bounds | None]:
         """A column's statistics per batch, with None for unknown."""
         rows = [self.field(number).rows for number in range(len(self))]
         if name == "_timestamp":
             heads = map(self.field, range(len(self)))
             return [statistics.of_record_times(field.min_ts, field.max_ts, field.rows) for field in heads]
-        if (stored_field := self._layout.named.get(name)) is None:  # as above
+        if (stored_field := self._layout.fields_by_name.get(name)) is None:  # as above
             return [statistics.Bounds(None, None, count, count) for count in rows]
         return statistics.bounds_of(self._statistics, stored_field, rows)
 
     @cached_property
-    def _layout(self) -> layout.Layout:
+    def _layout(self) -> layout.FieldLayout:
         return layout.layout_of(self.schema)
 
     @cached_property
@@ -561,7 +565,7 @@ class SealedReader:
     def _statistics(self) -> pa.RecordBatch | None:
         return statistics.read(self.footer_metadata(), len(self))
 
-    def damaged(self, why: str, number: int | None = None) -> DamagedSegment:
+    def damage_error(self, reason: str, number: int | None = None) -> DamagedSegment:
         """The error for a batch, or for the whole file."""
         position = 0
         first_row = 0
@@ -570,10 +574,12 @@ class SealedReader:
             position = self._blocks[number][0]
             first_row = self._first_row(number)
             end = self._end_row(number)
-        return damaged(self.location, position, (self.segment.base + first_row, self.segment.base + end), why)
+        return segment_damage_error(
+            self.location, position, (self.segment.base + first_row, self.segment.base + end), reason
+        )
 
 
 def file_crc(path: Path) -> tuple[int, int]:
     """Return the current length and CRC32C of a file."""
-    data = mapped(path)
+    data = map_file(path)
     return len(data), fmt.crc32c(data)

@@ -10,12 +10,12 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 ID_BITS = 62
-REMEMBERED = 5  # batches per producer and partition; Kafka's clients have no more in flight
+REMEMBERED_BATCHES = 5  # batches per producer and partition; Kafka's clients have no more in flight
 LIFETIME_US = 7 * 86_400_000_000  # of an idle producer
 _SEQUENCE_MODULUS = 1 << 31
 
 
-class Sequenced(NamedTuple):
+class ProducerSequence(NamedTuple):
     """A batch's producer, and the sequence number of its first record. A new `epoch` starts again at 0.
 
     With `resumes`, a producer that the partition does not know may start at any number.
@@ -26,7 +26,7 @@ class Sequenced(NamedTuple):
     sequence: int
     resumes: bool = False
 
-    def is_after(self, other: Sequenced) -> bool:
+    def is_after(self, other: ProducerSequence) -> bool:
         """Whether this batch has a later number than another of its producer, in the same epoch."""
         return (
             self.epoch == other.epoch
@@ -57,7 +57,9 @@ class StaleEpoch(OutOfSequence):
     """The producer has moved on to a later epoch."""
 
 
-def find_duplicate(recent_batches: Sequence[ProducerBatch], new_batch: Sequenced, rows: int) -> ProducerBatch | None:
+def find_duplicate(
+    recent_batches: Sequence[ProducerBatch], new_batch: ProducerSequence, rows: int
+) -> ProducerBatch | None:
     """Returns the batch that `new_batch` repeats, or None if it is the next one. Raises OutOfSequence."""
     if not recent_batches:
         if new_batch.sequence and not new_batch.resumes:
@@ -76,15 +78,15 @@ def find_duplicate(recent_batches: Sequence[ProducerBatch], new_batch: Sequenced
     return None
 
 
-def to_producer_fields(batch: Sequenced) -> tuple[bytes, int]:
+def to_producer_fields(batch: ProducerSequence) -> tuple[bytes, int]:
     """The producer and sequence fields of a message. The sequence is negative, which that of other producers never is."""
     high, low = divmod(batch.producer, 1 << 15)
     return (1 << 47 | high).to_bytes(6), ~(low << 46 | batch.epoch << 31 | batch.sequence)
 
 
-def from_producer_fields(producer: bytes, sequence: int) -> Sequenced | None:
+def from_producer_fields(producer: bytes, sequence: int) -> ProducerSequence | None:
     if sequence >= 0:
         return None
     high = int.from_bytes(producer.ljust(6, b"\0")) ^ 1 << 47
     packed_bits = ~sequence
-    return Sequenced(high << 15 | packed_bits >> 46, packed_bits >> 31 & 0x7FFF, packed_bits % _SEQUENCE_MODULUS)
+    return ProducerSequence(high << 15 | packed_bits >> 46, packed_bits >> 31 & 0x7FFF, packed_bits % _SEQUENCE_MODULUS)

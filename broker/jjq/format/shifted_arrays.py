@@ -48,7 +48,7 @@ def _rebase_offsets(array: pa.Array) -> pa.Array:
     return pa.concat_arrays([array, array.slice(0, 0)])
 
 
-def normalised(batch: pa.RecordBatch) -> pa.RecordBatch:
+def normalise_offsets(batch: pa.RecordBatch) -> pa.RecordBatch:
     """A batch with the same values that this version of pyarrow writes correctly."""
     if not _IS_AFFECTED or not any(map(_is_shifted, batch.columns)):
         return batch

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import pyarrow as pa
 
-from jjq.base.background import overlapped
+from jjq.base.background import map_concurrently
 from jjq.columns import compute as pc
 from jjq.format.codec import crc32c
 from jjq.format.sealed import SealedReader, SealedWriter
@@ -28,12 +28,12 @@ _RANGE_PAGES = 128
 _ROW_MASK = (1 << 32) - 1
 
 
-def layout(physical: pa.Schema) -> pa.Schema:
+def snapshot_schema_of(physical_schema: pa.Schema) -> pa.Schema:
     """The columns of a snapshot. With `_offset` second, no version of repair takes the file for a segment."""
-    return physical.insert(1, pa.field("_offset", pa.int64()))
+    return physical_schema.insert(1, pa.field("_offset", pa.int64()))
 
 
-def erased(key: bytes) -> bytes:
+def digest_deleted_key(key: bytes) -> bytes:
     """Returns the digest that a snapshot stores for a deleted key. It is enough to recognise a late change of it."""
     return hashlib.blake2b(key, digest_size=16, person=b"jjq-deleted-key").digest()
 
@@ -108,7 +108,7 @@ class SnapshotIndex:
         end_row = self._rows[batches.stop] if batches.stop < len(self._rows) else file.segment.rows
         return self._rows[batches.start], end_row
 
-    def candidates(self, file: SealedReader, keys: Iterable[bytes]) -> dict[int, list[int]]:
+    def candidate_rows(self, file: SealedReader, keys: Iterable[bytes]) -> dict[int, list[int]]:
         """The ascending positions within each batch of the rows that may have one of the keys."""
         prefixes_by_page: dict[int, list[int]] = {}
         for key in keys:
@@ -133,23 +133,25 @@ class SnapshotIndex:
         def read(group: list[int]) -> tuple[list[int], pa.Buffer]:
             start = group[0] * _PAGE_BYTES
             end = min((group[-1] + 1) * _PAGE_BYTES, 8 * file.segment.rows)
-            return group, file.appended(self._position + start, end - start)
+            return group, file.read_appended(self._position + start, end - start)
 
         groups: list[list[int]] = []
         for number in numbers:
             if not groups or number - groups[-1][-1] > _GAP_PAGES or number - groups[-1][0] >= _RANGE_PAGES:
                 groups.append([])
             groups[-1].append(number)
-        for group, data in overlapped(read, groups) if file.segment.key and len(groups) > 1 else map(read, groups):
+        for group, data in (
+            map_concurrently(read, groups) if file.segment.key and len(groups) > 1 else map(read, groups)
+        ):
             for number in group:
                 page = data[(number - group[0]) * _PAGE_BYTES :][:_PAGE_BYTES]
                 if crc32c(page) != self._crcs[number]:
-                    raise file.damaged("the key index does not match its checksum")
+                    raise file.damage_error("the key index does not match its checksum")
                 yield number, _entries(page)
 
     def outline(self, file: SealedReader, names: Sequence[str]) -> list[tuple[int, int, list[Bounds | None]]]:
         """The first offset and row count of each batch, with the statistics of the named columns."""
-        bounds = [file.bounds(name) for name in names]
+        bounds = [file.batch_bounds(name) for name in names]
         end_rows = [*self._rows[1:], file.segment.rows]
         return [
             (offset, end_rows[i] - self._rows[i], [column[i] for column in bounds])

@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from jjq.columns import compute as pc
 from jjq.columns.schema import SYSTEM_COLUMNS
-from jjq.format.fields import leaves, path_of, values_at
+from jjq.format.fields import leaves_by_name, path_of, values_at
 
 KEY = b"jjq-bounds"  # in the footer's custom metadata
 TEXT_BYTES = 64  # text and binary bounds are truncated to this; columns longer on average get none
@@ -40,7 +40,7 @@ class Bounds(NamedTuple):
     rows: int
 
 
-class Test(Protocol):
+class ColumnTest(Protocol):
     """A condition on one column's values."""
 
     @property
@@ -89,11 +89,11 @@ def _text_bounds(column: pa.Array) -> tuple[Any, Any] | None:
     if low is None:
         return None, None
     lower_bound = low.as_py()[:TEXT_BYTES]
-    upper_bound = above(high.as_py())
+    upper_bound = truncate_upper_bound(high.as_py())
     return pa.scalar(lower_bound, pa.binary()), None if upper_bound is None else pa.scalar(upper_bound, pa.binary())
 
 
-def above(value: bytes) -> bytes | None:
+def truncate_upper_bound(value: bytes) -> bytes | None:
     """An upper bound for a value that fits in `TEXT_BYTES`, or None if none exists."""
     if len(value) <= TEXT_BYTES:
         return value
@@ -107,12 +107,12 @@ def _statistics_type(kind: pa.DataType) -> pa.DataType:
     return pa.struct([("low", bound), ("high", bound), ("nulls", pa.int64())])
 
 
-class Collected:
+class BoundsCollector:
     """Collects statistics while a file is written."""
 
     def __init__(self, schema: pa.Schema) -> None:
         # The values of a topic without a schema are opaque, so they get no statistics.
-        self._fields = [field.with_name(name) for name, field in leaves(list(schema)[SYSTEM_COLUMNS:]).items()]
+        self._fields = [field.with_name(name) for name, field in leaves_by_name(list(schema)[SYSTEM_COLUMNS:]).items()]
         if [field.name for field in self._fields] == ["value"] and pa.types.is_binary(self._fields[0].type):
             self._fields = []
         self._bounds_by_field: list[list[tuple[Any, Any, int] | None]] = [[] for _ in self._fields]

@@ -15,13 +15,13 @@ import pyarrow as pa
 
 from jjq.base.checks import counted
 from jjq.base.properties import cached_property
-from jjq.columns.buffers import binaries, integers
+from jjq.columns.buffers import binary_array, integer_array
 from jjq.columns.headers import null_headers
 from jjq.errors import DamagedSegment
 from jjq.format import codec as fmt
 from jjq.format import verified
 from jjq.format.codec import BATCH, CLOSE, ENTRY_SIZE, NO_TS, IndexEntry
-from jjq.format.mapping import mapped
+from jjq.format.mapping import map_file
 from jjq.format.shifted_arrays import find_damage
 from jjq.format.template import RowsTemplate
 from jjq.system import files
@@ -33,7 +33,7 @@ _JOINED_BYTES = 64 << 10  # copying a smaller message is cheaper than passing it
 _MAX_SINGLE_ROWS = 64  # for more records, decoding with Arrow is as fast
 _REREADS = 3
 _MMAP_FROM = 256 << 10  # below this a read is cheaper than a mapping
-NOTHING = bytes(8)  # no message starts with these bytes
+PREALLOCATED_ZEROS = bytes(8)  # no message starts with these bytes
 
 Batches = Iterator[tuple[int, pa.RecordBatch]]  # (offset of the first row, physical columns)
 
@@ -42,14 +42,14 @@ def stream_paths(directory: Path, uuid: str) -> tuple[Path, Path]:
     return directory / f"{uuid}.arrows", directory / f"{uuid}.index"
 
 
-def damaged(path: Path | str, position: int, lost: tuple[int, int], why: str) -> DamagedSegment:
+def segment_damage_error(path: Path | str, position: int, lost_range: tuple[int, int], reason: str) -> DamagedSegment:
     """The error for damage at a byte position that affects the offsets in `lost_range`."""
     return DamagedSegment(
-        f"{path}: damaged at byte {position} (offsets {lost[0]} to {max(lost[0], lost[1] - 1)}): {why}. "
+        f"{path}: damaged at byte {position} (offsets {lost_range[0]} to {max(lost_range[0], lost_range[1] - 1)}): {reason}. "
         "Run `jjq repair` to recover the intact records",
         path=str(path),
         position=position,
-        lost=lost,
+        lost=lost_range,
     )
 
 
@@ -57,11 +57,11 @@ def refuse_shifted(batches: Batches, path: Path | str) -> Batches:
     """Raises DamagedSegment for shifted text, which nothing can detect once it has been rewritten."""
     for base_offset, batch in batches:
         if reason := find_damage(batch):
-            raise damaged(path, 0, (base_offset, base_offset + len(batch)), reason)
+            raise segment_damage_error(path, 0, (base_offset, base_offset + len(batch)), reason)
         yield base_offset, batch
 
 
-def missing_active(path: Path, base_offset: int) -> DamagedSegment:
+def missing_active_error(path: Path, base_offset: int) -> DamagedSegment:
     """The error for a missing active file that starts at `base_offset`."""
     return DamagedSegment(
         f"{path}: the active file is missing; run `jjq repair`",
@@ -71,12 +71,12 @@ def missing_active(path: Path, base_offset: int) -> DamagedSegment:
     )
 
 
-def missing_directory(path: Path) -> DamagedSegment:
+def missing_directory_error(path: Path) -> DamagedSegment:
     """The error for a partition without its directory."""
     return DamagedSegment(f"{path}: the directory is missing; run `jjq repair`", path=str(path), position=0, lost=None)
 
 
-def empty_index(path: Path) -> DamagedSegment:
+def empty_index_error(path: Path) -> DamagedSegment:
     """The error for an empty index. The first entry is always written before the catalog lists the file."""
     return DamagedSegment(f"{path}: the index is empty; run `jjq repair`", path=str(path), position=0, lost=None)
 
@@ -86,7 +86,7 @@ def is_torn(path: Path, end: int) -> bool:
     with files.translate_read_errors(path):
         fd = files.open_ro(path)
         try:
-            return files.pread(fd, len(NOTHING), end) not in (b"", NOTHING)
+            return files.pread(fd, len(PREALLOCATED_ZEROS), end) not in (b"", PREALLOCATED_ZEROS)
         finally:
             files.close(fd)
 
@@ -140,7 +140,7 @@ class StreamReader:
         self._resume_point = (-1, 0)  # an offset, and the number of the first entry at or after it
 
     @property
-    def surveyed(self) -> bool:
+    def has_supplied_entries(self) -> bool:
         """Whether supplied entries replace the index."""
         return self._supplied_entries is not None
 
@@ -168,7 +168,7 @@ class StreamReader:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def count(self) -> int:
+    def count_entries(self) -> int:
         """The current number of complete index entries."""
         if self._supplied_entries is not None:
             return len(self._supplied_entries)
@@ -177,9 +177,9 @@ class StreamReader:
         except OSError as error:
             raise files.to_store_error(error, "read", self.index_path) from error
 
-    def entries(self, first: int, last: int) -> list[IndexEntry]:
+    def entries(self, start: int, end: int) -> list[IndexEntry]:
         """Read and verify the index entries `[start, end)`."""
-        entries, damage = self._entries_before_damage(first, last)
+        entries, damage = self._entries_before_damage(start, end)
         if damage is not None:
             raise damage
         return entries
@@ -214,28 +214,28 @@ class StreamReader:
         """The offset of the file's first record."""
         return self.entries(0, 1)[0].base_offset
 
-    def last(self) -> IndexEntry:
-        count = self.count()
+    def last_entry(self) -> IndexEntry:
+        count = self.count_entries()
         if not count:
-            raise empty_index(self.index_path)
+            raise empty_index_error(self.index_path)
         return self.entries(count - 1, count)[0]
 
     def has_data_at(self, position: int) -> bool:
         """Whether anything other than preallocated zeros starts at a byte of the stream file."""
         try:
-            return files.pread(self._fd, len(NOTHING), position) not in (b"", NOTHING)
+            return files.pread(self._fd, len(PREALLOCATED_ZEROS), position) not in (b"", PREALLOCATED_ZEROS)
         except OSError as error:
             raise files.to_store_error(error, "read", self.path) from error
 
-    def last_until(self, time_us: int) -> IndexEntry:
+    def last_entry_until(self, time_us: int) -> IndexEntry:
         """The last entry that was appended up to a time, or else the first entry."""
-        next_number = self._find_entry(time_us + 1, self.count(), lambda entry: entry.appended_at)
+        next_number = self._find_entry(time_us + 1, self.count_entries(), lambda entry: entry.appended_at)
         return self.entries(next_number - 1, next_number)[0]
 
     def lowest_ts(self) -> int:
         """Scan the index for the lowest timestamp. Returns NO_TS if there is none or the index is damaged."""
         minimums = []
-        count = self.count()
+        count = self.count_entries()
         for start in range(0, count, _ENTRIES_AT_ONCE):
             entries, damage = self._entries_before_damage(start, min(start + _ENTRIES_AT_ONCE, count))
             if damage is not None:
@@ -246,7 +246,7 @@ class StreamReader:
 
     def end(self) -> tuple[int, bool]:
         """Return the visible end offset, and whether the file is closed."""
-        final_entry = self.last()
+        final_entry = self.last_entry()
         return final_entry.end, final_entry.kind == CLOSE
 
     def _find_entry(self, offset: int, count: int, key: Callable[[IndexEntry], int]) -> int:
@@ -269,7 +269,7 @@ class StreamReader:
 
     def scan(self, start: int, end: int) -> Batches:
         """Yield verified batches that cover the offsets `[start, end)`. The caller trims the first and last."""
-        count = self.count()
+        count = self.count_entries()
         # A sequential read needs no search.
         resume_offset, entry_number = self._resume_point
         if resume_offset != start:
@@ -313,7 +313,7 @@ class StreamReader:
         are no such records, use `scan`.
         """
         resume_offset, entry_number = self._resume_point
-        count = self.count()
+        count = self.count_entries()
         if self._template is None or resume_offset != start or entry_number >= count:
             return [], False
         entries, _ = self._entries_before_damage(entry_number - 1, min(entry_number + _MAX_SINGLE_ROWS, count))
@@ -411,10 +411,10 @@ class StreamReader:
                 one_row_entries = run[index:stop]
                 keys, values = template.rows_at(run_bytes, [e.position - run_start for e in one_row_entries])
                 columns = [
-                    integers([e.min_ts for e in one_row_entries], self.schema.field(0).type),
-                    binaries(keys),
+                    integer_array([e.min_ts for e in one_row_entries], self.schema.field(0).type),
+                    binary_array(keys),
                     null_headers(len(one_row_entries)),
-                    binaries(values),
+                    binary_array(values),
                 ]
                 yield entry.base_offset, pa.RecordBatch.from_arrays(columns, schema=self.schema)
                 index = stop
@@ -436,7 +436,7 @@ class StreamReader:
 
     def appended_at(self, offset: int) -> int | None:
         """The time at which an offset was appended, or None if the file ends before it."""
-        count = self.count()
+        count = self.count_entries()
         number = self._find_entry(offset + 1, count, lambda entry: entry.end)
         if number >= count:
             return None
@@ -445,7 +445,7 @@ class StreamReader:
 
     def batches_from(self, start: int) -> list[IndexEntry]:
         """The entries of messages that hold offsets from `start` on, up to the end of the file as it is now."""
-        count = self.count()
+        count = self.count_entries()
         entry_number = self._find_entry(start + 1, count, lambda entry: entry.end)
         entries = self.entries(entry_number, count) if entry_number < count else []
         if entries and entries[-1].kind == CLOSE:
@@ -461,32 +461,34 @@ class StreamReader:
         # Touching mapped pages past the end of a truncated file would kill the process.
         if data is None or data.size < position + length or files.size(self._fd) < data.size:
             with files.translate_read_errors(self.path):
-                data = self._map = mapped(self.path)
+                data = self._map = map_file(self.path)
         start = min(position, data.size)  # a truncated file gives a short result, as a read would
         return data.slice(start, min(length, data.size - start))
 
     def _damage_error(self, entry: IndexEntry, reason: str, end: int | None = None) -> DamagedSegment:
-        return damaged(self.path, entry.position, (entry.base_offset, entry.end if end is None else end), reason)
+        return segment_damage_error(
+            self.path, entry.position, (entry.base_offset, entry.end if end is None else end), reason
+        )
 
     def seek_time(self, ts: int) -> int | None:
         """The first offset of the file whose timestamp is at least `ts` microseconds, None if there is none."""
-        count = self.count()
+        count = self.count_entries()
         entry_number = self._find_entry(ts, count, lambda e: 1 << 62 if e.kind == CLOSE else e.run_max_ts)
         if entry_number >= count:
             return None
         entry = self.entries(entry_number, entry_number + 1)[0]
-        final_entry = self.last()
+        final_entry = self.last_entry()
         # A failed sync may have discarded the batch.
         if entry.kind != BATCH or (final_entry.kind == CLOSE and entry.base_offset >= final_entry.base_offset):
             return None
         for base_offset, batch in self.scan(entry.base_offset, entry.end):
-            if (row := first_at_least(batch, ts)) is not None:
+            if (row := first_row_since(batch, ts)) is not None:
                 return base_offset + row
         return None
 
     def ranges_within(self, start: int, end: int, since: int, until: int) -> list[tuple[int, int]]:
         """The ranges of `[start, end)` whose messages may have a timestamp in `[since, until)` microseconds."""
-        count = self.count()
+        count = self.count_entries()
         entry_number = max(
             self._find_entry(start + 1, count, lambda entry: entry.end),
             self._find_entry(since, count, lambda e: 1 << 62 if e.kind == CLOSE else e.run_max_ts),
@@ -505,15 +507,15 @@ class StreamReader:
         return ranges
 
 
-def add_offset_range(offset_ranges: list[tuple[int, int]], first: int, last: int) -> None:
+def add_offset_range(offset_ranges: list[tuple[int, int]], start: int, end: int) -> None:
     """Append `[start, end)` to ordered offset ranges, merging it with an adjacent one."""
-    if offset_ranges and offset_ranges[-1][1] == first:
-        offset_ranges[-1] = (offset_ranges[-1][0], last)
-    elif first < last:
-        offset_ranges.append((first, last))
+    if offset_ranges and offset_ranges[-1][1] == start:
+        offset_ranges[-1] = (offset_ranges[-1][0], end)
+    elif start < end:
+        offset_ranges.append((start, end))
 
 
-def first_at_least(batch: pa.RecordBatch, ts: int) -> int | None:
+def first_row_since(batch: pa.RecordBatch, ts: int) -> int | None:
     """The first row with a timestamp of at least `ts` microseconds."""
     for row, value in enumerate(batch.column(0).cast(pa.int64()).to_pylist()):
         if value >= ts:

@@ -13,9 +13,9 @@ import pyarrow as pa
 
 from jjq.format import flatbuffers
 from jjq.format.codec import (
-    ACTIVE,
     ACTIVE_CHARS,
     ACTIVE_CRC,
+    ACTIVE_FIELD,
     CRC_CHARS,
     FORMAT_VERSION,
     MAGIC_ACTIVE,
@@ -42,7 +42,7 @@ def _null_column(rows: int) -> _Column:
     return rows, bytes((rows + 7) // 8), bytes(4 * (rows + 1)), b""
 
 
-def listed(items: Sequence[bytes | None]) -> _Column:
+def binary_buffers(items: Sequence[bytes | None]) -> _Column:
     """Build a binary column. pa.array would import pandas and delay the first push by half a second."""
     nulls = items.count(None)
     if nulls == len(items):
@@ -182,12 +182,14 @@ class RowsTemplate:
     ) -> EncodedMessage:
         rows = len(stamps)
         stamp_bytes = struct.pack(f"<{rows}q", *stamps)
-        return self._encode(rows, stamp_bytes, min(stamps), max(stamps), listed(keys), listed(values), headers)
+        return self._encode(
+            rows, stamp_bytes, min(stamps), max(stamps), binary_buffers(keys), binary_buffers(values), headers
+        )
 
     def encode_values(self, keys: Sequence[bytes | None], values: Sequence[bytes | None]) -> EncodedMessage:
         """Encode rows with placeholder timestamps."""
         rows = len(values)
-        return self._encode(rows, bytes(8 * rows), 0, 0, listed(keys), listed(values))
+        return self._encode(rows, bytes(8 * rows), 0, 0, binary_buffers(keys), binary_buffers(values))
 
     def encode_batch(self, batch: pa.RecordBatch) -> EncodedMessage | None:
         """Encode (key, headers, value) with placeholder timestamps. Returns None for headers or sliced columns."""
@@ -220,8 +222,8 @@ class RowsTemplate:
         header_buffers: tuple[Any, ...] = bytes((rows + 7) // 8), bytes(4 * (rows + 1))
         if headers is not None:
             pairs = [pair for row_headers in headers if row_headers is not None for pair in row_headers]
-            texts = listed([name.encode() for name, _ in pairs])
-            null_header_values, *contents = listed([content for _, content in pairs])
+            texts = binary_buffers([name.encode() for name, _ in pairs])
+            null_header_values, *contents = binary_buffers([content for _, content in pairs])
             header_count = len(pairs)
             rows_without_headers = headers.count(None)
             # The two empty bitmaps belong to the pairs and their names, which are never null.
@@ -289,7 +291,7 @@ class RowsTemplate:
         push_id: tuple[bytes, int] = NO_PRODUCER,
     ) -> bytearray:
         """Build a complete one-row message, three times as fast as `encode` followed by `fill_field`."""
-        field_bytes = ACTIVE.pack(
+        field_bytes = ACTIVE_FIELD.pack(
             MAGIC_ACTIVE,
             FORMAT_VERSION,
             partition,

@@ -18,7 +18,7 @@ _ENTRY_BYTES = 6
 Matcher = Callable[[pa.Array], pa.Array]  # from types to booleans
 
 
-def covers(schema: pa.Schema) -> bool:
+def has_event_columns(schema: pa.Schema) -> bool:
     return {COLUMN, "body"} <= set(schema.names) and pa.types.is_string(schema.field(COLUMN).type)
 
 
@@ -26,7 +26,7 @@ class TypeCollector:
     """Builds the index while a file is written."""
 
     def __init__(self, schema: pa.Schema) -> None:
-        self._enabled = covers(schema)
+        self._enabled = has_event_columns(schema)
         self._numbers: dict[str | None, int] = {}
         self._batches: list[list[int] | None] = []
         self._free_bytes = _MAX_BYTES

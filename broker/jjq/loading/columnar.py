@@ -14,13 +14,13 @@ import pyarrow as pa
 
 from jjq.columns import compute as pc
 from jjq.columns.frames import check_arrays, decoded_size
-from jjq.columns.schema import FROM_INDEX, METADATA_TYPES, RAW
+from jjq.columns.schema import FROM_INDEX, METADATA_TYPES, RAW_SCHEMA
 from jjq.loading.delta import DAY_OF, DeltaInput
 from jjq.loading.legacy_calendar import LegacyCalendar
 from jjq.loading.names import match_names, target_names
 from jjq.loading.options import InputError
 from jjq.loading.parquet_batches import open_parquet, rows_in_a_batch
-from jjq.loading.sources import Source
+from jjq.loading.sources import InputSource
 
 _PANDAS_INDEX = re.compile(r"__index_level_\d+__")
 _NOT_PADDING = re.compile(rb"[^\0\s]")
@@ -29,7 +29,7 @@ _PARQUET_MAGIC = b"PAR1"
 
 
 def columnar_tables(
-    source: Source, known_names: Collection[str], *, inferring: bool = False
+    source: InputSource, known_names: Collection[str], *, inferring: bool = False
 ) -> Generator[pa.Table, None, None]:
     """Yield an empty table with the file's columns, and then the rows. An unnamed pandas index is omitted."""
     for table in (
@@ -48,17 +48,17 @@ def columnar_tables(
             index_name = loaded_names.pop(last_index)
             source.warn_once(f"the pandas index {index_name!r} is not loaded, because the topic has no such column")
         yield table.select(list(loaded_names)).rename_columns(list(loaded_names.values()))
-    source.consumed = source.size or 0
+    source.consumed_bytes = source.size or 0
 
 
-def _read_file(source: Source) -> Iterator[pa.Table]:
-    with source.seekable() as file:
+def _read_file(source: InputSource) -> Iterator[pa.Table]:
+    with source.open_seekable() as file:
         for table in _read_parquet(source, file) if source.file_format == "parquet" else _read_arrow(source, file):
-            source.consumed = min(file.tell(), source.size or 0)
+            source.consumed_bytes = min(file.tell(), source.size or 0)
             yield table
 
 
-def _read_delta(source: Source, delta: DeltaInput) -> Iterator[pa.Table]:
+def _read_delta(source: InputSource, delta: DeltaInput) -> Iterator[pa.Table]:
     """Yield a Delta table's rows, without the columns that an export added unless they are renamed."""
     dropped_names = _dropped_columns(source, delta.schema.names)
     flagged_names = {*source.options.rename, *source.options.drop}
@@ -70,11 +70,11 @@ def _read_delta(source: Source, delta: DeltaInput) -> Iterator[pa.Table]:
     rows_read = 0
     for table in delta.tables({*added_names, *dropped_names}, source.options.batch_bytes, source.warn_once):
         rows_read += len(table)
-        source.consumed = delta.size * rows_read // max(rows_read, delta.rows, 1)
+        source.consumed_bytes = delta.size * rows_read // max(rows_read, delta.rows, 1)
         yield table
 
 
-def _dropped_columns(source: Source, names: list[str]) -> set[str]:
+def _dropped_columns(source: InputSource, names: list[str]) -> set[str]:
     """Return the columns that --drop names, in their own spelling."""
     flag_spellings = match_names(names, {*source.options.rename, *source.options.drop})
     source.unused_names.difference_update(flag_spellings)
@@ -88,13 +88,13 @@ def _columns_added_by_export(delta: DeltaInput) -> list[str]:
     day_columns = [column.name for column in delta.schema if DAY_OF in (column.metadata or {})]
     metadata_columns = [name for name in delta.schema.names if name in METADATA_TYPES]
     topic_columns = [column for column in delta.schema if column.name not in day_columns + metadata_columns]
-    if "_headers" in metadata_columns and pa.schema(topic_columns) == RAW:
+    if "_headers" in metadata_columns and pa.schema(topic_columns) == RAW_SCHEMA:
         return day_columns
     return day_columns + metadata_columns
 
 
 def _with_range_index(
-    source: Source, schema: pa.Schema, count_rows: Callable[[], int], tables: Iterable[pa.Table]
+    source: InputSource, schema: pa.Schema, count_rows: Callable[[], int], tables: Iterable[pa.Table]
 ) -> Iterator[pa.Table]:
     """Yield an empty table and then `tables`, with the named RangeIndex that pandas stores only as metadata."""
     tables = itertools.chain([pa.Table.from_batches([], schema)], tables)
@@ -116,7 +116,7 @@ def _with_range_index(
         yield table
 
 
-def _read_parquet(source: Source, file: IO[bytes]) -> Iterator[pa.Table]:
+def _read_parquet(source: InputSource, file: IO[bytes]) -> Iterator[pa.Table]:
     open_file = functools.partial(open_parquet, file)
     reader = open_file("us")
     groups = [reader.metadata.row_group(index) for index in range(reader.num_row_groups)]
@@ -127,11 +127,11 @@ def _read_parquet(source: Source, file: IO[bytes]) -> Iterator[pa.Table]:
     yield from _with_range_index(source, reader.schema_arrow, lambda: row_count, tables)
 
 
-def _checked_calendar(source: Source, reader: Any) -> LegacyCalendar:
+def _checked_calendar(source: InputSource, reader: Any) -> LegacyCalendar:
     """Return the file's calendar. It converts every old date once, so that a refusal comes before the first row."""
     calendar = LegacyCalendar(reader, source.name)
     for name in _dropped_columns(source, reader.schema_arrow.names).intersection(calendar.columns):
-        calendar.keep(name)
+        calendar.skip_column(name)
     if calendar.columns and reader.num_row_groups:
         batch_rows = rows_in_a_batch(reader, source.options.batch_bytes, calendar.columns)
         for batch in reader.iter_batches(batch_rows, columns=calendar.columns, use_threads=False):
@@ -141,11 +141,11 @@ def _checked_calendar(source: Source, reader: Any) -> LegacyCalendar:
     return calendar
 
 
-def _joined_files_error(source: Source) -> InputError:
+def _joined_files_error(source: InputSource) -> InputError:
     return InputError(f"{source.name} holds several files joined end to end; load the original files instead")
 
 
-def _require_one_parquet_file(source: Source, file: IO[bytes], groups: list[Any], footer_bytes: int) -> None:
+def _require_one_parquet_file(source: InputSource, file: IO[bytes], groups: list[Any], footer_bytes: int) -> None:
     """Refuse joined files, where the last footer would be applied to the data of the first file."""
     described_bytes = footer_bytes + sum(
         group.column(index).total_compressed_size for group in groups for index in range(group.num_columns)
@@ -157,7 +157,9 @@ def _require_one_parquet_file(source: Source, file: IO[bytes], groups: list[Any]
             raise _joined_files_error(source)
 
 
-def _read_parquet_rows(source: Source, open_file: Callable[[str], Any], calendar: LegacyCalendar) -> Iterator[pa.Table]:
+def _read_parquet_rows(
+    source: InputSource, open_file: Callable[[str], Any], calendar: LegacyCalendar
+) -> Iterator[pa.Table]:
     reader = open_file("us")
     batch_rows = rows_in_a_batch(reader, source.options.batch_bytes)
     int96_names = [leaf.path for leaf in reader.schema if leaf.physical_type == "INT96" and leaf.path == leaf.name]
@@ -173,7 +175,7 @@ def _read_parquet_rows(source: Source, open_file: Callable[[str], Any], calendar
         yield pa.Table.from_batches([calendar.convert(batch)])
 
 
-def _read_arrow(source: Source, file: IO[bytes]) -> Iterator[pa.Table]:
+def _read_arrow(source: InputSource, file: IO[bytes]) -> Iterator[pa.Table]:
     magic = file.read(len(_ARROW_MAGIC))
     # With a memory map, a batch larger than memory can be sliced without being read.
     content = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if magic else b""
@@ -213,7 +215,7 @@ def _iter_batches(reader: Any) -> Iterable[pa.RecordBatch]:
     return map(reader.get_batch, range(reader.num_record_batches)) if is_file else iter(reader)
 
 
-def _read_arrow_rows(source: Source, reader: Any) -> Iterator[pa.Table]:
+def _read_arrow_rows(source: InputSource, reader: Any) -> Iterator[pa.Table]:
     for batch in _iter_batches(reader):
         check_arrays(batch.schema.names, batch.columns)
         table = pa.Table.from_batches([batch])

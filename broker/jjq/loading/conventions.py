@@ -19,17 +19,17 @@ from jjq.base.checks import short_repr
 from jjq.columns import compute as pc
 from jjq.loading.numbers import PATTERNS, any_match
 from jjq.loading.options import AmbiguousValue
-from jjq.loading.sources import Source
+from jjq.loading.sources import InputSource
 from jjq.loading.times import ORDER_PATTERNS
 
 ColumnPath = tuple[str, ...]  # a column's name, followed by the lower-case names of nested fields
-Scan = Callable[[], Iterable[tuple[ColumnPath, pa.Array]]]  # yields blocks of text values
+EvidenceScan = Callable[[], Iterable[tuple[ColumnPath, pa.Array]]]  # yields blocks of text values
 
 _DECIMAL_ADVICE = "use --decimal point or --decimal comma"
 _OTHER_SEPARATOR = {".": ",", ",": "."}
 
 
-class Finding(NamedTuple):
+class ConventionFinding(NamedTuple):
     """A column's decimal separator or date order, which its values prove or which ambiguous values were read with."""
 
     path: ColumnPath
@@ -37,7 +37,7 @@ class Finding(NamedTuple):
     value: str
     is_choice: bool
 
-    def conflicts_with(self, other: Finding) -> bool:
+    def conflicts_with(self, other: ConventionFinding) -> bool:
         return self[:2] == other[:2] and self.value != other.value and (self.is_choice or other.is_choice)
 
 
@@ -46,11 +46,11 @@ class _ColumnEvidence:
     """What a column's values prove, and the choices that ambiguous values have relied on."""
 
     proven_separators: set[str] = field(default_factory=set)
-    orders: set[str] = field(default_factory=set)
+    proven_orders: set[str] = field(default_factory=set)
     shapes: set[str] = field(default_factory=set)
     chosen_separator: str | None = None
-    order: str | None = None
-    unreported: list[str] = field(default_factory=list)
+    chosen_order: str | None = None
+    pending_warnings: list[str] = field(default_factory=list)
 
 
 _SHAPES = {
@@ -64,32 +64,34 @@ _SHAPES = {
 class Conventions:
     """The decimal separators and date orders of one load. Pass the same object to inference and to every read."""
 
-    def __init__(self, sources: Sequence[Source]) -> None:
+    def __init__(self, sources: Sequence[InputSource]) -> None:
         self.sources = sources
-        self.scan_files: Scan | None = None  # set by the current pass, which knows the column names
-        self.scan_batch: Scan | None = None  # the current batch of a pipe, which cannot be read ahead
+        self.scan_files: EvidenceScan | None = None  # set by the current pass, which knows the column names
+        self.scan_batch: EvidenceScan | None = None  # the current batch of a pipe, which cannot be read ahead
         self._files_scanned = False
         self._columns: dict[ColumnPath, _ColumnEvidence] = defaultdict(_ColumnEvidence)
 
-    def findings(self) -> Iterator[Finding]:
+    def findings(self) -> Iterator[ConventionFinding]:
         """Yield what is known so far, for other processes that read files of this load."""
         for path, column in self._columns.items():
-            yield from (Finding(path, "mark", separator, is_choice=False) for separator in column.proven_separators)
-            yield from (Finding(path, "order", order, is_choice=False) for order in column.orders)
+            yield from (
+                ConventionFinding(path, "mark", separator, is_choice=False) for separator in column.proven_separators
+            )
+            yield from (ConventionFinding(path, "order", order, is_choice=False) for order in column.proven_orders)
             if column.chosen_separator is not None:
-                yield Finding(path, "mark", column.chosen_separator, is_choice=True)
-            if column.order is not None:
-                yield Finding(path, "order", column.order, is_choice=True)
+                yield ConventionFinding(path, "mark", column.chosen_separator, is_choice=True)
+            if column.chosen_order is not None:
+                yield ConventionFinding(path, "order", column.chosen_order, is_choice=True)
 
-    def adopt(self, finding: Finding) -> None:
+    def adopt(self, finding: ConventionFinding) -> None:
         """Take over a finding of another process, before reading anything."""
         column = self._columns[finding.path]
         if not finding.is_choice:
-            (column.proven_separators if finding.subject == "mark" else column.orders).add(finding.value)
+            (column.proven_separators if finding.subject == "mark" else column.proven_orders).add(finding.value)
         elif finding.subject == "mark":
             column.chosen_separator = finding.value
         else:
-            column.order = finding.value
+            column.chosen_order = finding.value
 
     def decimal_separator_of(self, path: ColumnPath) -> str | None:
         """Return the decimal separator that the column's ambiguous values have been read with, if it has any."""
@@ -117,7 +119,7 @@ class Conventions:
             (column.chosen_separator,) = candidates
             if not (column.proven_separators and separator == column.chosen_separator == "."):
                 meaning = "a decimal mark" if separator == column.chosen_separator else "a thousands separator"
-                column.unreported.append(f"{short_repr(text)} is read with {meaning}; --decimal overrides this")
+                column.pending_warnings.append(f"{short_repr(text)} is read with {meaning}; --decimal overrides this")
         return column.chosen_separator
 
     def _guess_separators(self, path: ColumnPath, separator: str) -> set[str]:
@@ -148,20 +150,20 @@ class Conventions:
     def prove_order(self, path: ColumnPath, order: str, separator: str) -> None:
         """Record a date that can only start with the "day", or only with the "month"."""
         column = self._columns[path]
-        column.orders.add(order)
+        column.proven_orders.add(order)
         if separator == ".":
             column.shapes.add("dotted date")
-        if column.order not in (None, order):
+        if column.chosen_order not in (None, order):
             raise AmbiguousValue(
-                f"contradicts earlier dates that start with the {column.order}; {_order_advice(separator)}"
+                f"contradicts earlier dates that start with the {column.chosen_order}; {_order_advice(separator)}"
             )
 
     def choose_order(self, path: ColumnPath, text: str, separator: str) -> str:
         """Return whether a date such as 03/04/2024 starts with the "day" or the "month". Raises AmbiguousValue."""
         column = self._columns[path]
-        if column.order is None and not column.orders:
+        if column.chosen_order is None and not column.proven_orders:
             self._scan_for_evidence(path)
-        orders = column.orders if column.order is None else {column.order}
+        orders = column.proven_orders if column.chosen_order is None else {column.chosen_order}
         if separator == "." and "dotted date" not in column.shapes:
             if orders == {"month"}:
                 self._scan_for_evidence(path)
@@ -169,16 +171,16 @@ class Conventions:
                 orders = orders | {"day"}
         if len(orders) != 1:
             raise AmbiguousValue(f"could start with the day or the month; {_order_advice(separator)}")
-        if column.order is None:
-            (column.order,) = orders
-            column.unreported.append(
-                f"{short_repr(text)} is read with the {column.order} first; --date-format overrides this"
+        if column.chosen_order is None:
+            (column.chosen_order,) = orders
+            column.pending_warnings.append(
+                f"{short_repr(text)} is read with the {column.chosen_order} first; --date-format overrides this"
             )
-        return column.order
+        return column.chosen_order
 
     def report(self, path: ColumnPath, notify: Callable[[str], None]) -> None:
         """Report the choices for a column. Call this only if it is not text, where they have no effect."""
-        warnings = self._columns[path].unreported
+        warnings = self._columns[path].pending_warnings
         while warnings:
             notify(f"column {'.'.join(path)!r}: {warnings.pop(0)}")
 
@@ -197,13 +199,13 @@ class Conventions:
         for scanned_path, nested_column in self._columns.items():  # the values of a map were scanned by key
             if len(scanned_path) > len(path) and scanned_path[: len(path)] == path:
                 column.proven_separators |= nested_column.proven_separators
-                column.orders |= nested_column.orders
+                column.proven_orders |= nested_column.proven_orders
 
 
 def _record_evidence(column: _ColumnEvidence, texts: pa.Array) -> None:
     for order, pattern in ORDER_PATTERNS.items():
         if len(dates := texts.filter(pc.match_substring_regex(texts, pattern))):
-            column.orders.add(order)
+            column.proven_orders.add(order)
             if any_match(dates, r"^\d+\."):
                 column.shapes.add("dotted date")
     texts = pc.utf8_trim(texts.filter(pc.match_substring_regex(texts, r"\d")), "()-−")

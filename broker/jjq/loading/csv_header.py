@@ -25,7 +25,7 @@ _SHAPES = re.compile(
 )
 
 
-class Row(NamedTuple):
+class SampleRow(NamedTuple):
     line: int
     start: int
     end: int
@@ -36,35 +36,37 @@ class Row(NamedTuple):
         return [cell.strip() for cell in self.cells if cell.strip()]
 
     @property
-    def filled(self) -> int:
+    def filled_count(self) -> int:
         return len(self.values)
 
     @property
-    def numbers(self) -> int:
+    def number_count(self) -> int:
         return sum(1 for cell in self.cells if NUMBER_OR_DATE.fullmatch(cell))
 
 
-def find_header(rows: list[Row], match_counts: list[int]) -> tuple[int, bool]:
+def find_header(rows: list[SampleRow], match_counts: list[int]) -> tuple[int, bool]:
     """Return the index of the header, and whether the rows above it could be data.
 
     `match_counts` counts the cells of each row that name a known column. Without evidence of a title, the index is 0.
     """
     width = Counter(len(row.cells) for row in reversed(rows)).most_common(1)[0][0]
-    if match_counts[0] == rows[0].filled and (len(rows[0].cells) >= width or match_counts[0] == max(match_counts)):
+    if match_counts[0] == rows[0].filled_count and (
+        len(rows[0].cells) >= width or match_counts[0] == max(match_counts)
+    ):
         return 0, False
     best_index = match_counts.index(max(match_counts))
     header = rows[best_index]
     rows_above = rows[:best_index]
-    is_named = 2 * match_counts[best_index] > header.filled and all(_is_title(row, header) for row in rows_above)
+    is_named = 2 * match_counts[best_index] > header.filled_count and all(_is_title(row, header) for row in rows_above)
     if is_named or (match_counts[best_index] == width > 1 and not any(match_counts[:best_index])):
         return best_index, any(_fits_under(row, header, rows[best_index + 1 :]) for row in rows_above)
     index = _count_titles(rows, width)
     return index, index > 0 and _may_be_table(rows[:index], rows[index], rows[index + 1 :])
 
 
-def _count_titles(rows: list[Row], width: int) -> int:
+def _count_titles(rows: list[SampleRow], width: int) -> int:
     """Return the number of title rows above the header of a table with `width` columns."""
-    fullest_row = max((row for row in rows if len(row.cells) == width), key=lambda row: row.filled)
+    fullest_row = max((row for row in rows if len(row.cells) == width), key=lambda row: row.filled_count)
     titles = list(itertools.takewhile(lambda row: _is_title(row, fullest_row), rows[: MAX_TITLE_ROWS - 1]))
     if not titles or len(titles) + 1 >= len(rows):
         return 0
@@ -76,54 +78,54 @@ def _count_titles(rows: list[Row], width: int) -> int:
         sparse_rows = [row for row in data_rows if _is_title(row, header)]
         if 2 * len(sparse_rows) > len(data_rows):
             return 0  # most rows are as sparse as the first, so the fuller row merely has a note beside it
-    empty_cells = len(titles[-1].cells) - titles[-1].filled
-    looks_like_names = not header.numbers and (empty_cells > 1 or all(row.numbers for row in data_rows[:3]))
-    header_is_much_fuller = titles[0].filled < header.filled - 1
+    empty_cells = len(titles[-1].cells) - titles[-1].filled_count
+    looks_like_names = not header.number_count and (empty_cells > 1 or all(row.number_count for row in data_rows[:3]))
+    header_is_much_fuller = titles[0].filled_count < header.filled_count - 1
     if looks_like_names or (is_set_apart and header_is_much_fuller):
         return len(titles)
     return 0
 
 
-def _is_title(row: Row, header: Row) -> bool:
+def _is_title(row: SampleRow, header: SampleRow) -> bool:
     if not row.cells:
         return False
     if len(row.cells) != len(header.cells):
-        return row.filled < header.filled or row.cells[0].startswith("#")
-    is_pandas_header = all(row.cells[-row.filled :])  # only the leading index columns lack names
-    return 2 * row.filled <= header.filled and not is_pandas_header
+        return row.filled_count < header.filled_count or row.cells[0].startswith("#")
+    is_pandas_header = all(row.cells[-row.filled_count :])  # only the leading index columns lack names
+    return 2 * row.filled_count <= header.filled_count and not is_pandas_header
 
 
-def _is_set_apart(titles: list[Row], header: Row) -> bool:
+def _is_set_apart(titles: list[SampleRow], header: SampleRow) -> bool:
     return header.line > titles[-1].line + 1 or titles[-1].cells[0].startswith("#")
 
 
-def _is_remark(row: Row) -> bool:
+def _is_remark(row: SampleRow) -> bool:
     """Return whether a row is a comment, or a label and its value such as `Exported:,2024-03-25`."""
     first_value = row.values[0] if row.values else ""
-    return first_value.startswith("#") or (row.filled <= 2 and (first_value.endswith(":") or ": " in first_value))
+    return first_value.startswith("#") or (row.filled_count <= 2 and (first_value.endswith(":") or ": " in first_value))
 
 
-def _fits_under(row: Row, header: Row, data_rows: list[Row]) -> bool:
+def _fits_under(row: SampleRow, header: SampleRow, data_rows: list[SampleRow]) -> bool:
     """Return whether a row above the header could be one of the rows below it."""
     if len(row.cells) != len(header.cells) or _is_remark(row):
         return False
-    return row.filled == row.numbers or not (_is_title(row, header) or _differs_from(row, data_rows))
+    return row.filled_count == row.number_count or not (_is_title(row, header) or _differs_from(row, data_rows))
 
 
-def _may_be_table(titles: list[Row], header: Row, data_rows: list[Row]) -> bool:
+def _may_be_table(titles: list[SampleRow], header: SampleRow, data_rows: list[SampleRow]) -> bool:
     """Return whether the rows above a presumed header could be a table, or the start of this one."""
     plain_rows = [row for row in titles if not _is_remark(row)]
     if not plain_rows:
         return False
-    if sum(row.filled > 1 for row in plain_rows) > 1:
+    if sum(row.filled_count > 1 for row in plain_rows) > 1:
         return True
     first_row, *later_rows = plain_rows
-    is_name = first_row.filled == 1 and " " not in first_row.values[0]
+    is_name = first_row.filled_count == 1 and " " not in first_row.values[0]
     if later_rows and is_name and (later_rows[1:] or " " not in later_rows[0].values[0]):
         return True  # one column, with its name and values
-    if sum(row.numbers == row.filled for row in plain_rows) > 1:
+    if sum(row.number_count == row.filled_count for row in plain_rows) > 1:
         return True
-    is_plain_title = not later_rows and first_row.filled == 1
+    is_plain_title = not later_rows and first_row.filled_count == 1
     return not (is_plain_title or _is_set_apart(titles, header) or _differs_from(header, data_rows))
 
 
@@ -136,7 +138,7 @@ def _cell_kind(cell: str) -> str | None:
     return "year" if _YEAR.fullmatch(cell) else "date" if _DATE.fullmatch(cell) else "number"
 
 
-def _differs_from(row: Row, data_rows: list[Row]) -> bool:
+def _differs_from(row: SampleRow, data_rows: list[SampleRow]) -> bool:
     """Return whether a row has a word above a column of numbers, or years or dates above several other columns."""
     unusual_kinds: list[str | None] = []
     for cell, *cells_below in zip(
@@ -148,11 +150,11 @@ def _differs_from(row: Row, data_rows: list[Row]) -> bool:
     return "text" in unusual_kinds or unusual_kinds.count("year") + unusual_kinds.count("date") > 1
 
 
-def could_be_data(header: Row, data_rows: list[Row]) -> bool:
+def could_be_data(header: SampleRow, data_rows: list[SampleRow]) -> bool:
     """Return whether a header that contains numbers is no different from the rows below it."""
     is_pandas_default = header.cells == ["", *map(str, range(len(header.cells) - 1))]
     if not data_rows:
-        return header.numbers == header.filled
+        return header.number_count == header.filled_count
     return not (is_pandas_default or _differs_from(header, data_rows))
 
 
@@ -161,7 +163,7 @@ def _cell_shape(cell: str) -> str | None:
     return match.lastgroup if match else _cell_kind(cell)
 
 
-def has_values_like(header: Row, data_rows: list[Row]) -> bool:
+def has_values_like(header: SampleRow, data_rows: list[SampleRow]) -> bool:
     """Return whether a header without numbers has a value like those below it, and nothing that must be a name.
 
     Such a value is a boolean, an amount, an address or a UUID above more of the same, or a word for null.
@@ -178,20 +180,20 @@ def has_values_like(header: Row, data_rows: list[Row]) -> bool:
     return has_similar_value
 
 
-def header_below_comment(header: Row, data_rows: list[Row]) -> Row | None:
+def header_below_comment(header: SampleRow, data_rows: list[SampleRow]) -> SampleRow | None:
     """Return the row that looks like the real header, if the presumed one starts like a comment."""
     if not is_comment(header):
         return None
     rows = list(itertools.dropwhile(is_comment, data_rows))
-    return rows[0] if rows and not rows[0].numbers and rows[0].cells and _differs_from(rows[0], rows[1:]) else None
+    return rows[0] if rows and not rows[0].number_count and rows[0].cells and _differs_from(rows[0], rows[1:]) else None
 
 
-def is_comment(row: Row) -> bool:
+def is_comment(row: SampleRow) -> bool:
     """Return whether a row starts with `#`. A lone `#` does not count, since it names a column of row numbers."""
     return bool(row.cells) and row.cells[0].startswith("#") and row.cells[0].strip() != "#"
 
 
-def repeated_names(header: Row, data_rows: list[Row]) -> list[str]:
+def repeated_names(header: SampleRow, data_rows: list[SampleRow]) -> list[str]:
     """Return the cells of a header that are also values of their columns. Copies of the whole header do not count."""
     rows = [row.cells for row in data_rows if len(row.cells) == len(header.cells) and row.cells != header.cells]
     return [
@@ -199,12 +201,12 @@ def repeated_names(header: Row, data_rows: list[Row]) -> list[str]:
     ]
 
 
-def find_unit(rows: list[Row], nulls: Sequence[str]) -> str | None:
+def find_unit(rows: list[SampleRow], nulls: Sequence[str]) -> str | None:
     """Return a cell of the first row if that row looks like units or a second header.
 
     One word above a column of numbers is an ordinary value, unless it is bracketed or the rest of its row is empty.
     """
-    if len(rows) < 3 or len(rows[0].cells) < 2 or rows[0].numbers:
+    if len(rows) < 3 or len(rows[0].cells) < 2 or rows[0].number_count:
         return None
     labels = [
         cell.strip()
@@ -213,4 +215,4 @@ def find_unit(rows: list[Row], nulls: Sequence[str]) -> str | None:
         and not re.search(r"\d", cell)
         and all(map(NUMBER_OR_DATE.fullmatch, cells_below))
     ]
-    return labels[0] if labels and (labels[1:] or rows[0].filled == 1 or labels[0][0] in "([") else None
+    return labels[0] if labels and (labels[1:] or rows[0].filled_count == 1 or labels[0][0] in "([") else None

@@ -6,10 +6,10 @@ import re
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from jjq.loading.csv_header import MAX_TITLE_ROWS, Row, find_header
+from jjq.loading.csv_header import MAX_TITLE_ROWS, SampleRow, find_header
 from jjq.loading.csv_syntax import MAX_FIELDS, Dialect
 from jjq.loading.names import normalize
-from jjq.loading.sources import Source
+from jjq.loading.sources import InputSource
 
 SAMPLE_BYTES = 1 << 16
 TOO_WIDE = f"the row has more than {MAX_FIELDS:,} fields; check --delimiter and the file's line breaks"
@@ -22,13 +22,13 @@ class CsvLayout:
     """One interpretation of the sample. `rows` starts with the header, if the file has one."""
 
     dialect: Dialect
-    titles: list[Row]
-    rows: list[Row]
+    titles: list[SampleRow]
+    rows: list[SampleRow]
     score: tuple[int, float]  # agreement with the topic's columns, and the share of rows as wide as the first
     titles_may_be_data: bool = False
 
 
-def detect_layout(source: Source, sample: bytes, known_names: Collection[str]) -> CsvLayout:
+def detect_layout(source: InputSource, sample: bytes, known_names: Collection[str]) -> CsvLayout:
     """Choose the interpretation that best fits the `known_names` columns, or else yields rows of equal width."""
     layout = _choose_layout(source, sample, known_names)
     if layout.titles_may_be_data:
@@ -44,7 +44,7 @@ def detect_layout(source: Source, sample: bytes, known_names: Collection[str]) -
     return layout
 
 
-def _choose_layout(source: Source, sample: bytes, known_names: Collection[str]) -> CsvLayout:
+def _choose_layout(source: InputSource, sample: bytes, known_names: Collection[str]) -> CsvLayout:
     """Try each possible delimiter, and return the layout with the best score. Raises InputError if that is ambiguous."""
     excel_declaration = _EXCEL_DELIMITER.match(sample)
     default_delimiter = "\t" if source.input_file.suffix == ".tsv" else ","
@@ -75,7 +75,7 @@ def _choose_layout(source: Source, sample: bytes, known_names: Collection[str]) 
 
 
 def _try_delimiter(
-    source: Source, sample: bytes, delimiter: str, known_names: Collection[str], first_line: int
+    source: InputSource, sample: bytes, delimiter: str, known_names: Collection[str], first_line: int
 ) -> CsvLayout:
     options = source.options
     dialect = Dialect(delimiter, options.quoting or "double")
@@ -105,22 +105,22 @@ def _try_delimiter(
     return CsvLayout(dialect, rows[:header_index], table_rows, (agreement, equal_width_share), titles_may_be_data)
 
 
-def _is_padded(rows: list[Row], known_names: Collection[str]) -> bool:
+def _is_padded(rows: list[SampleRow], known_names: Collection[str]) -> bool:
     """Return whether a space follows the delimiter in the header and in every row."""
-    tails = [row.cells[1:] for row in rows if row.filled > 1]
+    tails = [row.cells[1:] for row in rows if row.filled_count > 1]
     if not tails or any(cell in known_names or not cell.startswith(" ") for cell in tails[0]):
         return False
     return all(cells[0][:1] in ("", " ") for cells in tails)
 
 
-def _sample_rows(sample: bytes, dialect: Dialect, first_line: int) -> list[Row]:
+def _sample_rows(sample: bytes, dialect: Dialect, first_line: int) -> list[SampleRow]:
     rows = []
     end = 0
     for line, text in dialect.rows(sample):
         fields = dialect.split(text) if dialect.row.fullmatch(text) else []
-        row = Row(line, end, end + len(text), [(field or b"").decode(errors="replace") for field in fields])
+        row = SampleRow(line, end, end + len(text), [(field or b"").decode(errors="replace") for field in fields])
         end = row.end
-        if line >= first_line and (row.filled or not fields):
+        if line >= first_line and (row.filled_count or not fields):
             rows.append(row)
             if len(rows) == _SAMPLE_ROWS:
                 break

@@ -18,7 +18,7 @@ from jjq.loading import csv_header, csv_quotes, csv_totals
 from jjq.loading.csv_layout import SAMPLE_BYTES, TOO_WIDE, detect_layout
 from jjq.loading.csv_syntax import LINE, MAX_FIELDS, Dialect, Fields
 from jjq.loading.names import target_names
-from jjq.loading.sources import Source
+from jjq.loading.sources import InputSource
 from jjq.loading.text import count_lines, read_ahead, utf8_chunks
 
 _MAX_CELLS = 1 << 22  # of a block whose short rows are padded
@@ -26,7 +26,7 @@ _TOTAL_ADVICE = "the last row looks like a total; use --skip-footer 1 to omit it
 
 
 @dataclass(frozen=True)
-class Block:
+class CsvBlock:
     """Binary columns by their name in the topic. Unquoted empty fields and those of --null are null."""
 
     columns: dict[str, pa.Array]
@@ -34,7 +34,7 @@ class Block:
     line_of: Callable[[int], int]
 
     def is_total(self, index: int) -> bool:
-        return csv_totals.is_labelled([column[index].as_py() for column in self.columns.values()])
+        return csv_totals.has_total_label([column[index].as_py() for column in self.columns.values()])
 
 
 class CsvReader:
@@ -44,7 +44,7 @@ class CsvReader:
     """
 
     def __init__(
-        self, source: Source, known_names: Collection[str], *, binary: bool = False, inferring: bool = False
+        self, source: InputSource, known_names: Collection[str], *, binary: bool = False, inferring: bool = False
     ) -> None:
         self._source = source
         self._options = source.options
@@ -106,7 +106,7 @@ class CsvReader:
         self._min_width = max(set(range(len(names))) - self._unnamed_indexes, default=0) + 1
         self.names = target_names(source, names, known_names)
 
-    def _check_header(self, header: csv_header.Row) -> None:
+    def _check_header(self, header: csv_header.SampleRow) -> None:
         source = self._source
         line = header.line
         if likely_header := csv_header.header_below_comment(header, self._sample_rows):
@@ -115,15 +115,15 @@ class CsvReader:
                 f"the line could be a comment or the header; use --header-line {likely_header.line} to omit it, or "
                 f"--header-line {line} if it names the columns",
             )
-        is_data = csv_header.could_be_data if header.numbers else csv_header.has_values_like
+        is_data = csv_header.could_be_data if header.number_count else csv_header.has_values_like
         repeated_names = csv_header.repeated_names(header, self._sample_rows)
-        if is_data(header, self._sample_rows) or len(repeated_names) == header.filled:
+        if is_data(header, self._sample_rows) or len(repeated_names) == header.filled_count:
             raise source.error(
                 line, f"the first row looks like data; use --no-header, or --header-line {line} if it names the columns"
             )
         if csv_header.is_comment(header) and " " in header.cells[0].strip():
             source.warn_once(f"line {line} is used as the header; if it is a comment, give the header's --header-line")
-        elif header.numbers:
+        elif header.number_count:
             source.warn_once(f"the header on line {line} contains numbers; if it is data, use --no-header")
         elif repeated_names:
             source.warn_once(
@@ -146,11 +146,11 @@ class CsvReader:
         return list(names.values())
 
     @property
-    def named(self) -> list[str]:
+    def named_columns(self) -> list[str]:
         """The columns that the header names. The others appear only in blocks where they have values."""
         return [name for index, name in self.names.items() if index not in self._unnamed_indexes]
 
-    def blocks(self) -> Iterator[Block]:
+    def blocks(self) -> Iterator[CsvBlock]:
         """Yield the rows. Raises InputError for a row of units or totals that no flag has decided on."""
         options = self._options
         if self._inferring and options.skip_rows is None:
@@ -180,14 +180,14 @@ class CsvReader:
                 f"skipped {counted(self._empty_row_count, 'empty row')}; --keep-empty-rows loads them"
             )
 
-    def _check_total(self, last_block: Block) -> None:
+    def _check_total(self, last_block: CsvBlock) -> None:
         blocks = [last_block] if self._source.size is None else self._reopen().all_blocks()
         line = last_block.line_of(last_block.rows - 1)
         if csv_totals.ends_with_sum(block.columns for block in blocks):
             raise self._source.error(line, _TOTAL_ADVICE)
         self._source.warn_once(f"line {line} is loaded as data; if it is a total, --skip-footer 1 omits it")
 
-    def all_blocks(self) -> Iterator[Block]:
+    def all_blocks(self) -> Iterator[CsvBlock]:
         """Yield the rows without judging whether they are data."""
         for line, data, dialect in self._read_row_runs() if self._width else ():
             if dialect.quoting == "backslash" and self._options.quoting is None:
@@ -202,13 +202,13 @@ class CsvReader:
                 }
                 if row_count := len(columns[0]):
                     line_of = functools.partial(self._line_of, data, dialect, line, first_row)
-                    block = Block(columns_by_name, row_count, line_of)
+                    block = CsvBlock(columns_by_name, row_count, line_of)
                     if self._checks_quotes and b'"' in data and count_lines(data) > row_count:
                         self._check_quotes(columns, block)
                     yield block
                 first_row += row_count
 
-    def _check_quotes(self, columns: list[pa.Array], block: Block) -> None:
+    def _check_quotes(self, columns: list[pa.Array], block: CsvBlock) -> None:
         """Report a quoted value whose lines would be rows of the table if its quotes were ordinary characters."""
         if (merged_rows := csv_quotes.find_merged_rows(columns, self.dialect.delimiter)) is None:
             return

@@ -12,13 +12,13 @@ import pyarrow as pa
 
 from jjq.columns import compute as pc
 from jjq.loading.csv_header import NUMBER_OR_DATE
-from jjq.loading.numbers import readings
+from jjq.loading.numbers import readings_by_separator
 
 _LABEL = re.compile(r"(grand |sub)?totals?:?|sum(me)?:?|gesamt:?", re.IGNORECASE)
 _ROUNDING = 1e-3  # a spreadsheet adds the values before it rounds them for display
 
 
-def is_labelled(row: Sequence[bytes | None]) -> bool:
+def has_total_label(row: Sequence[bytes | None]) -> bool:
     """Return whether a row consists of a word such as Total, followed by numbers."""
     cells = [(cell or b"").decode(errors="replace").strip() for cell in row]
     label, *other_cells = list(filter(None, cells)) or [""]
@@ -47,5 +47,8 @@ def ends_with_sum(blocks: Iterable[Mapping[str, pa.Array]]) -> bool:
 
 def _values_by_separator(cell: bytes | None) -> dict[str, float]:
     with contextlib.suppress(ValueError):
-        return {separator: float(text) for separator, text in readings((cell or b"").decode().strip(), ".,").items()}
+        return {
+            separator: float(text)
+            for separator, text in readings_by_separator((cell or b"").decode().strip(), ".,").items()
+        }
     return {}

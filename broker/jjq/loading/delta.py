@@ -12,7 +12,7 @@ import pyarrow as pa
 from jjq.base.extras import install_advice
 from jjq.base.imports import late_import
 from jjq.errors import InvalidArgument, JjqError
-from jjq.loading.delta_files import MAPPING_PROPERTY, DataFile, FileReader, list_files, plain_schema
+from jjq.loading.delta_files import MAPPING_PROPERTY, DataFile, DataFileReader, list_files, plain_schema
 from jjq.loading.delta_folder import TableFolder, read_ahead
 from jjq.loading.delta_order import WriteOrder
 from jjq.loading.options import InputError
@@ -63,8 +63,8 @@ class DeltaInput:
         """Check every file, yield an empty table with the columns, and then yield the rows as they were written."""
         schema = pa.schema([column for column in self.schema if column.name not in omitted_names])
 
-        def open_file(file: DataFile) -> FileReader:
-            return FileReader(self._folder, file, schema, self._mapping_mode)
+        def open_file(file: DataFile) -> DataFileReader:
+            return DataFileReader(self._folder, file, schema, self._mapping_mode)
 
         with self._translate_errors():
             if self._checked_schema != schema:

@@ -76,7 +76,7 @@ def plain_schema(schema: pa.Schema) -> pa.Schema:
     return pa.schema([(column.name, plain_type(column.type)) for column in schema])
 
 
-class FileReader:
+class DataFileReader:
     """Reads some columns of one file. `mapping` is the table's mode of column mapping. Close it after use."""
 
     def __init__(self, folder: TableFolder, file: DataFile, schema: pa.Schema, mapping: str = "none") -> None:

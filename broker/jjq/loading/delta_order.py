@@ -21,23 +21,23 @@ from jjq.loading.delta_folder import TableFolder, commit_versions, read_actions,
 _MAX_COMPARED_ROWS = 5_000_000
 
 
-class Written(NamedTuple):
+class FileWrite(NamedTuple):
     """The versions in which a file's rows were written. `log_index` orders the files as the log added them."""
 
     first_version: int
     last_version: int
-    number: int
+    log_index: int
     is_mixed: bool
 
 
-_BEFORE_THE_LOG = Written(first_version=-1, last_version=-1, number=0, is_mixed=True)
+_BEFORE_THE_LOG = FileWrite(first_version=-1, last_version=-1, log_index=0, is_mixed=True)
 
 
 class WriteOrder:
     """The order in which the rows of a version were written. `files` has its files, oldest rows first."""
 
     def __init__(self, folder: TableFolder, version: int, files: Sequence[DataFile]) -> None:
-        self._writes_by_path: dict[str, Written] = {}
+        self._writes_by_path: dict[str, FileWrite] = {}
         versions = [number for number in commit_versions(folder.log_entries()) if number <= version]
         commits = read_ahead(functools.partial(read_actions, folder), versions)
         for commit_version, actions in zip(versions, commits, strict=True):
@@ -60,12 +60,12 @@ class WriteOrder:
             return False
         return all(map(self.is_certain, self.files, self.files[1:]))
 
-    def _write_of(self, path: str) -> Written:
+    def _write_of(self, path: str) -> FileWrite:
         return self._writes_by_path.get(path, _BEFORE_THE_LOG)
 
     def _sort_key(self, file: DataFile) -> tuple[int, int, int, str]:
         write = self._write_of(file.path)
-        return write.last_version, write.number, file.modified_ms, file.path
+        return write.last_version, write.log_index, file.modified_ms, file.path
 
     def _apply_commit(self, version: int, actions: dict[str, list[Any]]) -> None:
         commit_info = actions.get("commitInfo", [{}])[0]
@@ -82,7 +82,7 @@ class WriteOrder:
                 continue
             has_new_rows = action.get("dataChange") and operation not in ("DELETE", "UPDATE")
             last_version = version if has_new_rows else last_input_version
-            self._writes_by_path[path] = Written(
+            self._writes_by_path[path] = FileWrite(
                 first_version, last_version, len(self._writes_by_path), is_mixed=bool(input_writes)
             )
 

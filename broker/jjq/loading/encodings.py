@@ -32,7 +32,7 @@ def non_ascii_words(data: bytes, pattern: bytes = rb"[A-Za-z\x80-\xff]+") -> byt
     return b" ".join(word for word in dict.fromkeys(re.findall(pattern, data)) if not word.isascii())
 
 
-def other_than_western(data: bytes) -> str | None:
+def detect_other_encoding(data: bytes) -> str | None:
     """Return the likely encoding of some text, or None if it can be read as Windows-1252."""
     words = non_ascii_words(data)
     sample = words[:_SAMPLE_BYTES]

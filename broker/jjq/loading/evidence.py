@@ -13,16 +13,16 @@ import pyarrow as pa
 from jjq.errors import JjqError
 from jjq.loading import json_reader
 from jjq.loading.conventions import ColumnPath
-from jjq.loading.csv_reader import Block, CsvReader
+from jjq.loading.csv_reader import CsvBlock, CsvReader
 from jjq.loading.names import target_names
-from jjq.loading.sources import Source
+from jjq.loading.sources import InputSource
 
 Evidence = Iterator[tuple[ColumnPath, pa.Array]]
 
 _NUMBER_OR_DATE_START = re.compile(r"\s*[-+−(]?[.,]?\d")
 
 
-def in_files(sources: Sequence[Source], names: Collection[str], schema: pa.Schema | None = None) -> Evidence:
+def in_files(sources: Sequence[InputSource], names: Collection[str], schema: pa.Schema | None = None) -> Evidence:
     """Yield the text values of every input that can be read again. Without a `schema`, it is being inferred."""
     known_names = dict.fromkeys(names)
     text_columns = {field.name for field in schema or () if field.type in (pa.string(), pa.binary())}
@@ -38,7 +38,7 @@ def in_files(sources: Sequence[Source], names: Collection[str], schema: pa.Schem
                         yield path, values
 
 
-def _scan_file(source: Source, known_names: Collection[str], schema: pa.Schema | None) -> Evidence:
+def _scan_file(source: InputSource, known_names: Collection[str], schema: pa.Schema | None) -> Evidence:
     texts = list(source.input_file.partitions.values())
     for index, name in target_names(source, list(source.input_file.partitions), known_names).items():
         yield (name,), pa.array([texts[index]], pa.binary())
@@ -49,14 +49,16 @@ def _scan_file(source: Source, known_names: Collection[str], schema: pa.Schema |
         yield from in_documents(source, json_reader.document_batches(source), set(known_names))
 
 
-def in_blocks(blocks: Iterable[Block]) -> Evidence:
+def in_blocks(blocks: Iterable[CsvBlock]) -> Evidence:
     return (((name,), cells) for block in blocks for name, cells in block.columns.items())
 
 
-def in_documents(source: Source, batches: Iterable[json_reader.Documents], known_names: Collection[str]) -> Evidence:
+def in_documents(
+    source: InputSource, batches: Iterable[json_reader.Documents], known_names: Collection[str]
+) -> Evidence:
     for batch in batches:
         strings = defaultdict(list)
-        for _, row in json_reader.objects(source, batch, known_names):
+        for _, row in json_reader.parse_objects(source, batch, known_names):
             pending_values: list[tuple[ColumnPath, Any]] = [((name,), value) for name, value in row.items()]
             while pending_values:
                 path, value = pending_values.pop()

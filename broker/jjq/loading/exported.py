@@ -7,12 +7,12 @@ from collections.abc import Collection
 import pyarrow as pa
 
 from jjq.columns import compute as pc
-from jjq.columns.schema import METADATA_TYPES, RAW
-from jjq.loading.csv_reader import Block
+from jjq.columns.schema import METADATA_TYPES, RAW_SCHEMA
+from jjq.loading.csv_reader import CsvBlock
 from jjq.loading.csv_syntax import FORMULA_START
-from jjq.loading.sources import Source
+from jjq.loading.sources import InputSource
 
-COLUMNS = pa.schema([*RAW, *METADATA_TYPES.items()])
+COLUMNS = pa.schema([*RAW_SCHEMA, *METADATA_TYPES.items()])
 BASE64_CELL = r'^\{"base64": "[A-Za-z0-9+/]+=*"\}$'
 _PUSH_NAMES = {"value": "value", "_key": "key", "_headers": "headers", "_timestamp": "timestamp"}
 
@@ -22,7 +22,7 @@ def has_export_columns(names: Collection[str]) -> bool:
     return "value" in names and len(names) > 1 and set(names) <= set(COLUMNS.names)
 
 
-def warn_if_export(source: Source, line: bytes) -> None:
+def warn_if_export(source: InputSource, line: bytes) -> None:
     """Warn if a line that is stored as one value looks like part of an export.
 
     A line of an export is also a valid value, so only a flag can say which is meant.
@@ -34,7 +34,7 @@ def warn_if_export(source: Source, line: bytes) -> None:
         )
 
 
-def check_cells(source: Source, block: Block, name: str) -> None:
+def check_cells(source: InputSource, block: CsvBlock, name: str) -> None:
     """Report the keys or values that the CSV export may have changed. The file does not say whether it did."""
     cells = block.columns[name]
     if len(base64_rows := pc.indices_nonzero(pc.match_substring_regex(cells, BASE64_CELL))):
@@ -47,7 +47,7 @@ def check_cells(source: Source, block: Block, name: str) -> None:
         source.warn_once(f"column {name!r} is loaded with the ' that an export puts before formulas; export with --raw")
 
 
-def as_records(source: Source, table: pa.Table, *, timestamps: bool) -> pa.Table:
+def as_records(source: InputSource, table: pa.Table, *, timestamps: bool) -> pa.Table:
     """Keep the columns that a push can set, under the names that it takes."""
     names = [name for name in _PUSH_NAMES if name in table.column_names]
     names = [name for name in names if name == "value" or table[name].null_count < len(table)]

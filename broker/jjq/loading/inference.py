@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Sequence
 
 import pyarrow as pa
 
-from jjq.columns.buffers import utf8
+from jjq.columns.buffers import encode_utf8
 from jjq.columns.evolution import merge_schemas
 from jjq.columns.schema import MAX_COLUMNS, TIMESTAMP, check_schema, is_list, is_reserved
 from jjq.errors import SchemaMismatch
@@ -18,8 +18,8 @@ from jjq.loading.conventions import Conventions
 from jjq.loading.csv_reader import CsvReader
 from jjq.loading.names import target_names
 from jjq.loading.options import EmptyInput, OptionError
-from jjq.loading.profiles import Profile
-from jjq.loading.sources import Notify, Source, unused_names
+from jjq.loading.profiles import ColumnProfile
+from jjq.loading.sources import InputSource, Notify, describe_unused_name
 from jjq.loading.values import ColumnParser
 
 _MIN_BULK_DOCUMENTS = 200  # fewer are examined one by one
@@ -27,21 +27,24 @@ _MAX_BULK_CELLS = 1 << 23
 
 
 def infer_schema(
-    sources: Sequence[Source], notify: Notify, declared: Sequence[pa.Field] = (), conventions: Conventions | None = None
+    sources: Sequence[InputSource],
+    notify: Notify,
+    declared_fields: Sequence[pa.Field] = (),
+    conventions: Conventions | None = None,
 ) -> pa.Schema:
     """Return a schema that holds all the data. The `declared_fields` override or extend it.
 
     Without `conventions`, each file is a load of its own, as in `read_tables`.
     Raises EmptyInput if there are no rows to infer from.
     """
-    columns = _InferredColumns(declared, conventions, bulk=True)
+    columns = _InferredColumns(declared_fields, conventions, bulk=True)
     columns.add_all(sources)
     if any(profile.lacks_digits for profile in columns.profiles.values()):
-        columns = _InferredColumns(declared, conventions, bulk=False)
+        columns = _InferredColumns(declared_fields, conventions, bulk=False)
         columns.add_all(sources)
-    if not columns.has_rows and not (declared and columns.declared.keys() >= columns.profiles.keys()):
+    if not columns.has_rows and not (declared_fields and columns.declared_fields.keys() >= columns.profiles.keys()):
         raise EmptyInput(f"{sources[0].name} has no rows to infer types from; declare them with --column NAME:TYPE")
-    if problem := unused_names(sources):
+    if problem := describe_unused_name(sources):
         raise OptionError(f"{problem}; the columns are {', '.join(columns.profiles)}")
     if reserved_names := [name for name in columns.profiles if is_reserved(name)]:
         is_export = exported.has_export_columns(columns.profiles)
@@ -50,25 +53,27 @@ def infer_schema(
     if any(profile.has_decimal_points for profile in columns.profiles.values()):
         for profile in columns.profiles.values():
             profile.refuse_possible_lists()
-    return check_schema(pa.schema([columns.field(name, notify) for name in {**columns.profiles, **columns.declared}]))
+    return check_schema(
+        pa.schema([columns.field(name, notify) for name in {**columns.profiles, **columns.declared_fields}])
+    )
 
 
 class _InferredColumns:
     """The columns seen so far, in order of appearance."""
 
-    def __init__(self, declared: Sequence[pa.Field], conventions: Conventions | None, *, bulk: bool) -> None:
-        self.declared = {field.name: field for field in declared}
-        self.profiles: dict[str, Profile] = {}
+    def __init__(self, declared_fields: Sequence[pa.Field], conventions: Conventions | None, *, bulk: bool) -> None:
+        self.declared_fields = {field.name: field for field in declared_fields}
+        self.profiles: dict[str, ColumnProfile] = {}
         self.has_rows = False
         self._shared_conventions = conventions
         self._parses_in_bulk = bulk
         self._conventions = Conventions(())  # of the current file
-        self._known_names = set(self.declared)
-        self._spellings = {name.lower(): name for name in self.declared}
+        self._known_names = set(self.declared_fields)
+        self._spellings = {name.lower(): name for name in self.declared_fields}
         self._csv_columns: set[str] = set()
         self._typed_fields: dict[str, pa.Field] = {}  # from Parquet and Arrow files
 
-    def add_all(self, sources: Sequence[Source]) -> None:
+    def add_all(self, sources: Sequence[InputSource]) -> None:
         for source in sources:
             self._conventions = self._shared_conventions or Conventions([source])
             self._conventions.scan_files = functools.partial(
@@ -81,29 +86,29 @@ class _InferredColumns:
             {"csv": self.add_csv, "json": self.add_json}.get(file_format, self.add_columnar)(source)
             self.add_partitions(source)
 
-    def _register_column(self, name: str) -> Profile | None:
+    def _register_column(self, name: str) -> ColumnProfile | None:
         """Register a column, and return its profile unless its type is declared."""
         if name not in self.profiles:
-            utf8(name, "a column name")
+            encode_utf8(name, "a column name")
             if len(self.profiles) == MAX_COLUMNS:
                 raise SchemaMismatch(f"the input has more than {MAX_COLUMNS:,} columns; use a topic without a schema")
-            self.profiles[name] = Profile()
+            self.profiles[name] = ColumnProfile()
             self._known_names.add(name)
             self._spellings.setdefault(name.lower(), name)
-        return None if name in self.declared else self.profiles[name]
+        return None if name in self.declared_fields else self.profiles[name]
 
-    def add_csv(self, source: Source) -> None:
+    def add_csv(self, source: InputSource) -> None:
         reader = CsvReader(source, set(self._known_names), inferring=True)
-        self._check_shared_columns(source, set(reader.named), reader.header_line)
+        self._check_shared_columns(source, set(reader.named_columns), reader.header_line)
         for block in reader.blocks():
             self.has_rows = True
             for name, cells in block.columns.items():
                 if profile := self._register_column(name):
                     profile.add_cells(cells, ColumnParser(source, self._conventions, name), block.line_of)
-        for name in reader.named:
+        for name in reader.named_columns:
             self._register_column(name)
 
-    def _check_shared_columns(self, source: Source, names: set[str], line: int) -> None:
+    def _check_shared_columns(self, source: InputSource, names: set[str], line: int) -> None:
         """Report a header that shares no name with the earlier CSV files, since it may be data.
 
         The parts that `split` cuts from a file have no header, except for the first.
@@ -119,7 +124,7 @@ class _InferredColumns:
             source.warn_once(f"line {line} is used as the header, although it names no column of the earlier files")
         earlier_names |= names
 
-    def add_json(self, source: Source) -> None:
+    def add_json(self, source: InputSource) -> None:
         parser_for = functools.cache(functools.partial(ColumnParser, source, self._conventions))
         # Within one file, keys that differ by more than case are different columns.
         earlier_names = set(self._known_names)
@@ -128,7 +133,7 @@ class _InferredColumns:
 
     def _add_documents(
         self,
-        source: Source,
+        source: InputSource,
         batch: json_reader.Documents,
         known_names: Collection[str],
         parser_for: Callable[[str], ColumnParser],
@@ -142,7 +147,7 @@ class _InferredColumns:
                 for smaller_batch in batch.split(max(count // 8, _MIN_BULK_DOCUMENTS)):
                     self._add_documents(source, smaller_batch, known_names, parser_for)
                 return
-        for line, row in json_reader.objects(source, batch, known_names):
+        for line, row in json_reader.parse_objects(source, batch, known_names):
             for key, value in row.items():
                 self.has_rows = True
                 name = self._spellings.get(key.lower(), key)
@@ -151,23 +156,25 @@ class _InferredColumns:
                     profile.add_json(value, parser_for(name), line)
 
     def _add_in_bulk(
-        self, source: Source, batch: json_reader.Documents, parser_for: Callable[[str], ColumnParser]
+        self, source: InputSource, batch: json_reader.Documents, parser_for: Callable[[str], ColumnParser]
     ) -> bool:
         if not 0 < len(self.profiles) * len(batch.texts) <= _MAX_BULK_CELLS:
             return False
         try:
-            fields = [self.declared.get(name, (name, profile.json_type())) for name, profile in self.profiles.items()]
+            fields = [
+                self.declared_fields.get(name, (name, profile.json_type())) for name, profile in self.profiles.items()
+            ]
             table = json_reader.parse_fast(source, batch, pa.schema(fields), exact=True)
         except UnicodeError:  # a field name has a lone surrogate
             return False
         return table is not None and all(
             profile.add_parsed(chunk, parser_for(name))
             for name, profile in self.profiles.items()
-            if name not in self.declared
+            if name not in self.declared_fields
             for chunk in table[name].chunks
         )
 
-    def add_columnar(self, source: Source) -> None:
+    def add_columnar(self, source: InputSource) -> None:
         self.has_rows = True
         with contextlib.closing(columnar_tables(source, self._known_names, inferring=True)) as tables:
             for field in next(tables).schema:
@@ -177,7 +184,7 @@ class _InferredColumns:
                         field.with_type(TIMESTAMP) if is_zoned and not source.options.spark_rules else field
                     )
 
-    def add_partitions(self, source: Source) -> None:
+    def add_partitions(self, source: InputSource) -> None:
         texts = list(source.input_file.partitions.values())
         for index, name in target_names(source, list(source.input_file.partitions), self._known_names).items():
             if (profile := self._register_column(name)) and name not in self._typed_fields:
@@ -198,8 +205,8 @@ class _InferredColumns:
                 ) from error
 
     def field(self, name: str, notify: Notify) -> pa.Field:
-        if name in self.declared:
-            return self.declared[name]
+        if name in self.declared_fields:
+            return self.declared_fields[name]
         profile = self.profiles[name]
         if profile.kinds:
             self._merge_field(pa.field(name, profile.arrow_type()))

@@ -18,7 +18,7 @@ from jjq.columns import compute as pc
 from jjq.columns.schema import MAX_DIGITS, TIMESTAMP
 from jjq.loading.names import target_names
 from jjq.loading.numbers import SAFE_DIGITS, all_fit_double
-from jjq.loading.sources import Source
+from jjq.loading.sources import InputSource
 from jjq.loading.text import line_blocks, read_ahead, utf8_chunks
 from jjq.loading.values import JSON_DECODER, MAX_JSON_VALUES, has_more_values, may_have_ranges, needs_checking
 
@@ -46,7 +46,7 @@ class Documents(NamedTuple):
             yield Documents(self.lines[start : start + size], self.texts[start : start + size])
 
 
-def document_batches(source: Source, *, verbatim: bool = False) -> Iterator[Documents]:
+def document_batches(source: InputSource, *, verbatim: bool = False) -> Iterator[Documents]:
     """Yield documents as they arrive. With `verbatim`, an array on one line is one document."""
     limit = 4 * source.options.max_record_bytes
     head, chunks = read_ahead(
@@ -65,7 +65,7 @@ def document_batches(source: Source, *, verbatim: bool = False) -> Iterator[Docu
             yield Documents(range(line_number, line_number + len(lines)), lines)
 
 
-def _scan_documents(source: Source, chunks: Iterator[bytes], limit: int) -> Iterator[Documents]:
+def _scan_documents(source: InputSource, chunks: Iterator[bytes], limit: int) -> Iterator[Documents]:
     """Yield consecutive values, and the elements of top-level arrays, without reading a whole array."""
     decoder = json.JSONDecoder(parse_int=len, parse_float=len)  # only finds where a document ends
     text = ""
@@ -123,7 +123,7 @@ def _syntax_problem(error: json.JSONDecodeError) -> str:
     return f"invalid JSON near {short_repr(error.doc[max(0, error.pos - 15) : error.pos + 25].strip())}: {error.msg}"
 
 
-def parse(source: Source, batch: Documents) -> Iterator[tuple[int, bytes, Any]]:
+def parse(source: InputSource, batch: Documents) -> Iterator[tuple[int, bytes, Any]]:
     """Yield the line number, text and value of each document."""
     for line, text in zip(*batch, strict=True):
         if has_more_values(text, MAX_JSON_VALUES):
@@ -139,7 +139,9 @@ def parse(source: Source, batch: Documents) -> Iterator[tuple[int, bytes, Any]]:
                 yield line, text, None
 
 
-def objects(source: Source, batch: Documents, known_names: Collection[str]) -> Iterator[tuple[int, dict[str, Any]]]:
+def parse_objects(
+    source: InputSource, batch: Documents, known_names: Collection[str]
+) -> Iterator[tuple[int, dict[str, Any]]]:
     """Yield the line number and fields of each document, under their names in the topic."""
     targets_for = functools.lru_cache(1024)(lambda names: target_names(source, names, known_names))
     for line, text, value in parse(source, batch):
@@ -152,7 +154,7 @@ def objects(source: Source, batch: Documents, known_names: Collection[str]) -> I
                 yield line, {}
 
 
-def parse_fast(source: Source, batch: Documents, schema: pa.Schema, *, exact: bool = False) -> pa.Table | None:
+def parse_fast(source: InputSource, batch: Documents, schema: pa.Schema, *, exact: bool = False) -> pa.Table | None:
     """Parse with pyarrow, or return None if the documents need individual attention.
 
     With `exact`, that includes documents with a fraction whose digits a double does not preserve.

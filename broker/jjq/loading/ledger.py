@@ -14,23 +14,23 @@ from pathlib import Path
 
 import pyarrow as pa
 
-from jjq.loading.conventions import Conventions, Finding
+from jjq.loading.conventions import ConventionFinding, Conventions
 from jjq.loading.options import InputError
 from jjq.loading.reader import read_tables
-from jjq.loading.sources import Source
+from jjq.loading.sources import InputSource
 
 _DIRECTORY = "jjq-conventions"
 _SUBJECTS = {"mark": "decimal mark", "order": "order of day and month"}
 _FLAGS = {"mark": "--decimal point or --decimal comma", "order": "--date-format"}
 
 
-class Ledger:
+class ConventionLedger:
     """Reads some of the `sources` of a load, and searches all of them to settle an ambiguous value.
 
     The findings are kept in `checkpoint`. If that is not a directory on this machine, each reader searches by itself.
     """
 
-    def __init__(self, checkpoint: Path | None, sources: Sequence[Source]) -> None:
+    def __init__(self, checkpoint: Path | None, sources: Sequence[InputSource]) -> None:
         self._directory = checkpoint / _DIRECTORY if checkpoint is not None and checkpoint.is_dir() else None
         self._conventions = Conventions(sources)
         self._recorded_findings = self._load_findings()
@@ -38,7 +38,7 @@ class Ledger:
             if all(_depends_on_data(finding, source) for source in sources[:1]):
                 self._conventions.adopt(finding)
 
-    def read_tables(self, source: Source, schema: pa.Schema) -> Iterator[pa.Table]:
+    def read_tables(self, source: InputSource, schema: pa.Schema) -> Iterator[pa.Table]:
         """Yield a file's rows. Raises InputError before yielding any that conflict with another file."""
         for table in read_tables(source, schema, conventions=self._conventions):
             findings = {finding for finding in self._conventions.findings() if _depends_on_data(finding, source)}
@@ -46,7 +46,7 @@ class Ledger:
                 self._record_findings(source, new_findings)
             yield table
 
-    def _record_findings(self, source: Source, findings: set[Finding]) -> None:
+    def _record_findings(self, source: InputSource, findings: set[ConventionFinding]) -> None:
         if self._directory is None:
             return
         written_files = [_write_finding(self._directory, finding) for finding in findings]
@@ -61,23 +61,23 @@ class Ledger:
             )
         self._recorded_findings |= findings
 
-    def _load_findings(self) -> set[Finding]:
+    def _load_findings(self) -> set[ConventionFinding]:
         findings = set()
         for file in self._directory.glob("*.json") if self._directory else ():
             try:
                 path, *other_fields = json.loads(file.read_text())
             except FileNotFoundError:  # withdrawn after a conflict
                 continue
-            findings.add(Finding(tuple(path), *other_fields))
+            findings.add(ConventionFinding(tuple(path), *other_fields))
         return findings
 
 
-def _depends_on_data(finding: Finding, source: Source) -> bool:
+def _depends_on_data(finding: ConventionFinding, source: InputSource) -> bool:
     """Return whether the options leave this subject to the data."""
     return not (source.options.decimal if finding.subject == "mark" else source.options.date_format)
 
 
-def _write_finding(directory: Path, finding: Finding) -> Path:
+def _write_finding(directory: Path, finding: ConventionFinding) -> Path:
     text = json.dumps(finding)
     final_path = directory / f"{hashlib.sha256(text.encode()).hexdigest()[:32]}.json"
     draft_path = directory / uuid.uuid4().hex

@@ -42,7 +42,7 @@ class LegacyCalendar:
                 batch = batch.set_column(index, name, column)
         return batch
 
-    def keep(self, column: str) -> None:
+    def skip_column(self, column: str) -> None:
         """Leave a column unconverted, because it is not loaded."""
         self._legacy_leaves.pop(column)
         self.columns.remove(column)

@@ -9,7 +9,7 @@ from collections.abc import Collection, Sequence
 
 from jjq.columns.schema import describe_unknown_columns
 from jjq.errors import SchemaMismatch
-from jjq.loading.sources import Source
+from jjq.loading.sources import InputSource
 
 _SEPARATOR = re.compile(r"((?<=\d)[\s_-]+(?=\d))|(?<=[^\W_])[\s_-]+(?=\w)")
 
@@ -35,7 +35,7 @@ def match_names(names: Sequence[str], known_names: Collection[str]) -> list[str]
     return [spellings[0] if len(spellings) == 1 else name for name, spellings in zip(names, matches, strict=True)]
 
 
-def target_names(source: Source, names: Sequence[str], known_names: Collection[str]) -> dict[int, str]:
+def target_names(source: InputSource, names: Sequence[str], known_names: Collection[str]) -> dict[int, str]:
     """Map the position of each column that is not dropped to its name in the topic."""
     options = source.options
     flag_spellings = match_names(names, {*options.rename, *options.drop})

@@ -22,11 +22,11 @@ _TO_PLAIN = {separator: str.maketrans(f"{separator}−", ".-", group + _SPACES) 
 _PLAIN_DIGITS = str.maketrans("０１２３４５６７８９．，－", "0123456789.,-")
 _ACCOUNTING_NEGATIVE = re.compile(r"\((.+)\)|(.+)-")
 SAFE_DIGITS = 15  # a double preserves this many
-PLAIN = r"^-?(0|[1-9][0-9]*)(\.[0-9]+([eE][-+]?[0-9]{1,2})?|[eE][-+][0-9]{1,2})?$"
+PLAIN_NUMBER = r"^-?(0|[1-9][0-9]*)(\.[0-9]+([eE][-+]?[0-9]{1,2})?|[eE][-+][0-9]{1,2})?$"
 POINT_OR_THOUSANDS = r"^[-+]?[1-9][0-9]{0,2}\.[0-9]{3}$"
 
 
-def readings(text: str, decimal_separators: str) -> dict[str, str]:
+def readings_by_separator(text: str, decimal_separators: str) -> dict[str, str]:
     """Rewrite a number in Python's syntax, for each decimal separator that it could have. Raises ValueError."""
     if not text.isascii():
         text = text.translate(_PLAIN_DIGITS)

@@ -18,7 +18,7 @@ from jjq.columns import compute as pc
 from jjq.columns.iso_times import OFFSET_OR_RANGE
 from jjq.columns.json_values import NON_FINITE
 from jjq.columns.schema import MAX_COLUMNS, MAX_DEPTH, TIMESTAMP
-from jjq.loading.numbers import PLAIN, SAFE_DIGITS, all_fit_double, any_match, contains, fits_double
+from jjq.loading.numbers import PLAIN_NUMBER, SAFE_DIGITS, all_fit_double, any_match, contains, fits_double
 from jjq.loading.options import AmbiguousValue, InputError
 from jjq.loading.sources import Notify
 from jjq.loading.times import TimeRange
@@ -66,7 +66,7 @@ def _split_printed_doubles(texts: pa.Array) -> tuple[pa.Array, pa.Array]:
     return pa.array([], pa.string()), texts
 
 
-class Profile:
+class ColumnProfile:
     """The kinds of value seen in a column or nested field."""
 
     def __init__(self) -> None:
@@ -77,8 +77,8 @@ class Profile:
         self._group_counts: set[int] = set()  # of the thousands separators in each integer
         self._decimal_separators: set[str] = set()  # the decimal separators of fractions that cannot be lists
         self._possible_list: tuple[str, ColumnParser, int] | None = None  # the first fraction that can, and its line
-        self._fields: dict[str, Profile] = {}
-        self._item_profile: Profile | None = None
+        self._fields: dict[str, ColumnProfile] = {}
+        self._item_profile: ColumnProfile | None = None
         self._digits = self._scale = 0  # before and after the decimal separator
         self._fits_double = self._fits_int64 = self._knows_scale = True
         self._has_large_integer = False  # beyond the range in which a double has every integer
@@ -120,7 +120,7 @@ class Profile:
     def _add_numbers(self, texts: pa.Array, parser: ColumnParser) -> pa.Array:
         """Record the plain numbers, and return the remaining values."""
         printed_doubles, other_texts = _split_printed_doubles(texts)
-        is_plain = pc.match_substring_regex(other_texts, PLAIN)
+        is_plain = pc.match_substring_regex(other_texts, PLAIN_NUMBER)
         plain_numbers = other_texts.filter(is_plain)
         is_fraction = pc.match_substring(plain_numbers, ".")
         if contains(plain_numbers, b"e", b"E"):
@@ -146,7 +146,7 @@ class Profile:
         self.kinds.add("integer")
         self._group_counts.add(0)
         for extreme in pc.min_max(integers).values():
-            self._measure(Decimal(extreme.as_py()), whole=True)
+            self._measure(Decimal(extreme.as_py()), is_integer=True)
         if self._has_large_integer and self._fits_double:  # exact extremes say nothing about the values between them
             self._fits_double = all(float(number) == number for number in integers.drop_null().to_pylist())
 
@@ -183,7 +183,7 @@ class Profile:
             return None
         if _IDENTIFIER.fullmatch(text) is None:
             try:
-                plain_text = parser.number(text)
+                plain_text = parser.normalize_number(text)
             except AmbiguousValue:
                 self.kinds.add("fraction")
                 raise
@@ -192,13 +192,13 @@ class Profile:
             if plain_text != text and parser.options.decimal is None:
                 self._examples.setdefault("number", f"{short_repr(text)} is read as {plain_text[:50]}")
             if plain_text.lstrip("-").isdigit():
-                self._measure(Decimal(plain_text), whole=True)
+                self._measure(Decimal(plain_text), is_integer=True)
                 separators = _GROUP_SEPARATOR.findall(text)
                 self._group_counts.add(len(separators))
                 if len(separators) > 1 and parser.options.decimal is None:
                     self._examples.setdefault("groups", text)
                 return "integer" if self._fits_int64 else "digits"
-            self._measure(Decimal(plain_text), whole=False)
+            self._measure(Decimal(plain_text), is_integer=False)
             return "exponent" if _BARE_EXPONENT.fullmatch(text) else "fraction"
         return None if self._try_time(text, parser) else "text"
 
@@ -207,7 +207,7 @@ class Profile:
         if text.isdigit() and not any(_is_compact(pattern, len(text)) for pattern in parser.options.date_format):
             return False
         try:
-            value = parser.time(text)
+            value = parser.parse_time(text)
         except TimeRange:
             self._examples["range"] = text
             return False
@@ -227,13 +227,13 @@ class Profile:
     def _set_ambiguous(self, text: str, error: AmbiguousValue, parser: ColumnParser, line: int) -> None:
         self.ambiguity = parser.source.error(line, f"column {parser.name!r}: {short_repr(text)} {error}")
 
-    def _measure(self, number: Decimal, *, whole: bool) -> None:
+    def _measure(self, number: Decimal, *, is_integer: bool) -> None:
         _, digits, exponent = number.as_tuple()
         integer_digits = number.adjusted() + 1
         self._digits, self._scale = max(self._digits, integer_digits), max(self._scale, -int(exponent))
         if len(digits) <= SAFE_DIGITS and abs(integer_digits) < 300:
             return
-        if whole:
+        if is_integer:
             self._fits_int64 &= -(1 << 63) <= number < 1 << 63
             self._fits_double &= Decimal(float(number)) == number
             self._has_large_integer |= not -(1 << 53) <= number <= 1 << 53
@@ -262,18 +262,18 @@ class Profile:
             self.kinds.add("object")
             for name, child in itertools.islice(value.items(), MAX_COLUMNS + 1):
                 if name not in self._fields:
-                    self._fields[name] = Profile()
-                self._fields[name].add_json(child, parser.field(name), line, depth + 1)
+                    self._fields[name] = ColumnProfile()
+                self._fields[name].add_json(child, parser.field_parser(name), line, depth + 1)
         elif isinstance(value, list):
             self.kinds.add("list")
-            self._item_profile = self._item_profile or Profile()
+            self._item_profile = self._item_profile or ColumnProfile()
             for child in value:
                 self._item_profile.add_json(child, parser, line, depth + 1)
         elif isinstance(value, (bool, float)):
             self.kinds.add("boolean" if isinstance(value, bool) else "non-finite")
         else:
             self.kinds.add("integer" if isinstance(value, int) else "fraction")
-            self._measure(Decimal(value), whole=isinstance(value, int))
+            self._measure(Decimal(value), is_integer=isinstance(value, int))
 
     def json_type(self) -> pa.DataType:
         """Return a type in which pyarrow reads JSON values like those seen so far, and refuses other kinds."""
@@ -295,7 +295,7 @@ class Profile:
             return True
         if is_.is_struct(arrow_type):
             pairs = zip(arrow_type.names, values.flatten(), strict=True)
-            return all(self._fields[name].add_parsed(child, parser.field(name)) for name, child in pairs)
+            return all(self._fields[name].add_parsed(child, parser.field_parser(name)) for name, child in pairs)
         if is_.is_list(arrow_type) and self._item_profile:
             return self._item_profile.add_parsed(values.flatten(), parser)
         if is_.is_string(arrow_type):

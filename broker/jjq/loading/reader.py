@@ -16,10 +16,10 @@ from jjq.errors import SchemaMismatch
 from jjq.loading import evidence, exported, json_reader
 from jjq.loading.columnar import columnar_tables
 from jjq.loading.conventions import Conventions
-from jjq.loading.csv_reader import Block, CsvReader
+from jjq.loading.csv_reader import CsvBlock, CsvReader
 from jjq.loading.names import describe_unknown, target_names
 from jjq.loading.options import AmbiguousValue, EmptyInput, InputError, OptionError
-from jjq.loading.sources import Source
+from jjq.loading.sources import InputSource
 from jjq.loading.text import line_blocks, utf8_chunks
 from jjq.loading.values import VALUE_ERRORS, ColumnParser
 
@@ -29,7 +29,7 @@ _TEXT_TYPES = (pa.string(), pa.binary())
 
 
 def read_tables(
-    source: Source, schema: pa.Schema | None, key: str | None = None, conventions: Conventions | None = None
+    source: InputSource, schema: pa.Schema | None, key: str | None = None, conventions: Conventions | None = None
 ) -> Iterator[pa.Table]:
     """Yield batches of rows. They may lack some of the topic's columns.
 
@@ -42,7 +42,7 @@ def read_tables(
         conventions.scan_files = functools.partial(evidence.in_files, conventions.sources, schema.names, schema)
     takes_lines = schema is None or (len(schema) == 1 and schema.types[0] in _TEXT_TYPES)
     from_export = source.options.from_export
-    if from_export and source.detect_format() == "lines" and (source.consumed or source.file_format):
+    if from_export and source.detect_format() == "lines" and (source.consumed_bytes or source.file_format):
         raise OptionError(
             f"{source.name} is not an export in Parquet, JSON or CSV; check --format, or omit --from-export"
         )
@@ -78,7 +78,7 @@ def read_tables(
         yield from (table.slice(start, batch_rows) for start in range(0, len(table), batch_rows))
 
 
-def _partition_values(source: Source, schema: pa.Schema, conventions: Conventions) -> dict[str, pa.Scalar]:
+def _partition_values(source: InputSource, schema: pa.Schema, conventions: Conventions) -> dict[str, pa.Scalar]:
     texts = list(source.input_file.partitions.values())
     names = target_names(source, list(source.input_file.partitions), schema.names)
     _require_known_columns(source.name, names.values(), schema)
@@ -88,7 +88,9 @@ def _partition_values(source: Source, schema: pa.Schema, conventions: Convention
         if texts[index] is not None:
             parser = ColumnParser(source, conventions, name)
             field = schema.field(name)
-            values[name] = parser.convert(pa.array([texts[index]], pa.binary()), field.type, rejections.of(field))[0]
+            values[name] = parser.convert(
+                pa.array([texts[index]], pa.binary()), field.type, rejections.for_field(field)
+            )[0]
             parser.report()
     return values
 
@@ -101,13 +103,13 @@ def _require_known_columns(location: str, names: Iterable[str], schema: pa.Schem
 class _Rejections:
     """Applies the policy for malformed values to one batch."""
 
-    def __init__(self, source: Source, line_of: Callable[[int], int], block: Block | None = None) -> None:
+    def __init__(self, source: InputSource, line_of: Callable[[int], int], block: CsvBlock | None = None) -> None:
         self._source = source
         self._line_of = line_of
         self._block = block
         self._rejected_rows: set[int] = set()
 
-    def of(self, field: pa.Field) -> Callable[[int, Exception], None]:
+    def for_field(self, field: pa.Field) -> Callable[[int, Exception], None]:
         return functools.partial(self._reject_row, field)
 
     def _reject_row(self, field: pa.Field, row: int, error: Exception) -> None:
@@ -131,28 +133,28 @@ class _Rejections:
         return table
 
 
-def _read_lines(source: Source, field: pa.Field) -> Iterator[pa.Table]:
+def _read_lines(source: InputSource, field: pa.Field) -> Iterator[pa.Table]:
     chunks = utf8_chunks(source) if source.options.encoding or field.type == pa.string() else source.chunks()
     for _, lines in line_blocks(source, chunks, source.options.max_record_bytes):
         yield pa.table({field.name: pa.array(lines, field.type)})
 
 
-def _read_csv(source: Source, schema: pa.Schema, conventions: Conventions, *, plain: bool) -> Iterator[pa.Table]:
+def _read_csv(source: InputSource, schema: pa.Schema, conventions: Conventions, *, plain: bool) -> Iterator[pa.Table]:
     reader = CsvReader(source, schema.names, binary=pa.binary() in schema.types)
     if not reader.names:
         raise EmptyInput(f"{source.name} is empty: it has no CSV columns to load")
-    is_export = plain and exported.has_export_columns(reader.named)
+    is_export = plain and exported.has_export_columns(reader.named_columns)
     if is_export:
         schema = exported.COLUMNS
-    if plain and not set(reader.named) <= set(schema.names):
+    if plain and not set(reader.named_columns) <= set(schema.names):
         raise SchemaMismatch(
             f"{source.name}: a topic without a schema takes the columns `value` and optionally `key`, not "
-            f"{', '.join(reader.named)}; push to a new topic with --create, or use --format lines"
+            f"{', '.join(reader.named_columns)}; push to a new topic with --create, or use --format lines"
         )
     location = f"{source.name}, line {reader.header_line}"
-    if set(reader.named).isdisjoint(schema.names):
+    if set(reader.named_columns).isdisjoint(schema.names):
         location += " (use --no-header or --header-line if this is not the header)"
-    _require_known_columns(location, reader.named, schema)
+    _require_known_columns(location, reader.named_columns, schema)
     for block in reader.blocks():
         _require_known_columns(location, block.columns, schema)
         if source.size is None:
@@ -166,12 +168,12 @@ def _read_csv(source: Source, schema: pa.Schema, conventions: Conventions, *, pl
                 exported.check_cells(source, block, name)
                 columns[name] = cells
                 continue
-            columns[name] = parser.convert(cells, field.type, rejections.of(field))
+            columns[name] = parser.convert(cells, field.type, rejections.for_field(field))
             parser.report()
         yield rejections.apply(pa.table(columns))
 
 
-def _read_json_values(source: Source, key: str | None) -> Iterator[pa.Table]:
+def _read_json_values(source: InputSource, key: str | None) -> Iterator[pa.Table]:
     for batch in json_reader.document_batches(source, verbatim=True):
         values = []
         keys = []
@@ -183,7 +185,7 @@ def _read_json_values(source: Source, key: str | None) -> Iterator[pa.Table]:
         yield table if key is None else table.append_column("key", pa.array(keys, pa.binary()))
 
 
-def _json_key(source: Source, line: int, document: Any, key: str) -> bytes | None:
+def _json_key(source: InputSource, line: int, document: Any, key: str) -> bytes | None:
     if not isinstance(document, dict) or key not in document:
         raise source.error(line, f"there is no field {key!r} to take the key from")
     value = document[key]
@@ -194,7 +196,7 @@ def _json_key(source: Source, line: int, document: Any, key: str) -> bytes | Non
     return (value if isinstance(value, str) else json.dumps(value, default=float)).encode(errors="surrogatepass")
 
 
-def _read_json_rows(source: Source, schema: pa.Schema, conventions: Conventions) -> Iterator[pa.Table]:
+def _read_json_rows(source: InputSource, schema: pa.Schema, conventions: Conventions) -> Iterator[pa.Table]:
     known_names = set(schema.names)
     for batch in (
         smaller_batch
@@ -206,7 +208,7 @@ def _read_json_rows(source: Source, schema: pa.Schema, conventions: Conventions)
             continue
         if source.size is None:
             conventions.scan_batch = functools.partial(evidence.in_documents, source, [batch], known_names)
-        rows = list(json_reader.objects(source, batch, known_names))
+        rows = list(json_reader.parse_objects(source, batch, known_names))
         for line, row in rows:
             if unknown_names := sorted(row.keys() - known_names):
                 if not source.options.spark_rules:
@@ -216,7 +218,7 @@ def _read_json_rows(source: Source, schema: pa.Schema, conventions: Conventions)
         columns = []
         for field in schema:
             parser = ColumnParser(source, conventions, field.name)
-            reject = rejections.of(field)
+            reject = rejections.for_field(field)
             kind = field.type
             values = []
             for index, (_, row) in enumerate(rows):
@@ -225,12 +227,12 @@ def _read_json_rows(source: Source, schema: pa.Schema, conventions: Conventions)
                 except VALUE_ERRORS as error:
                     reject(index, error)
                     values.append(None)
-            columns.append(parser.build(values, kind, reject))
+            columns.append(parser.build_column(values, kind, reject))
             parser.report()
         yield rejections.apply(pa.Table.from_arrays(columns, schema=schema))
 
 
-def _read_columnar(source: Source, schema: pa.Schema | None) -> Iterator[pa.Table]:
+def _read_columnar(source: InputSource, schema: pa.Schema | None) -> Iterator[pa.Table]:
     for table in columnar_tables(source, () if schema is None else schema.names):
         if schema is not None:
             if source.options.spark_rules and (extra_names := sorted(set(table.column_names) - set(schema.names))):
@@ -245,7 +247,7 @@ def _read_columnar(source: Source, schema: pa.Schema | None) -> Iterator[pa.Tabl
         yield table
 
 
-def _apply_timezone(source: Source, table: pa.Table, schema: pa.Schema) -> pa.Table:
+def _apply_timezone(source: InputSource, table: pa.Table, schema: pa.Schema) -> pa.Table:
     """Apply --timezone to local times that are bound for a column with a zone."""
     zone = source.options.timezone
     for index, (field, column) in enumerate(zip(schema, table.columns, strict=True)):

@@ -41,7 +41,7 @@ _ICEBERG_METADATA = re.compile(r"(v\d+|\d+-[0-9a-f-]{36})(\.gz)?\.metadata\.json
 
 
 @dataclass(frozen=True)
-class Input:
+class InputFile:
     """A file, or standard input if `path` is None. `partitions` holds the values of NAME=VALUE directories."""
 
     path: Path | None
@@ -49,7 +49,7 @@ class Input:
     delta: DeltaInput | None = None  # if `path` stands for a Delta table
 
     @classmethod
-    def below(cls, directory: Path, path: Path) -> Input:
+    def in_directory(cls, directory: Path, path: Path) -> InputFile:
         pairs = (folder.split("=", 1) for folder in path.parent.relative_to(directory).parts if "=" in folder)
         return cls(
             path,
@@ -63,7 +63,7 @@ class Input:
         return Path(name.stem).suffix if name.suffix in _COMPRESSED_SUFFIXES else name.suffix
 
 
-def find_inputs(paths: Sequence[Path | TableFolder], file_format: str | None, notify: Notify) -> list[Input]:
+def find_inputs(paths: Sequence[Path | TableFolder], file_format: str | None, notify: Notify) -> list[InputFile]:
     """Expand directories, and check that every file exists before any is loaded. A dash is standard input."""
     inputs = []
     for path in paths or [Path("-")]:
@@ -71,27 +71,27 @@ def find_inputs(paths: Sequence[Path | TableFolder], file_format: str | None, no
             if not isinstance(path, Path):
                 inputs.append(_open_delta_table(path, file_format))
             elif str(path) == "-":
-                inputs.append(Input(None))
+                inputs.append(InputFile(None))
             elif (path / "_delta_log").is_dir():
                 inputs.append(_open_delta_table(LocalFolder(path), file_format))
             elif stat.S_ISDIR(path.stat().st_mode):
                 inputs += _find_data_files(path, file_format, notify)
             else:
-                inputs.append(Input(path))
+                inputs.append(InputFile(path))
         except OSError as error:
             raise InputError(f"cannot read {error.filename or path}: {error.strerror}") from error
     return inputs
 
 
-def _open_delta_table(folder: TableFolder, file_format: str | None) -> Input:
+def _open_delta_table(folder: TableFolder, file_format: str | None) -> InputFile:
     if file_format not in (None, "parquet"):
         raise InputError(f"{folder.name} is a Delta table; omit --format")
-    return Input(Path(folder.name), delta=DeltaInput(folder))
+    return InputFile(Path(folder.name), delta=DeltaInput(folder))
 
 
-def _find_data_files(directory: Path, file_format: str | None, notify: Notify) -> list[Input]:
+def _find_data_files(directory: Path, file_format: str | None, notify: Notify) -> list[InputFile]:
     """Choose a directory's files by their extensions. If none has that of `file_format`, all are chosen."""
-    files = [Input.below(directory, path) for path in _walk_files(directory)]
+    files = [InputFile.in_directory(directory, path) for path in _walk_files(directory)]
     formats = {file_format} if file_format else set(FORMAT_BY_SUFFIX.values())
     data_files = [file for file in files if FORMAT_BY_SUFFIX.get(file.suffix) in formats]
     if not data_files and file_format:
@@ -126,15 +126,15 @@ def _walk_files(directory: Path) -> Iterator[Path]:
             yield from _walk_files(path) if path.is_dir() else [path]
 
 
-class Source:
+class InputSource:
     """The bytes of one input. A file can be read any number of times, and a pipe once unless it is spooled."""
 
-    def __init__(self, input_file: Input, options: ReadOptions, notify: Notify) -> None:
+    def __init__(self, input_file: InputFile, options: ReadOptions, notify: Notify) -> None:
         self.input_file = input_file
         self.options = options
         self.name = "standard input" if input_file.path is None else str(input_file.path)
         self.file_format = options.file_format or FORMAT_BY_SUFFIX.get(input_file.suffix)
-        self.consumed = 0  # bytes before decompression
+        self.consumed_bytes = 0  # bytes before decompression
         self.unused_names = {*options.rename, *options.drop}  # those that have matched no column so far
         # The first pass over a CSV file detects these, and later passes follow it.
         self.delimiter: str | None = None
@@ -199,7 +199,7 @@ class Source:
             self.size = self._spool.tell()
 
     @contextlib.contextmanager
-    def seekable(self) -> Iterator[IO[bytes]]:
+    def open_seekable(self) -> Iterator[IO[bytes]]:
         """Open the decompressed content for random access."""
         self.make_repeatable()
         with self._translate_errors(), self._open_file() as file:
@@ -221,7 +221,7 @@ class Source:
             raw_reader = _RawReader(file.fileno(), None if self.size is None else self._start_byte)
             stream = self._decompress(raw_reader)
             while data := stream.read(self.options.batch_bytes):
-                self.consumed = raw_reader.consumed
+                self.consumed_bytes = raw_reader.consumed_bytes
                 yield data
 
     def _decompress(self, raw_reader: _RawReader) -> Any:
@@ -261,7 +261,7 @@ class Source:
             raise InputError(f"cannot read {self.name}: {cause}") from error
 
 
-def unused_names(sources: Sequence[Source]) -> str | None:
+def describe_unused_name(sources: Sequence[InputSource]) -> str | None:
     """Describe a name in --rename or --drop that none of the files had."""
     names = set.intersection(*(source.unused_names for source in sources))
     return f"--rename or --drop names {min(names)!r}, which is not in the input" if names else None
@@ -273,7 +273,7 @@ class _RawReader(io.RawIOBase):
     def __init__(self, fd: int, start: int | None) -> None:
         self._fd = fd
         self._start_byte = start
-        self.consumed = 0
+        self.consumed_bytes = 0
         self._has_ended = False
         self.head = self._read_descriptor(1 << 16)
 
@@ -301,8 +301,8 @@ class _RawReader(io.RawIOBase):
 
     def _read_descriptor(self, size: int) -> bytes:
         if self._start_byte is not None:
-            os.lseek(self._fd, self._start_byte + self.consumed, os.SEEK_SET)
+            os.lseek(self._fd, self._start_byte + self.consumed_bytes, os.SEEK_SET)
         data = os.read(self._fd, size)
-        self.consumed += len(data)
+        self.consumed_bytes += len(data)
         self._has_ended = not data
         return data

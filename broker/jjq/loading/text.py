@@ -8,8 +8,8 @@ import re
 from collections.abc import Callable, Iterator
 
 from jjq.errors import RecordTooLarge
-from jjq.loading.encodings import non_ascii_words, other_than_western
-from jjq.loading.sources import Source
+from jjq.loading.encodings import detect_other_encoding, non_ascii_words
+from jjq.loading.sources import InputSource
 
 _SIGNATURES = (
     (rb"\xff\xfe\0\0|\0\0\xfe\xff", "utf-32"),
@@ -36,7 +36,7 @@ def count_lines(data: bytes) -> int:
     return data.count(b"\n") + (data.count(b"\r") - data.count(b"\r\n") if b"\r" in data else 0)
 
 
-def utf8_chunks(source: Source, *, binary: bool = False) -> Iterator[bytes]:
+def utf8_chunks(source: InputSource, *, binary: bool = False) -> Iterator[bytes]:
     """Yield the content as UTF-8. With `binary`, content without a declared encoding passes unchanged."""
     head, chunks = read_ahead(source.chunks(), lambda data: len(data) >= 4 or b"\n" in data)
     encoding = source.options.encoding or next((name for regex, name in _SIGNATURES if re.match(regex, head)), None)
@@ -75,9 +75,9 @@ def utf8_chunks(source: Source, *, binary: bool = False) -> Iterator[bytes]:
             yield data
 
 
-def _require_western(source: Source, line: int, data: bytes) -> None:
+def _require_western(source: InputSource, line: int, data: bytes) -> None:
     """Accept Windows-1252. Other legacy encodings are too similar to each other to choose without confirmation."""
-    if encoding := other_than_western(data):
+    if encoding := detect_other_encoding(data):
         raise source.error(line, f"the text is not UTF-8; name its encoding, which may be --encoding {encoding}")
     example = non_ascii_words(data)[:30].decode("cp1252")
     source.warn_once(
@@ -85,7 +85,7 @@ def _require_western(source: Source, line: int, data: bytes) -> None:
     )
 
 
-def line_blocks(source: Source, chunks: Iterator[bytes], limit: int) -> Iterator[tuple[int, list[bytes]]]:
+def line_blocks(source: InputSource, chunks: Iterator[bytes], limit: int) -> Iterator[tuple[int, list[bytes]]]:
     """Yield (first line number, lines) as input arrives. Raises RecordTooLarge for a line over `limit`."""
     line_number = 1
     partial_line = bytearray()

@@ -14,23 +14,23 @@ from typing import Any
 import pyarrow as pa
 from pyarrow import csv
 
-from jjq.base.checks import short_repr, unique
+from jjq.base.checks import reject_duplicate_keys, short_repr
 from jjq.columns import compute as pc
 from jjq.columns.coercion import first_out_of_range
 from jjq.columns.iso_times import OFFSET_OR_RANGE, has_ranges, parse_exactly
-from jjq.columns.json_values import NON_FINITE, entries_of, fitted, json_number, json_text
+from jjq.columns.json_values import NON_FINITE, fit_json_value, json_number, json_text, map_entries_of
 from jjq.columns.rows import rows_to_table
 from jjq.columns.schema import TIMESTAMP, match_names
 from jjq.errors import SchemaMismatch
 from jjq.loading import times
 from jjq.loading.conventions import ColumnPath, Conventions
-from jjq.loading.numbers import POINT_OR_THOUSANDS, any_match, contains, readings
+from jjq.loading.numbers import POINT_OR_THOUSANDS, any_match, contains, readings_by_separator
 from jjq.loading.options import DECIMAL_SEPARATORS, AmbiguousValue
-from jjq.loading.sources import Source
+from jjq.loading.sources import InputSource
 
 NULL_WORDS = frozenset([*csv.ConvertOptions().null_values, "\\N", "<NA>", "NaT"])
 VALUE_ERRORS = (ValueError, ArithmeticError, RecursionError, pa.ArrowException)
-JSON_DECODER = json.JSONDecoder(parse_float=json_number, object_pairs_hook=unique)
+JSON_DECODER = json.JSONDecoder(parse_float=json_number, object_pairs_hook=reject_duplicate_keys)
 MAX_JSON_VALUES = 4_000_000  # in one document; as Python objects, each takes up to 200 bytes
 _JSON_STRING = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"?')
 _BOOLEANS = dict.fromkeys(("true", "t", "yes", "y", "1"), True) | dict.fromkeys(("false", "f", "no", "n", "0"), False)
@@ -40,7 +40,7 @@ _HEXADECIMAL = re.compile(r"0[xX][0-9a-fA-F]{1,16}")
 class ColumnParser:
     """Interprets the values of one column of a file."""
 
-    def __init__(self, source: Source, conventions: Conventions, *path: str) -> None:
+    def __init__(self, source: InputSource, conventions: Conventions, *path: str) -> None:
         self.source = source
         self.conventions = conventions
         self.options = source.options
@@ -54,7 +54,7 @@ class ColumnParser:
                 word for word in NULL_WORDS if not NON_FINITE.fullmatch(word)
             }
 
-    def field(self, name: str) -> ColumnParser:
+    def field_parser(self, name: str) -> ColumnParser:
         """Return the parser of a nested field, which has its own conventions."""
         if name not in self._field_parsers:
             self._field_parsers[name] = ColumnParser(self.source, self.conventions, *self.path, name.lower())
@@ -65,16 +65,16 @@ class ColumnParser:
         for parser in self._field_parsers.values():
             parser.report()
 
-    def number(self, text: str) -> str:
+    def normalize_number(self, text: str) -> str:
         """Rewrite a number in Python's syntax. Raises ValueError."""
-        text_by_separator = readings(text, self._decimal_separators)
+        text_by_separator = readings_by_separator(text, self._decimal_separators)
         if len(text_by_separator) == 1:
             self.conventions.prove_separator(self.path, next(iter(text_by_separator)))
         elif text_by_separator["."] != text_by_separator[","]:
             return text_by_separator[self.conventions.choose_separator(self.path, text)]
         return next(iter(text_by_separator.values()))
 
-    def time(self, text: str) -> dt.date:
+    def parse_time(self, text: str) -> dt.date:
         return times.parse_time(text, self.options.date_format, self)
 
     def prove_order(self, order: str, separator: str) -> None:
@@ -124,7 +124,7 @@ class ColumnParser:
                 errors[code] = (
                     ValueError("the text is not UTF-8; set --encoding") if isinstance(error, UnicodeError) else error
                 )
-        column = self.build(values, kind, errors.__setitem__)
+        column = self.build_column(values, kind, errors.__setitem__)
         for row, code in enumerate(encoded_cells.indices.to_pylist() if errors else ()):
             if code in errors:
                 reject(row, errors[code])
@@ -161,7 +161,7 @@ class ColumnParser:
         words = pa.array(self.null_words)
         return pc.if_else(pc.is_in(texts, words), None, texts) if pc.is_in(short_texts, words).true_count else texts
 
-    def build(self, values: list[Any], kind: pa.DataType, reject: Callable[[int, Exception], None]) -> pa.Array:
+    def build_column(self, values: list[Any], kind: pa.DataType, reject: Callable[[int, Exception], None]) -> pa.Array:
         """Build a column under the same rules as pushed rows."""
         schema = pa.schema([(self.name, kind)])
         rows = [{self.name: value} for value in values]
@@ -198,30 +198,30 @@ class ColumnParser:
         if is_.is_floating(kind):
             if NON_FINITE.fullmatch(text) or text == "-0":
                 return float(text)
-            plain_text = self.number(text)
+            plain_text = self.normalize_number(text)
             is_integer = plain_text.lstrip("+-").isdigit() and len(plain_text) < 39
             if is_integer and not _is_shortest_float(plain_text, kind):
-                return fitted(int(plain_text), kind)
-            return fitted(Decimal(plain_text), kind)
+                return fit_json_value(int(plain_text), kind)
+            return fit_json_value(Decimal(plain_text), kind)
         if is_.is_integer(kind) or is_.is_duration(kind):
-            number = int(text, 16) if _HEXADECIMAL.fullmatch(text) else Decimal(self.number(text))
+            number = int(text, 16) if _HEXADECIMAL.fullmatch(text) else Decimal(self.normalize_number(text))
             if not -(1 << kind.bit_width - 1) <= number < 1 << kind.bit_width - 1:
                 raise OverflowError
             if number != int(number):
                 raise ValueError("is not a whole number")
             return int(number)
         if is_.is_decimal(kind):
-            return fitted(Decimal(self.number(text)), kind)
+            return fit_json_value(Decimal(self.normalize_number(text)), kind)
         if is_.is_boolean(kind):
             if text.lower() not in _BOOLEANS:
                 raise ValueError("is not true or false")
             return _BOOLEANS[text.lower()]
         if is_.is_date(kind):
-            return times.to_date(self.time(text))
+            return times.to_date(self.parse_time(text))
         if is_.is_timestamp(kind):
             zoned_time = parse_exactly(text, kind) if text.endswith("]") else None  # as in +01:00[Europe/Paris]
-            return zoned_time or times.to_timestamp(self.time(text), kind.tz is not None, self.options.timezone)
-        return fitted(text, kind)
+            return zoned_time or times.to_timestamp(self.parse_time(text), kind.tz is not None, self.options.timezone)
+        return fit_json_value(text, kind)
 
     def from_json(self, value: Any, kind: pa.DataType) -> Any:
         """Convert a parsed JSON value for a column of this type."""
@@ -245,18 +245,18 @@ class ColumnParser:
             value = dict(zip(names, value.values(), strict=True))
             fields = {}
             for child in kind:
-                parser = self.field(child.name)
+                parser = self.field_parser(child.name)
                 fields[child.name] = parser.from_json(value.get(child.name), child.type)
             if spark_rules:  # Spark ignores the fields that the type lacks
                 return fields
             return value | fields
-        if pa.types.is_map(kind) and (entries := entries_of(value)) is not None:
+        if pa.types.is_map(kind) and (entries := map_entries_of(value)) is not None:
             return [(self.from_json(key, kind.key_type), self.from_json(item, kind.item_type)) for key, item in entries]
         if isinstance(value, Decimal) and value.adjusted() > 400:  # converting it to an integer could take minutes
             raise ValueError(f"{value} is too large")
         if spark_rules and pa.types.is_timestamp(kind) and (type(value) is int or isinstance(value, Decimal)):
             return value * 1_000_000
-        return fitted(value, kind)
+        return fit_json_value(value, kind)
 
 
 def _is_shortest_float(digits: str, kind: pa.DataType) -> bool:

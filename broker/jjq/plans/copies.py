@@ -17,10 +17,10 @@ from jjq.base.checks import counted
 from jjq.columns import compute as pc
 from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import InvalidArgument
-from jjq.filters.predicates import Predicate, paths
+from jjq.filters.predicates import Predicate, column_paths
 from jjq.filters.pruning import Filter
 from jjq.format.sealed import SEALED_BATCH_BYTES
-from jjq.model import DRAFT, LogPosition, StagedFile
+from jjq.model import DRAFT_PREFIX, LogPosition, StagedFile
 from jjq.reports import Progress, no_progress
 from jjq.scans.dividing import Divided, plan_pieces
 from jjq.scans.reading import read_parts
@@ -86,7 +86,7 @@ class RecordScan(NamedTuple):
         return self.read((*self.topic.select(None).names, *COPIED_METADATA, *extra_columns))
 
     def read_matching(self, where: Filter, names: Sequence[str] = ()) -> Iterator[pa.RecordBatch]:
-        batches = self.read((*where.stored.values(), *names), where)
+        batches = self.read((*where.stored_names.values(), *names), where)
         return filter(len, (batch.filter(match_mask(where, batch)) for batch in batches))
 
     def has_match(self, where: Filter) -> bool:
@@ -95,13 +95,15 @@ class RecordScan(NamedTuple):
 
 def filter_of(predicate: Predicate) -> Filter:
     """The filter for a predicate that uses the topic's own column names."""
-    return Filter(predicate, {path[0]: path[0] for path in paths(predicate)})
+    return Filter(predicate, {path[0]: path[0] for path in column_paths(predicate)})
 
 
 def match_mask(where: Filter, batch: pa.RecordBatch) -> pa.Array:
     """Return whether the condition is true for each row. `where` must map all of its columns to stored names."""
     filter_columns = (
-        batch.select(list(where.stored.values())).rename_columns(list(where.stored)) if where.stored else batch
+        batch.select(list(where.stored_names.values())).rename_columns(list(where.stored_names))
+        if where.stored_names
+        else batch
     )
     return where.predicate.mask(filter_columns).fill_null(False)
 
@@ -115,7 +117,7 @@ def stage_records(
     merge_schema: bool = False,
 ) -> None:
     """Stages rows with those of the `COPIED_METADATA` columns that they have, and adds the result to `files`."""
-    keeps_times = topic.config.timestamps == "producer" or topic.name.startswith(DRAFT)
+    keeps_times = topic.config.timestamps == "producer" or topic.name.startswith(DRAFT_PREFIX)
     with contextlib.ExitStack() as stack:
         stage = stack.enter_context(new_stage())
         size = 0

@@ -81,7 +81,7 @@ class Correction:
             return correction._delete(where, progress, batch)
 
         # After another correction, the same offsets may belong to other rows.
-        may_repeat = not (self.topic.key or self._provenance.is_strict or "_offset" in where.stored.values())
+        may_repeat = not (self.topic.key or self._provenance.is_strict or "_offset" in where.stored_names.values())
         rebase_predicate = where.predicate if may_repeat else None
         return repeat_on_conflict(self.store, self.point, rebase_predicate, attempt, accepts_appends=True)
 

@@ -13,7 +13,7 @@ from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
 from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import DataLoss
-from jjq.filters.predicates import Predicate, paths
+from jjq.filters.predicates import Predicate, column_paths
 from jjq.filters.pruning import Filter
 from jjq.format.projection import output_schema
 from jjq.format.sealed import BATCH_BYTES
@@ -56,7 +56,7 @@ def _read_matching_keys(topic: Topic, point: ReadPoint, where: Predicate) -> pa.
     A delete carries its row's sequence value, and wins the tie.
     """
     names = list(filter(None, (*(topic.key or ()), topic.config.sequence_by)))
-    needed_names = dict.fromkeys((*names, "_key", *sorted(path[0] for path in paths(where))))
+    needed_names = dict.fromkeys((*names, "_key", *sorted(path[0] for path in column_paths(where))))
     columns = [name for name in needed_names if name not in METADATA_TYPES]
     metadata = [name for name in needed_names if name in METADATA_TYPES]
     offsets = topic.offsets()
@@ -72,7 +72,7 @@ def _read_matching_keys(topic: Topic, point: ReadPoint, where: Predicate) -> pa.
     scan = Scan(topic, start_offsets, point.ends, columns, metadata, current=True)
     log = LogAccess(topic, False)
     tasks = planning.retry_for_new_bases(topic, lambda: planning.plan(scan, log))
-    stored_names = {path[0]: path[0] for path in paths(where)}
+    stored_names = {path[0]: path[0] for path in column_paths(where)}
     if stored_names:  # look up keys, and skip batches without a match
         tasks = [task.only(task.pieces) for task in divide(topic, tasks, Filter(where, stored_names), math.inf)]
     scan_schema = output_schema(*scan.selection())

@@ -17,7 +17,7 @@ from jjq.access.stage import Stage
 from jjq.api.features import require
 from jjq.api.topic import Topic
 from jjq.columns import compute as pc
-from jjq.columns.evolution import as_version
+from jjq.columns.evolution import convert_to_version
 from jjq.config import MAX_RECORD_BYTES
 from jjq.errors import Forbidden, InvalidArgument, JjqError, TopicInUse
 from jjq.format.projection import output_schema
@@ -200,7 +200,7 @@ class EditRecords(WritePlan):
             for name, values in zip(self.columns.names, edits.columns[2:], strict=True):
                 index = records.schema.get_field_index(name)
                 field = records.schema.field(index)
-                column = pa.concat_arrays([records[name], as_version(values, field)]).take(value_indices)
+                column = pa.concat_arrays([records[name], convert_to_version(values, field)]).take(value_indices)
                 if name in _IMMUTABLE_COLUMNS and not column.equals(records[name]):
                     raise InvalidArgument(
                         f"an update cannot change the {name[1:]} of a record of topic {self.read_at.topic!r}, so nothing "

@@ -10,7 +10,7 @@ import pyarrow as pa
 from jjq.access.read_point import ReadPoint
 from jjq.api.topic import Topic
 from jjq.columns import compute as pc
-from jjq.filters.predicates import NEVER, Predicate, paths
+from jjq.filters.predicates import NEVER, Predicate, column_paths
 from jjq.model import TableRead
 from jjq.scans.planning import lookup_parts
 
@@ -43,7 +43,7 @@ def find_collision(
     if not len(inserted_keys):
         return None
     end_offsets = pa.array(point.ends.values(), pa.int64())
-    batches = _read_current_rows(topic, inserted_keys, sorted({path[0] for path in paths(replaced_rows)}))
+    batches = _read_current_rows(topic, inserted_keys, sorted({path[0] for path in column_paths(replaced_rows)}))
     for rows in _group_into_tables(
         batch.filter(pc.invert(replaced_rows.mask(batch).fill_null(False))) for batch in batches
     ):

@@ -123,7 +123,7 @@ def _read_replaced_rows(
                 filter_of(where), names
             )
         except (DataLoss, DamagedSegment):
-            needed_names = {*names, *filter_of(where).stored}
+            needed_names = {*names, *filter_of(where).stored_names}
             columns = sorted(needed_names - METADATA_TYPES.keys())
             metadata = sorted(needed_names & METADATA_TYPES.keys())
             reader = topic.read(columns=columns, metadata=metadata, on_data_loss="skip", latest_by_key=bool(topic.key))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from jjq.errors import InvalidArgument
-from jjq.filters.predicates import Junction, Predicate, paths
+from jjq.filters.predicates import Junction, Predicate, column_paths
 from jjq.filters.pruning import Filter
 from jjq.format.statistics import Bounds
 from jjq.model import TopicRow
@@ -50,7 +50,7 @@ def _moved_offsets_error(topic: TopicRow, partition: int, floor: int) -> Invalid
 
 
 def _or_branches(predicate: Predicate) -> Iterator[Predicate]:
-    if isinstance(predicate, Junction) and (not predicate.every or len(predicate.terms) == 1):
+    if isinstance(predicate, Junction) and (not predicate.is_and or len(predicate.terms) == 1):
         for term in predicate.terms:
             yield from _or_branches(term)
     else:
@@ -58,13 +58,13 @@ def _or_branches(predicate: Predicate) -> Iterator[Predicate]:
 
 
 def _tested_columns(predicate: Predicate, where: Filter) -> set[str]:
-    return {where.stored[path[0]] for path in paths(predicate)}
+    return {where.stored_names[path[0]] for path in column_paths(predicate)}
 
 
 def _may_select_by_position(predicate: Predicate, where: Filter, moved_bounds: dict[str, Bounds]) -> bool:
     """Whether a position within these bounds may be enough to make a predicate true."""
     if isinstance(predicate, Junction):
-        combine = all if predicate.every else any
+        combine = all if predicate.is_and else any
         return combine(_may_select_by_position(term, where, moved_bounds) for term in predicate.terms)
     columns = _tested_columns(predicate, where)
     if not columns <= _POSITION_COLUMNS:

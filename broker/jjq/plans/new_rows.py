@@ -10,7 +10,7 @@ import pyarrow as pa
 
 from jjq.api.topic import Topic
 from jjq.base.checks import short_repr
-from jjq.base.clock import iso
+from jjq.base.clock import format_iso
 from jjq.columns import compute as pc
 from jjq.columns.coercion import as_mapping
 from jjq.columns.declared_key import DELETED
@@ -88,7 +88,7 @@ def with_checked_times(
             times = rows["_timestamp"].cast(pa.int64())
             if (max_time := pc.max(times).as_py()) > topic._source.now_us() + _CLOCK_SKEW_US:
                 raise InvalidArgument(
-                    f"the _timestamp {iso(max_time)} is in the future, and later records of topic {topic.name!r} could "
+                    f"the _timestamp {format_iso(max_time)} is in the future, and later records of topic {topic.name!r} could "
                     "have no earlier one; leave the column out"
                 )
             is_ordered &= times[0].as_py() >= last_times.get(partition, 0) and pc.cumulative_max(times).equals(times)

@@ -15,7 +15,7 @@ from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
 from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import CommitConflict, DataLoss
-from jjq.filters.predicates import Predicate, paths
+from jjq.filters.predicates import Predicate, column_paths
 from jjq.model import Commit
 from jjq.plans.preconditions import Precondition
 from jjq.plans.target import WriteStore
@@ -57,7 +57,10 @@ def has_later_match(topic: Topic, point: ReadPoint, where: Predicate) -> bool:
 def _has_match(topic: Topic, ranges: Sequence[Sequence[int]], where: Predicate) -> bool:
     start_offsets = {partition: start for partition, start, _ in ranges}
     end_offsets = {partition: end for partition, _, end in ranges}
-    needed_names = {"_partition", *(path[0] for path in paths(where))}  # a keyed topic's rows always have DELETED
+    needed_names = {
+        "_partition",
+        *(path[0] for path in column_paths(where)),
+    }  # a keyed topic's rows always have DELETED
     columns = sorted(needed_names - METADATA_TYPES.keys())
     metadata = sorted(needed_names & METADATA_TYPES.keys())
     try:

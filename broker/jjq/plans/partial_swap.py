@@ -85,7 +85,7 @@ def copy_remaining(
 
     def rewrite(old_records: RecordScan) -> Iterator[pa.RecordBatch]:
         nonlocal removed_count
-        batches_to_rewrite = old_records.read_for_copy([order_column, *where.stored.values()])
+        batches_to_rewrite = old_records.read_for_copy([order_column, *where.stored_names.values()])
         for batch, actions in label_records(batches_to_rewrite, pending_rows):
             removed_count += pc.equal(actions, REMOVE_RECORD).true_count
             yield remaining_records(batch, actions)
@@ -94,7 +94,7 @@ def copy_remaining(
         keys = pa.chunked_array([batch["_key"] for batch in quiet_records.read_matching(where, ["_key"])], pa.binary())
         new_rows = dict(pending_rows)
         merged_batches = label_records(
-            quiet_records.read(["_key", *[order_column] * bool(new_rows), *where.stored.values()]), new_rows
+            quiet_records.read(["_key", *[order_column] * bool(new_rows), *where.stored_names.values()]), new_rows
         )
         last_batches = (
             (batch, pa.repeat(_ADD_RECORD, len(batch))) for batch in _trailing_batches(appended_rows or new_rows)
@@ -310,7 +310,7 @@ def _check_none_outdated(records: RecordScan, where: Filter, trailing_rows: pa.T
     newest_by_key = trailing_rows.group_by("_key", use_threads=False).aggregate([("_timestamp", "max")])
     keys = newest_by_key["_key"].combine_chunks()
     times = newest_by_key["_timestamp_max"].combine_chunks().cast(pa.int64())
-    for batch in records.read(["_key", "_timestamp", *where.stored.values()]):
+    for batch in records.read(["_key", "_timestamp", *where.stored_names.values()]):
         remaining_rows = batch.filter(pc.invert(match_mask(where, batch)))
         new_times = times.take(pc.index_in(remaining_rows["_key"], keys))
         hidden_keys = remaining_rows["_key"].filter(

@@ -11,7 +11,7 @@ import pyarrow as pa
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
 from jjq.errors import InvalidArgument
-from jjq.filters.columns import comparable
+from jjq.filters.columns import resolve_comparable
 from jjq.filters.predicates import NEVER, Column, IsNull, Junction, OneOf, OneOfRows, Predicate
 from jjq.plans.periods import PeriodStart, period_ranges, period_starts
 
@@ -59,7 +59,7 @@ def matching_values(arrays: Sequence[pa.Array], columns: Sequence[PartitionColum
 
 def _operand(column: PartitionColumn, kind: pa.DataType) -> Column:
     if column.period is None:
-        return comparable([column.name], {column.name: pa.field(column.name, kind)})
+        return resolve_comparable([column.name], {column.name: pa.field(column.name, kind)})
     return PeriodStart((column.name,), kind, column.period)
 
 

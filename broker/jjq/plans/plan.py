@@ -23,7 +23,7 @@ from jjq.base.checks import counted, short_repr
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, KeyFormat
 from jjq.errors import CommitConflict, InvalidArgument, JjqError, TopicNotFound
-from jjq.filters.predicates import Junction, Predicate, paths
+from jjq.filters.predicates import Junction, Predicate, column_paths
 from jjq.history.continuation import CORRECT
 from jjq.history.versions import Change
 from jjq.model import Commit, PartitionOffsets, StagedFile, TopicOffsets, is_hidden, visible_name
@@ -438,7 +438,7 @@ def check_rows_match(rows: pa.Table, where: Predicate) -> None:
     """
     for batch in rows.to_batches() if where != ALL_ROWS else ():
         if (index := pc.index(where.mask(batch).fill_null(False), False).as_py()) >= 0:
-            names = sorted({path[0] for path in paths(where)})
+            names = sorted({path[0] for path in column_paths(where)})
             values = ", ".join(f"{name} {short_repr(str(batch[name][index]))}" for name in names)
             raise InvalidArgument(
                 f"a new row ({values}) does not match the condition of the overwrite, so nothing was written; filter "

@@ -11,7 +11,7 @@ from jjq.access.read_point import ReadPoint, last_emptied, last_redacted
 from jjq.api.topic import Topic
 from jjq.columns.casting import conform
 from jjq.errors import DataLoss, OffsetOutOfRange, SchemaMismatch, TopicDeleted
-from jjq.filters.predicates import Predicate, paths
+from jjq.filters.predicates import Predicate, column_paths
 from jjq.plans.copies import COPIED_METADATA, RecordScan, filter_of, split_by_partition
 from jjq.plans.preconditions import was_trimmed
 
@@ -47,7 +47,7 @@ def _is_unchanged(
     if old_topic.key or is_redacted or last_emptied(old_topic.row) != point.emptied_at or was_trimmed(old_topic, point):
         return False
     types = [{field.name: field.type for field in source.select(None)} for source in (old_topic, topic)]
-    if any(types[0].get(path[0]) != types[1].get(path[0]) for path in paths(where)):
+    if any(types[0].get(path[0]) != types[1].get(path[0]) for path in column_paths(where)):
         return False
     if point == current_point:
         return True

@@ -14,7 +14,7 @@ import pyarrow as pa
 from jjq.access.read_point import ReadPoint
 from jjq.api.topic import Topic
 from jjq.base.checks import check_version, counted, short_repr
-from jjq.base.clock import format_duration, iso
+from jjq.base.clock import format_duration, format_iso
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, without_deleted
 from jjq.config import TopicConfig, format_setting
@@ -283,7 +283,7 @@ def _parse_target(topic: Topic, time: Any, version: Any) -> At | ReadPoint | Map
             hint=Hint("pass a version as version=N", cli="give a version with --version"),
         )
     if moment.us > now:
-        raise InvalidArgument(f"{iso(moment.us)} is in the future; the store's clock shows {iso(now)}")
+        raise InvalidArgument(f"{format_iso(moment.us)} is in the future; the store's clock shows {format_iso(now)}")
     return moment
 
 
@@ -310,7 +310,9 @@ def _check_time(current_topic: Topic, past_state: PastTable[Topic], time_us: int
         and time_us < topic.created_at
         and not topic.row.swap.was_current(time_us)
     ):
-        message = f"topic {topic.name!r} cannot be restored to a state before its creation at {iso(topic.created_at)}"
+        message = (
+            f"topic {topic.name!r} cannot be restored to a state before its creation at {format_iso(topic.created_at)}"
+        )
         raise DataLoss(message, topic=topic.name, partition=0, asked=0, earliest=0, lost=0)
 
 
@@ -334,17 +336,17 @@ def _check_write_at(past_state: PastTable[Topic], time_us: int) -> None:
         )
         if topic._log.has_feed_versions() and (version is None or (version.is_push and version.time != time_us)):
             raise InvalidArgument(
-                f"records were pushed to topic {topic.name!r} at exactly {iso(time_us)}; restore to {iso(time_us - 1)} "
-                f"to undo that push, or to {iso(time_us + 1)} to keep it",
+                f"records were pushed to topic {topic.name!r} at exactly {format_iso(time_us)}; restore to {format_iso(time_us - 1)} "
+                f"to undo that push, or to {format_iso(time_us + 1)} to keep it",
                 topic=topic.name,
-                before=iso(time_us - 1),
-                after=iso(time_us + 1),
+                before=format_iso(time_us - 1),
+                after=format_iso(time_us + 1),
             )
     if topic.key or topic.config.cleanup_policy == "compact":
         _log.warning(
             "topic %r was written at exactly %s. The restore keeps that write, as TIMESTAMP AS OF does, although a "
             "read that ends at that time lacks it; to undo it, restore to %s",
             topic.name,
-            iso(time_us),
-            iso(time_us - 1),
+            format_iso(time_us),
+            format_iso(time_us - 1),
         )

@@ -60,7 +60,7 @@ def find_early_rows(records: RecordScan, task: Divided, where: Filter, new_rows:
     later_offsets: list[int] = []
     count = 0
     candidates = records._replace(tasks=[replace(task, pieces=slices)])
-    for batch in candidates.read(["_timestamp", "_offset", *where.stored.values()]):
+    for batch in candidates.read(["_timestamp", "_offset", *where.stored_names.values()]):
         timestamps = batch["_timestamp"].cast(pa.int64())
         running_max = numbers_of(pc.cumulative_max(timestamps))
         offsets = numbers_of(batch["_offset"])

@@ -17,12 +17,12 @@ from dataclasses import asdict, dataclass
 
 import pyarrow as pa
 
-from jjq.base.background import overlapped
-from jjq.columns.buffers import integers
+from jjq.base.background import map_concurrently
+from jjq.columns.buffers import integer_array
 from jjq.columns.schema import TIMESTAMP
 from jjq.errors import JjqError
 from jjq.format.codec import NO_PRODUCER, EncodedMessage, crc32c
-from jjq.format.requests import Append, MorePartitions, Request, TopicAppend, batch_for, encode_all, one_request
+from jjq.format.requests import Append, MorePartitions, Request, TopicAppend, batch_for, build_value_request, encode_all
 from jjq.format.sequences import OutOfSequence, StaleEpoch, UnknownProducer
 from jjq.model import StagedFile, TopicRow, is_replaced
 from jjq.postgres.definitions import Backlog, DefinitionCache, TopicDefinition
@@ -148,11 +148,11 @@ class PostgresAppender:
 
     def append_topics(self, writes: Sequence[TopicAppend]) -> None:
         def append(write: TopicAppend) -> None:
-            with write.keeping_error():
+            with write.recording_error():
                 self.append(write.topic_id, write.requests, write.partition_count)
 
         # The first topic is sent at once, and the concurrent others share one more round trip.
-        list(overlapped(append, writes) if len(writes) > 2 else map(append, writes))
+        list(map_concurrently(append, writes) if len(writes) > 2 else map(append, writes))
 
     def _split_by_size(
         self, topic_id: str, requests: Sequence[tuple[int, Request]]
@@ -283,7 +283,7 @@ class PostgresAppender:
         request = batch.requests[0]
         if (cache := self._tail_caches.get(topic.id, batch.partition)) is None:
             return False
-        message = batch.message.stamped(request.timestamp) if request.stamps is None else batch.message
+        message = batch.message.with_timestamp(request.timestamp) if request.stamps is None else batch.message
         if len(message_bytes := b"".join((message.head, *message.body))) > MAX_BYTES:
             return False
         metadata = self._metadata.of(topic.id)
@@ -348,10 +348,10 @@ class PostgresAppender:
         """The request's physical columns. Also sets its timestamp."""
         if request.stamps is None:
             request.timestamp = max(self._driver.now_us(), prefix_max_ts)
-            timestamps = pa.repeat(integers([request.timestamp], pa.int64())[0], request.rows)
+            timestamps = pa.repeat(integer_array([request.timestamp], pa.int64())[0], request.rows)
         else:
-            request.timestamp, timestamps = request.stamps[0], integers(request.stamps, pa.int64())
-        schema = self._metadata.of(topic.id).physical(topic.schema_version)
+            request.timestamp, timestamps = request.stamps[0], integer_array(request.stamps, pa.int64())
+        schema = self._metadata.of(topic.id).physical_schema(topic.schema_version)
         return batch_for(request, schema, topic.schema_version).add_column(
             0, schema.field(0), timestamps.view(TIMESTAMP)
         )
@@ -414,7 +414,7 @@ class _PartitionAppender:
         key: bytes | None = None,
         push_id: tuple[bytes, int] = NO_PRODUCER,
     ) -> tuple[int, int]:
-        request = one_request(version, value, partition_count, key, push_id)
+        request = build_value_request(version, value, partition_count, key, push_id)
         if request.size > INLINE_BYTES and not isinstance(request, Append):
             request = Append(version, (key,), (value,), size=request.size, partition_count=partition_count)
         self.append(request)

@@ -27,7 +27,9 @@ class PostgresBulkReads:
         return coverages, {topic_id: str(row[0].name) for (topic_id, _), row in zip(ranges, rows, strict=True) if row}
 
     def reader(self, topic_id: str, segment: Segment) -> InlineReader:
-        return InlineReader(self._driver, segment.uuid, self._metadata.of(topic_id).physical(segment.schema_version))
+        return InlineReader(
+            self._driver, segment.uuid, self._metadata.of(topic_id).physical_schema(segment.schema_version)
+        )
 
     def scan(self, ranges: Sequence[tuple[str, StreamRange]]) -> list[Batches]:
         segments, start_offsets, end_offsets = zip(*(stream_range for _, stream_range in ranges), strict=True)

@@ -13,7 +13,7 @@ from jjq.catalog.base import Catalog
 from jjq.catalog.garbage import SEALED, partition_key
 from jjq.catalog.rows import already_committed_error, unpack_positions
 from jjq.catalog.writers import REMEMBERED_BATCHES
-from jjq.columns.evolution import as_version
+from jjq.columns.evolution import convert_to_version
 from jjq.errors import JjqError, StagedFileMissing
 from jjq.format.codec import crc32c, encode
 from jjq.model import StagedFile, StagedRows, TopicRow
@@ -136,9 +136,11 @@ class Commits:
         version = definitions[file.topic_id].row.schema_version
         rows = decode_rows(file, metadata)
         if file.schema_version < version:  # if it is newer, the definition is stale and the statement says so
-            schema = metadata.physical(version)
+            schema = metadata.physical_schema(version)
             columns_by_name = dict(zip(rows.schema.names, rows.columns, strict=True))
-            columns = [as_version(columns_by_name.get(field.name, pa.nulls(len(rows))), field) for field in schema]
+            columns = [
+                convert_to_version(columns_by_name.get(field.name, pa.nulls(len(rows))), field) for field in schema
+            ]
             rows = pa.RecordBatch.from_arrays(columns, schema=schema)
         message = encode(rows, file.min_ts, file.max_ts)
         body = b"".join((message.head, *message.body))

@@ -7,7 +7,7 @@ import time
 import uuid
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
-from jjq.base.patterns import glob
+from jjq.base.patterns import compile_glob
 from jjq.catalog.rows import Statements
 from jjq.errors import JjqError
 from jjq.postgres.driver import PostgresDriver
@@ -140,7 +140,8 @@ class PostgresCoordinator:
     def subscriptions(self) -> list[Subscription]:
         members = self.heartbeats.members("subscriptions").values()
         return [
-            Subscription(set(names), {pattern: glob(pattern) for pattern in patterns}) for names, patterns in members
+            Subscription(set(names), {pattern: compile_glob(pattern) for pattern in patterns})
+            for names, patterns in members
         ]
 
     def hold_topic(self, topic_id: str, *, publish: bool) -> _TopicHold:

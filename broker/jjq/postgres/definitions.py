@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from jjq.base.checks import sized
+from jjq.base.checks import format_bytes
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import MAX_OFFSET, topic_row
 from jjq.config import TopicConfig
@@ -87,7 +87,7 @@ class Backlog:
             errors = self.maintain()
             if (backlog := self.size()) > self.limit:
                 raise ObjectStoreUnavailable(
-                    f"{sized(backlog)} of records are waiting to move from the database to object storage, which "
+                    f"{format_bytes(backlog)} of records are waiting to move from the database to object storage, which "
                     f"exceeds max_backlog_bytes; nothing was pushed: {errors[0] if errors else 'compaction is behind'}"
                 )
         self.may_have_grown = False

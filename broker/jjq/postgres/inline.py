@@ -12,7 +12,7 @@ from jjq.errors import DamagedSegment
 from jjq.format import flatbuffers
 from jjq.format.codec import crc32c, stream_head
 from jjq.format.shifted_arrays import find_damage
-from jjq.format.stream import first_at_least
+from jjq.format.stream import first_row_since
 from jjq.postgres.driver import PostgresDriver, Row
 from jjq.storage.upkeep import Batches
 
@@ -51,7 +51,7 @@ class InlineReader:
             if timestamp is None:
                 buffers.append(body)
             else:  # the timestamps follow the message's metadata
-                head_length = flatbuffers.PREFIX + flatbuffers.metadata_length(body[: flatbuffers.PREFIX])
+                head_length = flatbuffers.PREFIX_BYTES + flatbuffers.metadata_length(body[: flatbuffers.PREFIX_BYTES])
                 timestamps = struct.pack("<q", timestamp) * (end_offset - base_offset)
                 buffers += (body[:head_length], timestamps, memoryview(body)[head_length + len(timestamps) :])
             next_offset = end_offset
@@ -82,7 +82,7 @@ class InlineReader:
     def seek_in(self, rows: Sequence[Row], ts: int) -> int:
         """Like `seek_time`, for rows that have been fetched."""
         for base_offset, batch in self.decode(rows, rows[0][0]) if rows else ():
-            if (row := first_at_least(batch, ts)) is not None:
+            if (row := first_row_since(batch, ts)) is not None:
                 return base_offset + row
         raise self._missing_error()
 

@@ -64,7 +64,9 @@ class PostgresSegments:
     def opener(self, segment: Segment) -> Callable[[], SealedReader] | None:
         if segment.key is None:
             return None
-        return functools.partial(ColdReader, self._cold(), segment, self._metadata.physical(segment.schema_version))
+        return functools.partial(
+            ColdReader, self._cold(), segment, self._metadata.physical_schema(segment.schema_version)
+        )
 
     def check_exists(self, segment: Segment) -> None:
         if segment.key is not None:

@@ -134,7 +134,7 @@ class PostgresSource:
         ]
 
     def open_sealed(self, partition: int, segment: Segment) -> SealedReader:
-        schema = self._metadata.physical(segment.schema_version)
+        schema = self._metadata.physical_schema(segment.schema_version)
         objects = self._cold.recent_objects()
         try:
             return ColdReader(objects, segment, schema)

@@ -10,7 +10,7 @@ from urllib.parse import unquote
 
 import psycopg
 
-from jjq.base.checks import check_int, size
+from jjq.base.checks import check_int, parse_size
 from jjq.base.urls import without_password
 from jjq.errors import InvalidArgument
 
@@ -64,7 +64,7 @@ class DatabaseUrl:
             _parse_number(own_options, "pool_size", 1),
             _parse_number(own_options, "idle_s", 1),
             _parse_number(own_options, "retry_s", 0),
-            size(own_options["max_backlog_bytes"], "max_backlog_bytes"),
+            parse_size(own_options["max_backlog_bytes"], "max_backlog_bytes"),
             _parse_libpq_parameters(f"{address}?{'&'.join(libpq_options)}"),
         )
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from jjq.base.clock import MINUTE_US, iso
+from jjq.base.clock import MINUTE_US, format_iso
 from jjq.errors import DataLoss, Hint, InvalidArgument
 from jjq.scans import history
 from jjq.scans.source import TableSource
@@ -32,8 +32,8 @@ def end_offsets_as_of(topic: TableSource, time_us: int, *, with_base: bool = Fal
         _log.warning("%s", loss.message)
     if state.thinned_until is not None and time_us < state.thinned_until and time_us % MINUTE_US:
         raise InvalidArgument(
-            f"topic {topic.name!r} has had many commits since {iso(time_us)}, and before {iso(state.thinned_until)} it "
-            f"can be read only as of a whole minute; use a time such as {iso(time_us - time_us % MINUTE_US)}"
+            f"topic {topic.name!r} has had many commits since {format_iso(time_us)}, and before {format_iso(state.thinned_until)} it "
+            f"can be read only as of a whole minute; use a time such as {format_iso(time_us - time_us % MINUTE_US)}"
         )
     return state.ends
 
@@ -41,8 +41,8 @@ def end_offsets_as_of(topic: TableSource, time_us: int, *, with_base: bool = Fal
 def _records_removed_error(topic: TableSource, time_us: int, removed_at: int) -> DataLoss:
     most_trimmed = max(topic.offsets(), key=lambda offsets: offsets.start)
     return DataLoss(
-        f"topic {topic.name!r} cannot be read as it was at {iso(time_us)}, because its oldest records were removed at "
-        f"{iso(removed_at)}",
+        f"topic {topic.name!r} cannot be read as it was at {format_iso(time_us)}, because its oldest records were removed at "
+        f"{format_iso(removed_at)}",
         hint=Hint(
             "use a later time",
             http="use a later time, or add on_data_loss=skip to get only the rows that remain",

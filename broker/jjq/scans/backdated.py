@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from jjq.base.checks import MAX_INT, counted
-from jjq.base.clock import iso
+from jjq.base.clock import format_iso
 from jjq.columns import compute as pc
 from jjq.errors import DamagedSegment, DataLoss
 from jjq.filters.pruning import intersect
@@ -75,7 +75,7 @@ def offset_ranges_before(
     topic: TableSource, time_us: int, limits: Mapping[int, int]
 ) -> dict[int, list[OffsetInterval]]:
     """Returns the offsets before a time and below the `limits`, including those of backdated rows."""
-    time = iso(time_us)
+    time = format_iso(time_us)
     end_offsets = topic.resolve(time, partitions=list(limits))
     offsets = topic.offsets()
     ranges = {

@@ -12,7 +12,7 @@ from jjq.access.read_point import ReadPoint
 from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import InvalidArgument
 from jjq.filters.language import parse_where
-from jjq.filters.predicates import paths
+from jjq.filters.predicates import column_paths
 from jjq.filters.pruning import Filter
 from jjq.format.projection import output_schema
 from jjq.format.sealed import BATCH_BYTES
@@ -112,7 +112,7 @@ def open_feed(scan: Scan, first_version: int | None = None, last_version: int | 
     commit_fields = {name: pa.field(name, kind) for name, kind in COMMIT_TYPES.items() if name not in user_names}
     fields = commit_fields | {field.name: field for field in feed_schema(topic.select(None), tuple(METADATA_TYPES))}
     predicate = None if scan.where is None else parse_where(scan.where, fields)
-    filter_names = [] if predicate is None else [path[0] for path in paths(predicate)]
+    filter_names = [] if predicate is None else [path[0] for path in column_paths(predicate)]
     has_commits = not commit_fields.keys().isdisjoint([*requested_metadata, *filter_names])
     if scan.end == "latest" and (
         has_commits or first_version is not None

@@ -16,10 +16,10 @@ import pyarrow as pa
 from jjq.access import row_keys
 from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import DamagedSegment, DataLoss, InvalidArgument
-from jjq.filters.predicates import OneOf, paths
+from jjq.filters.predicates import OneOf, column_paths
 from jjq.filters.pruning import Filter, conjuncts, intersect, offset_ranges_of
-from jjq.format.fields import leaf_paths, name_of
-from jjq.format.statistics import Bounds, Outline, Test
+from jjq.format.fields import leaf_paths, statistics_name
+from jjq.format.statistics import Bounds, ColumnTest, Outline
 from jjq.model import Slice, TablePart, TableSnapshot
 from jjq.scans import planning
 from jjq.scans.scan import Part, Scan
@@ -76,10 +76,16 @@ def divide(topic: TableSource, parts: Sequence[Part], where: Filter | None, spli
             return _plan_lookups(topic, parts, keys)
     if where is not None and any(part.changes for part in parts):  # an earlier image has other values than its record
         fixed_names = (*(topic.key or ()), *METADATA_TYPES)
-        where = where._replace(stored={name: column for name, column in where.stored.items() if column in fixed_names})
+        where = where._replace(
+            stored_names={name: column for name, column in where.stored_names.items() if column in fixed_names}
+        )
     snapshots = _guiding_snapshots(topic, [part for part in parts if part.needs_store])
-    filter_paths = () if where is None else {(where.stored.get(path[0]), *path[1:]) for path in paths(where.predicate)}
-    columns = [name_of(path) for path in leaf_paths(topic.select(None)) if path in filter_paths]
+    filter_paths = (
+        ()
+        if where is None
+        else {(where.stored_names.get(path[0]), *path[1:]) for path in column_paths(where.predicate)}
+    )
+    columns = [statistics_name(path) for path in leaf_paths(topic.select(None)) if path in filter_paths]
     outline_ids = [snapshot.uuid for snapshot in snapshots.values() if columns or snapshot.length > split_bytes]
     outlines = topic.snapshot_outlines(outline_ids, columns) if outline_ids else {}
     tails = _plan_tails(topic, [part for part in parts if part.log is None], snapshots)
@@ -167,8 +173,8 @@ class _SnapshotBatches:
                 self.bounds[batch_slice] = dict(zip(columns, bounds, strict=True))
                 self.counts[start] = rows
 
-    def where(self, slices: Sequence[Slice], tests: Sequence[Test]) -> list[Slice]:
-        def may_match(batch: Slice, test: Test) -> bool:
+    def where(self, slices: Sequence[Slice], tests: Sequence[ColumnTest]) -> list[Slice]:
+        def may_match(batch: Slice, test: ColumnTest) -> bool:
             return (bounds := self.bounds.get(batch, {}).get(test.column)) is None or test.may_match(bounds)
 
         return [batch for batch in slices if all(may_match(batch, test) for test in tests)]
@@ -182,7 +188,7 @@ def _keys_to_look_up(topic: TableSource, where: Filter | None) -> list[bytes] | 
     if where is None or not topic.key:
         return None
     values = {
-        where.stored.get(condition.column.path[0]): pa.array(condition.constants, condition.column.type)
+        where.stored_names.get(condition.column.path[0]): pa.array(condition.constants, condition.column.type)
         for condition in conjuncts(where.predicate)
         if isinstance(condition, OneOf) and not condition.negated
         if len(condition.column.path) == 1 and not pa.types.is_floating(condition.column.type)

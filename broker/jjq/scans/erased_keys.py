@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from jjq.access.topic_state import TopicState
 from jjq.columns import compute as pc
-from jjq.decoding.names import SOURCE
+from jjq.decoding.names import SOURCE_COLUMNS
 from jjq.model import Slice
 from jjq.scans import latest
 
@@ -24,7 +24,7 @@ def report_keyless(
     """
     partition = slices[0].partition
     erased_end = topic.row.config.get("redacted", {}).get("keys_end", {}).get(str(partition), 0)
-    columns = pa.schema([field for field in topic.select(None) if field.name not in SOURCE.names])
+    columns = pa.schema([field for field in topic.select(None) if field.name not in SOURCE_COLUMNS.names])
     skipped_offsets = []
     for rows in latest.records_at(offsets, slices, read, columns, ["_offset"]):
         validity_masks = (rows[name].is_valid() for name in columns.names)

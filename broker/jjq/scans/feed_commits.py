@@ -18,7 +18,7 @@ import pyarrow as pa
 from jjq.access.data_loss import resolve_skipping_loss
 from jjq.access.read_point import last_emptied
 from jjq.base.checks import check_version
-from jjq.base.clock import iso
+from jjq.base.clock import format_iso
 from jjq.columns import compute as pc
 from jjq.columns.schema import TIMESTAMP
 from jjq.errors import DamagedSegment, DataLoss, Hint, InvalidArgument
@@ -161,7 +161,7 @@ def resolve_times(topic: TableSource, position: Any, *, end: bool) -> Any:
     inexact_times = [time for time, (_, is_exact) in ends_by_time.items() if not is_exact]
     if inexact_times and not end:
         history.warn_of_late_changes(
-            topic, f"has only its records' timestamps for the changes around {iso(inexact_times[0])}"
+            topic, f"has only its records' timestamps for the changes around {format_iso(inexact_times[0])}"
         )
     # As in a read by timestamps, a time before the remaining records of a log means its start.
     start_offsets = {

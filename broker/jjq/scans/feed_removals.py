@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from jjq.access.read_point import ReadPoint, last_redacted
-from jjq.base.clock import iso
+from jjq.base.clock import format_iso
 from jjq.config import has_bases
 from jjq.errors import DamagedSegment
 from jjq.model import PartitionOffsets
@@ -83,7 +83,7 @@ def warn_of_removals(
                 "topic %r was redacted at %s, and its change feed has no rows for that; erase the same values in "
                 "whatever was computed from the feed before then",
                 topic.name,
-                iso(redacted_at),
+                format_iso(redacted_at),
             )
         if last_read.start_offset_sum != this_read.start_offset_sum:
             read_partitions = [bounds for bounds in offsets if bounds.partition in read_ends]

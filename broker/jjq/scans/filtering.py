@@ -10,10 +10,10 @@ import pyarrow as pa
 
 from jjq.columns.schema import METADATA_TYPES
 from jjq.filters.language import parse_where
-from jjq.filters.predicates import paths
+from jjq.filters.predicates import column_paths
 from jjq.filters.probe import Probe
 from jjq.filters.pruning import Filter
-from jjq.format.fields import narrowed
+from jjq.format.fields import select_field_paths
 from jjq.format.projection import output_schema
 from jjq.model import TableRead
 from jjq.scans.dividing import divide
@@ -27,13 +27,13 @@ def read_filtered(topic: TableSource, request: TableRead, sql: str) -> Iterator[
     stored_fields = {field.name: field for field in output_schema(topic.select(None), tuple(METADATA_TYPES))}
     fields = stored_fields | {field.name: field for field in request.user}
     predicate = parse_where(sql, fields)
-    filter_names = sorted({path[0] for path in paths(predicate)})
+    filter_names = sorted({path[0] for path in column_paths(predicate)})
     names = [*request.user.names, *request.metadata]
     # A predicate is exact only for the request's types, so a column that was widened since cannot be pruned.
     where = Filter(predicate, {name: name for name in filter_names if fields[name].type == stored_fields[name].type})
     needed_names = dict.fromkeys((*names, *filter_names))
-    user_schema = narrowed(
-        [fields[name] for name in needed_names if name not in METADATA_TYPES], zip(names), paths(predicate)
+    user_schema = select_field_paths(
+        [fields[name] for name in needed_names if name not in METADATA_TYPES], zip(names), column_paths(predicate)
     )
     metadata = tuple(name for name in needed_names if name in METADATA_TYPES)
     if request.records:
@@ -45,7 +45,7 @@ def read_filtered(topic: TableSource, request: TableRead, sql: str) -> Iterator[
             log_slice for division in divide(topic, parts, where, math.inf) for log_slice in division.pieces
         ]
         filter_columns = (
-            narrowed(user_schema, (), paths(predicate)),
+            select_field_paths(user_schema, (), column_paths(predicate)),
             [name for name in filter_names if name in METADATA_TYPES],
         )
         rows = Probe(filter_columns, (user_schema, metadata), predicate.mask).read(

@@ -11,7 +11,7 @@ from jjq.access import rollbacks
 from jjq.access.read_point import last_emptied
 from jjq.access.topic_state import TopicState
 from jjq.base.checks import counted
-from jjq.base.clock import iso
+from jjq.base.clock import format_iso
 from jjq.config import EMPTIED
 from jjq.errors import DataLoss, Hint
 from jjq.history.originals import RevertedTopic
@@ -87,7 +87,7 @@ def _check_copied_base(topic: TopicState, start: Any, end: Any) -> None:
         for position in (*start_positions.values(), *end_positions.values())
     ):
         raise DataLoss(
-            f"the history of topic {topic.name!r} does not reach back that far; use a time after {iso(base_until)}",
+            f"the history of topic {topic.name!r} does not reach back that far; use a time after {format_iso(base_until)}",
             topic=topic.name,
             partition=0,
             asked=0,
@@ -107,7 +107,7 @@ def check_replaced(topic: TopicState, end_positions: Iterable[object]) -> None:
     """Raises DataLoss if a parsed end is a time at which another topic had the name."""
     if any(isinstance(end, At) and name_was_taken(topic, end.us) for end in end_positions):
         raise DataLoss(
-            f"topic {topic.name!r} was replaced at {iso(topic.row.swap.last_replaced_at)}, and another topic had its name "
+            f"topic {topic.name!r} was replaced at {format_iso(topic.row.swap.last_replaced_at)}, and another topic had its name "
             f"at the requested time; use a later time, or read a version that `jjq topic versions {topic.name}` lists",
             topic=topic.name,
             partition=0,
@@ -156,7 +156,7 @@ def warn_of_inexact_feed(topic: TopicState, start: Any) -> None:
         _log.warning(
             "topic %r was corrected or replaced at %s, so offsets from before then give the wrong changes; %s",
             topic.name,
-            iso(replaced_at),
+            format_iso(replaced_at),
             _EVERY_CHANGE_ADVICE,
         )
     # A deleted topic leaves no lasting trace. A time before a replacement is a loss, which `check_feed_start` reports.
@@ -172,7 +172,7 @@ def warn_of_later_name(topic: TopicState) -> None:
         "topic %r was created or got its name at %s, after the start of this feed. If another topic had that name, "
         "the feed lacks the change from its rows to these: discard what was computed, and start at 'earliest'; %s",
         topic.name,
-        iso(topic.row.named_at),
+        format_iso(topic.row.named_at),
         _EVERY_CHANGE_ADVICE,
     )
 
@@ -219,7 +219,7 @@ def check_feed_start(topic: TableSource, start: Any, partitions: Iterable[int]) 
         position.us for position in start_positions.values() if isinstance(position, At) and position.us <= replaced_at
     ]
     if replaced_at and early_times and not is_first_load(topic, min(early_times)):
-        raise feed_gap_error(topic, f"was corrected or replaced at {iso(replaced_at)}")
+        raise feed_gap_error(topic, f"was corrected or replaced at {format_iso(replaced_at)}")
     if EMPTIED not in topic.row.config:
         return
     for partition in partitions:
@@ -230,7 +230,7 @@ def check_feed_start(topic: TableSource, start: Any, partitions: Iterable[int]) 
         time = topic.row.config[EMPTIED]["at"]
         if start_position.us < time:
             raise DataLoss(
-                f"topic {topic.name!r} was emptied at {iso(time)}, and its change feed lacks the removed rows; start "
+                f"topic {topic.name!r} was emptied at {format_iso(time)}, and its change feed lacks the removed rows; start "
                 "at a later time, or at 'earliest'",
                 topic=topic.name,
                 partition=partition,
@@ -307,7 +307,7 @@ def missing_keys_error(
 def before_base_error(topic: TopicState, base_snapshot: TableSnapshot, asked_offset: int) -> DataLoss:
     return DataLoss(
         f"the history of topic {topic.name!r} does not reach back that far: partition {base_snapshot.partition} has no earlier "
-        f"state than that at offset {base_snapshot.end}, after {iso(base_snapshot.max_ts)}; use a later time or offset",
+        f"state than that at offset {base_snapshot.end}, after {format_iso(base_snapshot.max_ts)}; use a later time or offset",
         topic=topic.name,
         partition=base_snapshot.partition,
         asked=asked_offset,

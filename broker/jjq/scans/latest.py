@@ -24,7 +24,7 @@ from jjq.access.topic_state import TopicState
 from jjq.base.checks import counted, short_repr
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, without_deleted
-from jjq.columns.schema import RAW
+from jjq.columns.schema import RAW_SCHEMA
 from jjq.errors import Hint, InvalidArgument, KeyMoved
 from jjq.model import Slice, TablePart
 from jjq.reports import COPY_LOSES
@@ -212,7 +212,7 @@ def numbers_of(offsets: pa.Array) -> Sequence[int]:
 
 def with_delete_marker(topic: TopicState, user_schema: pa.Schema) -> pa.Schema:
     """Adds the column that shows whether a record is a delete, if the topic can have deletes."""
-    marker = pa.field(DELETED, pa.bool_()) if topic.key else RAW.field(0) if topic.schema is None else None
+    marker = pa.field(DELETED, pa.bool_()) if topic.key else RAW_SCHEMA.field(0) if topic.schema is None else None
     return user_schema if marker is None or marker.name in user_schema.names else user_schema.append(marker)
 
 
@@ -332,6 +332,6 @@ def without_deletes(topic: TopicState, rows: pa.RecordBatch) -> pa.RecordBatch:
     if topic.key:
         if (is_deleted := rows.column(DELETED)).true_count:
             return rows.filter(pc.invert(is_deleted))
-    elif topic.schema is None and (values := rows.column(RAW.names[0])).null_count:
+    elif topic.schema is None and (values := rows.column(RAW_SCHEMA.names[0])).null_count:
         return rows.filter(values.is_valid())
     return rows

@@ -19,7 +19,7 @@ from jjq.base.properties import cached_property
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
 from jjq.filters.pruning import intersect
-from jjq.format.snapshots import erased
+from jjq.format.snapshots import digest_deleted_key
 from jjq.format.spill import SortedNumbers, Spill, group_by_hash
 from jjq.model import Slice, TableSnapshot
 from jjq.scans import latest
@@ -211,7 +211,7 @@ def _snapshot_then_tail(
 
 
 def _digest_keys(keys: pa.Array) -> pa.Array:
-    return pa.array(map(erased, keys.to_pylist()), keys.type)
+    return pa.array(map(digest_deleted_key, keys.to_pylist()), keys.type)
 
 
 def working_columns(

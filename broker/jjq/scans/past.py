@@ -15,7 +15,7 @@ from typing import Any, Generic, TypeVar
 from jjq.access import rollbacks
 from jjq.access.read_point import ReadPoint, last_emptied
 from jjq.base.checks import check_version
-from jjq.base.clock import iso
+from jjq.base.clock import format_iso
 from jjq.config import has_bases
 from jjq.errors import DataLoss, InvalidArgument, TopicDeleted
 from jjq.history.versions import ANY_VERSION, Version
@@ -134,7 +134,7 @@ def topic_to_read_at(
     """
     if topic.config.timestamps == "producer":
         return topic
-    source = locate(topic, At(time_us), _TOPIC_GAPS).require(f"read as it was at {iso(time_us)}").topic
+    source = locate(topic, At(time_us), _TOPIC_GAPS).require(f"read as it was at {format_iso(time_us)}").topic
     loss = rollbacks.loss_at(source.row, topic.name, time_us, source._log.failovers())
     if loss is None and not may_be_newer:
         loss = _loss_before_creation(source, time_us)
@@ -152,12 +152,12 @@ def _loss_before_creation(topic: TableSource, time_us: int) -> DataLoss | None:
     if time_us >= created_at:
         return None
     # Records can be older than their topic, if they were copied or an older release renamed it.
-    end_offsets = topic.resolve(iso(max(time_us + 1, 0)), end=True)
+    end_offsets = topic.resolve(format_iso(max(time_us + 1, 0)), end=True)
     if any(end_offsets[bounds.partition] > bounds.start for bounds in topic.offsets()):
         return None
     return DataLoss(
-        f"topic {topic.name!r} cannot be read as it was at {iso(time_us)}, because it was created at "
-        f"{iso(created_at)}; use a later time",
+        f"topic {topic.name!r} cannot be read as it was at {format_iso(time_us)}, because it was created at "
+        f"{format_iso(created_at)}; use a later time",
         topic=topic.name,
         partition=0,
         asked=0,
@@ -365,7 +365,7 @@ def _check_offsets_are_own(topic: TableSource, end_offsets: Mapping[int, int]) -
         for version in (topic._log.versions(None, ANY_VERSION) if topic._log.has_versions() else ())
         if end_offsets.items() <= {partition: end for partition, (end, _) in enumerate(version.places)}.items()
     ]
-    event = f"topic {topic.name!r} was corrected or replaced at {iso(topic.row.swap.last_replaced_at)}"
+    event = f"topic {topic.name!r} was corrected or replaced at {format_iso(topic.row.swap.last_replaced_at)}"
     if matches and all(version.topic_id != topic.id for version in matches):
         raise InvalidArgument(
             f"{event}, and these are the end offsets of its earlier version {matches[0].version}; they now mean other "

@@ -8,7 +8,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.base.checks import list_of
+from jjq.base.checks import check_list
 from jjq.errors import InvalidArgument
 from jjq.filters.pruning import offset_ranges_of
 from jjq.model import LogPosition, Slice, TablePart
@@ -20,9 +20,9 @@ def check_selection(
     columns: Any, metadata: Any, partitions: Any, where: object
 ) -> tuple[list[str] | None, list[str] | None, list[int] | None, str | None]:
     """Checks the types of a read's arguments. Raises InvalidArgument."""
-    columns = None if columns is None else list_of(columns, str, "columns must be a list of names")
-    metadata = None if metadata is None else list_of(metadata, str, "metadata must be a list of names")
-    partitions = None if partitions is None else list_of(partitions, int, "partitions must be a list of numbers")
+    columns = None if columns is None else check_list(columns, str, "columns must be a list of names")
+    metadata = None if metadata is None else check_list(metadata, str, "metadata must be a list of names")
+    partitions = None if partitions is None else check_list(partitions, int, "partitions must be a list of numbers")
     if where is not None and not isinstance(where, str):
         raise InvalidArgument(f"where must be SQL text, such as 'total > 100', not {type(where).__name__}")
     return columns, metadata, partitions, where

@@ -9,7 +9,7 @@ import re
 import sys
 import traceback
 
-from jjq.base.clock import iso
+from jjq.base.clock import format_iso
 from jjq.server.auth.tokens import TOKEN_PREFIX
 from jjq.server.settings import ServerSettings
 from jjq.system import files
@@ -22,7 +22,7 @@ class JsonLines(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         body: dict[str, object] = {
-            "at": iso(int(record.created * 1_000_000)),
+            "at": format_iso(int(record.created * 1_000_000)),
             "level": record.levelname.lower(),
             "logger": record.name,
             "message": record.getMessage(),

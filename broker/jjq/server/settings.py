@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from jjq.base.checks import MAX_INT, between, check_int, reject_tilde, short_repr, size
+from jjq.base.checks import MAX_INT, check_int, check_number, parse_size, reject_tilde, short_repr
 from jjq.base.clock import parse_duration
 from jjq.base.environment import VARIABLES, process_settings
-from jjq.base.suggestions import meant
+from jjq.base.suggestions import find_likely_names
 from jjq.base.urls import is_database_url, is_loopback, without_password
 from jjq.config import MAX_PARTITIONS
 from jjq.directory import layout
@@ -109,8 +109,8 @@ class ServerSettings(ProtocolSettings):
         for name in ("token_records_per_s", "token_bytes_per_s", "events_segments"):
             if getattr(self, name) is not None:
                 check_int(getattr(self, name), name, 1)
-        between(self.heartbeat_s, "heartbeat_s", 0.05, 3600)
-        between(self.stop_grace_s, "stop_grace_s", 0, 86400)
+        check_number(self.heartbeat_s, "heartbeat_s", 0.05, 3600)
+        check_number(self.stop_grace_s, "stop_grace_s", 0, 86400)
         check_name(self.events_topic, "topic")
         if self.log_level not in LOG_LEVELS:
             raise InvalidArgument(f"log_level must be one of {', '.join(LOG_LEVELS)}, not {short_repr(self.log_level)}")
@@ -242,7 +242,7 @@ def _from_file(path: Path) -> dict[str, Any]:
 
 
 def _spelling_hint(name: str, prefix: str = "") -> str:
-    suggestions = [prefix + match.upper() if prefix else match for match in meant(name, FIELDS)]
+    suggestions = [prefix + match.upper() if prefix else match for match in find_likely_names(name, FIELDS)]
     return f"; did you mean {' or '.join(suggestions)}?" if suggestions else "; see `jjq serve --help`"
 
 
@@ -294,7 +294,7 @@ def _parse_integer(value: Any) -> int:
 
 
 def _parse_size(value: Any) -> int:
-    return size(value) if isinstance(value, str) else _parse_integer(value)
+    return parse_size(value) if isinstance(value, str) else _parse_integer(value)
 
 
 def _parse_number(value: Any) -> float:
@@ -302,7 +302,7 @@ def _parse_number(value: Any) -> float:
         value = float(value) if isinstance(value, str) else value
     except ValueError:
         value = math.nan
-    return float(between(value, "the value", 0, math.inf))
+    return float(check_number(value, "the value", 0, math.inf))
 
 
 def _parse_texts(value: Any) -> tuple[str, ...]:

@@ -23,7 +23,9 @@ class BatchSize:
     """
 
     def __init__(self, topic: TopicRow, config: TopicConfig) -> None:
-        is_scanned = topic.schema is not None and not (has_snapshots(topic.config) or type_index.covers(topic.schema))
+        is_scanned = topic.schema is not None and not (
+            has_snapshots(topic.config) or type_index.has_event_columns(topic.schema)
+        )
         share = min(_LARGEST_BYTES, TOPIC_BYTES // topic.partitions) if is_scanned else 0
         batch_bytes = max(SMALLEST_BYTES, share) if config.compression else SEALED_BATCH_BYTES
         self._batch_bytes = min(batch_bytes, config.segment_bytes)

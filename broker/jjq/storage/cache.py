@@ -24,7 +24,7 @@ from jjq.base.checks import counted, short_repr
 from jjq.base.environment import process_settings
 from jjq.config import HOT_BYTES
 from jjq.errors import InvalidArgument, JjqError
-from jjq.format.layout import Columns
+from jjq.format.layout import FieldNumbers
 from jjq.format.sealed import BATCH_BYTES, SealedReader
 from jjq.format.stream import StreamReader
 from jjq.model import Segment
@@ -84,7 +84,7 @@ class CacheAccess:
         self._hot_store.forget(reader)
 
     def scan(
-        self, log: Hashable, sealed: SealedReader, start: int, end: int, columns: Columns | None, target_bytes: int
+        self, log: Hashable, sealed: SealedReader, start: int, end: int, columns: FieldNumbers | None, target_bytes: int
     ) -> Batches:
         step_bytes = target_bytes if self._is_consumer else None
         return self._hot_store.decoded.scan(sealed, start, end, columns, CacheUse(log, step_bytes, self._record_miss))
@@ -183,7 +183,7 @@ class HotStore:
             READERS.add(self, segment.uuid)
         return file, True
 
-    def may_prefetch(self, file: ColdReader, number: int, columns: Columns | None) -> bool:
+    def may_prefetch(self, file: ColdReader, number: int, columns: FieldNumbers | None) -> bool:
         """Whether to fetch a consumer's large batch early. Beyond a share of the budget, it would be evicted unread."""
         if self.decoded.has_batch(file, number, columns):
             return False

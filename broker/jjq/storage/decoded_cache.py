@@ -26,7 +26,7 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from jjq.format.layout import Columns
+from jjq.format.layout import FieldNumbers
 from jjq.format.sealed import BATCH_BYTES, SEALED_BATCH_BYTES, SealedReader
 from jjq.storage.bucket.reader import ColdReader
 from jjq.storage.decoded_rows import RowChunk, SpilledRows
@@ -59,7 +59,7 @@ class SegmentUsage(NamedTuple):
 class _BatchId(NamedTuple):
     segment_id: str
     number: int
-    columns: Columns | None
+    columns: FieldNumbers | None
 
 
 class _Boundary(NamedTuple):
@@ -67,7 +67,7 @@ class _Boundary(NamedTuple):
 
     log: Hashable
     offset: int
-    columns: Columns | None
+    columns: FieldNumbers | None
 
 
 @dataclass(slots=True, eq=False)
@@ -170,7 +170,7 @@ class DecodedCache:
 
     # Reading
 
-    def has_batch(self, file: SealedReader, number: int, columns: Columns | None) -> bool:
+    def has_batch(self, file: SealedReader, number: int, columns: FieldNumbers | None) -> bool:
         """Whether a batch can be read up to its end without the file."""
         entry = self._entries.get(_BatchId(file.segment.uuid, number, columns))
         if entry is None:
@@ -179,7 +179,7 @@ class DecodedCache:
             return chunk.end_row == file.field(number).rows
         return entry.spilled is not None and entry.spilled.bytes > 0
 
-    def batch(self, file: SealedReader, number: int, columns: Columns | None) -> pa.RecordBatch:
+    def batch(self, file: SealedReader, number: int, columns: FieldNumbers | None) -> pa.RecordBatch:
         """Like `file.batch`, for a random read. The caller copies the rows that it keeps."""
         if not file.is_compressed(number):
             return file.batch(number, columns)
@@ -206,13 +206,13 @@ class DecodedCache:
                 deque(file.scan(max(start, base_offset), min(end, end_offset)), maxlen=0)  # loads its pages
 
     def scan(
-        self, file: SealedReader, start: int, end: int, columns: Columns | None, cache_use: CacheUse
+        self, file: SealedReader, start: int, end: int, columns: FieldNumbers | None, cache_use: CacheUse
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
         """Like `file.scan`."""
         return file.scan(start, end, columns, functools.partial(self._read, file, start, end, columns, cache_use))
 
     def _read(
-        self, file: SealedReader, start: int, end: int, columns: Columns | None, cache_use: CacheUse, number: int
+        self, file: SealedReader, start: int, end: int, columns: FieldNumbers | None, cache_use: CacheUse, number: int
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
         """Yield the rows of one batch for a scan of `[start, end)`, with their first offsets."""
         batch_id = _BatchId(file.segment.uuid, number, columns)

@@ -24,7 +24,7 @@ import pyarrow as pa
 from jjq.base.environment import process_settings
 from jjq.base.forks import register_at_fork
 from jjq.format.codec import crc32c
-from jjq.format.mapping import mapped
+from jjq.format.mapping import map_file
 from jjq.system import descriptors, files
 
 _FREE_BYTES = 1 << 30  # left for the temporary files that writes need
@@ -262,7 +262,7 @@ def _write_mapped(size: int, write: Callable[[BinaryIO], object]) -> pa.Buffer |
             return None
         write(file)
         file.flush()
-        return mapped(Path(f"/dev/fd/{file.fileno()}"))  # Python's `mmap` would keep a descriptor open
+        return map_file(Path(f"/dev/fd/{file.fileno()}"))  # Python's `mmap` would keep a descriptor open
 
 
 DISK = DiskCache()

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 import pyarrow as pa
 
-from jjq.base.background import overlapped
+from jjq.base.background import map_concurrently
 from jjq.catalog.rows import Driver
 from jjq.columns.schema import SYSTEM_COLUMNS
 from jjq.format import fields
@@ -42,7 +42,7 @@ Result = TypeVar("Result")
 
 def copied_columns(physical: pa.Schema) -> dict[str, Callable[[str], Any]]:
     """The columns and nested fields whose statistics the catalog keeps, each with its parser."""
-    leaves = fields.leaves(pa.schema(list(physical)[SYSTEM_COLUMNS:]))
+    leaves = fields.leaves_by_name(pa.schema(list(physical)[SYSTEM_COLUMNS:]))
     parsers = [(name, parse) for is_type, parse in _PARSERS for name, field in leaves.items() if is_type(field.type)]
     return {name: parse for name, parse in parsers[:MAX_COLUMNS] if "\0" not in name}  # PostgreSQL cannot store NUL
 
@@ -57,7 +57,7 @@ def catalog_rows(file: SealedReader) -> Iterator[dict[str, Any]]:
 def for_each_file(call: Callable[[Slice], Result], slices: Sequence[Slice]) -> Iterable[Result]:
     """Like `map`, but concurrently if the call may have to fetch footers from a bucket."""
     is_slow = len(slices) > 1 and any(log_slice.cold_url for log_slice in slices)
-    return overlapped(call, slices, FOOTERS_AT_ONCE) if is_slow else map(call, slices)
+    return map_concurrently(call, slices, FOOTERS_AT_ONCE) if is_slow else map(call, slices)
 
 
 def narrow_slices(

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from jjq.errors import DamagedSegment
 from jjq.filters.probe import Probe, is_worth_probing
 from jjq.format import layout
-from jjq.format.projection import columns_of, output_schema, project
+from jjq.format.projection import fields_to_read, output_schema, project
 from jjq.format.sealed import SealedReader
 from jjq.format.stream import add_offset_range
 from jjq.model import Slice
@@ -34,23 +34,24 @@ class _MatchSearch:
 
     def __init__(self, probe: Probe) -> None:
         self._probe = probe
-        self._output = output_schema(*probe.tested)
+        self._output = output_schema(*probe.filter_columns)
         self._tried_batches = self._matched_batches = 0
 
     @property
     def is_futile(self) -> bool:
         return self._tried_batches >= _SAMPLE_BATCHES and 2 * self._matched_batches > self._tried_batches
 
-    def _columns_in(self, file: SealedReader) -> layout.Columns:
+    def _columns_in(self, file: SealedReader) -> layout.FieldNumbers:
         """The tested columns if they have at most half of the wanted bytes, and otherwise none."""
-        tested_columns = columns_of(file.schema, *self._probe.tested)
-        wanted_columns = columns_of(file.schema, *self._probe.wanted)
+        tested_columns = fields_to_read(file.schema, *self._probe.filter_columns)
+        wanted_columns = fields_to_read(file.schema, *self._probe.output_columns)
         tested_bytes, wanted_bytes = (
-            sum(end - start for start, end in file.ranges(0, columns)) for columns in (tested_columns, wanted_columns)
+            sum(end - start for start, end in file.byte_ranges(0, columns))
+            for columns in (tested_columns, wanted_columns)
         )
         return tested_columns if tested_columns and 2 * tested_bytes <= wanted_bytes else ()
 
-    def columns_ahead(self, file: SealedReader) -> layout.Columns:
+    def columns_ahead(self, file: SealedReader) -> layout.FieldNumbers:
         """Returns the columns to prefetch. It runs in the background, perhaps after the search has ended."""
         return self._columns_in(file) if self._tried_batches >= _SAMPLE_BATCHES and not self.is_futile else ()
 
@@ -64,7 +65,7 @@ class _MatchSearch:
                 batches = file.scan(offset, stop, columns)
                 while not self.is_futile and (read := next(batches, None)):
                     rows = read[1][offset - read[0] : stop - read[0]]
-                    rows = project(rows, file.schema, offset, log_slice, *self._probe.tested, self._output)
+                    rows = project(rows, file.schema, offset, log_slice, *self._probe.filter_columns, self._output)
                     self._tried_batches += 1
                     if self._probe.mask(rows).true_count:
                         self._matched_batches += 1

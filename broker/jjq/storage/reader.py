@@ -14,15 +14,15 @@ from typing import Protocol, TypeVar
 
 import pyarrow as pa
 
-from jjq.base.background import overlapped
+from jjq.base.background import map_concurrently
 from jjq.catalog.commit_times import uncommitted_offsets_at
 from jjq.errors import DamagedSegment, DataLoss, InvalidArgument
 from jjq.filters.probe import Probe
-from jjq.filters.pruning import decide
-from jjq.format.layout import Columns
-from jjq.format.projection import columns_of, output_schema, project
+from jjq.filters.pruning import decide_from_statistics
+from jjq.format.layout import FieldNumbers
+from jjq.format.projection import fields_to_read, output_schema, project
 from jjq.format.sealed import SealedReader, rebatch
-from jjq.format.statistics import Bounds, Test
+from jjq.format.statistics import Bounds, ColumnTest
 from jjq.format.stream import StreamReader
 from jjq.format.type_index import Matcher
 from jjq.model import PartitionOffsets, Segment, SegmentInfo, Slice
@@ -48,7 +48,7 @@ class SegmentCache(Protocol):
     def file(self, reader: LogReader, partition: int, segment: Segment, open_file: Callable[[], File]) -> File: ...
 
     def scan(
-        self, log: Hashable, sealed: SealedReader, start: int, end: int, columns: Columns | None, target_bytes: int
+        self, log: Hashable, sealed: SealedReader, start: int, end: int, columns: FieldNumbers | None, target_bytes: int
     ) -> Batches:
         """Like `sealed.scan`, for a file of the partition that `log` identifies."""
 
@@ -70,7 +70,9 @@ class LogReader:
         self._counted_bytes = storage.counted_bytes
         self._cache = cache  # the default
         self._cold = storage.cold.objects  # called only for segments that have a key
-        self._statistics = FileStatistics(self._catalog.driver, self._metadata.physical, is_remote=self.is_remote)
+        self._statistics = FileStatistics(
+            self._catalog.driver, self._metadata.physical_schema, is_remote=self.is_remote
+        )
         self._pinned: PinnedState | None = None
         self.pinned_name: str | None = None  # the topic's name when `pin_readers` took this reader, if it read that
         self._unpinned: LogReader | None = None  # the reader that `_pinned` was taken from
@@ -184,7 +186,7 @@ class LogReader:
             return self._seek_from(*candidate, ts, closed)
 
         remote_count = sum(segment is not None and segment.key is not None for _, segment in candidates)
-        return list(overlapped(seek, candidates) if remote_count > 1 else map(seek, candidates))
+        return list(map_concurrently(seek, candidates) if remote_count > 1 else map(seek, candidates))
 
     def first_records(self, partitions: Sequence[int], ts: int) -> dict[int, tuple[int, int]]:
         """The first offset with a timestamp of at least `ts`, and that timestamp, in each partition that has one."""
@@ -343,12 +345,12 @@ class LogReader:
 
         return narrow_slices(slices, keeps, matching_ranges)
 
-    def where(self, slices: Sequence[Slice], tests: Sequence[Test]) -> list[Slice]:
+    def where(self, slices: Sequence[Slice], tests: Sequence[ColumnTest]) -> list[Slice]:
         """Drop the sealed batches whose statistics show that no row passes all tests."""
         bounds_by_file = self._statistics.of(slices, {test.column for test in tests}, self._open)
         return narrow_slices(
             slices,
-            lambda segment: segment.kind != "arrow" or decide(tests, bounds_by_file[segment.uuid]),
+            lambda segment: segment.kind != "arrow" or decide_from_statistics(tests, bounds_by_file[segment.uuid]),
             lambda log_slice, segment: self._open(log_slice.partition, segment).ranges_where(
                 log_slice.start, log_slice.end, tests
             ),
@@ -369,7 +371,7 @@ class LogReader:
             return [log_slice]
 
         groups = (
-            overlapped(narrow_slice, slices)
+            map_concurrently(narrow_slice, slices)
             if any(log_slice.cold_url for log_slice in slices)
             else map(narrow_slice, slices)
         )
@@ -430,7 +432,9 @@ class LogReader:
             reader = self.unpinned
             read_cache = cache or self._cache
             plan = self._plan_missing_segments(slices)
-            files = read_ahead(plan, reader._opener(plan, read_cache), lambda f: columns_of(f.schema, user, metadata))
+            files = read_ahead(
+                plan, reader._opener(plan, read_cache), lambda f: fields_to_read(f.schema, user, metadata)
+            )
             streams = fetch_remote_streams(self.source, self.topic_id, self._pinned, plan)
             for (log_slice, file), stream in zip(files, streams, strict=True):
                 scan = functools.partial(
@@ -474,7 +478,7 @@ class LogReader:
         for version in {
             log_slice.segment.schema_version for log_slice in slices if log_slice.segment and log_slice.cold_url
         }:
-            self._metadata.physical(version)  # or each thread would query it
+            self._metadata.physical_schema(version)  # or each thread would query it
         return lambda log_slice, segment: self._sealed_reader(log_slice.partition, segment, cache)
 
     def _prefetch_cold(self, first_slice: Slice, end: int, budget: int, cache: SegmentCache) -> None:
@@ -534,7 +538,7 @@ class LogReader:
                         raise self.source.missing_error(log_slice.partition, segment, offset, stop)
                     if end - start < batch.num_rows:
                         batch = batch.slice(start - base_offset, end - start)
-                    yield start, batch, self._metadata.physical(segment.schema_version)
+                    yield start, batch, self._metadata.physical_schema(segment.schema_version)
                     offset = end
             except FileNotFoundError:
                 missing_segment = plan[0].segment
@@ -581,7 +585,7 @@ class LogReader:
             sealed = (
                 file() if segment == log_slice.segment else self._sealed_reader(log_slice.partition, segment, cache)
             )
-            columns = columns_of(sealed.schema, user, metadata)
+            columns = fields_to_read(sealed.schema, user, metadata)
             yield from cache.scan((self.topic_id, log_slice.partition), sealed, start, end, columns, target_bytes)
         else:
             stream_cache = functools.partial(cache.file, self, log_slice.partition, segment)

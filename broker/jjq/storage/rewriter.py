@@ -40,7 +40,7 @@ class SegmentWriter:
         self._locate = partition.location
         self._topic_id = partition.topic.id
         self._partition = partition.partition
-        self._schema = metadata.physical(first_segment.schema_version)
+        self._schema = metadata.physical_schema(first_segment.schema_version)
         self._version = first_segment.schema_version
         self._compression = config.compression
         self._max_bytes = config.segment_bytes

@@ -26,7 +26,7 @@ def write(
     storage: Storage, config: TopicConfig, row: TableSnapshot, batches: Iterable[pa.RecordBatch]
 ) -> TableSnapshot:
     """Returns `row` with the ID, size and checksums of a new file. `SegmentSink.persist_snapshots` makes it durable."""
-    schema = storage.metadata.of(row.topic_id).physical(row.file.schema_version)
+    schema = storage.metadata.of(row.topic_id).physical_schema(row.file.schema_version)
     with files.translate_errors("write a snapshot in", storage.sink.location(row.topic_id, row.partition)):
         file = storage.sink.create_rewrite(row.topic_id, row.partition, schema, config.compression)
         try:

@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from jjq.catalog.rows import staged_segment
 from jjq.columns import compute as pc
-from jjq.columns.schema import physical
+from jjq.columns.schema import physical_schema_of
 from jjq.config import TopicConfig
 from jjq.errors import DamagedSegment, StagedFileMissing
 from jjq.format import flatbuffers
@@ -44,7 +44,7 @@ class PartitionWriter:
         self._owner = owner
         self._finished_files = finished_files
         self.schema_version = topic.schema_version
-        self._schema = physical(topic.schema)
+        self._schema = physical_schema_of(topic.schema)
         self._batch_size = BatchSize(topic, self._config)
         self._buffered_batches: list[pa.RecordBatch] = []
         self._buffered_bytes = 0
@@ -84,7 +84,9 @@ class PartitionWriter:
         assert writer is not None
         with self._translate_errors():
             writer.finish()
-        self._finished_files.append(writer.staged(self.topic.id, self.topic.name, self.partition, self.schema_version))
+        self._finished_files.append(
+            writer.to_staged_file(self.topic.id, self.topic.name, self.partition, self.schema_version)
+        )
         self._writer = None  # only now, so that `abandon` can clean up after a failure
 
     def finish(self) -> None:
@@ -119,7 +121,7 @@ class PartitionWriter:
 
 def decode_rows(rows: StagedRows, metadata: TopicMetadata) -> pa.RecordBatch:
     """Decodes staged rows. Raises StagedFileMissing unless they are intact and match their description."""
-    schema = metadata.physical(rows.schema_version)
+    schema = metadata.physical_schema(rows.schema_version)
     try:
         if crc32c(rows.data) == rows.crc and not flatbuffers.is_compressed(rows.data):
             batch = pa.ipc.read_record_batch(pa.py_buffer(rows.data), schema)

@@ -9,14 +9,14 @@ import pyarrow as pa
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import topic_row
 from jjq.columns.evolution import schema_from_text
-from jjq.columns.schema import physical
+from jjq.columns.schema import physical_schema_of
 from jjq.config import TopicConfig
 from jjq.format import snapshots
 from jjq.format.contracts import LogSettings
 from jjq.format.row_codec import RowCodec
 from jjq.format.row_template import SingleRowTemplate, row_template
 from jjq.format.template import RowsTemplate
-from jjq.model import MergingFile, StagedFile, TopicRow, check_named
+from jjq.model import MergingFile, StagedFile, TopicRow, check_name_is_current
 
 _SPARE_TOPICS = 16
 
@@ -57,7 +57,7 @@ class TopicMetadata:
     def cache_schema(self, row: TopicRow) -> None:
         """Caches the schema of a row that has just been read, which saves a later query."""
         if row.schema_version not in self._physical_schemas:
-            self._physical_schemas[row.schema_version] = physical(row.schema)
+            self._physical_schemas[row.schema_version] = physical_schema_of(row.schema)
 
     def row(self) -> TopicRow:
         row = self._catalog.topic_by_id(self._topic_id)
@@ -79,7 +79,7 @@ class TopicMetadata:
         """
         expected_name = self.written_as or row.name
         self.written_as = row.name
-        check_named(row.id, row.name, expected_name)
+        check_name_is_current(row.id, row.name, expected_name)
         return row
 
     def settings(self, *, appending: bool = False) -> LogSettings:
@@ -96,36 +96,38 @@ class TopicMetadata:
             self.template(row.schema_version),
         )
 
-    def physical(self, version: int) -> pa.Schema:
+    def physical_schema(self, version: int) -> pa.Schema:
         """The columns of the segments of a schema version or, for its negative, of the snapshots."""
         schema = self._physical_schemas.get(version)
         if schema is None and version < 0:
-            schema = self._physical_schemas[version] = snapshots.layout(self.physical(-version))
+            schema = self._physical_schemas[version] = snapshots.snapshot_schema_of(self.physical_schema(-version))
         elif schema is None:
             schemas = self._catalog.schemas(self._topic_id)
             if version not in schemas:
                 raise self._catalog.deleted_error(self._topic_id)
-            schema = self._physical_schemas[version] = physical(schemas[version])
+            schema = self._physical_schemas[version] = physical_schema_of(schemas[version])
         return schema
 
     def staged_schema(self, file: StagedFile) -> pa.Schema:
         """The physical schema that a staged file claims to have."""
         if isinstance(file, MergingFile):
-            return physical(schema_from_text(file.schema))
-        return self.physical(file.schema_version)
+            return physical_schema_of(schema_from_text(file.schema))
+        return self.physical_schema(file.schema_version)
 
     def row_codec(self, version: int) -> RowCodec:
-        return self._row_codecs.get(version) or self._row_codecs.setdefault(version, RowCodec(self.physical(version)))
+        return self._row_codecs.get(version) or self._row_codecs.setdefault(
+            version, RowCodec(self.physical_schema(version))
+        )
 
     def row_template(self, version: int) -> SingleRowTemplate | None:
         if version not in self._row_templates:
-            self._row_templates[version] = row_template(self.physical(version))
+            self._row_templates[version] = row_template(self.physical_schema(version))
         return self._row_templates[version]
 
     def template(self, version: int) -> RowsTemplate | None:
         if version not in self._templates:
-            schema = self.physical(version)
-            is_raw = schema == physical(None)
+            schema = self.physical_schema(version)
+            is_raw = schema == physical_schema_of(None)
             self._templates[version] = RowsTemplate(schema) if is_raw else None
         return self._templates[version]
 

@@ -35,7 +35,7 @@ from jjq.api.redaction import check_request, describe_copies, run_steps
 from jjq.api.topic import Topic
 from jjq.backends import open_engine
 from jjq.base.awaiting import in_thread
-from jjq.base.checks import between, check_int, flag, list_of, short_repr
+from jjq.base.checks import check_bool, check_int, check_list, check_number, short_repr
 from jjq.base.clock import now_us
 from jjq.base.imports import late_import
 from jjq.base.patterns import check_pattern
@@ -47,7 +47,7 @@ from jjq.errors import Forbidden, InvalidArgument, StoreError, TopicNotFound
 from jjq.format.sealed import BATCH_BYTES
 from jjq.history.continuation import CORRECT
 from jjq.model import (
-    DRAFT,
+    DRAFT_PREFIX,
     Commit,
     LogPosition,
     ObjectInfo,
@@ -195,7 +195,7 @@ class Store(AsyncClosing, HidesInternals):
         checked_name = check_name(name, "topic")
         partitions = _check_optional(check_partitions, partitions)
         columns = _check_optional(to_schema, schema)
-        topic = backend.create_topic(checked_name, partitions, columns, flag(exist_ok, "exist_ok"), settings)
+        topic = backend.create_topic(checked_name, partitions, columns, check_bool(exist_ok, "exist_ok"), settings)
         _warn_of_retention(name, topic, settings)
         for struct in reordered_structs(topic.schema or (), columns or ()):
             logging.getLogger("jjq").warning(
@@ -234,7 +234,7 @@ class Store(AsyncClosing, HidesInternals):
         would look like a deletion.
         """
         return self._open().offsets(
-            _check_optional(list_of, names, str, "names must be a list of topic names"), matching
+            _check_optional(check_list, names, str, "names must be a list of topic names"), matching
         )
 
     def pause_topic(self, topic: Topic | str, paused: bool) -> None:
@@ -325,7 +325,7 @@ class Store(AsyncClosing, HidesInternals):
         moved to the end of the draft; if the swap then fails, the draft is discarded. `change` is as in `commit`.
         """
         name = check_topic(draft.name if isinstance(draft, Topic) else draft)
-        if not name.startswith(DRAFT):
+        if not name.startswith(DRAFT_PREFIX):
             raise InvalidArgument(f"topic {name!r} is not a draft; pass the result of draft_topic")
         if not isinstance(expected, TopicOffsets | None):
             raise InvalidArgument(f"expected must be a value from Store.offsets, not {short_repr(expected)}")
@@ -347,7 +347,7 @@ class Store(AsyncClosing, HidesInternals):
         old_config = None
         with contextlib.suppress(TopicNotFound, Forbidden):  # the revert reports these
             old_config = backend.topic(check_name(name, "topic")).config
-        topic = backend.revert_topic(self, name, flag(force, "force"))
+        topic = backend.revert_topic(self, name, check_bool(force, "force"))
         if old_config is not None:
             limits = describe_lowered_limits(old_config, topic.config)
             if limits:
@@ -475,7 +475,7 @@ class Store(AsyncClosing, HidesInternals):
             _check_optional(check_name, name, "subscriber"),
             start,
             _check_optional(check_on_data_loss, on_data_loss),
-            flag(exist_ok, "exist_ok"),
+            check_bool(exist_ok, "exist_ok"),
         )
 
     def subscriber(self, name: str) -> Subscriber:
@@ -516,7 +516,7 @@ class Store(AsyncClosing, HidesInternals):
         arguments = {
             "start": start,
             "ack_timeout": ack_timeout,
-            "ordered": _check_optional(flag, ordered, "ordered"),
+            "ordered": _check_optional(check_bool, ordered, "ordered"),
             "dead_letter": _check_optional(check_name, dead_letter, "topic"),
         }
         settings = {key: value for key, value in arguments.items() if value is not None}
@@ -525,7 +525,7 @@ class Store(AsyncClosing, HidesInternals):
         return self._open().channel(
             check_name(topic, "topic"),
             check_name(name, "channel"),
-            flag(create, "create"),
+            check_bool(create, "create"),
             settings,
             check_int(max_in_flight, "max_in_flight", 1),
             clock,
@@ -584,7 +584,7 @@ class Store(AsyncClosing, HidesInternals):
         A mapping moves only the partitions that it names. `create` adds a missing group, and needs `topic`. Raises
         GroupNotFound, or GroupBusy while the group has members.
         """
-        if flag(create, "create") and topic is None:
+        if check_bool(create, "create") and topic is None:
             raise InvalidArgument("a group cannot be created without a topic")
         return self._open(write=True).reset_group(
             check_group_name(name), start, _check_optional(check_name, topic, "topic"), create
@@ -648,7 +648,7 @@ class Store(AsyncClosing, HidesInternals):
         topics = {"source": check_name(source, "topic"), "target": check_name(target, "topic")}
         pipe_settings = PipeSettings.of(settings_as_text(settings | arguments) | topics)
         name = _check_optional(check_name, name, "pipe")
-        return self._pipes(write=True).create(pipe_settings, name, start, flag(exist_ok, "exist_ok"))
+        return self._pipes(write=True).create(pipe_settings, name, start, check_bool(exist_ok, "exist_ok"))
 
     def pipes(self) -> list[PipeInfo]:
         """All pipes with their progress, sorted by name."""
@@ -675,9 +675,9 @@ class Store(AsyncClosing, HidesInternals):
         has consumers or other pipes, InvalidArgument if a record stops the rebuild, and StoreError if that is delayed.
         """
         pipes = self._pipes(write=True)
-        wait = flag(wait, "wait")
+        wait = check_bool(wait, "wait")
         creation_times = {old_pipe.name: old_pipe.created_at for old_pipe in pipes.all()}
-        pipes.rebuild(check_name(name, "pipe"), settings_as_text(settings), flag(accept_loss, "accept_loss"))
+        pipes.rebuild(check_name(name, "pipe"), settings_as_text(settings), check_bool(accept_loss, "accept_loss"))
         pipe = self.pipe(name)
         while pipe.rebuild and wait:
             if pipe.rebuild["state"] == "stopped":
@@ -707,7 +707,7 @@ class Store(AsyncClosing, HidesInternals):
 
         With `skip`, the record that stopped it becomes a dead letter, or the records that its source lost are passed over.
         """
-        self._pipes(write=True).set_paused(check_name(name, "pipe"), paused=False, skip=flag(skip, "skip"))
+        self._pipes(write=True).set_paused(check_name(name, "pipe"), paused=False, skip=check_bool(skip, "skip"))
 
     def delete_pipe(self, name: str) -> None:
         """Deletes a pipe, but none of its topics. Retention may then remove the records that it has not read."""
@@ -719,9 +719,9 @@ class Store(AsyncClosing, HidesInternals):
         Returns their progress; check each `state`. With `follow`, it runs until the store is closed. It is safe beside
         brokers and other callers. Through a broker, it waits while the broker does the work.
         """
-        pipe_names = None if names is None else list_of(names, str, "names must be a list of pipe names")
+        pipe_names = None if names is None else check_list(names, str, "names must be a list of pipe names")
         self._named_pipes(pipe_names)  # raises PipeNotFound before any pipe runs
-        self._pipes(write=True).run(pipe_names, flag(follow, "follow"))
+        self._pipes(write=True).run(pipe_names, check_bool(follow, "follow"))
         if follow:
             return []
         return [pipe for pipe in self.pipes() if pipe_names is None or pipe.name in pipe_names]
@@ -813,7 +813,9 @@ class Store(AsyncClosing, HidesInternals):
             on_data_loss=on_data_loss,
             progress=progress,
         )
-        return exporter.follow(between(interval_s, "interval_s", 0, 86_400), _check_optional(flag, paced, "paced"))
+        return exporter.follow(
+            check_number(interval_s, "interval_s", 0, 86_400), _check_optional(check_bool, paced, "paced")
+        )
 
     def _create_delta_exporter(self, name: str, **arguments: Any) -> Exporter:
         """Creates a topic's exporter. The optional Delta libraries are imported only now."""
@@ -839,7 +841,7 @@ class Store(AsyncClosing, HidesInternals):
         The batches have `columns` followed by `metadata`. `schema` pins the columns as they were at planning time.
         """
         self.check_open()
-        slices = list_of(slices, Slice, "expected a list of slices from Topic.plan")
+        slices = check_list(slices, Slice, "expected a list of slices from Topic.plan")
         if not slices:
             return iter(())
         if any(log_slice.topic_id != slices[0].topic_id for log_slice in slices):
@@ -879,7 +881,7 @@ class Store(AsyncClosing, HidesInternals):
         positions = {partition: LogPosition(offset, lineage) for partition, (offset, lineage) in places.items()}
         topic._check_start({partition: position.offset for partition, position in positions.items()})
         return tail_across_corrections(
-            self._open(), topic._fixed_handle(), positions, columns, flag(new_partitions, "new_partitions")
+            self._open(), topic._fixed_handle(), positions, columns, check_bool(new_partitions, "new_partitions")
         )
 
     # Writing, and large objects
@@ -987,7 +989,7 @@ class Store(AsyncClosing, HidesInternals):
         Credentials come from the environment, never from the URL. `adopt` makes a moved or restored store the owner
         of its objects. Raises InvalidArgument or ObjectStoreUnavailable. Not available through a broker.
         """
-        self._open().set_cold_store(url, flag(adopt, "adopt"))
+        self._open().set_cold_store(url, check_bool(adopt, "adopt"))
 
     def set_cold_grace(self, period: Duration) -> None:
         """Sets how long obsolete objects stay in the bucket of a shared or cold store. The default is a day.

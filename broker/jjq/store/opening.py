@@ -6,13 +6,13 @@ import os
 from collections.abc import Callable
 
 from jjq.backends import connect_client
-from jjq.base.checks import flag
-from jjq.base.suggestions import keywords
+from jjq.base.checks import check_bool
+from jjq.base.suggestions import with_keyword_suggestions
 from jjq.config import HOT_BYTES
 from jjq.store.handle import Store
 
 
-@keywords("jjq.open")
+@with_keyword_suggestions("jjq.open")
 def open_store(
     path: str | os.PathLike[str],
     *,
@@ -35,18 +35,18 @@ def open_store(
 
     Raises StoreNotFound, StoreFormat (not a store, or a newer format) or StoreError.
     """
-    flag(create, "create")
-    flag(maintenance, "maintenance")
-    flag(create_topics, "create_topics")
+    check_bool(create, "create")
+    check_bool(maintenance, "maintenance")
+    check_bool(create_topics, "create_topics")
     if read_only is not None:
-        flag(read_only, "read_only")
+        check_bool(read_only, "read_only")
     store = Store(path, create=create, read_only=read_only, hot_bytes=hot_bytes, create_topics=create_topics, data=data)
     if maintenance and not store.read_only:
         store.begin_maintenance()
     return store
 
 
-@keywords("jjq.connect")
+@with_keyword_suggestions("jjq.connect")
 def connect(
     url: str,
     *,

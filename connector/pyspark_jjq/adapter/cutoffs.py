@@ -27,11 +27,11 @@ from jjq.integration import (
     LogAccess,
     Part,
     Predicate,
+    column_paths,
     intersect,
-    name_of,
-    overlapped,
-    paths,
+    map_concurrently,
     read_parts,
+    statistics_name,
 )
 from jjq.integration import compute as pc
 from pyspark_jjq.predicate_columns import comparable_column
@@ -78,7 +78,7 @@ def find_cutoff(
         return None
     scans = [*table_scans, *(Divided(Part.of_records(slices), slices) for slices in slice_groups if slices)]
     try:
-        cutoffs = list(overlapped(lambda order: _CutoffSearch(topic, rows, order, scans).find_cutoff(), orders))
+        cutoffs = list(map_concurrently(lambda order: _CutoffSearch(topic, rows, order, scans).find_cutoff(), orders))
     except (JjqError, ValueError, OverflowError):  # the scan reports a loss; Python cannot compare every value
         return None
     return None if None in cutoffs else Junction(False, tuple(filter(None, cutoffs)))
@@ -93,7 +93,7 @@ class _CutoffSearch:
         self._scans = {scan.part.rows.partition: scan for scan in scans if scan.pieces}
         self._column = comparable_column(order.column, {field.name: field for field in rows.schema})
         top_name, *nested_names = self._column.path
-        self._name = name_of((rows.stored_names(topic).get(top_name, top_name), *nested_names))
+        self._name = statistics_name((rows.stored_names(topic).get(top_name, top_name), *nested_names))
         self._rows = _select_column(rows, self._column)
 
     def find_cutoff(self) -> Predicate | None:
@@ -102,7 +102,7 @@ class _CutoffSearch:
         for batch in self._choose_best(self._candidate_batches()):
             by_partition.setdefault(batch.partition, []).append((batch.start, batch.end))
         arrays = itertools.chain(
-            *overlapped(lambda partition_ranges: self._read_first_values(*partition_ranges), by_partition.items())
+            *map_concurrently(lambda partition_ranges: self._read_first_values(*partition_ranges), by_partition.items())
         )
         values = self._first_values(pa.chunked_array(arrays, self._column.type).combine_chunks())
         if len(values) < order.limit:
@@ -199,6 +199,6 @@ class _CutoffSearch:
 
 def _select_column(rows: RowFormat, column: Column) -> RowFormat:
     """Return the row format with only this column, and those that its filter reads."""
-    needed_names = {column.path[0], *(path[0] for path in paths(rows.where or Junction(True)))}
+    needed_names = {column.path[0], *(path[0] for path in column_paths(rows.where or Junction(True)))}
     arrow_schema = pa.schema([field for field in rows.arrow_schema if field.name in needed_names])
     return replace(rows, schema=StructType([rows.schema[column.path[0]]]), arrow_schema=arrow_schema)

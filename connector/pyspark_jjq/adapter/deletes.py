@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from jjq import InvalidArgument
-from jjq.integration import Correction, Filter, Swap, paths, plan_overwrite
+from jjq.integration import Correction, Filter, Swap, column_paths, plan_overwrite
 from pyspark_jjq.adapter.filters import translate_exactly
 from pyspark_jjq.adapter.messages import WriteRequest
 from pyspark_jjq.adapter.names import store_of
@@ -46,7 +46,7 @@ def _exact_filter(request: WriteRequest) -> Filter | None:
     stored_names |= {table.metadata_name(name): name for name in METADATA_TYPES}
     if predicate is None:
         return None
-    used_names = {path[0] for path in paths(predicate)}
+    used_names = {path[0] for path in column_paths(predicate)}
     if not used_names <= stored_names.keys():
         return None
     return Filter(predicate, {name: stored_names[name] for name in used_names})

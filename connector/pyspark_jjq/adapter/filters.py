@@ -14,7 +14,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.integration import NEVER, Column, Compare, IsNull, Junction, Matches, OneOf, Predicate
+from jjq.integration import NEVER, Column, Compare, IsNull, Junction, OneOf, Predicate, TextMatch
 from pyspark_jjq.predicate_columns import Fields, comparable_column, resolve_column
 
 Node = Mapping[str, Any]
@@ -54,9 +54,9 @@ def all_of(predicates: Iterable[Predicate]) -> Predicate:
     terms = [
         term
         for predicate in predicates
-        for term in (predicate.terms if isinstance(predicate, Junction) and predicate.every else [predicate])
+        for term in (predicate.terms if isinstance(predicate, Junction) and predicate.is_and else [predicate])
     ]
-    implied_checks = [IsNull(term.column, True) for term in terms if isinstance(term, Compare | OneOf | Matches)]
+    implied_checks = [IsNull(term.column, True) for term in terms if isinstance(term, Compare | OneOf | TextMatch)]
     terms = [term for term in terms if term not in implied_checks]
     return terms[0] if len(terms) == 1 else Junction(True, tuple(terms))
 
@@ -101,7 +101,7 @@ def _translate_comparison(
     if name in _ORDERINGS:
         return Compare(column, _ORDERINGS[name][negated], constants[0])
     if name in _MATCHES:
-        return Matches(column, _MATCHES[name], constants[0], negated)
+        return TextMatch(column, _MATCHES[name], constants[0], negated)
     equality = OneOf(column, constants, negated)
     return Junction(False, (equality, IsNull(column))) if name == "<=>" and negated else equality
 

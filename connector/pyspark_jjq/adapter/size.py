@@ -17,7 +17,7 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from jjq import JjqError, Slice, Topic
-from jjq.integration import SEALED_BATCH_BYTES, Divided, LogAccess, Part, overlapped, read_parts
+from jjq.integration import SEALED_BATCH_BYTES, Divided, LogAccess, Part, map_concurrently, read_parts
 from pyspark_jjq.read.conversion import Converter
 from pyspark_jjq.read.rows import RowFormat
 
@@ -94,7 +94,7 @@ def _scan_extents(scan: Divided) -> Iterator[_Extent]:
 def _mean_row_bytes(topic: Topic, rows: RowFormat, extents: Sequence[_Extent]) -> float | None:
     """The mean bytes that a row of the extents adds to the result, or None if the sample is empty."""
     windows = list(_choose_windows(extents))
-    sizes = overlapped(lambda choice: _measure_rows(topic, rows, [choice[1]]), windows)
+    sizes = map_concurrently(lambda choice: _measure_rows(topic, rows, [choice[1]]), windows)
     # Windows of long rows have fewer rows, so each is weighted by the rows that it stands for.
     sample = [
         (extent.rows / extent.window_count, size) for (extent, _), size in zip(windows, sizes, strict=True) if size.rows

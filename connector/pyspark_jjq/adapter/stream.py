@@ -11,7 +11,7 @@ from pyspark.sql.datasource import InputPartition
 from pyspark.sql.types import IntegerType, StructField, StructType
 
 from jjq import Forbidden, JjqError, StoreReadOnly
-from jjq.integration import paths
+from jjq.integration import column_paths
 from pyspark_jjq import versions
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.ranges import LossPolicy
@@ -88,7 +88,7 @@ class MicroBatchReader:
 
 def prune_columns(rows: RowFormat, used_schema: StructType) -> RowFormat:
     """Keep the columns and struct fields that a query uses, and the whole columns that the option `where` tests."""
-    filter_names = {path[0] for path in paths(rows.where)} if rows.where else set()
+    filter_names = {path[0] for path in column_paths(rows.where)} if rows.where else set()
     fields = [rows.schema[field.name] if field.name in filter_names else field for field in used_schema]
     if not fields:  # a batch needs a column to have rows
         fields = [StructField("partition" if rows.has_kafka_columns else "_partition", IntegerType())]

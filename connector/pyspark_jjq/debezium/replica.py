@@ -15,14 +15,14 @@ import pyarrow as pa
 
 import jjq
 from jjq.debezium.alterations import Alterations, Columns
-from jjq.debezium.changes import check_key, key_schema, plan, table_of, unordered
+from jjq.debezium.changes import check_key, key_schema, plan_changes, table_of, unordered_error
 from jjq.debezium.columns import parse_columns
 from jjq.debezium.events import TRUNCATE, UNREADABLE, Decoder, Event, Key, layout_of
 from jjq.debezium.history import headers_of
 from jjq.debezium.placeholder import DEFAULT
 from jjq.debezium.positions import ChangePosition, precedes
 from jjq.debezium.snapshots import NEW_SNAPSHOT, SnapshotTracker
-from jjq.debezium.type_changes import TypeChanges, Types
+from jjq.debezium.type_changes import TableTypes, TypeChangeChecker
 from jjq.integration import DELETED, QueryInfo, QueryRecord, RunId
 from pyspark_jjq.debezium.notes import Notes
 from pyspark_jjq.debezium.saved_types import SavedTypes
@@ -64,7 +64,7 @@ class Replica:
         self._skip_lost = skip_lost
         self._skip_invalid = skip_invalid
         self._tables: dict[str, Columns] | None = None  # after the last micro-batch
-        self._types: dict[str, Types] = {}
+        self._types: dict[str, TableTypes] = {}
         events = store.topic(source)
         if events.schema is not None:
             raise jjq.InvalidArgument(f"topic {source!r} has a schema, but Debezium's events need a topic without one")
@@ -103,7 +103,7 @@ class Replica:
         alterations = self._check_columns(topic, typed_events, warnings)
         for repeat in SnapshotTracker({}, has_rows=topic is not None).find_repeats(typed_events):
             warnings.add("snapshot", repeat.event, NEW_SNAPSHOT)
-        changes = plan(
+        changes = plan_changes(
             topic, queues, warnings, skip_invalid=self._skip_invalid, allow_new_columns=self._allow_new_columns
         )
         if topic is None:
@@ -189,7 +189,7 @@ class Replica:
             if len(offsets) > 1 and (
                 event.op == TRUNCATE or event.old_key or partition_of.setdefault(event.key, partition) != partition
             ):
-                raise unordered(event)
+                raise unordered_error(event)
             queues.setdefault(partition, deque()).append(event)
         return list(queues.values())
 
@@ -220,15 +220,17 @@ class Replica:
 
     def _check_types(
         self, topic: jjq.Topic | None, stored_schema: pa.Schema | None, events: list[Event], warnings: Notes
-    ) -> dict[str, Types]:
+    ) -> dict[str, TableTypes]:
         types = dict(self._types)
         if events and not types and topic is not None and stored_schema is not None:
             types = self._earlier_types(events) | SavedTypes(self._store, topic).read()
-        changes = TypeChanges(types, stored_schema, pa.schema([]), warnings, allowed=self._allow_new_columns)
+        changes = TypeChangeChecker(
+            types, stored_schema, pa.schema([]), warnings, allow_new_columns=self._allow_new_columns
+        )
         changes.check(events, is_ordered=self._store.topic(self._source).partitions == 1)
         return types
 
-    def _save_types(self, stage: jjq.Stage, topic: jjq.Topic | None, types: dict[str, Types]) -> None:
+    def _save_types(self, stage: jjq.Stage, topic: jjq.Topic | None, types: dict[str, TableTypes]) -> None:
         """Stage the source tables' types if they have changed.
 
         One table in one partition needs no saved types, because the events before a micro-batch show them.
@@ -237,11 +239,12 @@ class Replica:
         if topic is not None and is_changed and (len(types) > 1 or self._store.topic(self._source).partitions > 1):
             SavedTypes(self._store, topic).stage(stage, types)
 
-    def _earlier_types(self, events: list[Event]) -> dict[str, Types]:
+    def _earlier_types(self, events: list[Event]) -> dict[str, TableTypes]:
         """Return the types of the latest events before this micro-batch, from any partition."""
         first_event = events[0]
         types = {
-            event.table: Types.of(event) for event in self._events_before(first_event.partition, first_event.offset)
+            event.table: TableTypes.of(event)
+            for event in self._events_before(first_event.partition, first_event.offset)
         }
         first_events = {event.partition: event for event in reversed(events)}
         for offsets in self._store.topic(self._source).offsets():
@@ -252,7 +255,7 @@ class Replica:
                 last_types = types.get(event.table)
                 is_earlier = all(precedes(event.position, first.position) for first in first_events.values())
                 if is_earlier and (last_types is None or precedes(last_types.position, event.position)):
-                    types[event.table] = Types.of(event)
+                    types[event.table] = TableTypes.of(event)
         return types
 
     def _events_before(self, partition: int, offset: int, count: int = 3) -> Iterator[Event]:

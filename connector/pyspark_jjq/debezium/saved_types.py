@@ -9,7 +9,7 @@ from collections.abc import Mapping
 import pyarrow as pa
 
 import jjq
-from jjq.debezium.type_changes import Types, types_from_json, types_to_json
+from jjq.debezium.type_changes import TableTypes, types_from_json, types_to_json
 
 log = logging.getLogger("jjq.spark")
 
@@ -24,7 +24,7 @@ class SavedTypes:
         self._id = output.id  # a recreated output does not inherit the types
         self._name = "cdc-types." + output.name.replace("#", ".")[:239]
 
-    def read(self) -> dict[str, Types]:
+    def read(self) -> dict[str, TableTypes]:
         try:
             rows = self._store.topic(self._name).read().read_all().to_pylist()
         except (jjq.TopicNotFound, jjq.Forbidden):
@@ -32,7 +32,7 @@ class SavedTypes:
         changes = (types_from_json(json.loads(row["types"])) for row in rows if row["output_id"] == self._id)
         return {table: types for change in changes for table, types in change.items()}
 
-    def stage(self, stage: jjq.Stage, tables: Mapping[str, Types]) -> None:
+    def stage(self, stage: jjq.Stage, tables: Mapping[str, TableTypes]) -> None:
         saved_types = self.read()
         if not (changed_types := {table: types for table, types in tables.items() if saved_types.get(table) != types}):
             return

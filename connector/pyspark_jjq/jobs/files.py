@@ -95,8 +95,8 @@ class FileStream:
             csv_headers.require_header(self._directory, options.separator or ",", options.checkpoint, columns, origin)
         elif path := csv_headers.next_file(self._directory, options.checkpoint):
             names = loader.CsvReader(
-                loader.Source(loader.Input(path), self._read_options(), _print_note), columns
-            ).named
+                loader.InputSource(loader.InputFile(path), self._read_options(), _print_note), columns
+            ).named_columns
             if unknown_names := [name for name in names if name not in columns]:
                 raise Refused(f"--files: {path}: {loader.describe_unknown(unknown_names, columns)}")
 
@@ -112,7 +112,8 @@ class FileStream:
         elif files:
             read_options = self._read_options(spark)
             sources = [
-                loader.Source(loader.Input.below(self._directory, path), read_options, _print_note) for path in files
+                loader.InputSource(loader.InputFile.in_directory(self._directory, path), read_options, _print_note)
+                for path in files
             ]
             try:
                 return from_arrow_schema(loader.infer_schema(sources, _print_note), prefer_timestamp_ntz=True)
@@ -193,22 +194,27 @@ def _parse_files(
         if remote_names := [name for name in names if not name.startswith("file:")]:
             raise JjqError(f"{remote_names[0]} is not on a mounted file system; use --reader spark")
         paths = [Path(os.path.normpath(name.removeprefix("file:"))) for name in names]
-        sources = {path: loader.Source(loader.Input.below(directory, path), reading, _print_note) for path in paths}
+        sources = {
+            path: loader.InputSource(loader.InputFile.in_directory(directory, path), reading, _print_note)
+            for path in paths
+        }
         for path in _data_files(directory):  # the files of other tasks can settle an ambiguous value
             if path not in sources:
                 with contextlib.suppress(JjqError):  # removed since the listing
-                    sources[path] = loader.Source(loader.Input.below(directory, path), reading, lambda _: None)
-        ledger = loader.Ledger(checkpoint, list(sources.values()))
+                    sources[path] = loader.InputSource(
+                        loader.InputFile.in_directory(directory, path), reading, lambda _: None
+                    )
+        ledger = loader.ConventionLedger(checkpoint, list(sources.values()))
         for path in paths:
             with contextlib.suppress(loader.options.EmptyInput):
                 for table in ledger.read_tables(sources[path], columns):
                     yield from conform(table, columns).cast(spark_columns).to_batches()
     except JjqError as error:
-        raise JjqError(loader.safe(error.message)) from None  # `run` finds this class in Spark's message
+        raise JjqError(loader.escape_controls(error.message)) from None  # `run` finds this class in Spark's message
 
 
 def _print_note(message: str) -> None:
-    print(f"note: {loader.safe(message)}", file=sys.stderr)
+    print(f"note: {loader.escape_controls(message)}", file=sys.stderr)
 
 
 def _data_files(directory: Path) -> Iterator[Path]:

@@ -19,7 +19,7 @@ from pyspark.sql.streaming.readwriter import DataStreamWriter
 
 import jjq
 from jjq.integration import counted, is_database_url
-from jjq.job_support import safe
+from jjq.job_support import escape_controls
 from pyspark_jjq.jobs.checks import Refused, find_topic
 from pyspark_jjq.jobs.flags import as_local
 from pyspark_jjq.options.parse import parse_source
@@ -167,10 +167,10 @@ def run(name: str, main: Callable[[], None]) -> int:
         print(f"{name}: stopped; run the same command to resume", file=sys.stderr)
         return INTERRUPTED
     except (Refused, jjq.JjqError) as error:
-        print(f"{name}: {safe(str(error))}", file=sys.stderr)
+        print(f"{name}: {escape_controls(str(error))}", file=sys.stderr)
         return REFUSED
     except PySparkException as error:
-        print(f"{name}: {safe(_summarize_error(error))}", file=sys.stderr)
+        print(f"{name}: {escape_controls(_summarize_error(error))}", file=sys.stderr)
         return FAILED
     return 0
 

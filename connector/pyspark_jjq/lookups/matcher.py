@@ -14,7 +14,7 @@ from pyspark.sql import types
 from pyspark.sql.types import BooleanType, StructField, StructType
 
 from jjq import SchemaMismatch
-from jjq.integration import across_replacements, aligned_rows, as_version, can_represent, compute, merge_schemas
+from jjq.integration import across_replacements, aligned_rows, can_represent, compute, convert_to_version, merge_schemas
 from pyspark_jjq import versions
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.lookups.table import TableAddress, TableDefinition, leaf_fields
@@ -67,7 +67,7 @@ class Matcher:
         matches = aligned_rows(topic, self._key_table(table, keys), list(dict.fromkeys(stored_names)))
         match_fields = list(versions.arrow_type(self.udf_type))
         values = [
-            as_version(matches.rows[name].combine_chunks(), match_field.with_name(name))
+            convert_to_version(matches.rows[name].combine_chunks(), match_field.with_name(name))
             for name, match_field in zip(stored_names, match_fields, strict=False)
         ]
         return pa.StructArray.from_arrays([*values, matches.is_found], fields=match_fields)

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from jjq import InvalidArgument
-from jjq.integration import did_you_mean, short_repr, unique
+from jjq.integration import did_you_mean, reject_duplicate_keys, short_repr
 
 LONG_MAX = 2**63 - 1  # Spark keeps offsets and limits as JVM longs
 _MAX_CHARS = 200
@@ -42,7 +42,7 @@ def names_in(options: Mapping[str, str], option: str) -> tuple[str, ...] | None:
 
 def json_object(text: str, option: str, expected_form: str) -> dict[str, Any]:
     try:
-        value = json.loads(text, object_pairs_hook=unique, parse_int=_parse_integer)
+        value = json.loads(text, object_pairs_hook=reject_duplicate_keys, parse_int=_parse_integer)
     except RecursionError:
         raise InvalidArgument(
             f"{option} must be {expected_form}, not {short_repr(text)} (it is nested too deeply)"

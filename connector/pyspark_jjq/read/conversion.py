@@ -5,7 +5,16 @@ from __future__ import annotations
 import pyarrow as pa
 
 from jjq import SchemaMismatch, Topic
-from jjq.integration import CHANGE_TYPE, COMMIT_SOURCES, INSERT, Probe, as_version, leaf_paths, narrowed, paths
+from jjq.integration import (
+    CHANGE_TYPE,
+    COMMIT_SOURCES,
+    INSERT,
+    Probe,
+    column_paths,
+    convert_to_version,
+    leaf_paths,
+    select_field_paths,
+)
 from pyspark_jjq.read.rows import METADATA_TYPES, RowFormat
 from pyspark_jjq.schemas import TIMESTAMP_TYPES, spark_field
 from pyspark_jjq.session_tables import is_table, widening_advice
@@ -34,14 +43,14 @@ class Converter:
         self.columns = [name for name in names if name not in METADATA_TYPES]
         self.metadata = [name for name in names if name in METADATA_TYPES]
         # The schema of `columns`, with only the nested fields that the query uses.
-        self.user_schema = narrowed(topic.select(self.columns), leaf_paths(rows.arrow_schema))
+        self.user_schema = select_field_paths(topic.select(self.columns), leaf_paths(rows.arrow_schema))
 
     def probe(self) -> Probe | None:
         """Return the filter in a form that reads its own columns first."""
         where = self._rows.where
         if where is None:
             return None
-        fields = narrowed(self._rows.arrow_schema, (), paths(where))
+        fields = select_field_paths(self._rows.arrow_schema, (), column_paths(where))
         if not fields:
             return None
         if not set(fields.names).isdisjoint(self._rows.commit_columns):  # they are added after the read
@@ -52,7 +61,7 @@ class Converter:
             arrays = [self._column_values(batch, field) for field in fields]
             return where.mask(pa.RecordBatch.from_arrays(arrays, schema=fields))
 
-        filter_columns = (narrowed(self.user_schema, leaf_paths(fields)), metadata)
+        filter_columns = (select_field_paths(self.user_schema, leaf_paths(fields)), metadata)
         all_columns = (self.user_schema, self.metadata)
         return Probe(filter_columns, all_columns, mask)
 
@@ -75,7 +84,7 @@ class Converter:
         if field.name in self._stored_names:
             column = batch.column(self._stored_names[field.name])
             try:
-                return as_version(column, field)
+                return convert_to_version(column, field)
             except SchemaMismatch as error:
                 if field.name not in self._rows.schema.names or not is_table(self._rows.schema):
                     raise

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Iterable
 
 from jjq import Topic
-from jjq.integration import DELETED, paths
+from jjq.integration import DELETED, column_paths
 from pyspark_jjq.read.rows import METADATA_TYPES, RowFormat
 
 log = logging.getLogger("jjq.spark")
@@ -19,7 +19,7 @@ def hides_deletes(rows: RowFormat, topic: Topic) -> bool:
     """
     if rows.where is None or rows.change_feed or not topic.key:
         return False
-    filter_names = {path[0].lower() for path in paths(rows.where)}
+    filter_names = {path[0].lower() for path in column_paths(rows.where)}
     return DELETED not in filter_names and not filter_names <= {*map(str.lower, topic.key), *METADATA_TYPES}
 
 

@@ -37,9 +37,9 @@ class FilteringReader(BatchReader):
         fields = {field.name: field for field in self.rows.schema}
         predicates = (translate(spark_filter, fields) for spark_filter in filters)
         terms = tuple(predicate for predicate in predicates if predicate)
-        self._pushed_filter = Junction(every=True, terms=terms)
+        self._pushed_filter = Junction(is_and=True, terms=terms)
         if self._where is not None:
             terms = (self._where, *terms)
-        where = Junction(every=True, terms=terms) if terms else None
+        where = Junction(is_and=True, terms=terms) if terms else None
         self.rows = replace(self.rows, where=where)
         return filters

@@ -38,11 +38,11 @@ from jjq.integration import (
     can_represent,
     check_commit_columns,
     check_feed,
+    column_paths,
     leaf_paths,
     merge_schemas,
-    narrowed,
     parse_where,
-    paths,
+    select_field_paths,
 )
 from pyspark_jjq import versions
 from pyspark_jjq.options.parse import COLUMN_OPTIONS, SourceOptions
@@ -269,13 +269,13 @@ class RowFormat:
         _check_options(names, options, headers, implied_names)
         fields = ChainMap({field.name: field for field in schema}, fields)  # type: ignore[arg-type]
         where = _parse_filter(options, fields)
-        filter_names = sorted({path[0] for path in paths(where)} - set(names)) if where else []
+        filter_names = sorted({path[0] for path in column_paths(where)} - set(names)) if where else []
         arrow_schema = pa.schema(
             [(name, versions.arrow_type(fields[name].dataType)) for name in (*names, *filter_names)]
         )
         if where is not None:
             whole_columns = [(name,) for name in names]
-            arrow_schema = narrowed(arrow_schema, whole_columns, paths(where))
+            arrow_schema = select_field_paths(arrow_schema, whole_columns, column_paths(where))
         commit_columns: tuple[str, ...] = ()
         if options.change_feed:
             commit_columns = tuple(name for name in commit_fields(topics).names if name in arrow_schema.names)
@@ -361,7 +361,7 @@ class RowFormat:
 
         A predicate is exact only for values of the read's types, so a column that was widened since must be read.
         """
-        columns = narrowed(topic.schema or (), leaf_paths(self.arrow_schema))
+        columns = select_field_paths(topic.schema or (), leaf_paths(self.arrow_schema))
         is_renamed = self.topic_names.get(topic.id, topic.name) != topic.name
         return {
             name: stored_name

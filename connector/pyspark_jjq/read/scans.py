@@ -14,8 +14,8 @@ from jjq.integration import (
     DetachedTopic,
     LogAccess,
     TablePart,
-    behind,
     check_feed_start,
+    ranges_after,
     resolve_times,
     store_time_us,
     stream_starts,
@@ -152,7 +152,7 @@ class SparkLog(LogAccess):
                 self._policy.report_loss(
                     str(loss), topic=topic, partition=loss.partition, asked=loss.asked, earliest=loss.earliest
                 )
-                unread_slices = behind(remaining_slices, rows_read)
+                unread_slices = ranges_after(remaining_slices, rows_read)
                 remaining_slices = [survivor for log_slice in unread_slices for survivor in _skip_loss(log_slice, loss)]
                 if remaining_slices == unread_slices:
                     raise  # nothing was skipped, so retrying would loop forever

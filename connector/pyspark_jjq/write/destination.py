@@ -23,7 +23,7 @@ from jjq.integration import (
     check_name,
     check_schema,
     conform,
-    declare,
+    declare_key,
     declare_sequence,
     describe_unknown_columns,
     match_names,
@@ -228,7 +228,7 @@ def _new_schema_target(options: SinkOptions, schema: StructType) -> Destination:
     check_key(options, columns)
     key: tuple[str, ...] = ()
     if options.key is not None:
-        columns, key = declare(columns, options.key)
+        columns, key = declare_key(columns, options.key)
     if options.sequence_by is not None:
         options = replace(options, sequence_by=declare_sequence(columns, key, options.sequence_by))
     return SchemaDestination(options, schema, columns, is_new=True, key=key)

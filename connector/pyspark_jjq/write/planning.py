@@ -24,10 +24,10 @@ from jjq.integration import (
     WritePlan,
     WriterBatch,
     check_losses,
+    column_paths,
     match_names,
     matching_values,
     parse_where,
-    paths,
     plan_overwrite,
     rebase,
 )
@@ -149,7 +149,7 @@ def _plan_overwrite(options: SinkOptions, schema: StructType, statement: Stateme
     if columns or where is not None:
         target = replace(target, new_partitioning="")  # a changed property would fail parallel loads of other rows
     column_names = [column.name for column in columns]
-    compared_columns = column_names or (path[0] for path in paths(where or ALL_ROWS))
+    compared_columns = column_names or (path[0] for path in column_paths(where or ALL_ROWS))
     _check_comparable(old_topic, target, compared_columns)
     is_mode_unknown = statement.is_dynamic is None and not options.partition_overwrite_mode
     if where is None and is_mode_unknown:

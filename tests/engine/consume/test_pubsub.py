@@ -15,7 +15,7 @@ import pytest
 
 import jjq
 from jjq import PubSub
-from jjq.base.patterns import glob
+from jjq.base.patterns import compile_glob
 from jjq.directory.coordinator import FileRegistration
 from jjq.engine.write import ephemeral
 from jjq.system import files, notification
@@ -219,7 +219,7 @@ def test_records_removed_from_several_partitions_are_counted_as_dropped(store: j
     ],
 )
 def test_patterns_use_glob_syntax(pattern: str, matches: list[str], others: list[str]) -> None:
-    compiled = glob(pattern)
+    compiled = compile_glob(pattern)
     assert all(compiled.match(name) for name in matches)
     assert not any(compiled.match(name) for name in others)
 

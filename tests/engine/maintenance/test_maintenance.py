@@ -14,7 +14,7 @@ import pytest
 
 import jjq
 from jjq.base.clock import now_us
-from jjq.columns.schema import physical
+from jjq.columns.schema import physical_schema_of
 from jjq.config import REWRITTEN_GRACE_US, TopicConfig
 from jjq.directory import layout
 from jjq.engine.maintenance.run import Maintenance, maintain
@@ -112,7 +112,7 @@ def test_messages_are_split_or_joined_into_batches_of_a_few_mebibytes(store, com
     roll(store, "t")
     store.maintain()
     (segment,) = (each for each in store.context.catalog.segments(topic.id, 0, 0, 1 << 62)[1])
-    reader = SealedReader(topic.directory(0), segment, physical(None))
+    reader = SealedReader(topic.directory(0), segment, physical_schema_of(None))
     sizes = [batch.nbytes for _, batch in reader.scan(0, segment.end)]
     assert len(sizes) <= sum(sizes) // batch_bytes + 3
     assert max(sizes) <= 1.5 * batch_bytes
@@ -125,7 +125,7 @@ def test_compressed_batches_have_a_row_limit(store: jjq.Store) -> None:
     before = tables(store)
     store.maintain()
     (segment,) = store.context.catalog.segments(topic.id, 0, 0, 1 << 62)[1]
-    reader = SealedReader(topic.directory(0), segment, physical(None))
+    reader = SealedReader(topic.directory(0), segment, physical_schema_of(None))
     assert max(batch.num_rows for _, batch in reader.scan(0, segment.end)) == 4096 or len(reader) > 2
     assert segment.length < 100_000
     assert tables(store) == before

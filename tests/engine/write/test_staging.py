@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.columns.schema import physical
+from jjq.columns.schema import physical_schema_of
 from jjq.errors import StoreError
 from jjq.format.sealed import SEALED_BATCH_BYTES, SealedReader
 from jjq.system import files
@@ -29,7 +29,7 @@ def test_pieces_are_joined_or_split_into_batches_of_a_few_mebibytes(path: Path) 
                 stage.write("staged", piece)
             store.commit(stage.finish(), "writer", 1)
         (segment,) = store.context.catalog.segments(topic.id, 0, 0, 1 << 62)[1]
-        reader = SealedReader(topic.directory(0), segment, physical(None))
+        reader = SealedReader(topic.directory(0), segment, physical_schema_of(None))
         batches = [batch for _, batch in reader.scan(0, segment.end)]
     assert sum(batch.num_rows for batch in batches) == 10 * 900 + 13_000 + 900
     sizes = [batch.nbytes for batch in batches]
@@ -46,7 +46,7 @@ def test_slices_of_a_large_table_are_batched_by_their_own_size(path: Path) -> No
                 stage.write("staged", large.slice(first, 100))
             store.commit(stage.finish(), "writer", 1)
         (segment,) = store.context.catalog.segments(topic.id, 0, 0, 1 << 62)[1]
-        reader = SealedReader(topic.directory(0), segment, physical(None))
+        reader = SealedReader(topic.directory(0), segment, physical_schema_of(None))
         assert segment.rows == 10_000
         assert len(reader) <= 3  # 10 MB in all, regardless of the size of the sliced table
 

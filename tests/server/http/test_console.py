@@ -14,7 +14,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.base.clock import iso, now_us
+from jjq.base.clock import format_iso, now_us
 from jjq.server.auth.tokens import TokenFile
 from jjq.server.operations.internals import report_small_batches
 from jjq.server.run import Broker
@@ -512,7 +512,7 @@ def test_keyed_topic_is_created_read_as_a_table_and_changed(console: Console, st
     console.expect("#topic-title", ["users"])
     users, large = store.topic("users"), 2**53 + 1
     assert (users.key, users.schema.names) == (("id",), ["id", "2", "_deleted"])
-    while_empty = iso(now_us())
+    while_empty = format_iso(now_us())
     users.push_many([{"id": large, "2": "old"}, {"id": large, "2": MARKUP}, *({"id": n} for n in range(60))])
     console.press("Table")
     console.expect("#table-note", ["50 keys shown"])

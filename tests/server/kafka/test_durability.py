@@ -8,7 +8,7 @@ import pytest
 import jjq
 from jjq.directory import layout
 from jjq.format.requests import Append
-from jjq.format.sequences import Sequenced
+from jjq.format.sequences import ProducerSequence
 from jjq.migration import migrate
 from jjq.recovery import repair
 from jjq.server.operations.internals import internals
@@ -23,7 +23,7 @@ VALUES = [b"%d" % i for i in range(5)]
 
 
 def append(store, *sequences):
-    requests = [Append(1, [None], [VALUES[each]], sequenced=Sequenced(1, 0, each)) for each in sequences]
+    requests = [Append(1, [None], [VALUES[each]], sequenced=ProducerSequence(1, 0, each)) for each in sequences]
     internals(store).append(store.topic("t"), [(0, each) for each in requests])
     return [each.refusal or each.offset for each in requests]
 

@@ -130,9 +130,9 @@ def test_rounding_timestamps_does_not_import_pandas():
     """A live fetch does this on the event loop, where the import would delay every client."""
     program = """
 import sys, pyarrow as pa
-from jjq.columns.buffers import integers
+from jjq.columns.buffers import integer_array
 from jjq.server.kafka.record_arrays import to_milliseconds
-assert to_milliseconds(integers([0, 1999, -1], pa.timestamp("us"))[1:]).to_pylist() == [1, -1]
+assert to_milliseconds(integer_array([0, 1999, -1], pa.timestamp("us"))[1:]).to_pylist() == [1, -1]
 assert "pandas" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from jjq.catalog.transactions import Phase, TransactionRow
-from jjq.format.sequences import Sequenced
+from jjq.format.sequences import ProducerSequence
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.transactions.transaction import (
     MAX_EPOCH,
@@ -47,7 +47,7 @@ class Coordinator:
             elif kind == "produce":
                 partition, sequence, record = argument
                 value, (result,) = value.with_batches(
-                    [TransactionBatch(partition, Sequenced(*sender, sequence), 1, 1)], 3
+                    [TransactionBatch(partition, ProducerSequence(*sender, sequence), 1, 1)], 3
                 )
                 if not isinstance(result, BufferedBatch):
                     return result.code
@@ -164,5 +164,7 @@ def test_last_epoch_is_followed_by_a_new_producer_id():
 def test_sequence_numbers_wrap_around():
     highest, partition = (1 << 31) - 1, PARTITIONS[0]
     value = Transaction(1, 0, sequences={partition: highest}).begun((1, 0), PARTITIONS, 0)
-    batches = [TransactionBatch(partition, Sequenced(1, 0, sequence), 2, 1) for sequence in (highest, 1, highest)]
+    batches = [
+        TransactionBatch(partition, ProducerSequence(1, 0, sequence), 2, 1) for sequence in (highest, 1, highest)
+    ]
     assert value.with_batches(batches, 10)[1] == [(0, True), (2, True), (0, False)]

@@ -21,9 +21,9 @@ from jjq.api.consume.worker import Flag, WorkerSettings, lock_deliveries
 from jjq.api.handle import Handle, HidesInternals, embedded_only
 from jjq.api.topic import Topic
 from jjq.base.awaiting import in_thread
-from jjq.base.checks import byte_limit, check_int, list_of, short_repr, timeout_s
-from jjq.columns.deferral import delay_us
-from jjq.columns.records import fitting
+from jjq.base.checks import check_byte_limit, check_int, check_list, check_timeout, short_repr
+from jjq.columns.deferral import check_delay_us
+from jjq.columns.records import count_fitting
 from jjq.errors import DeliveryExpired, InvalidArgument, JjqError
 from jjq.model import EPHEMERAL, TAKE_BYTES, ChannelCounts, ChannelRow, ConsumerInfo, Record, check_name
 
@@ -229,8 +229,8 @@ class Channel(HidesInternals, Handle):
     ) -> tuple[int, float | None, int]:
         """Checks the arguments of `receive`, and returns those of `_receive`."""
         record_limit = check_int(max_records, "max_records", 1)
-        seconds = timeout_s(timeout)
-        size_limit = byte_limit(max_bytes, "max_bytes")
+        seconds = check_timeout(timeout)
+        size_limit = check_byte_limit(max_bytes, "max_bytes")
         self._check_writable("receive")
         return record_limit, seconds, size_limit
 
@@ -301,10 +301,10 @@ class Channel(HidesInternals, Handle):
             )
         if stop is not None and not callable(getattr(stop, "is_set", None)):
             raise InvalidArgument(f"stop must be an event, such as a threading.Event, not {short_repr(stop)}")
-        limit_s = None if time_limit is None else delay_us(time_limit, "time_limit") / 1e6
-        grace_s = None if grace is None else delay_us(grace, "grace") / 1e6
+        limit_s = None if time_limit is None else check_delay_us(time_limit, "time_limit") / 1e6
+        grace_s = None if grace is None else check_delay_us(grace, "grace") / 1e6
         self._check_writable("receive")
-        retry_delay_s = delay_us(retry_delay, "retry_delay") / 1e6
+        retry_delay_s = check_delay_us(retry_delay, "retry_delay") / 1e6
         return WorkerSettings(
             concurrency=concurrency, retry_delay_s=retry_delay_s, time_limit_s=limit_s, grace_s=grace_s, stop=stop
         )
@@ -330,7 +330,7 @@ class Channel(HidesInternals, Handle):
 
     def _take_prefetched(self, max_records: int, max_bytes: int) -> list[Delivery]:
         """Removes and returns as many of the deliveries received in advance as fit the limits."""
-        count = fitting([delivery.record for delivery in self._prefetched_deliveries], max_records, max_bytes)
+        count = count_fitting([delivery.record for delivery in self._prefetched_deliveries], max_records, max_bytes)
         return [self._prefetched_deliveries.popleft() for _ in range(count)]
 
     def ack_many(self, deliveries: Iterable[Delivery]) -> None:
@@ -341,7 +341,7 @@ class Channel(HidesInternals, Handle):
         self, deliveries: Iterable[Delivery], delay: float | timedelta = 0.0, reason: str | None = None
     ) -> None:
         """Returns records for redelivery after `delay` seconds. Those on their last attempt become dead letters."""
-        delay_us(delay)  # only checks the argument
+        check_delay_us(delay)  # only checks the argument
         self._settle_many(deliveries, "requeued", delay=delay, reason=_check_reason(reason))
 
     def release_many(self, deliveries: Iterable[Delivery]) -> None:
@@ -380,7 +380,7 @@ class Channel(HidesInternals, Handle):
 
     def _settle_many(self, deliveries: Iterable[Delivery], outcome: str, **options: Any) -> None:
         self._check_open()
-        delivery_list = list_of(deliveries, Delivery, "expected a list of deliveries from receive")
+        delivery_list = check_list(deliveries, Delivery, "expected a list of deliveries from receive")
         has_locks = any(delivery._lock is not None for delivery in delivery_list)
         if has_locks:  # only a worker's deliveries have locks
             with lock_deliveries(delivery_list):

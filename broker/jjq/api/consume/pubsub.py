@@ -30,9 +30,9 @@ from jjq.access.store_state import StoreState
 from jjq.api.consume.redis_compat import Name, as_payload, as_text, flag_may_come_first, flatten, text_list
 from jjq.api.handle import Handle
 from jjq.api.produce.accumulator import PushFuture
-from jjq.base.checks import counted, flag, short_repr, size_of, timeout_s
+from jjq.base.checks import check_bool, check_timeout, counted, estimate_bytes, short_repr
 from jjq.base.patterns import check_pattern
-from jjq.base.suggestions import keywords
+from jjq.base.suggestions import with_keyword_suggestions
 from jjq.errors import DamagedSegment, InvalidArgument, StoreClosed, StoreError
 from jjq.model import check_name
 
@@ -48,7 +48,7 @@ _WORKER_WAIT_S = 0.25  # the shortest wait of a worker thread, so that it does n
 class _BackendDispatch(ABCMeta):
     """Makes `PubSub(store)` return the subclass for the store's backend."""
 
-    @keywords("PubSub")
+    @with_keyword_suggestions("PubSub")
     def __call__(self, store: Any, *, decode_responses: bool = False, ignore_subscribe_messages: bool = False) -> Any:  # noqa: N804
         if self is PubSub:
             create = store.pubsub
@@ -69,8 +69,8 @@ class PubSub(Handle, metaclass=_BackendDispatch):
         self, store: StoreState, *, decode_responses: bool = False, ignore_subscribe_messages: bool = False
     ) -> None:
         super().__init__(store)
-        self._decode = flag(decode_responses, "decode_responses")
-        self._skips_confirmations = flag(ignore_subscribe_messages, "ignore_subscribe_messages")
+        self._decode = check_bool(decode_responses, "decode_responses")
+        self._skips_confirmations = check_bool(ignore_subscribe_messages, "ignore_subscribe_messages")
         self._names: set[str] = set()
         self._patterns: dict[str, re.Pattern[str]] = {}
         self._pending_messages: deque[Message] = deque()
@@ -170,12 +170,12 @@ class PubSub(Handle, metaclass=_BackendDispatch):
 
     def _buffer_backlog(self) -> None:
         """Queues the messages published so far, so that they precede a change and are not affected by it."""
-        size = size_of(list(self._pending_messages))
+        size = estimate_bytes(list(self._pending_messages))
         while len(self._pending_messages) < _BACKLOG_MESSAGES and size < _BACKLOG_BYTES:
             message = self._buffer_next()
             if not message:
                 break
-            size += size_of(message)
+            size += estimate_bytes(message)
 
     def _reply(self, message: Message) -> None:
         self._pending_messages.append(message)
@@ -208,8 +208,10 @@ class PubSub(Handle, metaclass=_BackendDispatch):
 
         If the message has a handler, calls it and returns None.
         """
-        skips_confirmations = flag(ignore_subscribe_messages, "ignore_subscribe_messages") or self._skips_confirmations
-        seconds = timeout_s(timeout)
+        skips_confirmations = (
+            check_bool(ignore_subscribe_messages, "ignore_subscribe_messages") or self._skips_confirmations
+        )
+        seconds = check_timeout(timeout)
         began_at = time.monotonic()
         remaining_s = seconds
         while True:
@@ -272,7 +274,7 @@ class PubSub(Handle, metaclass=_BackendDispatch):
         patterns = self.patterns
         _require_handlers(names, self._name_handlers)
         _require_handlers(patterns, self._pattern_handlers)
-        thread = PubSubWorkerThread(self, timeout_s(sleep_time) or 0.0, daemon, exception_handler)
+        thread = PubSubWorkerThread(self, check_timeout(sleep_time) or 0.0, daemon, exception_handler)
         thread.start()
         return thread
 

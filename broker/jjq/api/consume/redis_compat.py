@@ -6,7 +6,7 @@ import functools
 from collections.abc import Callable, Iterable, Iterator, KeysView
 from typing import Any, TypeVar, cast
 
-from jjq.base.checks import list_of
+from jjq.base.checks import check_list
 
 Name = str | bytes
 Method = TypeVar("Method", bound=Callable[..., Any])
@@ -30,7 +30,7 @@ def flatten(arguments: Iterable[object]) -> list[object]:
 
 
 def text_list(arguments: Iterable[object]) -> list[str]:
-    return list_of(flatten(arguments), str, "expected topic names or patterns")
+    return check_list(flatten(arguments), str, "expected topic names or patterns")
 
 
 def as_payload(data: Any) -> Any:

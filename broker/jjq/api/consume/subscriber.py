@@ -19,7 +19,7 @@ from jjq.api import notebook
 from jjq.api.handle import Handle, HidesInternals, embedded_only
 from jjq.api.topic import Topic
 from jjq.base.awaiting import in_thread, with_lock
-from jjq.base.checks import byte_limit, check_int, timeout_s
+from jjq.base.checks import check_byte_limit, check_int, check_timeout
 from jjq.errors import SubscriberBusy
 from jjq.model import TAKE_BYTES, LogPosition, PartitionLag, Record, SubscriberRow
 
@@ -106,11 +106,11 @@ class Subscriber(HidesInternals, Handle):
         Exactly one caller gets each record, so delivery is at most once if that caller dies. Raises StoreReadOnly.
         """
         self._check_writable("pop")
-        return self._pop(timeout_s(timeout))
+        return self._pop(check_timeout(timeout))
 
     def peek(self, timeout: float | None = 0.0) -> Record | None:
         """Returns the record that `pop` would return next, without moving the cursor."""
-        return self._peek(timeout_s(timeout))
+        return self._peek(check_timeout(timeout))
 
     def poll(
         self, max_records: int = 500, timeout: float | None = 0.0, *, max_bytes: int | str | None = TAKE_BYTES
@@ -122,8 +122,8 @@ class Subscriber(HidesInternals, Handle):
         `commit`. Raises SubscriberBusy while another consumer is polling.
         """
         record_limit = check_int(max_records, "max_records", 1)
-        size_limit = byte_limit(max_bytes, "max_bytes")
-        seconds = timeout_s(timeout)
+        size_limit = check_byte_limit(max_bytes, "max_bytes")
+        seconds = check_timeout(timeout)
         with self._consuming():
             return self._poll(record_limit, seconds, size_limit)
 
@@ -132,8 +132,8 @@ class Subscriber(HidesInternals, Handle):
     ) -> list[Record]:
         """The awaitable form of `poll`. If it is cancelled, its records stay for the next poll and are not committed."""
         record_limit = check_int(max_records, "max_records", 1)
-        size_limit = byte_limit(max_bytes, "max_bytes")
-        return await self._poll_async(record_limit, timeout_s(timeout), size_limit)
+        size_limit = check_byte_limit(max_bytes, "max_bytes")
+        return await self._poll_async(record_limit, check_timeout(timeout), size_limit)
 
     async def _poll_async(
         self, max_records: int, seconds: float | None, max_bytes: int, *, iterating: bool = False

@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from jjq.access import append
 from jjq.api.topic import Topic
-from jjq.base.checks import timeout_s
+from jjq.base.checks import check_timeout
 from jjq.columns.declared_key import DELETED
 from jjq.columns.evolution import with_doubles
 from jjq.columns.records import python_value
@@ -217,10 +217,10 @@ class PendingBatch:
             checked_rows = list(map(new_format.check, values))
             values = [row for row, _ in checked_rows]
             self.size = self.size + sum(size for _, size in checked_rows)
-            if new_format.key is not None:
-                keys = list(map(new_format.key.of_row, values, keys or [None] * len(values)))
+            if new_format.key_format is not None:
+                keys = list(map(new_format.key_format.key_of_row, values, keys or [None] * len(values)))
         if new_format is not None:
-            topic.check_records(new_format.columns(values), topic.config.max_record_bytes)
+            topic.check_records(new_format.to_columns(values), topic.config.max_record_bytes)
         if not self.partition_count:  # the caller chose the partition, so check that the new topic allows it
             for key in keys or [None]:
                 topic.choose(self.partition, key)
@@ -264,7 +264,7 @@ class PendingBatch:
     # The following methods share no lock, because an interrupt could leave it held.
 
     def wait(self, timeout: float | None) -> None:
-        seconds = timeout_s(timeout)
+        seconds = check_timeout(timeout)
         if not self.finished:
             lock_timeout = -1 if seconds is None else seconds  # a lock waits forever with -1
             self._wait(lock_timeout)

@@ -11,7 +11,7 @@ from jjq.access.partitioning import to_physical_table
 from jjq.access.stage import Stage
 from jjq.api.topic import Topic
 from jjq.columns.evolution import merge_schemas
-from jjq.columns.frames import check_arrays, longest
+from jjq.columns.frames import check_arrays, longest_value_bytes
 from jjq.model import StagedFile
 
 
@@ -55,7 +55,7 @@ class CheckingStage(Stage):
         to_physical_table(topic, table, schema=schema, key=key, **system_columns)
         for column in [*table.columns, *system_columns.values()]:
             if column.nbytes > self._max_value_bytes:
-                topic.check_size(longest(column), self._max_value_bytes, "a value")
+                topic.check_size(longest_value_bytes(column), self._max_value_bytes, "a value")
 
     def _finish(self) -> list[StagedFile]:
         return []

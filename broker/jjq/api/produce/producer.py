@@ -25,10 +25,10 @@ from jjq.api.produce.open_producers import close_at_exit, producers
 from jjq.api.topic import Topic
 from jjq.base.awaiting import in_thread, on_event_loop
 from jjq.base.backoff import Backoff, retrying_until
-from jjq.base.checks import between, check_int, counted, short_repr, timeout_s
+from jjq.base.checks import check_int, check_number, check_timeout, counted, short_repr
 from jjq.base.suggestions import suggest_keywords
 from jjq.columns.buffers import Key, key_to_bytes
-from jjq.columns.deferral import Delay, defer, delay_us
+from jjq.columns.deferral import Delay, check_delay_us, defer
 from jjq.columns.headers import check_headers, headers_size
 from jjq.columns.row_format import RowFormat
 from jjq.errors import BrokerUnavailable, InvalidArgument, JjqError, StoreClosed, TopicDeleted, TopicNotFound
@@ -80,10 +80,10 @@ class Producer:
         delivery_timeout_s: float = 30.0,
         on_error: Callable[[PushFuture], Any] | None = None,
     ) -> None:
-        between(linger_ms, "linger_ms", 0, 60_000)
+        check_number(linger_ms, "linger_ms", 0, 60_000)
         check_int(batch_bytes, "batch_bytes", 1, 1 << 30)
         check_int(window, "window", 1, 100_000_000)
-        between(delivery_timeout_s, "delivery_timeout_s", 0, 1e9)
+        check_number(delivery_timeout_s, "delivery_timeout_s", 0, 1e9)
         if on_error is not None and not callable(on_error):
             raise InvalidArgument(
                 f"on_error must be a function that takes a failed record's future, not {short_repr(on_error)}"
@@ -153,7 +153,7 @@ class Producer:
             self._topics[topic] = target
         if delay is not None:
             given_headers = None if headers is None else check_headers(headers)
-            due_us = target._log.now_us() + delay_us(delay)
+            due_us = target._log.now_us() + check_delay_us(delay)
             headers = defer(given_headers, due_us)
         if target._row_format is not None:
             try:
@@ -199,8 +199,8 @@ class Producer:
                         self._queue_full_locked(batch)
                     return PushFuture(batch, len(values) - 1)
         plain_key = None if key is None else key_to_bytes(key)
-        if row_format is not None and row_format.key is not None:
-            plain_key = row_format.key.of_row(data, plain_key)
+        if row_format is not None and row_format.key_format is not None:
+            plain_key = row_format.key_format.key_of_row(data, plain_key)
         destination, partition_count = target.choose(partition, plain_key)
         if row_format is None:
             if type(value) is not bytes and value is not None:
@@ -331,7 +331,7 @@ class Producer:
 
     def flush(self, timeout: float | None = None) -> None:
         """Waits until all earlier pushes are written or have failed. Raises TimeoutError after `timeout` seconds."""
-        seconds = timeout_s(timeout)
+        seconds = check_timeout(timeout)
         deadline = None if seconds is None else time.monotonic() + seconds
         with self._mutex:
             # Track batches rather than a count, because later records of other topics may finish first.

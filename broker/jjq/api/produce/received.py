@@ -13,12 +13,12 @@ from jjq.api.topic import Topic
 from jjq.base.checks import check_int
 from jjq.columns.buffers import key_to_bytes
 from jjq.columns.casting import cast, conform
-from jjq.columns.headers import check_headers, header_column, headers_size, longest_headers
+from jjq.columns.headers import check_headers, header_column, headers_size, largest_headers_size
 from jjq.columns.row_format import RowFormat
-from jjq.columns.schema import PLAIN, RAW, SYSTEM_COLUMNS, pushed
+from jjq.columns.schema import RAW_PUSHED_SCHEMA, RAW_SCHEMA, SYSTEM_COLUMNS, pushed_schema_of
 from jjq.columns.views import buffer_bytes
 from jjq.errors import InvalidArgument, JjqError, RecordTooLarge
-from jjq.format.codec import NO_PRODUCER, tight
+from jjq.format.codec import NO_PRODUCER, compact_slice
 from jjq.format.requests import OVERHEAD_BYTES, Append, MorePartitions, TopicAppend, as_batch, keys_of
 
 _MAX_TEMPLATE_ROWS = 256  # up to this many rows, the message template is several times faster than pyarrow
@@ -75,7 +75,7 @@ def append_to_partitions(
     first_row = 0
     for partition, rows in row_counts:
         partition_stamps = None if stamps is None else stamps[first_row : first_row + rows]
-        partition_batch = tight(batch.slice(first_row, rows))
+        partition_batch = compact_slice(batch.slice(first_row, rows))
         request = _check_and_build_request(topic, partition, partition_batch, partition_stamps, max_record_bytes)
         request.producer, request.sequence = push_id or NO_PRODUCER
         request.offset, request.timestamp = written_positions.get(partition, (-1, 0))
@@ -230,7 +230,9 @@ def _header_pairs(column: pa.Array) -> list[Any]:
 
 def _build_batch_request(topic: Topic, batch: pa.RecordBatch, max_record_bytes: int) -> Append:
     """Checks a batch against the topic's schema and the size limits, and builds its request."""
-    is_small_and_plain = topic.schema is None and batch.num_rows <= _MAX_TEMPLATE_ROWS and batch.schema.equals(PLAIN)
+    is_small_and_plain = (
+        topic.schema is None and batch.num_rows <= _MAX_TEMPLATE_ROWS and batch.schema.equals(RAW_PUSHED_SCHEMA)
+    )
     if is_small_and_plain and len(batch.column("_headers").values) <= _MAX_HEADER_PAIRS:
         keys, headers, values = batch.columns
         pairs: list[Any] | None = None
@@ -249,7 +251,7 @@ def _build_batch_request(topic: Topic, batch: pa.RecordBatch, max_record_bytes: 
     sent_rows = pa.Table.from_batches([batch]).drop_columns(["_key", "_headers"])
 
     def conform_to_current_schema() -> pa.Table:
-        schema = RAW if topic.schema is None else topic.schema
+        schema = RAW_SCHEMA if topic.schema is None else topic.schema
         return conform(sent_rows, schema)
 
     rows: pa.Table = topic.retry_schema(conform_to_current_schema)
@@ -259,8 +261,8 @@ def _build_batch_request(topic: Topic, batch: pa.RecordBatch, max_record_bytes: 
         _, rows = with_declared_keys(topic, rows, keys)
     topic.check_records([keys, *rows.columns], limit, check)
     if headers.null_count < len(headers):
-        check(longest_headers(headers), limit, "the headers of a record")
+        check(largest_headers_size(headers), limit, "the headers of a record")
     columns = [column.combine_chunks() for column in rows.columns]
-    body = pa.RecordBatch.from_arrays([keys, headers, *columns], schema=pushed(rows.schema))
+    body = pa.RecordBatch.from_arrays([keys, headers, *columns], schema=pushed_schema_of(rows.schema))
     stamps = topic.stamps(None, body.num_rows)
     return Append(topic.schema_version, batch=body, stamps=stamps, size=body.nbytes + OVERHEAD_BYTES)

@@ -33,8 +33,8 @@ from jjq.directory.outdated import newer_definition
 from jjq.directory.plain_lengths import PlainLengths
 from jjq.errors import DamagedSegment, JjqError, ObjectStoreUnavailable, StoreClosed, TopicDeleted
 from jjq.format.sealed import file_crc
-from jjq.format.stream import damaged
-from jjq.model import DRAFT, Segment, TableSnapshot, TopicRow, segment_to_json
+from jjq.format.stream import segment_damage_error
+from jjq.model import DRAFT_PREFIX, Segment, TableSnapshot, TopicRow, segment_to_json
 from jjq.reports import ProgressMeter
 from jjq.storage.bucket import cold
 from jjq.storage.bucket.large_objects import check_archived
@@ -146,7 +146,7 @@ class Archiver:
 
         An outdated catalog may list copies as pending that have since become the only files of a corrected topic.
         """
-        drafts = (topic for topic in self._catalog.topics() if topic.name.startswith(DRAFT))
+        drafts = (topic for topic in self._catalog.topics() if topic.name.startswith(DRAFT_PREFIX))
         if not any(newer_definition(self._root, self._catalog, draft.id) for draft in drafts):
             self._uploads.expire(now_us())
 
@@ -237,7 +237,7 @@ class Archiver:
                     self._uploads.local_segments(topic.id, partition), config, settled_before
                 )
             ]
-            segment_jobs += self._segment_jobs(topic, due_segments, may_copy=topic.name.startswith(DRAFT))
+            segment_jobs += self._segment_jobs(topic, due_segments, may_copy=topic.name.startswith(DRAFT_PREFIX))
         return [object_jobs, segment_jobs]  # in this order, so that a restore finds the large objects of its records
 
     def _object_job(self, file: LocalObject) -> _ArchiveJob:
@@ -346,7 +346,7 @@ class Archiver:
         snapshot = replace(snapshot, key=cold.segment_key(snapshot.topic_id, snapshot.partition, uuid.uuid4().hex))
         path = self._segment_path(snapshot.topic_id, snapshot.partition, snapshot.file)
         if file_crc(path) != (snapshot.length, snapshot.crc):
-            raise damaged(
+            raise segment_damage_error(
                 path, 0, (snapshot.start, snapshot.end), "the base does not match the checksum in the catalog"
             )
         return _Upload(
@@ -456,7 +456,9 @@ class Archiver:
 
 def _check_file(path: Path, segment: Segment) -> None:
     if file_crc(path) != (segment.length, segment.crc):
-        raise damaged(path, 0, (segment.base, segment.end), "the file does not match the checksum in the catalog")
+        raise segment_damage_error(
+            path, 0, (segment.base, segment.end), "the file does not match the checksum in the catalog"
+        )
 
 
 def _find_object_fault(job: _EvictionJob) -> Exception | None:

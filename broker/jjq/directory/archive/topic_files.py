@@ -15,7 +15,7 @@ from jjq.catalog.meta_keys import Meta
 from jjq.directory import topic_file
 from jjq.directory.archive import safeguards
 from jjq.format.codec import crc32c
-from jjq.model import DRAFT, TopicRow, is_hidden
+from jjq.model import DRAFT_PREFIX, TopicRow, is_hidden
 from jjq.storage.bucket import cold
 
 # Keys in the catalog's meta table. By topic ID, they have the checksum of each uploaded file, and the name in it.
@@ -41,7 +41,8 @@ class TopicFiles:
         self.incoming_ids = {
             topic_id
             for topic_id in self._renamed_ids
-            if not is_hidden(self._topics[topic_id].name) or self._saved_names.get(topic_id, DRAFT).startswith(DRAFT)
+            if not is_hidden(self._topics[topic_id].name)
+            or self._saved_names.get(topic_id, DRAFT_PREFIX).startswith(DRAFT_PREFIX)
         }
 
     def save(self, *, thorough: bool, with_swaps: bool) -> None:

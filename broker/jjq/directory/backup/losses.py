@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
-from jjq.base.names import DRAFT, visible_name
+from jjq.base.names import DRAFT_PREFIX, visible_name
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow
 from jjq.catalog.snapshot_rows import BASE_REFERENCE_FLAG
@@ -65,7 +65,7 @@ def _find_losses(backup: Catalog, catalog: Catalog, end_offsets: dict[str, int])
         is_deleted = current_topic is None and not _is_forgotten(topic, backup_events, events)
         if (
             (is_deleted and topic.table_id not in table_ids)
-            or topic.name.startswith(DRAFT)
+            or topic.name.startswith(DRAFT_PREFIX)
             or topic.name in ephemeral_names
         ):
             continue
@@ -75,7 +75,7 @@ def _find_losses(backup: Catalog, catalog: Catalog, end_offsets: dict[str, int])
             lost_ranges = gaps.get(key, [])
             if is_deleted:  # a correction has replaced it, and could not copy what was already lost
                 lost_ranges.append((resume_offsets.get(key, end), end))
-            elif current_topic is None or current_topic.name.startswith(DRAFT) or key not in end_offsets:
+            elif current_topic is None or current_topic.name.startswith(DRAFT_PREFIX) or key not in end_offsets:
                 lost_ranges.append((0, end))
             else:
                 lost_ranges += _missing_ranges(backup, catalog, row, end_offsets[key], end)
@@ -91,7 +91,7 @@ def _find_correction_losses(path: Path, backup: Catalog, catalog: Catalog) -> It
 
     They are in the topics that it replaced, and are matched by their timestamps.
     """
-    topics = {topic.id: topic for topic in backup.topics() if not topic.name.startswith(DRAFT)}
+    topics = {topic.id: topic for topic in backup.topics() if not topic.name.startswith(DRAFT_PREFIX)}
     for event in sorted(provenance.events(catalog) - provenance.events(backup)):
         if event.kind != provenance.LOST_TIMES:
             continue

@@ -29,7 +29,7 @@ from jjq.format.codec import (
     IndexEntry,
 )
 from jjq.format.row_template import SingleRowTemplate
-from jjq.format.stream import NOTHING, empty_index, stream_paths
+from jjq.format.stream import PREALLOCATED_ZEROS, empty_index_error, stream_paths
 from jjq.format.template import RowsTemplate
 from jjq.model import Segment
 from jjq.storage.following.recent import MAX_BYTES
@@ -202,7 +202,7 @@ class ActiveFile:
             self._apply_packed_entries(entries)
             self._entry_count = entry_count
         if not self._entry_count:
-            raise empty_index(self.index_path)
+            raise empty_index_error(self.index_path)
         if entry_count < self._entry_count:
             raise DamagedSegment(
                 f"{self.index_path}: the index was truncated at byte {self._index_size}; run `jjq repair`",
@@ -275,7 +275,10 @@ class ActiveFile:
         """Whether only preallocated zeros follow the last message. A torn message starts with other bytes."""
         if self._size <= self.length:
             self._size = files.size(self._fd)
-        return self._size == self.length or files.pread(self._fd, len(NOTHING), self.length) == NOTHING
+        return (
+            self._size == self.length
+            or files.pread(self._fd, len(PREALLOCATED_ZEROS), self.length) == PREALLOCATED_ZEROS
+        )
 
     def is_at_path(self, *, force_stat: bool) -> bool:
         """Whether both files are still at their paths.

@@ -18,12 +18,12 @@ from jjq.directory.log.recovery import lacks_entries, message_at, survey, trunca
 from jjq.errors import DamagedSegment
 from jjq.format import codec as fmt
 from jjq.format import flatbuffers
-from jjq.format.check import Tick, check_row, check_sealed, ignore_bytes, prefix_crc, time_range
+from jjq.format.check import ProgressCallback, check_catalog_row, check_sealed, ignore_bytes, prefix_crc, time_range
 from jjq.format.codec import BATCH, CLOSE, NO_TS, OPEN, IndexEntry
 from jjq.format.contracts import TopicMetadataSource
-from jjq.format.mapping import mapped
+from jjq.format.mapping import map_file
 from jjq.format.shifted_arrays import find_damage
-from jjq.format.stream import StreamReader, damaged, stream_paths
+from jjq.format.stream import StreamReader, segment_damage_error, stream_paths
 from jjq.format.template import RowsTemplate
 from jjq.model import Segment
 from jjq.storage.upkeep import ActiveEnd
@@ -39,23 +39,23 @@ def check_rolled(
     topic: bytes,
     partition: int,
     template: RowsTemplate | None = None,
-    tick: Tick = ignore_bytes,
+    tick: ProgressCallback = ignore_bytes,
 ) -> None:
     """Check a closed stream file and its index. Bytes past its end are ignored."""
     with StreamReader(directory, segment.uuid, schema, template) as reader:
 
         def damage_error(reason: str) -> DamagedSegment:
-            return damaged(reader.path, 0, (segment.base, segment.end), reason)
+            return segment_damage_error(reader.path, 0, (segment.base, segment.end), reason)
 
-        last_entry = reader.last()
+        last_entry = reader.last_entry()
         if last_entry.kind != CLOSE:
             raise damage_error("the catalog lists the file as closed, but its index has no CLOSE entry")
         if (last_entry.end, last_entry.position, last_entry.file_crc) != (segment.end, segment.length, segment.crc):
             raise damage_error("the end of the index does not match the catalog")
-        totals = check_stream(reader, reader.count(), segment.base, schema, topic, partition, tick)
+        totals = check_stream(reader, reader.count_entries(), segment.base, schema, topic, partition, tick)
         if prefix_crc(reader.path, segment.length, ignore_bytes) != segment.crc:
             raise damage_error("the file does not match the checksum in the catalog")
-        check_row(segment, totals.end, totals.min_ts, totals.max_ts, damage_error)
+        check_catalog_row(segment, totals.end, totals.min_ts, totals.max_ts, damage_error)
 
 
 def check_segment(
@@ -64,10 +64,10 @@ def check_segment(
     partition: int,
     segment: Segment,
     metadata: TopicMetadataSource,
-    tick: Tick = ignore_bytes,
+    tick: ProgressCallback = ignore_bytes,
 ) -> None:
     """Check a sealed or rolled segment."""
-    schema = metadata.physical(segment.schema_version)
+    schema = metadata.physical_schema(segment.schema_version)
     if segment.kind == "arrow":
         check_sealed(directory, segment, schema, tick)
     else:
@@ -81,11 +81,11 @@ def check_active(
     row: PartitionRow,
     metadata: TopicMetadataSource,
     boot_id: str,
-    tick: Tick = ignore_bytes,
+    tick: ProgressCallback = ignore_bytes,
 ) -> ActiveEnd:
     """Check a partition's active file."""
     assert row.active is not None
-    schema = metadata.physical(row.active_schema)
+    schema = metadata.physical_schema(row.active_schema)
     topic = bytes.fromhex(topic_id)
     entries = None
     if row.boot_id != boot_id:
@@ -93,12 +93,12 @@ def check_active(
         file_survey = survey(directory, row, schema, topic, row.partition)
         entries = None if file_survey.is_clean else file_survey.entries
     with StreamReader(directory, row.active, schema, metadata.template(row.active_schema), entries) as reader:
-        count = reader.count()
+        count = reader.count_entries()
         if not count:
-            raise damaged(reader.index_path, 0, (row.end_offset, row.end_offset), "the index is empty")
+            raise segment_damage_error(reader.index_path, 0, (row.end_offset, row.end_offset), "the index is empty")
         totals = check_stream(reader, count, row.end_offset, schema, topic, row.partition, tick)
         if entries is None and totals.head.max_ts < row.prefix_max_ts:
-            raise damaged(
+            raise segment_damage_error(
                 reader.index_path,
                 0,
                 (row.end_offset, row.end_offset),
@@ -106,7 +106,7 @@ def check_active(
             )
         last_entry = reader.entries(count - 1, count)[0]
         is_truncated = last_entry.kind != CLOSE and entries is None and lacks_entries(reader.path, totals.position)
-        if is_truncated and reader.count() == count:  # otherwise they were appended during the check
+        if is_truncated and reader.count_entries() == count:  # otherwise they were appended during the check
             raise truncated_index_error(reader.index_path, totals.end)
     return ActiveEnd(totals.end, totals.position, last_entry.kind == CLOSE, entries is not None)
 
@@ -130,20 +130,22 @@ def check_stream(
     schema: pa.Schema,
     topic: bytes,
     partition: int,
-    tick: Tick = ignore_bytes,
+    tick: ProgressCallback = ignore_bytes,
 ) -> StreamTotals:
     """Check the first `count` index entries against their messages."""
     head = reader.entries(0, 1)[0]
-    stream = mapped(reader.path)
+    stream = map_file(reader.path)
     if head.kind != OPEN or head.base_offset != base_offset:
-        raise damaged(
+        raise segment_damage_error(
             reader.index_path,
             0,
             (base_offset, base_offset),
             f"the index begins at offset {head.base_offset}, not {base_offset}",
         )
     if bytes(stream[: head.length]) != fmt.stream_head(schema) or fmt.crc32c(stream[: head.length]) != head.file_crc:
-        raise damaged(reader.path, 0, (base_offset, base_offset), "the file header does not match the topic's schema")
+        raise segment_damage_error(
+            reader.path, 0, (base_offset, base_offset), "the file header does not match the topic's schema"
+        )
     totals = StreamTotals(head)
     last_entry = reader.entries(count - 1, count)[0]
     # A failed sync discards the records of the last entries, and their data may not be on disk.
@@ -154,17 +156,21 @@ def check_stream(
             if entry.kind == BATCH and entry.end <= visible_end:
                 _check_entry(reader, entry, stream, totals, topic, partition)
             elif entry.kind == OPEN or (entry.kind == CLOSE and entry != last_entry):
-                raise damaged(reader.index_path, 0, (base_offset, totals.end), "an entry follows the CLOSE entry")
+                raise segment_damage_error(
+                    reader.index_path, 0, (base_offset, totals.end), "an entry follows the CLOSE entry"
+                )
         tick(totals.position - start_position)
     if totals.end != visible_end:
-        raise damaged(reader.index_path, 0, (totals.end, visible_end), "the last index entry has the wrong end offset")
+        raise segment_damage_error(
+            reader.index_path, 0, (totals.end, visible_end), "the last index entry has the wrong end offset"
+        )
     next_offset = base_offset
     for first_offset, batch in reader.scan(base_offset, visible_end):
         if first_offset != next_offset:
-            raise damaged(reader.path, 0, (next_offset, first_offset), "the index skips offsets")
+            raise segment_damage_error(reader.path, 0, (next_offset, first_offset), "the index skips offsets")
         next_offset += batch.num_rows
     if next_offset != visible_end:
-        raise damaged(reader.path, 0, (next_offset, visible_end), "rows are missing")
+        raise segment_damage_error(reader.path, 0, (next_offset, visible_end), "rows are missing")
     return totals
 
 
@@ -174,8 +180,8 @@ def _check_entry(
     try:
         message, field = message_at(stream, entry.position)
     except flatbuffers.NotAMessage as error:
-        raise damaged(reader.path, entry.position, (entry.base_offset, entry.end), str(error)) from error
-    head_length = flatbuffers.PREFIX + flatbuffers.metadata_length(bytes(message[: flatbuffers.PREFIX]))
+        raise segment_damage_error(reader.path, entry.position, (entry.base_offset, entry.end), str(error)) from error
+    head_length = flatbuffers.PREFIX_BYTES + flatbuffers.metadata_length(bytes(message[: flatbuffers.PREFIX_BYTES]))
     # The body starts with the timestamps, eight bytes per row.
     if entry.rows == 1:
         min_ts = max_ts = struct.unpack_from("<q", message, head_length)[0]
@@ -186,7 +192,7 @@ def _check_entry(
     totals.min_ts = min(totals.min_ts, min_ts)
     declared_fields = (field.topic, field.partition, field.base_offset, field.rows, field.appended_at)
     if declared_fields != (topic, partition, entry.base_offset, entry.rows, entry.appended_at):
-        raise damaged(
+        raise segment_damage_error(
             reader.path,
             entry.position,
             (entry.base_offset, entry.end),
@@ -194,17 +200,17 @@ def _check_entry(
         )
     actual_fields = (totals.end, totals.position, len(message), min_ts, max_ts, totals.max_ts)
     if actual_fields != (entry.base_offset, entry.position, entry.length, entry.min_ts, entry.max_ts, entry.run_max_ts):
-        raise damaged(
+        raise segment_damage_error(
             reader.index_path, entry.position, (entry.base_offset, entry.end), "the index and the messages do not agree"
         )
     if entry.appended_at < totals.appended_at:
-        raise damaged(
+        raise segment_damage_error(
             reader.index_path, entry.position, (entry.base_offset, entry.end), "append times are out of order"
         )
     if not entry.layout:  # otherwise a template wrote it, not pyarrow
         with contextlib.suppress(pa.ArrowInvalid, OSError):  # the scan reports these
             if reason := find_damage(pa.ipc.read_record_batch(message, reader.schema)):
-                raise damaged(reader.path, entry.position, (entry.base_offset, entry.end), reason)
+                raise segment_damage_error(reader.path, entry.position, (entry.base_offset, entry.end), reason)
     totals.end, totals.position, totals.appended_at = entry.end, entry.end_position, entry.appended_at
 
 
@@ -222,8 +228,11 @@ def has_no_records(directory: Path, uuid: str) -> bool:
     if entries is None or any(entry.kind == BATCH for entry in entries):
         return False
     if not entries:  # its creator died after writing at most the schema
-        prefix = bytes(mapped(path)[: flatbuffers.PREFIX])
+        prefix = bytes(map_file(path)[: flatbuffers.PREFIX_BYTES])
         if not any(prefix) and layout.is_blank(path):
             return True
-        return len(prefix) < flatbuffers.PREFIX or size <= flatbuffers.PREFIX + struct.unpack_from("<i", prefix, 4)[0]
+        return (
+            len(prefix) < flatbuffers.PREFIX_BYTES
+            or size <= flatbuffers.PREFIX_BYTES + struct.unpack_from("<i", prefix, 4)[0]
+        )
     return entries[-1].kind == CLOSE or size == entries[0].length

@@ -52,7 +52,10 @@ class LiveFiles:
         with self._mutex:
             reader = self._readers.get(row.partition)
             # Entries rebuilt in memory are valid only until a writer recovers the file.
-            if reader is None or (reader.path.stem, reader.surveyed) != (row.active, row.boot_id != self._boot_id):
+            if reader is None or (reader.path.stem, reader.has_supplied_entries) != (
+                row.active,
+                row.boot_id != self._boot_id,
+            ):
                 if reader is not None:
                     self._readers.pop(row.partition, None)  # first, so that an interrupt leaves no closed reader
                     reader.close()
@@ -64,13 +67,13 @@ class LiveFiles:
     def last_entry(self, row: PartitionRow) -> IndexEntry:
         """Return the last index entry of an active file. Raises DamagedSegment if later ones have been cut off."""
         with self.reader(row) as reader:
-            entry = reader.last()
-            if entry.kind == CLOSE or reader.surveyed or self._checked_entries.get(row.partition) == entry:
+            entry = reader.last_entry()
+            if entry.kind == CLOSE or reader.has_supplied_entries or self._checked_entries.get(row.partition) == entry:
                 return entry
             if reader.has_data_at(entry.end_position):
                 with files.translate_read_errors(reader.path):
                     has_later_writes = lacks_entries(reader.path, entry.end_position)
-                if has_later_writes and reader.last() == entry:  # otherwise they were appended during the check
+                if has_later_writes and reader.last_entry() == entry:  # otherwise they were appended during the check
                     raise truncated_index_error(reader.index_path, entry.end)
                 if not has_later_writes:
                     self._checked_entries[row.partition] = entry

@@ -23,7 +23,7 @@ from jjq.directory.space import Disk
 from jjq.errors import StoreError
 from jjq.format.codec import ENTRY_SIZE, NO_PRODUCER, EncodedMessage
 from jjq.format.contracts import LogSettings, TopicMetadataSource
-from jjq.format.requests import Append, MorePartitions, Request, encode_all, one_request
+from jjq.format.requests import Append, MorePartitions, Request, build_value_request, encode_all
 from jjq.format.row_template import MAX_ROW_BYTES, SingleRowTemplate
 from jjq.storage.group_commit import GroupCommit
 from jjq.system import files, platform
@@ -200,7 +200,7 @@ class PartitionLog(Partition):
         if self._groups.is_idle():
             with self._mutex:
                 return self._run_write(self._write_value, value, partition_count, key, push_id)
-        request = one_request(version, value, partition_count, key, push_id)
+        request = build_value_request(version, value, partition_count, key, push_id)
         self._groups.submit(request, self._write)
         return request.offset, request.timestamp
 
@@ -250,7 +250,7 @@ class PartitionLog(Partition):
         version = settings.schema_version
         sync = settings.sync == "always"
         if sync and (peers := self._peer_requests_locked(settings)):
-            request = one_request(version, value, partition_count, key, push_id)
+            request = build_value_request(version, value, partition_count, key, push_id)
             groups, messages = encode_all([request, *peers], self._metadata, version)
             return run(self._append_encoded_steps(active, [request], groups, messages, peers, now, sync))[1:]
         assert settings.template is not None
@@ -409,7 +409,7 @@ class PartitionLog(Partition):
         timestamp = max(now, active.last_ts)
         offset = active.end
         messages = [
-            message.stamped(timestamp) if group[0].stamps is None else message
+            message.with_timestamp(timestamp) if group[0].stamps is None else message
             for message, group in zip(messages, groups, strict=True)
         ]
         reply = (

@@ -25,7 +25,7 @@ from jjq.format.flatbuffers import NotAMessage
 from jjq.format.requests import Append, Request
 from jjq.format.sequences import (
     LIFETIME_US,
-    REMEMBERED,
+    REMEMBERED_BATCHES,
     OutOfSequence,
     ProducerBatch,
     find_duplicate,
@@ -82,7 +82,7 @@ class PartitionProducers:
                     continue
                 timestamp = max(now, active.last_ts) if request.stamps is None else request.stamps[0]
                 batch = ProducerBatch(sequenced.epoch, sequenced.sequence, request.rows, offset, timestamp, now)
-                updated_batches[sequenced.producer] = [*recent_batches, batch][-REMEMBERED:]
+                updated_batches[sequenced.producer] = [*recent_batches, batch][-REMEMBERED_BATCHES:]
             new_requests.append(request)
             offset += request.rows
         return Screening(new_requests, resent_requests, updated_batches, active.end)
@@ -139,7 +139,7 @@ class PartitionProducers:
 
     def _add_batch(self, producer: int, batch: ProducerBatch) -> None:
         earlier_batches = [known_batch for known_batch in self._get_batches(producer) if known_batch.base < batch.base]
-        self._recent_batches[producer] = [*earlier_batches, batch][-REMEMBERED:]
+        self._recent_batches[producer] = [*earlier_batches, batch][-REMEMBERED_BATCHES:]
         self._unsaved_producers.add(producer)
 
     def _get_batches(self, producer: int) -> list[ProducerBatch]:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pyarrow as pa
 
 from jjq.base.checks import counted
-from jjq.base.clock import iso, now_us
+from jjq.base.clock import format_iso, now_us
 from jjq.catalog.rows import PartitionRow
 from jjq.directory.log import last_write
 from jjq.directory.log.active import ActiveFile
@@ -19,8 +19,8 @@ from jjq.errors import DamagedSegment
 from jjq.format import codec as fmt
 from jjq.format import flatbuffers
 from jjq.format.codec import BATCH, NO_TS, OPEN, ActiveField, IndexEntry
-from jjq.format.mapping import mapped
-from jjq.format.stream import StreamReader, missing_active, stream_paths
+from jjq.format.mapping import map_file
+from jjq.format.stream import StreamReader, missing_active_error, stream_paths
 from jjq.system import files
 
 
@@ -42,7 +42,7 @@ def survey(directory: Path, row: PartitionRow, schema: pa.Schema, topic: bytes, 
     with files.translate_errors("recover", path):
         index_bytes = files.read(index_path) if index_path.exists() else b""
         if not path.exists():
-            raise missing_active(path, row.end_offset)
+            raise missing_active_error(path, row.end_offset)
         entries, stop_reason = scan_messages(path, schema, topic, partition)
     index = fmt.valid_prefix(index_bytes)
     head = fmt.stream_head(schema)
@@ -106,9 +106,9 @@ def copy_intact(
         files.unlink(index_path)
     copy = ActiveFile.create(directory, name, schema, row.end_offset, row.prefix_max_ts, opened_at)
     try:
-        stream = mapped(stream_paths(directory, row.active)[0])
+        stream = map_file(stream_paths(directory, row.active)[0])
         for entry in entries:
-            message = fmt.reuse(*message_at(stream, entry.position), entry)
+            message = fmt.reuse_message(*message_at(stream, entry.position), entry)
             copy.append_locked(topic, partition, [message], entry.appended_at, sync=False)
         copy.sync_locked()
         if file_survey.is_closed:
@@ -125,7 +125,7 @@ def scan_messages(path: Path, schema: pa.Schema, topic: bytes, partition: int) -
     Also returns the reason for stopping, which is empty if nothing or only preallocated zeros follow.
     """
     head = fmt.stream_head(schema)
-    stream = mapped(path)
+    stream = map_file(path)
     if bytes(stream[: len(head)]) != head:
         return [], "the file header does not match the topic's schema"
     crc = fmt.crc32c(head)
@@ -174,10 +174,10 @@ def scan_messages(path: Path, schema: pa.Schema, topic: bytes, partition: int) -
 
 def message_at(stream: pa.Buffer, position: int) -> tuple[pa.Buffer, ActiveField]:
     """Verify and return the message at a position, with its field. Raises NotAMessage."""
-    if position + flatbuffers.PREFIX > len(stream):
+    if position + flatbuffers.PREFIX_BYTES > len(stream):
         raise flatbuffers.NotAMessage("the file ends inside a message")
-    head_length = flatbuffers.PREFIX + flatbuffers.metadata_length(
-        bytes(stream[position : position + flatbuffers.PREFIX])
+    head_length = flatbuffers.PREFIX_BYTES + flatbuffers.metadata_length(
+        bytes(stream[position : position + flatbuffers.PREFIX_BYTES])
     )
     if position + head_length > len(stream):
         raise flatbuffers.NotAMessage("the file ends inside a message")
@@ -185,7 +185,7 @@ def message_at(stream: pa.Buffer, position: int) -> tuple[pa.Buffer, ActiveField
     length = head_length + flatbuffers.body_length(head)
     if position + length > len(stream):
         raise flatbuffers.NotAMessage("the file ends inside a message")
-    return stream.slice(position, length), fmt.check_active(
+    return stream.slice(position, length), fmt.read_active_field(
         head, stream.slice(position + head_length, length - head_length)
     )
 
@@ -221,14 +221,14 @@ def unindexed_write(path: Path, position: int) -> str | None:
     records = counted(sum(field.rows for field in fields), "intact record")
     return (
         f"{path} has {records} from offset {fields[0].base_offset} without an index entry, written at "
-        f"{iso(fields[0].appended_at)}. That is harmless if the push has not succeeded. If it has, the index was "
+        f"{format_iso(fields[0].appended_at)}. That is harmless if the push has not succeeded. If it has, the index was "
         "truncated, and the push must be repeated"
     )
 
 
 def _messages_from(path: Path, position: int) -> Iterator[tuple[ActiveField, int]]:
     """Yield the field and end position of each message, up to the first that is not intact."""
-    stream = mapped(path)
+    stream = map_file(path)
     while position < len(stream):
         try:
             message, field = message_at(stream, position)
@@ -255,7 +255,7 @@ def proof_of_sync(path: Path, position: int) -> ActiveField | None:
 
     This distinguishes damage to durable records from unsynced bytes lost in a power cut.
     """
-    stream = mapped(path)
+    stream = map_file(path)
     stream_bytes = stream.to_pybytes()
     message_position = stream_bytes.find(flatbuffers.CONTINUATION, position + 8)
     while message_position >= 0:

@@ -28,7 +28,7 @@ from jjq.directory.log.recovery import copy_intact, lacks_entries, survey, trunc
 from jjq.directory.log.rounds import CatalogWrite, Steps, run
 from jjq.errors import DamagedSegment, JjqError, StoreError
 from jjq.format.contracts import LogSettings, TopicMetadataSource
-from jjq.format.stream import missing_active, missing_directory, stream_paths
+from jjq.format.stream import missing_active_error, missing_directory_error, stream_paths
 from jjq.model import Segment
 from jjq.system import files, platform
 from jjq.system.descriptors import WRITERS
@@ -125,7 +125,7 @@ class Partition:
             except FileNotFoundError as error:
                 self._catalog.check_not_replaced()
                 self._read_row()  # raises TopicDeleted if deletion is the cause
-                raise missing_directory(self.directory) from error
+                raise missing_directory_error(self.directory) from error
 
     @contextlib.contextmanager
     def exclusive_lock(self) -> Iterator[None]:
@@ -347,7 +347,7 @@ class Partition:
             return ActiveFile.open(self.directory, row.active).observed_by(self.observers)
         except FileNotFoundError as error:
             self._catalog.check_not_replaced()
-            raise missing_active(stream_paths(self.directory, row.active)[0], row.end_offset) from error
+            raise missing_active_error(stream_paths(self.directory, row.active)[0], row.end_offset) from error
 
     def _start_file_steps(
         self, row: PartitionRow, closed_file: ActiveFile | None, settings: LogSettings, now: int
@@ -356,7 +356,7 @@ class Partition:
         base_offset, floor_ts = (
             (row.end_offset, row.prefix_max_ts) if closed_file is None else (closed_file.end, closed_file.last_ts)
         )
-        schema = self._metadata.physical(settings.schema_version)
+        schema = self._metadata.physical_schema(settings.schema_version)
         active = yield from ActiveFile.create_steps(
             self.directory, uuid.uuid4().hex, schema, base_offset, floor_ts, now
         )
@@ -509,7 +509,7 @@ class Partition:
             return linking.roll(
                 self._catalog, row, closed=None, active=None, active_schema=row.active_schema, boot_id=self._boot_id
             )
-        schema = self._metadata.physical(row.active_schema)
+        schema = self._metadata.physical_schema(row.active_schema)
         file_survey = survey(self.directory, row, schema, self._topic_bytes, self.partition)
         lineage_start = (
             file_survey.end if settings.sync != "always" or file_survey.index_end > file_survey.end else None

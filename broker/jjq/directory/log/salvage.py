@@ -57,8 +57,8 @@ class DamagedFile:
         """The first position from `start` on where a message may begin, or -1. Messages are aligned to 8 bytes."""
         position = start - 1
         while (position := self._bytes.find(flatbuffers.CONTINUATION, position + 1)) >= 0:
-            length = int.from_bytes(self._bytes[position + 4 : position + flatbuffers.PREFIX], "little")
-            if position % 8 == 0 and position + flatbuffers.PREFIX <= len(self) and length < _MAX_METADATA_BYTES:
+            length = int.from_bytes(self._bytes[position + 4 : position + flatbuffers.PREFIX_BYTES], "little")
+            if position % 8 == 0 and position + flatbuffers.PREFIX_BYTES <= len(self) and length < _MAX_METADATA_BYTES:
                 break
         return position
 
@@ -68,7 +68,7 @@ class DamagedFile:
             yield position
 
     def _read_head(self, position: int) -> bytes:
-        start = position + flatbuffers.PREFIX
+        start = position + flatbuffers.PREFIX_BYTES
         return self._bytes[position : start + flatbuffers.metadata_length(self._bytes[position:start])]
 
     def stream_messages(
@@ -107,7 +107,7 @@ class DamagedFile:
             step = 8
             with contextlib.suppress(flatbuffers.NotAMessage):
                 head = self._read_head(position)
-                field = fmt.check_sealed(head, len(schema))
+                field = fmt.read_sealed_field(head, len(schema))
                 # The head is intact, so skip its body even if that is damaged: user data may look like a message.
                 step = len(head) + flatbuffers.body_length(head)
                 message = IntactMessage(base_offset + field.first_row, field.rows, position, step, appended_at)
@@ -149,7 +149,7 @@ class DamagedFile:
         """Whether any batch, even one with a damaged body, has this physical schema's column count."""
         for position in self._candidate_positions():
             with contextlib.suppress(flatbuffers.NotAMessage):
-                fmt.check_sealed(self._read_head(position), len(schema))
+                fmt.read_sealed_field(self._read_head(position), len(schema))
                 return True
         return False
 

@@ -144,7 +144,7 @@ def append_to_unlocked(
                 _GroupWrite([*locked_pushes.values()], locked_logs).write_locked()
         finished_writes.update(locked_pushes)
         for write, push in locked_pushes.items():
-            with write.keeping_error():
+            with write.recording_error():
                 if push.error is not None:
                     raise push.error
 

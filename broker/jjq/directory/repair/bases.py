@@ -61,5 +61,5 @@ def restore_base_snapshot(catalog: Catalog, snapshot: TableSnapshot) -> None:
 def intact_batches(files: PartitionFiles, snapshot: TableSnapshot) -> Iterator[pa.RecordBatch]:
     if (path := files.path(snapshot.file)).exists():
         file = DamagedFile(path)
-        schema = files.metadata.physical(snapshot.file.schema_version)
+        schema = files.metadata.physical_schema(snapshot.file.schema_version)
         yield from (file.read(message, schema) for message in file.sealed_messages(schema, 0, snapshot.rows, 0))

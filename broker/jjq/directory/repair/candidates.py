@@ -14,7 +14,7 @@ from uuid import uuid4
 import pyarrow as pa
 
 from jjq.base.shortages import raise_if_shortage
-from jjq.columns.schema import SYSTEM_COLUMNS, SYSTEM_FIELDS, physical
+from jjq.columns.schema import SYSTEM_COLUMNS, SYSTEM_FIELDS, physical_schema_of
 from jjq.directory import layout
 from jjq.directory.log.salvage import DamagedFile, consecutive_runs, read_index
 from jjq.format.codec import BATCH, NO_TS, OPEN, stream_head
@@ -125,7 +125,7 @@ def stream_candidate(directory: Path, uuid: str, topic: RecoveredTopic, partitio
             close_entry.appended_at,
         )
         return Candidate(segment, "stream", len(file) >= segment.length, floor_ts=floor_ts)
-    messages = file.stream_messages(physical(topic.schemas[version]), bytes.fromhex(topic.row.id), partition)
+    messages = file.stream_messages(physical_schema_of(topic.schemas[version]), bytes.fromhex(topic.row.id), partition)
     base_offsets = [open_entry.base_offset] if open_entry is not None else []
     base_offsets += [entry.base_offset for entry in batches] + [message.base_offset for message in messages]
     end = max([index.end, *(message.end for message in messages)]) if close_entry is None else index.end
@@ -152,7 +152,7 @@ def stream_candidate(directory: Path, uuid: str, topic: RecoveredTopic, partitio
     )
     # A file that is intact to its end can become active again. Otherwise its intact parts are salvaged.
     first_run = next(consecutive_runs(messages), [])
-    head_length = len(stream_head(physical(topic.schemas[version])))
+    head_length = len(stream_head(physical_schema_of(topic.schemas[version])))
     full_extent = (segment.base, head_length, end)
     is_intact = bool(first_run) and (first_run[0].base_offset, first_run[0].position, first_run[-1].end) == full_extent
     return Candidate(segment, "stream", index.is_intact, close_entry is None and is_intact, floor_ts)
@@ -188,10 +188,12 @@ def schema_version(file: DamagedFile, schemas: dict[int, pa.Schema | None], *, s
         return None
     magic, fits = (MAGIC, file.fits_sealed) if sealed else (b"", file.fits_stream)
     for version, schema in schemas.items():
-        head = magic + stream_head(physical(schema))
+        head = magic + stream_head(physical_schema_of(schema))
         if bytes(file.data[: len(head)]) == head:
             return version
-    return next((version for version in sorted(schemas, reverse=True) if fits(physical(schemas[version]))), None)
+    return next(
+        (version for version in sorted(schemas, reverse=True) if fits(physical_schema_of(schemas[version]))), None
+    )
 
 
 def schema_of(path: Path) -> pa.Schema | None:

@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 from uuid import uuid4
 
-from jjq.base.clock import from_us, iso, now_us
+from jjq.base.clock import format_iso, from_us, now_us
 from jjq.catalog.base import Catalog
 from jjq.directory import layout, provenance, sidecars, topic_file
 from jjq.directory.archive import safeguards
@@ -184,7 +184,7 @@ class DirectoryRepair:
     def _consumer_warning(self, backup: Catalog | None) -> str:
         if backup is None:
             return "no backup of the catalog was found, so subscribers, channels and views must be recreated"
-        modified = iso(layout.modified_us(self.root / layout.BACKUP))
+        modified = format_iso(layout.modified_us(self.root / layout.BACKUP))
         return (
             f"subscribers, channels and views were restored from the catalog backup dated {modified}; records read "
             "since then may be delivered again. Recreate newer subscribers and channels, and repeat changes to views"

@@ -19,9 +19,9 @@ from jjq.catalog.base import Catalog
 from jjq.catalog.continuations import has_stable_offsets, stable_offsets_key
 from jjq.catalog.rows import PartitionRow
 from jjq.catalog.versions import REPAIR_LINEAGES
-from jjq.columns.evolution import extends, merge_schemas
-from jjq.columns.provisional import updated
-from jjq.columns.schema import RAW, physical
+from jjq.columns.evolution import extends_schema, merge_schemas
+from jjq.columns.provisional import adopt_replacements
+from jjq.columns.schema import RAW_SCHEMA, physical_schema_of
 from jjq.config import MAX_PARTITIONS, TopicConfig
 from jjq.directory import layout, sidecars, topic_file
 from jjq.directory.log.salvage import DamagedFile
@@ -172,7 +172,7 @@ class CatalogRebuild:
         """Adds schemas found only in data files, as when a process died before it updated the topic file."""
         if topic.schemas and topic.row.schema is None:
             return  # a topic without a schema cannot gain columns, so any other header is damaged
-        heads = {stream_head(physical(schema)) for schema in topic.schemas.values()}
+        heads = {stream_head(physical_schema_of(schema)) for schema in topic.schemas.values()}
         schema_counts: Counter[pa.Schema] = Counter()
         staged_counts: Counter[pa.Schema] = Counter()
         for directory in partitions:
@@ -180,7 +180,7 @@ class CatalogRebuild:
                 if path.suffix not in (layout.STREAM, layout.SEALED):
                     continue
                 schema = schema_of(path)
-                if schema is not None and stream_head(physical(schema)) not in heads:
+                if schema is not None and stream_head(physical_schema_of(schema)) not in heads:
                     (staged_counts if _has_staging_marker(path) else schema_counts)[schema] += 1
         if not topic.schemas and not schema_counts:
             schema_counts = staged_counts
@@ -527,22 +527,24 @@ def _has_staging_marker(path: Path) -> bool:
 
 
 def _is_later_schema(new_schema: pa.Schema, old_schema: pa.Schema) -> bool:
-    return extends(new_schema, updated(old_schema, new_schema))
+    return extends_schema(new_schema, adopt_replacements(old_schema, new_schema))
 
 
 def _same_header(schema: pa.Schema, other_schema: pa.Schema | None) -> bool:
-    return stream_head(physical(schema)) == stream_head(physical(other_schema))
+    return stream_head(physical_schema_of(schema)) == stream_head(physical_schema_of(other_schema))
 
 
 def _add_schema(topic: RecoveredTopic, schema: pa.Schema) -> None:
     """Adds a version for a file's schema and, if necessary, a later one that also holds the earlier versions."""
     try:
-        merged_schema = schema if topic.row.schema is None else merge_schemas(updated(topic.row.schema, schema), schema)
+        merged_schema = (
+            schema if topic.row.schema is None else merge_schemas(adopt_replacements(topic.row.schema, schema), schema)
+        )
     except SchemaMismatch:  # a damaged header
         return
     for new_schema in [schema] if merged_schema == schema else [schema, merged_schema]:
         version = max(topic.schemas, default=0) + 1
-        topic.schemas[version] = None if new_schema == RAW and topic.has_inferred_schemas else new_schema
+        topic.schemas[version] = None if new_schema == RAW_SCHEMA and topic.has_inferred_schemas else new_schema
         topic.row = replace(topic.row, schema_version=version, schema=topic.schemas[version])
 
 

@@ -28,7 +28,7 @@ def salvage_closed(files: PartitionFiles, segment: Segment, prefix_max_ts: int) 
     if not path.exists():
         return _copy_messages(files, segment, None, [], prefix_max_ts)
     file = DamagedFile(path)
-    schema = files.metadata.physical(segment.schema_version)
+    schema = files.metadata.physical_schema(segment.schema_version)
     if segment.kind == "arrow":
         messages = file.sealed_messages(schema, segment.base, segment.rows, segment.appended_at)
     else:
@@ -50,7 +50,7 @@ def salvage_active(files: PartitionFiles, row: PartitionRow, uuid: str) -> tuple
             if index.close_entry is None
             else (index.close_entry.base_offset, index.close_entry.position)
         )
-        schema = files.metadata.physical(row.active_schema)
+        schema = files.metadata.physical_schema(row.active_schema)
         messages = file.stream_messages(schema, bytes.fromhex(row.topic_id), row.partition, row.end_offset, high, stop)
     end = max([row.end_offset, index.end, *(message.end for message in messages)])
     appended_at = max(
@@ -85,7 +85,7 @@ def _copy_messages(
     def scan(run: Sequence[IntactMessage], run_segment: Segment) -> Batches:
         assert file is not None
         return (
-            (message.base_offset, file.read(message, files.metadata.physical(run_segment.schema_version)))
+            (message.base_offset, file.read(message, files.metadata.physical_schema(run_segment.schema_version)))
             for message in run
         )
 

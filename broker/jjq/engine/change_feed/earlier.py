@@ -18,7 +18,7 @@ from jjq.engine.snapshots.files import SnapshotFile
 from jjq.engine.snapshots.locator import SnapshotLocator
 from jjq.engine.snapshots.tail_index import TailIndex, scan
 from jjq.filters.pruning import intersect, offset_ranges_of
-from jjq.format.snapshots import erased
+from jjq.format.snapshots import digest_deleted_key
 from jjq.model import Slice, TablePart, TableSnapshot
 from jjq.scans import latest, merging
 
@@ -108,7 +108,7 @@ class EarlierRecords:
 
         @functools.cache
         def keys_and_digests() -> pa.Array:
-            return pa.concat_arrays([keys, pa.array(map(erased, keys.to_pylist()), keys.type)])
+            return pa.concat_arrays([keys, pa.array(map(digest_deleted_key, keys.to_pylist()), keys.type)])
 
         if len(keys) * _LOOKUP_ROWS < snapshot.rows and (snapshot.key is None or snapshot.length > _AHEAD_BYTES):
             stored_keys = key_rows["_key"] if self._sequence_by is None else keys_and_digests()

@@ -10,7 +10,7 @@ from urllib.parse import quote
 from jjq.api.consume.channel import dead_letter_name
 from jjq.api.topic import Topic
 from jjq.base.clock import parse_duration
-from jjq.base.suggestions import which
+from jjq.base.suggestions import suggest_name
 from jjq.engine.channels import dead_letter_topics
 from jjq.engine.consume.cursors import resolve_positions
 from jjq.errors import ChannelNotFound, Hint, InvalidArgument, TopicDeleted
@@ -45,7 +45,9 @@ def _find_or_create(context: Context, topic: Topic, name: str, create: bool, set
             return replace(row, id=channel_id)
         stored_row = catalog.channel(topic.id, name)
     if stored_row is None:
-        suggestion = which(name, [channel.name for channel in catalog.channels() if channel.topic_id == topic.id])
+        suggestion = suggest_name(
+            name, [channel.name for channel in catalog.channels() if channel.topic_id == topic.id]
+        )
         hint = Hint(
             "pass create=True to create it",
             cli="create it with `jjq channel create`",

@@ -19,7 +19,7 @@ from jjq.base.clock import host, now_us, parse_duration
 from jjq.catalog.channel_requests import FinishRequest
 from jjq.catalog.continuations import new_consumer_id
 from jjq.catalog.leases import Lease, LeaseBitmap
-from jjq.columns.deferral import delay_us
+from jjq.columns.deferral import check_delay_us
 from jjq.engine.channels import dead_letters
 from jjq.engine.channels import ephemeral as ephemeral_channels
 from jjq.engine.channels.leaser import Receive
@@ -285,7 +285,7 @@ class EngineChannel(Channel):
             late_bitmaps = request.late_bitmaps
         elif outcome == "requeued":
             leases, late_bitmaps = self._state.requeue(
-                bitmaps, now + delay_us(options["delay"]), options["reason"] or outcome, now
+                bitmaps, now + check_delay_us(options["delay"]), options["reason"] or outcome, now
             )
             if exhausted_leases := [
                 lease for lease in leases if self.max_attempts is not None and lease.attempts >= self.max_attempts

@@ -20,7 +20,7 @@ from jjq.catalog.meta_keys import Meta
 from jjq.catalog.pipes import PipeCatalog
 from jjq.columns.casting import conform
 from jjq.columns.evolution import merge_schemas
-from jjq.columns.schema import RAW
+from jjq.columns.schema import RAW_SCHEMA
 from jjq.config import TopicConfig
 from jjq.engine import topics
 from jjq.engine.topic_log import find_topic, open_topic
@@ -120,7 +120,7 @@ def check_fits(context: Context, topic: Topic, name: str, *, append_only: bool) 
         return
     if row.config.get("key"):
         raise SchemaMismatch(f"topic {name!r} is keyed, so it cannot hold dead letters; choose another name")
-    source, target = (RAW if schema is None else schema for schema in (topic.schema, row.schema))
+    source, target = (RAW_SCHEMA if schema is None else schema for schema in (topic.schema, row.schema))
     try:
         if None not in (topic.schema, row.schema) and may_alter(context, topic.name, row, append_only=append_only):
             target = merge_schemas(target, source)

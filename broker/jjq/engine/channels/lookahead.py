@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from jjq.api.topic import Topic
 from jjq.catalog.leases import Lease, Offer
-from jjq.columns.buffers import integers
+from jjq.columns.buffers import integer_array
 from jjq.columns.deferral import deferred_rows
 from jjq.columns.records import bytes_of, max_bytes_of, to_records
 from jjq.engine.read import MAX_ROWS, PartitionRead, PartitionRequest, read
@@ -103,7 +103,7 @@ class Lookahead:
         """The records of a lease within the buffer."""
         assert self._batch is not None
         if lease.done_bits:
-            rows = self._batch.take(integers([offset - self.start for offset in lease.offsets()], pa.int64()))
+            rows = self._batch.take(integer_array([offset - self.start for offset in lease.offsets()], pa.int64()))
         else:
             rows = self._batch.slice(lease.start - self.start, lease.end - lease.start)
         return list(to_records(self._topic.name, rows, self._topic.schema is None))
@@ -134,7 +134,7 @@ def _select_rows(groups: Sequence[tuple[list[int], PartitionRead]]) -> Iterator[
             if len(indices) == batch.num_rows:
                 yield batch
             elif indices:
-                yield batch.take(integers(indices, pa.int64()))
+                yield batch.take(integer_array(indices, pa.int64()))
 
 
 def _group_nearby_offsets(offsets: Sequence[int]) -> Iterator[list[int]]:

@@ -16,7 +16,7 @@ from collections.abc import Callable
 
 from jjq.api.consume.channel import Delivery
 from jjq.api.topic import Topic
-from jjq.base.awaiting import executor
+from jjq.base.awaiting import get_executor
 from jjq.base.blocking import WouldBlock
 from jjq.base.checks import live_members
 from jjq.base.clock import monotonic
@@ -392,7 +392,7 @@ def owner_for(consumer: ChannelConsumer, context: Context, clock: Callable[[], i
 
 def in_background(call: Callable[[], object]) -> None:
     try:
-        executor().submit(call)
+        get_executor().submit(call)
     except RuntimeError:  # executors stop when the main thread ends, but other threads may still be receiving
         threading.Thread(target=call, name="jjq-channel", daemon=True).start()
 

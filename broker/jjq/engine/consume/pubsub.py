@@ -13,7 +13,7 @@ from jjq.api.consume.pubsub import Message, PubSub
 from jjq.api.continued_reads import resume_positions
 from jjq.api.topic import Topic
 from jjq.base.forks import register_at_fork
-from jjq.base.patterns import glob
+from jjq.base.patterns import compile_glob
 from jjq.engine.consume.fetcher import Fetcher
 from jjq.engine.topic_log import all_topics
 from jjq.engine.write import ephemeral
@@ -73,7 +73,7 @@ class EnginePubSub(PubSub):
         if kind == "subscribe":
             self._names.add(name)
         elif kind == "psubscribe":
-            self._patterns[name] = glob(name)
+            self._patterns[name] = compile_glob(name)
         if kind in ("subscribe", "psubscribe"):
             self._start_and_announce()
         elif self.subscribed:

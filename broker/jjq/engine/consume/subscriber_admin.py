@@ -7,7 +7,7 @@ from typing import Any
 
 from jjq.api.consume.subscriber import Subscriber
 from jjq.api.topic import Topic
-from jjq.base.suggestions import which
+from jjq.base.suggestions import suggest_name
 from jjq.engine.consume import warming
 from jjq.engine.consume.cursors import resolve_positions
 from jjq.engine.consume.subscriber import EngineSubscriber
@@ -53,7 +53,7 @@ def find(context: Context, name: str) -> Subscriber:
     if row is None:
         names = [subscriber.name for subscriber in context.catalog.subscribers()]
         is_topic = context.catalog.topic(name) is not None
-        suggestion = "" if is_topic else which(name, names)
+        suggestion = "" if is_topic else suggest_name(name, names)
         arguments = f"{name} NAME" if is_topic else f"TOPIC {name}"
         hint = Hint(
             "create a subscriber with create_subscriber",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from jjq.api.jobs import ExportRun, JobStats, topics_of
-from jjq.base.checks import check_int, list_of, short_repr
+from jjq.base.checks import check_int, check_list, short_repr
 from jjq.catalog.job_list import ExportRecord, JobListCatalog
 from jjq.catalog.meta_keys import Meta
 from jjq.config import MAX_PARTITIONS
@@ -73,7 +73,7 @@ class EngineJobs:
         row = self._context.catalog.topic_by_id(run.topic_id)
         if row is None:
             raise self._context.catalog.deleted_error(run.topic_id)
-        ends = list_of(run.ends, int, "ends must be a list of offsets")
+        ends = check_list(run.ends, int, "ends must be a list of offsets")
         check_int(len(ends), "the number of ends", 1, MAX_PARTITIONS)
         record = ExportRecord(
             location=_check_location(run.location),

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from jjq.base.checks import list_of
+from jjq.base.checks import check_list
 from jjq.catalog.job_list import JobListCatalog, QueryProgress
 from jjq.catalog.rows import Driver
 from jjq.catalog.writers import BatchRecord, last_batches
@@ -104,7 +104,7 @@ def record_progress(
 ) -> None:
     """See `Jobs.record_progress`. `check_target` may refuse each target of the query, and gets None if it has none."""
     context.check_open(write=True)
-    offsets = tuple(list_of(source_offsets, str, "source_offsets must be a list of strings"))
+    offsets = tuple(check_list(source_offsets, str, "source_offsets must be a list of strings"))
     if not isinstance(query_id, str) or not query_id.isprintable():
         raise InvalidArgument("query_id must be printable text")
     batches = [batch for batch in last_batches(context.catalog.driver, query_id) if _is_reportable(batch, checkpoint)]

@@ -326,7 +326,7 @@ class _InputReadAhead:
         if not self._packs.has_segment(segment):
             return job.files.opener(segment)
         packs = self._packs
-        schema = self._context.metadata(job.row.topic_id).physical(segment.schema_version)
+        schema = self._context.metadata(job.row.topic_id).physical_schema(segment.schema_version)
         return lambda: ColdReader(packs.objects, segment, schema, packs.open(str(segment.key)))
 
     def close(self) -> None:

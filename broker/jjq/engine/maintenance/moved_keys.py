@@ -13,13 +13,13 @@ import pyarrow as pa
 
 from jjq.access.topic_state import TopicState
 from jjq.columns import compute as pc
-from jjq.columns.schema import RAW
+from jjq.columns.schema import RAW_SCHEMA
 from jjq.engine.snapshots import reading
 from jjq.engine.snapshots.locator import SnapshotLocator
 from jjq.model import TablePart, TableRead
 from jjq.scans.history import table_start_offsets
 
-_VALUE = RAW.names[0]
+_VALUE = RAW_SCHEMA.names[0]
 _METADATA = ("_key", "_offset")
 
 
@@ -34,7 +34,7 @@ def base_filter(
     """Returns a function that removes the deletes which the planned bases do not need."""
     deleted_keys = [
         rows["_key"].filter(rows[_VALUE].is_null()).drop_null()
-        for _, batches in reading.winning_records(locator, planned_parts, RAW, _METADATA)
+        for _, batches in reading.winning_records(locator, planned_parts, RAW_SCHEMA, _METADATA)
         for rows in batches
     ]
     live_keys = _find_keys_with_rows(locator, pa.chunked_array(deleted_keys, pa.binary()))
@@ -54,7 +54,9 @@ def _find_keys_with_rows(locator: SnapshotLocator, keys: pa.ChunkedArray) -> pa.
         if offset_range[0] < offset_range[1]
     ]
     # Arrow hashes all of `keys` again for each batch, so each batch is much larger than `keys`.
-    request = TableRead(parts, RAW, ("_key",), skip=True, unfiltered=True, target_bytes=max(8 << 20, 8 * keys.nbytes))
+    request = TableRead(
+        parts, RAW_SCHEMA, ("_key",), skip=True, unfiltered=True, target_bytes=max(8 << 20, 8 * keys.nbytes)
+    )
     live_keys = [
         rows["_key"].filter(pc.and_(rows[_VALUE].is_valid(), pc.is_in(rows["_key"], keys)))
         for rows in reading.read(locator.context, locator.topic, request)

@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from jjq.base.clock import MINUTE_US
 from jjq.columns import compute as pc
-from jjq.columns.schema import RAW
+from jjq.columns.schema import RAW_SCHEMA
 from jjq.config import TopicConfig, has_snapshots
 from jjq.engine.maintenance import moved_keys, tombstones
 from jjq.engine.maintenance.garbage import GarbageCollector
@@ -208,7 +208,7 @@ class SnapshotMaintenance:
         winners = reading.winning_records(
             locator,
             planned_parts,
-            topic.schema or RAW,
+            topic.schema or RAW_SCHEMA,
             STORED_METADATA,
             for_snapshot=not (keeps_deletes or deletes_from),
         )

@@ -8,7 +8,7 @@ import time
 from collections import Counter
 from typing import Any
 
-from jjq.base.background import overlapped
+from jjq.base.background import map_concurrently
 from jjq.catalog.rows import Driver
 from jjq.errors import DamagedSegment, TopicDeleted
 from jjq.model import Segment
@@ -39,7 +39,9 @@ def copy_statistics(context: Context, stop: threading.Event | None) -> None:
             return
         files = due_files[start : start + _FILES_PER_TRANSACTION]
         in_bucket = any(key for *_, key in files)
-        rows_by_file = overlapped(read_statistics, files, FOOTERS_AT_ONCE) if in_bucket else map(read_statistics, files)
+        rows_by_file = (
+            map_concurrently(read_statistics, files, FOOTERS_AT_ONCE) if in_bucket else map(read_statistics, files)
+        )
         if rows := [row for file_rows in rows_by_file for row in file_rows]:
             driver.retry(functools.partial(_insert, driver, rows))
 

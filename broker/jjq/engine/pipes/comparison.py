@@ -23,7 +23,7 @@ from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
 from jjq.columns.json_values import decode_base64
 from jjq.config import EMPTIED
-from jjq.decoding.names import RESCUED, SOURCE, column_name
+from jjq.decoding.names import RESCUED, SOURCE_COLUMNS, column_name
 from jjq.decoding.rescue import has_inexact_time
 from jjq.decoding.values import as_number, json_text, parse_time
 from jjq.engine.pipes.origin_columns import SOURCE_OFFSET, SOURCE_PARTITION, SOURCE_POSITION
@@ -51,7 +51,11 @@ class PipeOutput(NamedTuple):
         if self.table is None:
             return {}
         fields = self.table.schema or ()
-        return {field.name: field.type for field in fields if field.name not in (*SOURCE.names, DELETED, RESCUED.name)}
+        return {
+            field.name: field.type
+            for field in fields
+            if field.name not in (*SOURCE_COLUMNS.names, DELETED, RESCUED.name)
+        }
 
     def summary(self) -> dict[str, Any]:
         rows = _count_current(self.table)

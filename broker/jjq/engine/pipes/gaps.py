@@ -13,7 +13,7 @@ from typing import Any
 
 from jjq.api.topic import Topic
 from jjq.debezium.events import CREATE, TOMBSTONE, TRUNCATE, Event, Key, key_of
-from jjq.decoding.names import SOURCE
+from jjq.decoding.names import SOURCE_COLUMNS
 from jjq.errors import SchemaMismatch
 
 LOST = "lost"  # the key of the `SourceLosses` in a pipe's stored state
@@ -100,7 +100,7 @@ def flag_stale_events(events: Sequence[Event], losses: Mapping[str, SourceLosses
             # Both tests are needed: a source reuses offsets after a power cut, and a retry or correction can store
             # an old row late.
             row = rows[old_key]
-            _, source_partition, source_offset = map(row.get, SOURCE.names)
+            _, source_partition, source_offset = map(row.get, SOURCE_COLUMNS.names)
             was_stored_before_loss = bool(target_end_offsets) and row["_offset"] < target_end_offsets[row["_partition"]]
             was_sent_before_loss = source_partition == event.partition and (source_offset or 0) < offset
             is_stale = was_stored_before_loss or was_sent_before_loss
@@ -134,4 +134,4 @@ def _stored_source_position(target: Topic | None, values: Mapping[str, Any], key
     with contextlib.suppress(SchemaMismatch):  # a key can be wider than the table's so far
         if target:
             row = target.get({name: values[name] for name in key_names})
-    return [(row or {}).get(name) for name in SOURCE.names]
+    return [(row or {}).get(name) for name in SOURCE_COLUMNS.names]

@@ -24,22 +24,22 @@ from jjq.debezium.history import header, headers_of
 from jjq.debezium.notes import Note, Notes
 from jjq.debezium.placeholder import Placeholder
 from jjq.debezium.positions import ChangePosition
-from jjq.debezium.records import OLD_KEY_HEADER, SOFT_DELETE, RecordDecoder
+from jjq.debezium.records import OLD_KEY_HEADER, SOFT_DELETE, PipeEventDecoder
 from jjq.debezium.snapshots import RepeatedSnapshot, SnapshotTracker
-from jjq.debezium.type_changes import TypeChanges, types_from_json, types_to_json
-from jjq.decoding.extras import require
-from jjq.decoding.framing import KEY_HEADER, VALUE_HEADER, framed
-from jjq.decoding.inference import width
-from jjq.decoding.names import RESCUED, SOURCE, column_name
-from jjq.decoding.registry import Registry
-from jjq.decoding.rows import Decoded
+from jjq.debezium.type_changes import TypeChangeChecker, types_from_json, types_to_json
+from jjq.decoding.extras import require_extra
+from jjq.decoding.framing import KEY_HEADER, VALUE_HEADER, prepend_schema_ids
+from jjq.decoding.inference import count_columns
+from jjq.decoding.names import RESCUED, SOURCE_COLUMNS, column_name
+from jjq.decoding.registry import SchemaRegistry
+from jjq.decoding.rows import DecodedBatch
 from jjq.decoding.values import json_text, reason_of
 from jjq.engine.pipes import gaps
 from jjq.engine.pipes.origin_columns import SOURCE_POSITION, SOURCE_TOPIC
 from jjq.errors import InvalidArgument, SchemaMismatch
 from jjq.pipe_settings import PipeSettings
 
-_OWN_COLUMNS = (DELETED, RESCUED.name, *SOURCE.names)
+_OWN_COLUMNS = (DELETED, RESCUED.name, *SOURCE_COLUMNS.names)
 _AFTER_DEAD_LETTER = (
     "an unchanged value may be that of an earlier dead letter of this key; first retry the dead letters with a pipe "
     "from their topic, or set on_error to dead_letter and take a new snapshot"
@@ -62,7 +62,7 @@ class MirroredBatch(NamedTuple):
     The `warnings` are to be stored, so they lack the values and counts that the `log_messages` have.
     """
 
-    rows: Decoded
+    rows: DecodedBatch
     key: tuple[str, ...]
     state: dict[str, Any]
     warnings: list[str]
@@ -75,8 +75,10 @@ class Mirror:
     def __init__(self, settings: PipeSettings, registry_wait_s: float | None) -> None:
         self._settings = settings
         self._rescues = settings.on_error == "rescue"
-        self._avro = None if settings.registry is None else AvroRecords(Registry(settings.registry, registry_wait_s))
-        self._decoder: RecordDecoder | None = None
+        self._avro = (
+            None if settings.registry is None else AvroRecords(SchemaRegistry(settings.registry, registry_wait_s))
+        )
+        self._decoder: PipeEventDecoder | None = None
         self._declared_columns: pa.Schema | None = None  # the columns that the decoder was given
 
     def end_batch(self) -> None:
@@ -102,7 +104,7 @@ class Mirror:
         `read_dead_letter_positions` and `losses` show which rows may have missed a change; see `gaps`.
         """
         if self._decoder is None or self._declared_columns != declared_schema:
-            self._decoder = RecordDecoder(self._settings, declared_schema, changes.key_schema(target), self._avro)
+            self._decoder = PipeEventDecoder(self._settings, declared_schema, changes.key_schema(target), self._avro)
             self._declared_columns = declared_schema
         target_schema = None if target is None else target.schema
         self._decoder.use_table(target_schema)
@@ -125,7 +127,7 @@ class Mirror:
         table_columns = _last_columns(state, described_events, stored_table, declared_schema)
         types = types_from_json(state.get("types", {}))
         stored_schema = None if stored_table is None else stored_table.schema
-        type_changes = TypeChanges(types, stored_schema, declared_schema, notes, allowed=allows_changes)
+        type_changes = TypeChangeChecker(types, stored_schema, declared_schema, notes, allow_new_columns=allows_changes)
         alterations = Alterations(stored_table, table_columns, notes, allowed=allows_changes, ignored=_OWN_COLUMNS)
         try:
             changes.check_key(self._settings.target, key, events)
@@ -136,13 +138,13 @@ class Mirror:
             alterations.check(described_events, is_ordered=is_ordered)
             type_changes.check(described_events, is_ordered=is_ordered)
             queues = [deque(events)] if is_ordered else _split_into_queues(events, truncates)
-            planned_events = changes.plan(
+            planned_events = changes.plan_changes(
                 stored_table,
                 queues,
                 notes,
                 skip_invalid=self._rescues,
                 allow_new_columns=allows_changes,
-                truncates=[lsn for lsn, _ in truncates.values()],
+                truncate_lsns=[lsn for lsn, _ in truncates.values()],
             )
             if target is None and all(event.is_delete for event in planned_events):
                 # Deletes alone create no table, but rows that a truncate has removed do.
@@ -202,7 +204,7 @@ class Mirror:
 
         def rejected_keys() -> dict[int, str]:
             headers = records["_headers"] if self._avro else None
-            keys = framed(records["_key"], headers, KEY_HEADER)
+            keys = prepend_schema_ids(records["_key"], headers, KEY_HEADER)
             return {index: digest(keys[index].as_py()) for index in sorted(rejections)}
 
         if any(event.unchanged or event.is_delete for event in events):
@@ -222,17 +224,20 @@ class Mirror:
         return skipped_positions | new_positions
 
     def _decode_events(
-        self, decoder: RecordDecoder, records: pa.RecordBatch, rejections: dict[int, str]
+        self, decoder: PipeEventDecoder, records: pa.RecordBatch, rejections: dict[int, str]
     ) -> Iterator[Event]:
         """Yields the event of each record that is not in `rejections`, and adds to that those that do not decode."""
         ids = records["_headers"] if self._avro else None
-        columns = [framed(records["_key"], ids, KEY_HEADER), framed(records["value"], ids, VALUE_HEADER)]
-        columns += records.select(SOURCE.names).columns
+        columns = [
+            prepend_schema_ids(records["_key"], ids, KEY_HEADER),
+            prepend_schema_ids(records["value"], ids, VALUE_HEADER),
+        ]
+        columns += records.select(SOURCE_COLUMNS.names).columns
         rows = list(zip(*(column.to_pylist() for column in columns), strict=True))
         if self._avro is not None:
-            require("avro")
-            self._avro.registry.expect((key, f"{topic}-key") for key, _, topic, _, _ in rows if key)
-            self._avro.registry.expect((value, f"{topic}-value") for _, value, topic, _, _ in rows if value)
+            require_extra("avro")
+            self._avro.registry.expect_schemas((key, f"{topic}-key") for key, _, topic, _, _ in rows if key)
+            self._avro.registry.expect_schemas((value, f"{topic}-value") for _, value, topic, _, _ in rows if value)
         for index, row in enumerate(rows):
             if index in rejections:
                 continue
@@ -252,7 +257,7 @@ class Mirror:
     def _merge_event_schemas(self, current_schema: pa.Schema, events: Sequence[Event]) -> pa.Schema:
         """The target's columns, with those that the events add or widen."""
         schema = pa.schema(field for field in current_schema if field.name not in _OWN_COLUMNS)
-        limit = max(self._settings.max_columns, width(schema))
+        limit = max(self._settings.max_columns, count_columns(schema))
         seen_layouts = set()
         for event in events:
             if event.layout is None or event.layout in seen_layouts:
@@ -273,12 +278,12 @@ class Mirror:
                         f"column {field.name!r} is {field.type} in the event, but {kind} in the table; rebuild the pipe "
                         "with a declared type that takes both"
                     )
-            if width(schema) > limit:
+            if count_columns(schema) > limit:
                 raise event.error(f"its new fields would exceed the limit of {limit:,} columns; raise max_columns")
         fields = [*schema, pa.field(DELETED, pa.bool_())]
         if self._rescues:
             fields.append(RESCUED)
-        return pa.schema([*fields, *SOURCE])
+        return pa.schema([*fields, *SOURCE_COLUMNS])
 
     def _collect_rescued_values(self, events: Sequence[Event], notes: Notes) -> dict[int, str] | None:
         """Returns the values that became null, as JSON by record index, or None if the pipe does not rescue.
@@ -301,7 +306,7 @@ class Mirror:
         return {index: json_text(values) for index, values in rescued_by_index.items()}
 
 
-def without_placeholders(decoded: Decoded, placeholder: Placeholder) -> Decoded:
+def without_placeholders(decoded: DecodedBatch, placeholder: Placeholder) -> DecodedBatch:
     """For a keyed pipe of another format, rejects the rows that would store Debezium's placeholder over a value."""
     for index, name in enumerate(decoded.schema.names):
         column = decoded.columns[index]
@@ -311,7 +316,7 @@ def without_placeholders(decoded: Decoded, placeholder: Placeholder) -> Decoded:
             rows = placeholder.rows_in(column)
         if rows:
             has_placeholder = pc.is_in(pc.arange(0, len(column)), pa.array(rows, pa.int64()))
-            decoded = decoded.only(
+            decoded = decoded.filter_rows(
                 pc.invert(has_placeholder),
                 f"column {name!r} has Debezium's placeholder for an unchanged value; to keep the stored value, alter "
                 "the pipe to the format debezium",
@@ -384,7 +389,7 @@ def _split_into_queues(events: Sequence[Event], truncates: dict[str, list[int]])
     for event in truncate_queue:
         lsn, time = truncates.get(event.table, (0, 0))
         if event.lsn is None or (event.lsn < lsn and _change_time_ms(event) > time):
-            raise changes.unordered(event)
+            raise changes.unordered_error(event)
         truncates[event.table] = max([lsn, time], [event.lsn, _change_time_ms(event)])
     queues: dict[int, deque[Event]] = {}
     first_partitions: dict[Key, int] = {}
@@ -393,7 +398,7 @@ def _split_into_queues(events: Sequence[Event], truncates: dict[str, list[int]])
             continue
         lsn, time = truncates.get(event.table, (0, -1))
         if event.old_key or (event.lsn is None and _change_time_ms(event) <= time):
-            raise changes.unordered(event)
+            raise changes.unordered_error(event)
         event.moved_from = None  # the old key's partition may be ahead or behind
         follows_truncate = (event.lsn or 0) > lsn or _change_time_ms(event) > time
         if follows_truncate:
@@ -414,7 +419,7 @@ def _build_rows(
     records: pa.RecordBatch,
     rescued_values: Mapping[int, str] | None,
     alterations: Alterations,
-) -> Decoded:
+) -> DecodedBatch:
     """Builds the rows to commit: stored rows that an altered source table corrects, and then one for each event."""
     tables = [schema.empty_table()]
     headers = [pa.array([], HEADERS)]
@@ -427,9 +432,9 @@ def _build_rows(
         indices += [0] * len(stored_rows)
     for layout, group in itertools.groupby(events, layout_of):
         run = list(group)
-        sources = records.select([*SOURCE.names, "_headers"]).take([event.index for event in run])
+        sources = records.select([*SOURCE_COLUMNS.names, "_headers"]).take([event.index for event in run])
         table = changes.table_of(layout, run)
-        for name in SOURCE.names:
+        for name in SOURCE_COLUMNS.names:
             table = table.append_column(name, sources[name])
         if rescued_values is not None:
             table = table.append_column(
@@ -441,7 +446,7 @@ def _build_rows(
         indices += [event.index for event in run]
     table = pa.concat_tables(conform(chunk, schema) for chunk in tables)
     columns = [*(column.combine_chunks() for column in table.columns), pa.concat_arrays(headers)]
-    return Decoded(schema.append(pa.field("_headers", HEADERS)), columns, pa.array(indices, pa.int64()), {})
+    return DecodedBatch(schema.append(pa.field("_headers", HEADERS)), columns, pa.array(indices, pa.int64()), {})
 
 
 def _concat_row_lists(first: pa.Array, second: pa.Array) -> pa.Array:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from jjq.decoding.names import SOURCE
+from jjq.decoding.names import SOURCE_COLUMNS
 
-SOURCE_TOPIC, SOURCE_PARTITION, SOURCE_OFFSET = SOURCE.names
+SOURCE_TOPIC, SOURCE_PARTITION, SOURCE_OFFSET = SOURCE_COLUMNS.names
 SOURCE_POSITION = [SOURCE_PARTITION, SOURCE_OFFSET]

@@ -32,7 +32,7 @@ from jjq.catalog.rows import PartitionRow, Statements, topic_row
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import without_deleted
 from jjq.columns.evolution import schema_to_text
-from jjq.decoding.names import SOURCE, column_name
+from jjq.decoding.names import SOURCE_COLUMNS, column_name
 from jjq.engine import topics
 from jjq.engine.pipes import target as targets
 from jjq.engine.pipes.comparison import PipeOutput, RebuildComparison
@@ -265,7 +265,7 @@ def were_skipped(context: Context, hidden_pipe: PipeRow, records: pa.RecordBatch
     can_stop = pipe is not None and (pipe.settings.on_rejection == "stop" or pipe.settings.is_mirror)
     if not can_stop or dead_letter_row is None:
         return [False] * len(records)
-    identity = [*SOURCE.names, "value"]
+    identity = [*SOURCE_COLUMNS.names, "value"]
 
     def rows_at_same_offsets(batch: pa.RecordBatch, names: list[str]) -> list[tuple[Any, ...]]:
         """Returns the named values of each row that has the source offset of one of the `records`."""
@@ -277,8 +277,8 @@ def were_skipped(context: Context, hidden_pipe: PipeRow, records: pa.RecordBatch
     for batch in stored_rows(context, open_topic(context, dead_letter_row), ["value"], ["_partition", "_headers"]):
         dead_letters.update(rows_at_same_offsets(targets.with_source_columns(batch, ""), identity))
     if dead_letters and target is not None and has_source_columns(target.schema):
-        for batch in stored_rows(context, open_topic(context, target), SOURCE.names):
-            retried_positions.update(rows_at_same_offsets(batch, SOURCE.names))
+        for batch in stored_rows(context, open_topic(context, target), SOURCE_COLUMNS.names):
+            retried_positions.update(rows_at_same_offsets(batch, SOURCE_COLUMNS.names))
     was_skipped = []
     for record in rows_at_same_offsets(records, identity):
         source_position = record[:-1]  # without the value
@@ -302,7 +302,7 @@ def create_draft(context: Context, hidden_pipe: PipeRow, schema: pa.Schema) -> T
     if old_table is not None:
         # Keep the present order of the columns. Declared ones would otherwise move to the front.
         old_fields = old_table.schema or ()
-        order = {field.name: index for index, field in enumerate(old_fields) if field.name not in SOURCE.names}
+        order = {field.name: index for index, field in enumerate(old_fields) if field.name not in SOURCE_COLUMNS.names}
         schema = pa.schema(sorted(schema, key=lambda field: order.get(field.name, len(old_fields))))
     row = swap.draft(
         context,

@@ -11,9 +11,9 @@ import pyarrow as pa
 from jjq.api.topic import Topic
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, KeyFormat
-from jjq.decoding.framing import KEY_HEADER, framed
-from jjq.decoding.names import SOURCE
-from jjq.decoding.rows import Decoded
+from jjq.decoding.framing import KEY_HEADER, prepend_schema_ids
+from jjq.decoding.names import SOURCE_COLUMNS
+from jjq.decoding.rows import DecodedBatch
 from jjq.engine.pipes.origin_columns import SOURCE_OFFSET, SOURCE_PARTITION, SOURCE_TOPIC
 from jjq.engine.pipes.sink_retries import without_unsafe_dead_letters
 from jjq.engine.pipes.stored import has_source_columns, stored_rows, with_microseconds
@@ -27,8 +27,8 @@ _UNMATCHED_DELETE_REASON = (
 
 
 def without_superseded(
-    context: Context, target: Topic, decoded: Decoded, records: pa.RecordBatch, source: str
-) -> Decoded:
+    context: Context, target: Topic, decoded: DecodedBatch, records: pa.RecordBatch, source: str
+) -> DecodedBatch:
     """Leaves out each retried change of a key that has changed since.
 
     With `sequence_by`, two rows with different values in that column are not compared, because the column orders them.
@@ -40,19 +40,19 @@ def without_superseded(
     is_retry = is_retry.take(decoded.indices)  # now by row instead of by record
     if not is_retry.true_count:
         return decoded
-    dead_letters = records.select([*SOURCE.names, "_timestamp"]).take(decoded.indices)
+    dead_letters = records.select([*SOURCE_COLUMNS.names, "_timestamp"]).take(decoded.indices)
     if not target.key:
         keep = pc.or_(pc.invert(is_retry), _mask_new_dead_letters(context, target, dead_letters))
-        return decoded.only(keep, reason=None)
+        return decoded.filter_rows(keep, reason=None)
     if not has_source_columns(target.schema):
         return decoded
     sequence = target.config.sequence_by
-    compared_columns = [name for name in (DELETED, sequence) if name and name not in SOURCE.names]
+    compared_columns = [name for name in (DELETED, sequence) if name and name not in SOURCE_COLUMNS.names]
     for name in compared_columns:
         dead_letters = dead_letters.append_column(name, decoded.columns[decoded.schema.names.index(name)])
     keys, _ = KeyFormat(decoded.schema, target.key).apply(decoded.columns)
     changes: dict[bytes, list[dict[str, Any]]] = {}  # the target's records with the keys of this batch
-    for batch in stored_rows(context, target, [*SOURCE.names, *compared_columns], ["_key", "_timestamp"]):
+    for batch in stored_rows(context, target, [*SOURCE_COLUMNS.names, *compared_columns], ["_key", "_timestamp"]):
         for change in with_microseconds(batch.filter(pc.is_in(batch["_key"], keys))):
             changes.setdefault(change["_key"], []).append(change)
     horizon = _history_start(target)
@@ -72,9 +72,9 @@ def without_superseded(
         adds_row = is_retried and not is_delete and key not in changes
         may_revive = adds_row and horizon is not None and dead_letter["_timestamp"] <= horizon
         is_known.append(not may_revive)
-    decoded = decoded.only(pa.array(is_current), reason=None)
+    decoded = decoded.filter_rows(pa.array(is_current), reason=None)
     remaining_are_known = pa.array(itertools.compress(is_known, is_current), pa.bool_())
-    return decoded.only(remaining_are_known, reason=_HISTORY_EXPIRED_REASON)
+    return decoded.filter_rows(remaining_are_known, reason=_HISTORY_EXPIRED_REASON)
 
 
 def _mask_new_dead_letters(context: Context, target: Topic, dead_letters: pa.RecordBatch) -> pa.Array:
@@ -82,7 +82,7 @@ def _mask_new_dead_letters(context: Context, target: Topic, dead_letters: pa.Rec
     seen_identities = set[tuple[Any, ...]]()
     is_new = []
     if has_source_columns(target.schema):
-        for batch in stored_rows(context, target, SOURCE.names, ["_timestamp"]):
+        for batch in stored_rows(context, target, SOURCE_COLUMNS.names, ["_timestamp"]):
             candidates = batch.select(dead_letters.schema.names).filter(
                 pc.is_in(batch[SOURCE_OFFSET], dead_letters[SOURCE_OFFSET])
             )
@@ -96,7 +96,7 @@ def _mask_new_dead_letters(context: Context, target: Topic, dead_letters: pa.Rec
 
 def _supersedes(change: dict[str, Any], dead_letter: dict[str, Any]) -> bool:
     """Whether a stored change supersedes a dead letter: by offset in one source partition, and otherwise by time."""
-    topic, partition, offset = SOURCE.names
+    topic, partition, offset = SOURCE_COLUMNS.names
     if (change[topic], change[partition]) == (dead_letter[topic], dead_letter[partition]):
         return bool((change[offset] or 0) >= dead_letter[offset])
     return bool(change["_timestamp"] > dead_letter["_timestamp"])
@@ -117,7 +117,7 @@ class DeadLetterKeys:
 
     def _keys_of(self, records: pa.RecordBatch) -> pa.Array:
         """Returns the records' keys, with their schema IDs if those are wanted."""
-        return framed(records["_key"], records["_headers"] if self._with_ids else None, KEY_HEADER)
+        return prepend_schema_ids(records["_key"], records["_headers"] if self._with_ids else None, KEY_HEADER)
 
     def latest_positions(self, topic: Topic) -> Mapping[bytes | None, tuple[int, int]]:
         """Reads the new dead letters, and returns the source partition and offset of each key's last one."""

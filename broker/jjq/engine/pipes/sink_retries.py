@@ -15,8 +15,8 @@ import pyarrow as pa
 from jjq.api.topic import Topic
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, KeyFormat
-from jjq.decoding.names import SOURCE
-from jjq.decoding.rows import Decoded
+from jjq.decoding.names import SOURCE_COLUMNS
+from jjq.decoding.rows import DecodedBatch
 from jjq.engine.channels.dead_letter_topics import PREFIX
 from jjq.engine.pipes.origin_columns import SOURCE_OFFSET, SOURCE_PARTITION, SOURCE_TOPIC
 from jjq.engine.pipes.stored import has_source_columns, stored_rows, with_microseconds
@@ -40,8 +40,8 @@ class _DeadLetter(NamedTuple):
 
 
 def without_unsafe_dead_letters(
-    context: Context, target: Topic, decoded: Decoded, records: pa.RecordBatch, source: str
-) -> Decoded:
+    context: Context, target: Topic, decoded: DecodedBatch, records: pa.RecordBatch, source: str
+) -> DecodedBatch:
     """Leaves out or rejects the sink's dead letters that are truncated, or whose key may have changed since."""
     if not _has_dead_letters(records["_headers"]):
         return decoded
@@ -62,7 +62,7 @@ def without_unsafe_dead_letters(
         **{indices[row_number]: reason for row_number, reason in reasons.items() if reason},
     }
     is_safe = pa.array([row_number not in reasons for row_number in range(len(indices))], pa.bool_())
-    return decoded.only(is_safe, reason=None)._replace(rejected=rejections)
+    return decoded.filter_rows(is_safe, reason=None)._replace(rejected=rejections)
 
 
 def _has_dead_letters(headers: pa.Array) -> bool:
@@ -87,7 +87,7 @@ def _position_in(target: Topic, headers: Mapping[str, bytes | None]) -> TargetPo
 def _find_conflicts(
     context: Context,
     target: Topic,
-    decoded: Decoded,
+    decoded: DecodedBatch,
     records: pa.RecordBatch,
     source: str,
     dead_letters: Sequence[_DeadLetter],
@@ -95,8 +95,8 @@ def _find_conflicts(
     """Returns why each unsafe dead letter cannot be applied, by row number. None means that it is outdated."""
     assert target.key
     sequence = target.config.sequence_by
-    compared_columns = [name for name in (DELETED, sequence) if name and name not in SOURCE.names]
-    rows = records.select([*SOURCE.names, "_partition", "_offset"]).take(decoded.indices)
+    compared_columns = [name for name in (DELETED, sequence) if name and name not in SOURCE_COLUMNS.names]
+    rows = records.select([*SOURCE_COLUMNS.names, "_partition", "_offset"]).take(decoded.indices)
     for name in compared_columns:
         rows = rows.append_column(name, decoded.columns[decoded.schema.names.index(name)])
     retried_rows = rows.to_pylist()
@@ -124,7 +124,7 @@ def _stored_changes(
     context: Context, target: Topic, keys: pa.Array, columns: list[str]
 ) -> dict[bytes, list[RowChange]]:
     if has_source_columns(target.schema):
-        columns = [*SOURCE.names, *columns]
+        columns = [*SOURCE_COLUMNS.names, *columns]
     changes: dict[bytes, list[RowChange]] = {}
     for batch in stored_rows(context, target, columns, ["_key", "_partition", "_timestamp"]):
         for change in with_microseconds(batch.filter(pc.is_in(batch["_key"], keys))):

@@ -11,9 +11,9 @@ import pyarrow as pa
 from jjq.api.topic import Topic
 from jjq.catalog.pipes import PipeCatalog
 from jjq.columns import compute as pc
-from jjq.columns.provisional import FieldPath, can_replace, replaced
+from jjq.columns.provisional import FieldPath, apply_replacements, can_replace
 from jjq.columns.schema import check_schema
-from jjq.decoding.names import SOURCE
+from jjq.decoding.names import SOURCE_COLUMNS
 from jjq.engine.early_closes import close_early
 from jjq.engine.pipes.origin_columns import SOURCE_POSITION
 from jjq.engine.snapshots.files import SnapshotFile
@@ -68,7 +68,7 @@ def replace_types(context: Context, topic: Topic, new_fields: Mapping[FieldPath,
             locked_end_offsets = {state.partition: state.end_offset for state in context.catalog.partitions(topic.id)}
             if locked_end_offsets != end_offsets:  # rows have arrived since the first check
                 check_values(topic._fixed_handle().read(end_offsets, columns=columns))
-            schema = check_schema(replaced(row.schema or (), changes))
+            schema = check_schema(apply_replacements(row.schema or (), changes))
             lock.save(replace(row, schema=schema, schema_version=version + 1))
             PipeCatalog(context.catalog.driver).fence_pending_commits(topic.id)
 
@@ -82,10 +82,10 @@ def source_end_offsets(context: Context, target: Topic, source: str) -> dict[int
     if not has_source_columns(target.schema):
         return {}
     end_offsets: dict[int, int] = {}
-    topic, partition, offset = SOURCE.names
-    for batch in stored_rows(context, target, SOURCE.names):
+    topic, partition, offset = SOURCE_COLUMNS.names
+    for batch in stored_rows(context, target, SOURCE_COLUMNS.names):
         is_from_source = pc.equal(batch[topic], source)
-        source_positions = pa.table(batch.select(SOURCE.names).filter(is_from_source).drop_null())
+        source_positions = pa.table(batch.select(SOURCE_COLUMNS.names).filter(is_from_source).drop_null())
         for row in source_positions.group_by(partition, use_threads=False).aggregate([(offset, "max")]).to_pylist():
             end_offsets[row[partition]] = max(end_offsets.get(row[partition], 0), row[f"{offset}_max"] + 1)
     return end_offsets
@@ -111,4 +111,4 @@ def count_updated_rows(context: Context, target: Topic) -> int:
 
 def has_source_columns(schema: pa.Schema | None) -> bool:
     """Whether a pipe has written to a topic with this schema."""
-    return schema is not None and set(SOURCE.names) <= set(schema.names)
+    return schema is not None and set(SOURCE_COLUMNS.names) <= set(schema.names)

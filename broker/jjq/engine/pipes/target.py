@@ -15,17 +15,17 @@ from jjq.api.topic import Topic
 from jjq.base.clock import format_duration
 from jjq.catalog.pipes import PipeRow
 from jjq.columns import compute as pc
-from jjq.columns.declared_key import DELETED, KeyFormat, declare, declare_sequence
+from jjq.columns.declared_key import DELETED, KeyFormat, declare_key, declare_sequence
 from jjq.columns.evolution import can_represent, schema_from_text, schema_to_text
 from jjq.columns.headers import headers_array
-from jjq.columns.provisional import innermost, is_inferred, leaves, replaced, with_inferred_flag
+from jjq.columns.provisional import apply_replacements, innermost_type, is_inferred, leaves_by_path, with_inferred_flag
 from jjq.columns.schema import TIMESTAMP, match_names
 from jjq.config import MAX_RECORD_BYTES, TopicConfig, check_partitions, normalise_settings
 from jjq.debezium.placeholder import Placeholder
-from jjq.decoding.extras import require
-from jjq.decoding.names import DECLARED, RESCUED, SOURCE, as_declared
+from jjq.decoding.extras import require_extra
+from jjq.decoding.names import DECLARED, RESCUED, SOURCE_COLUMNS, as_declared
 from jjq.decoding.protobuf_settings import with_compiled_proto
-from jjq.decoding.rows import Decoded
+from jjq.decoding.rows import DecodedBatch
 from jjq.decoding.sizes import fixed_bytes
 from jjq.engine import topics
 from jjq.engine.channels.dead_letter_topics import PREFIX
@@ -157,7 +157,7 @@ def columns_to_decode(settings: PipeSettings, target: Topic | None) -> pa.Schema
     fields = declared_fields.values() if target is None else target.schema or ()
     columns = []
     for field in fields:
-        if field.name in SOURCE.names:
+        if field.name in SOURCE_COLUMNS.names:
             continue
         declared_field = declared_fields.get(field.name, field)
         if declared_field.type == field.type:
@@ -169,13 +169,13 @@ def columns_to_decode(settings: PipeSettings, target: Topic | None) -> pa.Schema
 
 def with_inferred_times(columns: pa.Schema, declared_schema: pa.Schema) -> pa.Schema:
     """Flags the timestamps that nobody declared as inferred, since versions up to 0.5.0 did not."""
-    declared_paths = {tuple(map(str.lower, path)) for path in leaves(declared_schema)}
+    declared_paths = {tuple(map(str.lower, path)) for path in leaves_by_path(declared_schema)}
     changes = {}
-    for path, field in leaves(columns).items():
-        is_unflagged_time = innermost(field.type) == TIMESTAMP and not is_inferred(field)
+    for path, field in leaves_by_path(columns).items():
+        is_unflagged_time = innermost_type(field.type) == TIMESTAMP and not is_inferred(field)
         if is_unflagged_time and tuple(map(str.lower, path)) not in declared_paths:
             changes[path] = with_inferred_flag(field, True)
-    return replaced(columns, changes) if changes else columns
+    return apply_replacements(columns, changes) if changes else columns
 
 
 def check_settings(context: Context, settings: PipeSettings, *, replacing: bool = False) -> TopicRow | None:
@@ -185,7 +185,7 @@ def check_settings(context: Context, settings: PipeSettings, *, replacing: bool 
     """
     if settings.registry is not None:
         extra = PROTOBUF if settings.format == PROTOBUF else "avro"
-        require(extra)
+        require_extra(extra)
     Placeholder(settings.placeholder)  # raises if it is invalid
     if settings.partitions is not None:
         check_partitions(settings.partitions)
@@ -204,7 +204,7 @@ def check_settings(context: Context, settings: PipeSettings, *, replacing: bool 
     if not (settings.max_columns or len(declared_schema)):
         raise InvalidArgument("with max_columns 0 nothing is inferred; declare the columns, or create the target first")
     if settings.key and set(match_names(settings.key, declared_schema.names)).issubset(declared_schema.names):
-        _, key = declare(declared_schema, settings.key)
+        _, key = declare_key(declared_schema, settings.key)
         if settings.sequence_by in declared_schema.names:
             declare_sequence(declared_schema, key, str(settings.sequence_by))
     return None
@@ -357,7 +357,7 @@ def with_source_columns(records: pa.RecordBatch, source: str) -> pa.RecordBatch:
     if _has_header(headers, PREFIX + "pipe"):
         *source_columns, headers = _restore_source_columns(source_columns, headers)
     columns = dict(zip(records.schema.names, records.columns, strict=True)) | {"_headers": headers}
-    return pa.record_batch(columns | dict(zip(SOURCE.names, source_columns, strict=True)))
+    return pa.record_batch(columns | dict(zip(SOURCE_COLUMNS.names, source_columns, strict=True)))
 
 
 def _restore_source_columns(source_columns: list[pa.Array], headers: pa.Array) -> list[pa.Array]:
@@ -376,7 +376,7 @@ def _restore_source_columns(source_columns: list[pa.Array], headers: pa.Array) -
                 offsets[index] = int(offset)
                 header_lists[index] = [header for header in header_list if header["key"] not in _OWN_HEADERS] or None
     columns = [topic_names, partitions, offsets, header_lists]
-    kinds = [*SOURCE.types, headers.type]
+    kinds = [*SOURCE_COLUMNS.types, headers.type]
     return [pa.array(values, kind) for values, kind in zip(columns, kinds, strict=True)]
 
 
@@ -385,7 +385,7 @@ def dead_letter_columns(records: pa.RecordBatch, reasons: Mapping[int, str], pip
     order = sorted(reasons)
     rejects = records.take(order)
     headers = []
-    for index, row in zip(order, rejects.select([*SOURCE.names, "_headers"]).to_pylist(), strict=True):
+    for index, row in zip(order, rejects.select([*SOURCE_COLUMNS.names, "_headers"]).to_pylist(), strict=True):
         *source_position, own_headers = row.values()
         added_values = (str(value).encode() for value in (*source_position, pipe, reasons[index]))
         pairs = [(header["key"], header["value"]) for header in own_headers or ()]
@@ -395,7 +395,7 @@ def dead_letter_columns(records: pa.RecordBatch, reasons: Mapping[int, str], pip
     return columns | {"headers": headers_array(headers)}
 
 
-def with_numeric_sequence(decoded: Decoded, name: str, declared_schema: pa.Schema) -> pa.Schema | None:
+def with_numeric_sequence(decoded: DecodedBatch, name: str, declared_schema: pa.Schema) -> pa.Schema | None:
     """Declares the `sequence_by` column as an integer, if it was inferred as text but holds whole numbers.
 
     As text, "9" would follow "10". Returns None if the column needs no declaration.
@@ -413,7 +413,7 @@ def with_numeric_sequence(decoded: Decoded, name: str, declared_schema: pa.Schem
     return declared_schema.append(pa.field(name, pa.int64()))
 
 
-def require_sequence(decoded: Decoded, key: tuple[str, ...], name: str, target: Topic | None) -> Decoded:
+def require_sequence(decoded: DecodedBatch, key: tuple[str, ...], name: str, target: Topic | None) -> DecodedBatch:
     """Rejects the rows without a value in the `sequence_by` column.
 
     A delete without one gets its key's highest value so far, so it wins. If the key has no row, it is left out.
@@ -429,14 +429,14 @@ def require_sequence(decoded: Decoded, key: tuple[str, ...], name: str, target: 
             values = _highest_so_far(decoded, key, name, needs_value, target)
             decoded.columns[names.index(name)] = values
         keep = pc.invert(pc.and_(needs_value, values.is_null()))
-        decoded = decoded.only(keep, reason=None)
+        decoded = decoded.filter_rows(keep, reason=None)
         values = values.filter(keep)
     has_value = pc.invert(values.is_null(nan_is_null=True))
-    return decoded.only(has_value, reason=f"the sequence_by column {name!r} has no value")
+    return decoded.filter_rows(has_value, reason=f"the sequence_by column {name!r} has no value")
 
 
 def _highest_so_far(
-    decoded: Decoded, key: tuple[str, ...], name: str, needs_value: pa.Array, target: Topic | None
+    decoded: DecodedBatch, key: tuple[str, ...], name: str, needs_value: pa.Array, target: Topic | None
 ) -> pa.Array:
     """Returns the column `name`, where each row that `needs_value` has the highest earlier value of its key.
 

@@ -17,14 +17,14 @@ from jjq.catalog.pipes import BLOCKED, MAY_SKIP, PipeCatalog, PipeConflict, Pipe
 from jjq.catalog.rows import Positions, Statements
 from jjq.columns import compute as pc
 from jjq.columns.evolution import can_represent_fields
-from jjq.columns.provisional import replacements
+from jjq.columns.provisional import find_replacements
 from jjq.debezium.placeholder import Placeholder
 from jjq.debezium.records import SOFT_DELETE
 from jjq.decoding.avro_aliases import Alias
 from jjq.decoding.decoder import Decoder
-from jjq.decoding.names import NO_COLUMNS, RESCUED, SOURCE, Rules
-from jjq.decoding.rows import Decoded
-from jjq.decoding.sizes import TooLarge
+from jjq.decoding.names import NO_COLUMNS, RESCUED, SOURCE_COLUMNS, TableRules
+from jjq.decoding.rows import DecodedBatch
+from jjq.decoding.sizes import DecodedBatchTooLarge
 from jjq.decoding.values import reason_of
 from jjq.engine.channels.dead_letter_topics import record_source
 from jjq.engine.pipes import gaps, rebuild
@@ -55,7 +55,7 @@ _DECODED_BYTES = 32 << 20  # the size limit of a decoded batch, not counting its
 class _DecodeOutcome(NamedTuple):
     """A decoded batch, what it adds to the pipe's notes and warnings, and what to log once it is committed."""
 
-    decoded: Decoded
+    decoded: DecodedBatch
     notes: dict[str, Any]
     warnings: list[str]
     log_messages: list[str]
@@ -162,7 +162,7 @@ class PipeWorker:
                     decoder = self._mirror or self._decoder
                     decoder.end_batch()
                     return
-            except TooLarge as error:
+            except DecodedBatchTooLarge as error:
                 max_records = error.count
             except SchemaMismatch:
                 conflicts += 1
@@ -288,7 +288,7 @@ class PipeWorker:
             stop = _StoppingRecord(partition, offset, reason=misfits[index])
             batch = batch.first(index)  # decodes again, so that the later records add no columns
 
-    def _prepare_target(self, target: Topic | None, decoded: Decoded, row_sources: pa.RecordBatch) -> bool:
+    def _prepare_target(self, target: Topic | None, decoded: DecodedBatch, row_sources: pa.RecordBatch) -> bool:
         """Creates or adjusts the target for the decoded rows, and returns whether they can be written as they are.
 
         Returns False after creating the target. Raises PipeConflict after replacing a provisional type.
@@ -304,7 +304,7 @@ class PipeWorker:
         is_first = not any(progress.rows for progress in self.progress.values())
         if not is_first and decoded.schema.equals(target.schema, check_metadata=True):
             return True
-        new_types = replacements(target.schema or (), decoded.schema)
+        new_types = find_replacements(target.schema or (), decoded.schema)
         if new_types:
             replace_types(context, target, new_types)
             raise PipeConflict
@@ -312,7 +312,7 @@ class PipeWorker:
             targets.compress_if_sparse(context, target, decoded.schema, row_sources["value"])
         return True
 
-    def _deletes_to_keep(self, records: pa.RecordBatch, decoded: Decoded) -> dict[int, str]:
+    def _deletes_to_keep(self, records: pa.RecordBatch, decoded: DecodedBatch) -> dict[int, str]:
         """Returns the deletes that found no row but must follow a dead letter of their key, as reasons by index."""
         if not (decoded.rejected or self._may_have_dead_letters()):
             return {}
@@ -399,7 +399,7 @@ class PipeWorker:
             key = target.key or ()
             sequence_by = target.config.sequence_by
         _, declared_schema, columns_to_decode = self._columns_of(target)
-        rules = Rules(key, sequence_by, declared_schema, self._columns_before_rebuild())
+        rules = TableRules(key, sequence_by, declared_schema, self._columns_before_rebuild())
         topics = records[SOURCE_TOPIC]
         decode = functools.partial(
             self._decoder.decode, records["value"], topics=topics, headers=records["_headers"], max_bytes=_DECODED_BYTES
@@ -412,9 +412,9 @@ class PipeWorker:
         warnings = [*self._creation_warnings, *decoded.warnings]
         if key:
             decoded = without_placeholders(decoded, self._placeholder)
-        source_columns = _take_ascending(records.select(SOURCE.names), decoded.indices).columns
+        source_columns = _take_ascending(records.select(SOURCE_COLUMNS.names), decoded.indices).columns
         decoded = decoded._replace(
-            schema=pa.schema([*decoded.schema, *SOURCE]), columns=decoded.columns + source_columns
+            schema=pa.schema([*decoded.schema, *SOURCE_COLUMNS]), columns=decoded.columns + source_columns
         )
         if target is not None:
             decoded = without_superseded(self._context, target, decoded, records, settings.source)
@@ -422,7 +422,7 @@ class PipeWorker:
             decoded = targets.require_sequence(decoded, key, sequence_by, target)
         if rejections:
             is_rejected = pc.is_in(decoded.indices, pa.array(rejections, pa.int64()))
-            decoded = decoded.only(pc.invert(is_rejected), reason=None)
+            decoded = decoded.filter_rows(pc.invert(is_rejected), reason=None)
             decoded = decoded._replace(rejected={**decoded.rejected, **rejections})
         if key and SOFT_DELETE in decoded.schema.names:
             warnings.append(_KEEPS_DELETED)
@@ -523,7 +523,7 @@ def _without_redacted(records: pa.RecordBatch) -> pa.RecordBatch:
 def _stage_rows(
     stage: staging.EngineStage,
     target: Topic,
-    decoded: Decoded,
+    decoded: DecodedBatch,
     records: pa.RecordBatch,
     refusals: dict[tuple[int, int], str],
 ) -> bool:

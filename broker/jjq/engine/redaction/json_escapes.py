@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 import pyarrow as pa
 
 from jjq.columns import compute as pc
-from jjq.filters.predicates import Column, Junction, Matches, OneOf, Predicate
+from jjq.filters.predicates import Column, Junction, OneOf, Predicate, TextMatch
 from jjq.format.statistics import Bounds
 
 # JSON inside a JSON string doubles the backslashes. The lookbehind keeps the search linear in a long run of them.
@@ -71,7 +71,7 @@ class _IgnoresStatistics:
         return bounds.nulls < bounds.rows
 
 
-class _UnescapedMatches(_IgnoresStatistics, Matches):
+class _UnescapedMatches(_IgnoresStatistics, TextMatch):
     pass
 
 
@@ -90,7 +90,7 @@ def in_any_spelling(predicate: Predicate) -> Predicate:
         if isinstance(term, Junction):
             return replace(term, terms=tuple(map(extend, term.terms)))
         unescaped_term: Predicate
-        if isinstance(term, Matches) and _has_other_spellings(term.text):
+        if isinstance(term, TextMatch) and _has_other_spellings(term.text):
             column = unescaped_column(term.column.path)
             unescaped_term = _UnescapedMatches(column, term.function, _unescape_text(term.text), term.negated)
         elif isinstance(term, OneOf) and any(map(_is_json_with_other_spellings, term.constants)):
@@ -98,7 +98,7 @@ def in_any_spelling(predicate: Predicate) -> Predicate:
             unescaped_term = _UnescapedOneOf(column, tuple(map(_unescape_text, term.constants)), term.negated)
         else:
             return term
-        return Junction(every=term.negated, terms=(term, unescaped_term))
+        return Junction(is_and=term.negated, terms=(term, unescaped_term))
 
     return extend(predicate)
 

@@ -115,7 +115,7 @@ class Redaction:
         for done_count, (partition, offsets) in enumerate(matches.items(), 1):
             if not self._selection.is_everything:
                 self._keys_end[str(partition)] = offsets[-1].as_py() + 1
-            if set(self._selection.filter.stored) - {"_key"}:  # otherwise all records of a key match, or none
+            if set(self._selection.filter.stored_names) - {"_key"}:  # otherwise all records of a key match, or none
                 plan = self._reader.plan(*self._ranges[partition], skip_lost=True)
                 positions += [
                     [partition, offset] for offset in effects.uncovered_offsets(topic, plan, self._read, offsets)

@@ -11,12 +11,12 @@ from jjq.api.topic import Topic
 from jjq.columns import compute as pc
 from jjq.columns.schema import METADATA_TYPES
 from jjq.config import has_bases
-from jjq.decoding.names import SOURCE
+from jjq.decoding.names import SOURCE_COLUMNS
 from jjq.engine.redaction.json_escapes import in_any_spelling
 from jjq.engine.redaction.own_headers import keep_own_headers
 from jjq.errors import InvalidArgument
 from jjq.filters.language import parse_where
-from jjq.filters.predicates import paths
+from jjq.filters.predicates import column_paths
 from jjq.filters.pruning import Filter
 from jjq.format.projection import output_schema
 from jjq.plans.moved_offsets import check_offsets_unmoved
@@ -36,10 +36,10 @@ class RedactionSelection:
         self._schema = topic.select(None)
         fields = {field.name: field for field in output_schema(self._schema, tuple(METADATA_TYPES))}
         predicate = parse_where(where, fields, strict=True, exact=True, max_characters=_MAX_CHARACTERS)
-        self.filter = Filter(in_any_spelling(predicate), {path[0]: path[0] for path in paths(predicate)})
+        self.filter = Filter(in_any_spelling(predicate), {path[0]: path[0] for path in column_paths(predicate)})
         check_offsets_unmoved(topic.row, self.filter)
         # Without its rows' positions in the source, a pipe would write those rows again.
-        protected_names = {*METADATA_TYPES, *SOURCE.names}.difference(_METADATA)
+        protected_names = {*METADATA_TYPES, *SOURCE_COLUMNS.names}.difference(_METADATA)
         self._paths = {
             _path_of(name, self._schema) for name in (set(fields) - protected_names if columns is None else columns)
         }
@@ -64,7 +64,7 @@ class RedactionSelection:
 
     def projection(self, extra_columns: Collection[str] = ()) -> tuple[pa.Schema, list[str]]:
         """The columns and metadata columns to read for `matches`."""
-        names = {*self.filter.stored, *extra_columns, "_offset"}
+        names = {*self.filter.stored_names, *extra_columns, "_offset"}
         user_schema = pa.schema([field for field in self._schema if field.name in names])
         return user_schema, [name for name in METADATA_TYPES if name in names]
 

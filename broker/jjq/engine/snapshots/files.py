@@ -10,10 +10,10 @@ from collections.abc import Collection, Iterator, Sequence
 
 import pyarrow as pa
 
-from jjq.columns.buffers import integers
+from jjq.columns.buffers import integer_array
 from jjq.engine.snapshots.caching import cache_on_disk
 from jjq.errors import DamagedSegment
-from jjq.format.projection import columns_of, output_schema, project
+from jjq.format.projection import fields_to_read, output_schema, project
 from jjq.format.sealed import SEALED_BATCH_BYTES, SealedReader
 from jjq.format.snapshots import SnapshotIndex
 from jjq.format.statistics import Bounds
@@ -74,7 +74,7 @@ class SnapshotFile:
             and offset_ranges
             and (batches := self._index.batches_in(*offset_ranges[0]))
         ):
-            columns = columns_of(self._file.schema, user_schema, metadata)
+            columns = fields_to_read(self._file.schema, user_schema, metadata)
             self._file.prefetch(*self._index.row_range(self._file, batches), budget, columns)
 
     def rows(
@@ -90,7 +90,7 @@ class SnapshotFile:
         A consumer may stop within a batch, so its batches stay in the cache.
         """
         cache_use = CacheUse(self.snapshot.uuid, SEALED_BATCH_BYTES if is_consumer else None)
-        columns = columns_of(self._file.schema, user_schema, metadata)
+        columns = fields_to_read(self._file.schema, user_schema, metadata)
         output = output_schema(user_schema, metadata)
         with self._translate_errors():
             for start, end in offset_ranges:
@@ -110,14 +110,14 @@ class SnapshotFile:
         self, keys: Collection[bytes], user_schema: pa.Schema, metadata: Sequence[str]
     ) -> Iterator[pa.RecordBatch]:
         """The rows with one of the keys, in offset order. `metadata` must have `_key`."""
-        columns = columns_of(self._file.schema, user_schema, metadata)
+        columns = fields_to_read(self._file.schema, user_schema, metadata)
         output = output_schema(user_schema, metadata)
         with self._translate_errors():
-            for number, positions in self._index.candidates(self._file, keys).items():
+            for number, positions in self._index.candidate_rows(self._file, keys).items():
                 batch = self._decoded_cache.batch(self._file, number, columns)
                 stored_keys = batch.column("_key")
                 if matches := [row for row in positions if stored_keys[row].as_py() in keys]:
-                    rows = batch.take(integers(matches, pa.int32()))
+                    rows = batch.take(integer_array(matches, pa.int32()))
                     yield project(rows, self._file.schema, 0, self._slice, user_schema, metadata, output)
 
     def ranges_since(self, ts: int) -> list[tuple[int, int]]:

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 import pyarrow as pa
 
 from jjq.base.checks import counted, short_repr
-from jjq.base.clock import iso
+from jjq.base.clock import format_iso
 from jjq.columns import compute as pc
 from jjq.engine.snapshots.files import SnapshotFile
 from jjq.engine.snapshots.locator import SnapshotLocator
@@ -58,7 +58,7 @@ def _unknown_value_error(topic: str, part: TablePart, future_rows: pa.Table) -> 
     return DataLoss(
         f"partition {part.partition} of topic {topic!r} has {counted(len(future_rows), 'key')} with a later timestamp and no "
         f"earlier value left in the history; the first is {short_repr(future_rows['_key'][0].as_py())} at "
-        f"{iso(future_rows['_timestamp'][0].value)}",
+        f"{format_iso(future_rows['_timestamp'][0].value)}",
         hint=Hint(
             f"{advice} with on_data_loss='skip'",
             cli=f"{advice} with --on-data-loss skip",

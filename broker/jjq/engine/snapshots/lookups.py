@@ -13,14 +13,14 @@ from collections.abc import Iterator, Sequence
 
 import pyarrow as pa
 
-from jjq.base.background import overlapped
+from jjq.base.background import map_concurrently
 from jjq.base.forks import register_at_fork
 from jjq.engine.snapshots import tail_index
 from jjq.engine.snapshots.files import SnapshotFile, UnusableSnapshot
 from jjq.engine.snapshots.locator import SnapshotLocator, SnapshotPlan, with_end_offsets
 from jjq.engine.snapshots.tail_index import KeyChange, TailIndex, TailIndexes
 from jjq.errors import DataLoss
-from jjq.format.snapshots import erased
+from jjq.format.snapshots import digest_deleted_key
 from jjq.model import Slice, TablePart
 from jjq.scans import latest
 from jjq.storage.context import Context
@@ -62,7 +62,7 @@ def _find(
     rows_by_partition = dict(
         zip(
             (plan.part.partition for plan in plans),
-            (overlapped if is_remote else map)(search_snapshot, tails),
+            (map_concurrently if is_remote else map)(search_snapshot, tails),
             strict=True,
         )
     )
@@ -124,7 +124,7 @@ def _find_in_snapshot(
     if sequence_by is None:
         key_of = {key: key for key in keys if key not in changes}
     else:
-        key_of = {stored_key: key for key in keys for stored_key in (key, erased(key))}
+        key_of = {stored_key: key for key in keys for stored_key in (key, digest_deleted_key(key))}
     if plan.snapshot is None or not key_of:
         return
     for rows in SnapshotFile(locator.context, locator.topic.name, plan.snapshot).rows_with(

@@ -10,7 +10,7 @@ from typing import TypeVar
 import pyarrow as pa
 
 from jjq.api.topic import Topic
-from jjq.base.background import overlapped
+from jjq.base.background import map_concurrently
 from jjq.columns import compute as pc
 from jjq.engine.snapshots import lookups
 from jjq.engine.snapshots.files import SnapshotFile, UnusableSnapshot
@@ -120,8 +120,8 @@ def map_snapshots(
     if sum(snapshot.key is not None for snapshot in snapshots) < 2:
         return map(call, snapshots)
     for snapshot in snapshots:  # or each thread would query them
-        context.metadata(snapshot.topic_id).physical(snapshot.schema_version)
-    return overlapped(call, snapshots)
+        context.metadata(snapshot.topic_id).physical_schema(snapshot.schema_version)
+    return map_concurrently(call, snapshots)
 
 
 def _filter_visible_rows(

@@ -9,7 +9,7 @@ from jjq.access.kept_offsets import translate
 from jjq.errors import InvalidArgument
 from jjq.history.continuation import CopiedPartition
 from jjq.history.swap_record import BackdatedRange
-from jjq.model import DRAFT, SWAP, PartitionOffsets, TopicRow
+from jjq.model import DRAFT_PREFIX, SWAP, PartitionOffsets, TopicRow
 from jjq.storage.context import Context
 
 # For each partition. Beyond that, the oldest ranges are joined, and the records between them count as backdated too.
@@ -23,7 +23,7 @@ def record_ranges(context: Context, draft_id: str, offset_ranges: Sequence[Backd
     def attempt() -> None:
         with context.storage.topics.lock(draft_id) as lock:
             draft = context.topic_row(draft_id)
-            if not draft.name.startswith(DRAFT):
+            if not draft.name.startswith(DRAFT_PREFIX):
                 raise InvalidArgument(f"topic {draft.name!r} is not a draft")
             if not all(
                 0 <= bounds.partition < draft.partitions and bounds.start < bounds.end <= 0 for bounds in offset_ranges

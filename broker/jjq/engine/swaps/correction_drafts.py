@@ -12,7 +12,7 @@ from jjq.catalog.rows import Driver, Statements
 from jjq.catalog.versions import closed_offsets
 from jjq.errors import InvalidArgument, StoreError, TopicInUse
 from jjq.history.continuation import CORRECT, RETENTION_WAITS_US, Continuation, CopiedPartition
-from jjq.model import DRAFT, SWAP, PartitionOffsets, TopicRow, visible_name
+from jjq.model import DRAFT_PREFIX, SWAP, PartitionOffsets, TopicRow, visible_name
 from jjq.plans.preconditions import Precondition
 from jjq.scans.history import initial_start_offsets
 from jjq.storage.context import Context
@@ -140,5 +140,5 @@ def _set_start_offsets(context: Context, draft_id: str, start_offsets: Sequence[
 
 def topics_being_corrected(topics: Iterable[TopicRow], now: int) -> set[str]:
     """The names of the topics whose retention waits, so that it removes no segment that a correction is reading."""
-    drafts = (row for row in topics if row.name.startswith(DRAFT) and row.swap.mode == CORRECT)
+    drafts = (row for row in topics if row.name.startswith(DRAFT_PREFIX) and row.swap.mode == CORRECT)
     return {visible_name(row.name) for row in drafts if now - row.created_at < RETENTION_WAITS_US}

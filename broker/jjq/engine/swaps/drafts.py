@@ -16,7 +16,7 @@ from jjq.engine.swaps.swap_state import SwapState, check_state
 from jjq.engine.write import staging
 from jjq.errors import DataLoss, InvalidArgument, JjqError, SchemaMismatch
 from jjq.filters.pruning import intersect, offset_ranges_of
-from jjq.model import DRAFT, Slice, StagedFile, TablePart, TopicRow, visible_name
+from jjq.model import DRAFT_PREFIX, Slice, StagedFile, TablePart, TopicRow, visible_name
 from jjq.plans.copies import COPIED_METADATA, stage_records
 from jjq.plans.keeping import age_group, plan_copy_passes
 from jjq.plans.preconditions import Precondition
@@ -43,7 +43,7 @@ def stage_for_draft(context: Context, draft: TopicRow, files: Sequence[StagedFil
         if old_topic is None:
             raise Precondition.SAME_TOPIC.conflict(name)
         is_repeat = bool(draft.swap.copied) and topic_id != old_topic.id
-        is_for_draft = other_files[0].topic.startswith(DRAFT) and visible_name(other_files[0].topic) == name
+        is_for_draft = other_files[0].topic.startswith(DRAFT_PREFIX) and visible_name(other_files[0].topic) == name
         is_from_earlier_attempt = is_repeat and (is_for_draft or old_topic.continues(topic_id))
         if topic_id != old_topic.id and not is_from_earlier_attempt:
             raise Precondition.SAME_TOPIC.conflict(name)
@@ -69,7 +69,7 @@ def fill(
     """
     context.check_open(write=True)
     draft, source = (open_topic(context, context.topic_row(topic_id)) for topic_id in (draft_id, source_id))
-    if not draft.name.startswith(DRAFT) or visible_name(draft.name) != visible_name(source.name):
+    if not draft.name.startswith(DRAFT_PREFIX) or visible_name(draft.name) != visible_name(source.name):
         raise InvalidArgument(f"topic {draft.name!r} is not a draft of topic {source.name!r}")
     if any(isinstance(content, StagedFile) and content.topic_id != draft.id for content in contents):
         raise InvalidArgument(f"a file was not staged for the draft {draft.name!r}")
@@ -175,8 +175,8 @@ def _find_copyable_files(
     """The segments for which a stage of the draft would write the same records to the same partition."""
     if any(getattr(source.config, name) != getattr(draft.config, name) for name in _LAYOUT_SETTINGS):
         return
-    schema = context.metadata(draft.id).physical(draft.schema_version)
-    source_schema_of = context.metadata(source.id).physical
+    schema = context.metadata(draft.id).physical_schema(draft.schema_version)
+    source_schema_of = context.metadata(source.id).physical_schema
     has_draft_schema = functools.cache(lambda version: source_schema_of(version).equals(schema, check_metadata=True))
     for content in itertools.chain(*plans) if source.partitions == draft.partitions else ():
         if (

@@ -21,7 +21,7 @@ from jjq.config import DAY_US, GRACE_US
 from jjq.engine import topics
 from jjq.errors import TopicDeleted, TopicNotFound
 from jjq.history.continuation import CORRECT
-from jjq.model import DRAFT, TopicRow, is_hidden, is_replaced, replaced_name, visible_name
+from jjq.model import DRAFT_PREFIX, TopicRow, is_hidden, is_replaced, replaced_name, visible_name
 from jjq.plans.holds import HOLD
 from jjq.plans.preconditions import discarded_draft_error
 from jjq.storage.context import Context
@@ -36,7 +36,7 @@ _MAX_DISCARDED = 200
 
 
 def draft_name(name: str) -> str:
-    return f"{DRAFT}{uuid.uuid4().hex}:{name}"
+    return f"{DRAFT_PREFIX}{uuid.uuid4().hex}:{name}"
 
 
 def earlier_name(row: TopicRow) -> str:
@@ -203,7 +203,7 @@ def _hidden_at(row: TopicRow) -> int:
 def erase(context: Context, name: str, should_erase: Callable[[TopicRow], object] = bool) -> bool:
     """Deletes the drafts and replaced topics of a name, and returns whether there were any."""
     rows = [row for row, _, _ in _find_hidden(context, name, retired=True) if should_erase(row)]
-    if draft_ids := [row.name.split(":")[1] for row in rows if row.name.startswith(DRAFT)]:
+    if draft_ids := [row.name.split(":")[1] for row in rows if row.name.startswith(DRAFT_PREFIX)]:
         earlier_ids = (context.catalog.meta(_DISCARDED_KEY) or "").split()
         context.catalog.set_meta(_DISCARDED_KEY, " ".join([*earlier_ids, *draft_ids][-_MAX_DISCARDED:]))
     for row in rows:
@@ -217,7 +217,7 @@ def find_unless_discarded(context: Context, name: str) -> TopicRow | None:
     try:
         return topics.find(context, name)
     except TopicNotFound:
-        if name.startswith(DRAFT) and name.split(":")[1] in (context.catalog.meta(_DISCARDED_KEY) or ""):
+        if name.startswith(DRAFT_PREFIX) and name.split(":")[1] in (context.catalog.meta(_DISCARDED_KEY) or ""):
             return None
         raise
 

@@ -8,7 +8,7 @@ from jjq.catalog.rows import Statements
 from jjq.config import TopicConfig
 from jjq.engine.early_closes import CLOSED_EARLY, WEIGHTS, weighting_of
 from jjq.history.versions import Change
-from jjq.model import DRAFT, Segment, TopicRow, is_hidden, is_replaced
+from jjq.model import DRAFT_PREFIX, Segment, TopicRow, is_hidden, is_replaced
 from jjq.plans.restoring import raised_limits
 from jjq.storage.retention import inherit_weighting
 
@@ -54,7 +54,7 @@ def select_expiring_topics(topics: list[TopicRow]) -> list[TopicRow]:
     current_topics = {topic.table_id: topic for topic in topics if not is_hidden(topic.name)}
 
     def is_exempt(topic: TopicRow) -> bool:
-        if topic.name.startswith(DRAFT):
+        if topic.name.startswith(DRAFT_PREFIX):
             # A rebuilt table may be copied, which would forget its missing keys and the deletes in its base.
             return bool(topic.swap.replaces and (topic.config.get("key") or not topic.swap.pipes))
         return is_replaced(topic.name) and bool(raised_limits(current_topics.get(topic.table_id, topic), topic))

@@ -63,7 +63,7 @@ from jjq.history.epochs import last_epoch_s
 from jjq.history.swap_record import SwapRecord
 from jjq.history.versions import Change
 from jjq.model import (
-    DRAFT,
+    DRAFT_PREFIX,
     EPHEMERAL,
     SWAP,
     PartitionOffsets,
@@ -474,7 +474,7 @@ def _rename_rows(
     names = {row.id: name for row, name in moves}
     for row, name in moves:
         state = row.swap
-        if row.name.startswith(DRAFT):
+        if row.name.startswith(DRAFT_PREFIX):
             table_id = next((topic.table_id for topic, _ in moves if topic.name == name), row.id)
             state = SwapRecord(origin=table_id, history_from=now if state.replaces else 0, continues=state.continues)
         state = state._replace(at=now, names=names)
@@ -515,7 +515,7 @@ def _take_name(
     `topics_by_name` has the topics by their former names.
     """
     labelled_change = label.change if label else None
-    was_draft = source.name.startswith(DRAFT)
+    was_draft = source.name.startswith(DRAFT_PREFIX)
     reverted_topic = (
         topics_by_name.get(replaced_name(new_topic.name))
         if was_draft and labelled_change == _COPY_OF_REPLACED

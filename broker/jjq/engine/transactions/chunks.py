@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from jjq.columns.evolution import as_version, can_represent_fields
-from jjq.columns.schema import physical
+from jjq.columns.evolution import can_represent_fields, convert_to_version
+from jjq.columns.schema import physical_schema_of
 from jjq.engine.write import objects
 from jjq.errors import DamagedSegment, SchemaMismatch
 from jjq.format.codec import crc32c
@@ -41,7 +41,7 @@ class SpilledChunk(NamedTuple):
 
 
 def encode(context: Context, topic: TopicRow, partition: int, request: Append, now: int) -> ChunkFrame:
-    schema = context.metadata(topic.id).physical(request.version)
+    schema = context.metadata(topic.id).physical_schema(request.version)
     sink = pa.BufferOutputStream()
     timestamps = stamp_array(request.stamps or [now] * request.rows, request.rows, False)
     with pa.ipc.new_stream(sink, schema) as stream:
@@ -83,7 +83,7 @@ def read(context: Context, name: str) -> Iterator[tuple[str, int, pa.RecordBatch
 
 def with_current_columns(batch: pa.RecordBatch, topic: TopicRow, partition: int) -> pa.RecordBatch:
     """Gives pending records the columns that their topic has now."""
-    schema = physical(topic.schema)
+    schema = physical_schema_of(topic.schema)
     if partition < topic.partitions and batch.schema.equals(schema):
         return batch
     if partition >= topic.partitions or not can_represent_fields(schema, batch.schema):
@@ -92,5 +92,5 @@ def with_current_columns(batch: pa.RecordBatch, topic: TopicRow, partition: int)
             "records; revert the topic, or run `jjq transaction abort`"
         )
     columns_by_name = dict(zip(batch.schema.names, batch.columns, strict=True))
-    columns = [as_version(columns_by_name.get(field.name, pa.nulls(len(batch))), field) for field in schema]
+    columns = [convert_to_version(columns_by_name.get(field.name, pa.nulls(len(batch))), field) for field in schema]
     return pa.RecordBatch.from_arrays(columns, schema=schema)

@@ -22,7 +22,7 @@ from jjq.engine import topics
 from jjq.engine.write.repeats import find_renamed_repeat, find_repeat, skip_repeat
 from jjq.errors import JjqError, StagedFileMissing, TopicDeleted
 from jjq.history.versions import Change
-from jjq.model import DRAFT, Commit, MergingFile, StagedFile, StagedRows, TopicRow, is_replaced, visible_name
+from jjq.model import DRAFT_PREFIX, Commit, MergingFile, StagedFile, StagedRows, TopicRow, is_replaced, visible_name
 from jjq.plans.copies import stage_records
 from jjq.storage.bucket.cold import staged_key
 from jjq.storage.context import Context
@@ -77,7 +77,7 @@ class EngineStage(Stage):
             topic.check_partition(partition)  # first, because finding a new partition also refreshes the schema
         check_arrays([*table.schema.names, *system_columns], [*table.columns, *system_columns.values()])
         # Records that are copied into a draft keep their timestamps, even if the topic normally assigns them.
-        system_columns = system_columns | {"is_copy": topic.name.startswith(DRAFT)}
+        system_columns = system_columns | {"is_copy": topic.name.startswith(DRAFT_PREFIX)}
         if merge_schema:
             row = self._merge_schema(topic, table.schema)
             prepared_rows = to_physical_table(topic, table, schema=row.schema, key=key, **system_columns)

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, NoReturn
 
 from jjq.base.checks import counted
-from jjq.base.patterns import glob
+from jjq.base.patterns import compile_glob
 from jjq.errors import (
     Forbidden,
     Hint,
@@ -238,7 +238,7 @@ def allows(token: Token, action: str, topic: str | None) -> bool:
 
 @functools.lru_cache(maxsize=4096)
 def _compile_pattern(pattern: str) -> re.Pattern[str]:
-    return glob(pattern)
+    return compile_glob(pattern)
 
 
 class _RateBucket:

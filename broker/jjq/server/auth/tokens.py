@@ -18,7 +18,7 @@ from typing import Any
 
 from jjq.base.checks import MAX_INT, check_int, short_repr
 from jjq.base.clock import now_us
-from jjq.base.patterns import glob
+from jjq.base.patterns import compile_glob
 from jjq.errors import Hint, InvalidArgument, JjqError
 from jjq.model import check_name
 from jjq.system import files
@@ -83,7 +83,7 @@ def _check_patterns(action: str, value: object) -> tuple[str, ...]:
     if not isinstance(value, (list, tuple)) or not all(isinstance(pattern, str) and pattern for pattern in value):
         raise InvalidArgument(f"{action} must be topic patterns, such as 'orders.*', not {short_repr(value)}")
     for pattern in value:
-        glob(pattern)
+        compile_glob(pattern)
     return tuple(value)
 
 

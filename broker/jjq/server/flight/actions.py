@@ -14,10 +14,10 @@ import jjq
 from jjq import wire
 from jjq.api.features import Features
 from jjq.api.topic import Topic
-from jjq.base.checks import check_int, flag, short_repr
+from jjq.base.checks import check_bool, check_int, short_repr
 from jjq.config import to_stored_settings
 from jjq.errors import DamagedSegment, InvalidArgument, JjqError, StoreError, StoreFormat, TopicDeleted, TopicNotFound
-from jjq.model import StagedFile, TopicRow, check_named, is_hidden
+from jjq.model import StagedFile, TopicRow, check_name_is_current, is_hidden
 from jjq.server.auth.guard import PERMISSION_FOR, Caller, Guard
 from jjq.server.counters import ConcurrencyLimit, RequestCounters
 from jjq.server.flight.sessions import SILENCE_S, FlightSession, FlightSessions, trim_oldest
@@ -136,7 +136,7 @@ class FlightCall:
                 topic = self._topic_by_id(topic_id)
         self.caller.authorize(operation, topic.name, named=False)
         check_former_name(self.caller, operation, topic.row)
-        return topic.pinned() if flag(pinned, "pinned") else topic
+        return topic.pinned() if check_bool(pinned, "pinned") else topic
 
     def refreshed_topic(self, operation: str, topic_id: object) -> Topic:
         """Like `topic`, with the current definition and name."""
@@ -147,7 +147,7 @@ class FlightCall:
         topic = self._topic_by_id(topic_id, name)
         self.caller.admit_push(topic.name, records, byte_count, named=False)
         if name is not None:
-            check_named(topic.id, topic.name, str(name))
+            check_name_is_current(topic.id, topic.name, str(name))
         return topic
 
     def _topic_by_id(self, topic_id: object, name: object = None) -> Topic:
@@ -364,7 +364,7 @@ def trim_topic(call: FlightCall, topic_id: Any, offsets: Any) -> list[tuple[int,
 
 @action
 def pause_topic(call: FlightCall, topic_id: Any, paused: bool) -> None:
-    paused = flag(paused, "paused")
+    paused = check_bool(paused, "paused")
     call.store.pause_topic(call.topic("topic.pause" if paused else "topic.unpause", topic_id), paused)
 
 
@@ -416,7 +416,7 @@ def _fields_for_client(call: FlightCall, values: dict[str, Any], cold: bool) -> 
     Clients of version 0.1.0 fail on fields that they do not know, so newer clients ask for them.
     """
     cold_fields = ("local", "cold_path", "archived", "archived_bytes", "evicted", "evicted_bytes", "cold_deleted")
-    omitted_fields = () if flag(cold, "cold") else cold_fields
+    omitted_fields = () if check_bool(cold, "cold") else cold_fields
     return hide_location(call.store, {name: value for name, value in values.items() if name not in omitted_fields})
 
 
@@ -463,7 +463,7 @@ def maintain(call: FlightCall, grace_us: Any = None, cold: bool = False, tables:
     """Run maintenance and return its report. `cold` adds the cold store's fields, and `tables` those of snapshots."""
     call.caller.authorize("maintain", None)
     # Older clients reject unknown fields.
-    omitted_fields = () if flag(tables, "tables") else ("snapshots", "snapshot_bytes")
+    omitted_fields = () if check_bool(tables, "tables") else ("snapshots", "snapshot_bytes")
     fields = _fields_for_client(call, call.store.maintain(grace_us=grace_us).to_dict(), cold)
     return {name: value for name, value in fields.items() if name not in omitted_fields}
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from jjq import wire
 from jjq.api.topic import Topic
-from jjq.base.checks import check_int, flag, short_repr
+from jjq.base.checks import check_bool, check_int, short_repr
 from jjq.errors import ChannelNotFound, InvalidArgument, TopicDeleted
 from jjq.model import is_hidden, visible_name
 from jjq.server.auth.guard import PERMISSION_FOR
@@ -40,7 +40,9 @@ def channel(call: FlightCall, topic: Any, name: Any, create: bool = False, setti
     # `clock` is a Python-only argument; the broker uses its own.
     options = {key: value for key, value in check_object(settings, "settings").items() if key != "clock"}
     try:
-        handle = get_channel(call.store, call.caller, topic, name, create=flag(create, "create"), settings=options)
+        handle = get_channel(
+            call.store, call.caller, topic, name, create=check_bool(create, "create"), settings=options
+        )
     except TypeError as error:
         raise InvalidArgument(f"unknown channel setting: {error}") from error
     return visible_channel(call.caller, wire.pack_channel(handle.row))
@@ -143,7 +145,7 @@ def settle(
         raise InvalidArgument(f"how must be one of {', '.join(_SETTLEMENTS)}, not {short_repr(how)}")
     options = {"requeued": {"delay": delay, "reason": reason}, "rejected": {"reason": reason}}.get(how, {})
     ids = check_strings(deliveries, "deliveries")
-    if flag(is_started, "is_started"):
+    if check_bool(is_started, "is_started"):
         tracker.mark_started(ids)
     return tracker.settle(_SETTLEMENTS[how], ids, **options)
 
@@ -165,7 +167,7 @@ def channel_is_paused(call: FlightCall, handle: int, channel: Any) -> bool:
 
 @action
 def pause_channel(call: FlightCall, handle: int, channel: Any, paused: bool) -> None:
-    if flag(paused, "paused"):
+    if check_bool(paused, "paused"):
         _get_tracker(call, handle, channel, "channel.pause").channel.pause()
     else:
         _get_tracker(call, handle, channel, "channel.unpause").channel.unpause()

@@ -9,7 +9,7 @@ from dataclasses import asdict, astuple, replace
 from typing import Any
 
 from jjq import wire
-from jjq.base.checks import flag
+from jjq.base.checks import check_bool
 from jjq.errors import DataLoss, InvalidArgument
 from jjq.model import Slice
 from jjq.server.flight.actions import MAX_RANGES, FlightCall, action, check_strings
@@ -20,7 +20,7 @@ from jjq.wire import Ticket
 def brokers(call: FlightCall, other_urls: Any = False) -> list[dict[str, Any]]:
     """List the live brokers of a shared store. `other_urls` adds that key, which clients of 0.2.0 reject."""
     call.caller.authorize("stats", None)
-    omitted_fields = () if flag(other_urls, "other_urls") else ("other_urls",)
+    omitted_fields = () if check_bool(other_urls, "other_urls") else ("other_urls",)
     return [
         {key: value for key, value in asdict(info).items() if key not in omitted_fields}
         for info in call.store.brokers()

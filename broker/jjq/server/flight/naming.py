@@ -6,7 +6,7 @@ from typing import Any
 
 from jjq import wire
 from jjq.api.topic import Topic
-from jjq.base.checks import MAX_INT, check_int, flag
+from jjq.base.checks import MAX_INT, check_bool, check_int
 from jjq.errors import InvalidArgument
 from jjq.history.continuation import CopiedPartition
 from jjq.history.swap_record import BackdatedRange
@@ -53,7 +53,7 @@ def begin_copy(call: FlightCall, topic_id: Any, copied: Any, removed: Any = None
             )
         )
     draft.begin_copy(
-        copied_ranges, None if removed is None else check_int(removed, "removed"), flag(is_strict, "is_strict")
+        copied_ranges, None if removed is None else check_int(removed, "removed"), check_bool(is_strict, "is_strict")
     )
 
 
@@ -67,7 +67,7 @@ def note_backdated(call: FlightCall, topic_id: Any, spans: Any, if_carried: Any 
         if len(numbers) != len(BackdatedRange._fields):
             raise InvalidArgument("spans must be a list of partition, start, end")
         ranges.append(BackdatedRange(*numbers))
-    draft.note_backdated(ranges, flag(if_carried, "if_carried"))
+    draft.note_backdated(ranges, check_bool(if_carried, "if_carried"))
 
 
 @action
@@ -129,7 +129,9 @@ def keep_offsets(call: FlightCall, topic_id: Any) -> None:
 @action
 def set_following(call: FlightCall, topic_id: Any, subscriber: Any, follows: Any) -> None:
     """Let a replacement move a subscriber to the new topic, or undo that."""
-    call.topic("subscriber.use", topic_id).set_following(check_name(subscriber, "subscriber"), flag(follows, "follows"))
+    call.topic("subscriber.use", topic_id).set_following(
+        check_name(subscriber, "subscriber"), check_bool(follows, "follows")
+    )
 
 
 @action
@@ -152,7 +154,7 @@ def namespaces(call: FlightCall) -> list[str]:
 def set_namespace(call: FlightCall, name: Any, declared: Any) -> bool:
     """Declare a namespace, or undo that."""
     call.caller.authorize("namespace.alter", f"{check_name(name, 'topic')}.*")
-    return call.store.create_namespace(name) if flag(declared, "declared") else call.store.delete_namespace(name)
+    return call.store.create_namespace(name) if check_bool(declared, "declared") else call.store.delete_namespace(name)
 
 
 @action

@@ -12,10 +12,10 @@ from pyarrow import flight
 
 from jjq import wire
 from jjq.access.objects import CHUNK_BYTES, record_of
-from jjq.base.checks import short_repr, size_of
-from jjq.columns.buffers import binaries
+from jjq.base.checks import estimate_bytes, short_repr
+from jjq.columns.buffers import binary_array
 from jjq.columns.headers import check_headers
-from jjq.columns.schema import RAW
+from jjq.columns.schema import RAW_SCHEMA
 from jjq.errors import InvalidArgument
 from jjq.server.flight.actions import FlightCall, action
 from jjq.server.flight.sessions import raise_unknown_outcome
@@ -39,7 +39,9 @@ def push(call: FlightCall, fields: Mapping[str, Any], messages: Iterator[pa.Buff
     call.store.check_open(write=True)
     value, headers = record_of(topic, b"", record["value"], check_headers(record["headers"]))
     settings = call.state.settings
-    check_limit("the object's record", size_of(list(record.values())), settings.max_record_bytes, "max_record_bytes")
+    check_limit(
+        "the object's record", estimate_bytes(list(record.values())), settings.max_record_bytes, "max_record_bytes"
+    )
     session = call.state.sessions.get(str(fields.get("session")), call.caller.name)
     with session, internals(call.store).upload() as upload:
         for message in messages:
@@ -79,12 +81,12 @@ def read(call: FlightCall, digest: object) -> tuple[pa.Schema, Iterator[pa.Recor
                 objects.check_readable(call.store, call.caller, checked_digest)
                 if call.state.stopping:
                     raise flight.FlightUnavailableError("the broker is stopping")
-                yield pa.RecordBatch.from_arrays([binaries([chunk])], schema=RAW)
+                yield pa.RecordBatch.from_arrays([binary_array([chunk])], schema=RAW_SCHEMA)
 
     batch_iterator = batches()
     # If the client disconnects before the generator starts, its `with` never closes the stream.
     weakref.finalize(batch_iterator, stream.close)
-    return RAW, batch_iterator
+    return RAW_SCHEMA, batch_iterator
 
 
 @action

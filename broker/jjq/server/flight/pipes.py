@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from jjq.base.checks import flag
+from jjq.base.checks import check_bool
 from jjq.server.flight.actions import FlightCall, action, check_object
 from jjq.server.operations import pipes as operations
 
@@ -15,7 +15,7 @@ def create_pipe(
 ) -> dict[str, Any]:
     """Create a pipe. `settings` has its source, its target and the other arguments of `Store.create_pipe`."""
     options = check_object(settings, "settings")
-    return operations.create_pipe(call.store, call.caller, options, name, start, flag(exist_ok, "exist_ok"))
+    return operations.create_pipe(call.store, call.caller, options, name, start, check_bool(exist_ok, "exist_ok"))
 
 
 @action
@@ -26,7 +26,7 @@ def pipes(call: FlightCall) -> list[dict[str, Any]]:
 @action
 def pause_pipe(call: FlightCall, name: Any, paused: Any, skip: Any = False) -> None:
     """Pause or resume a pipe."""
-    operations.find_pipe(call.store, call.caller, name, "pipe.pause" if flag(paused, "paused") else "pipe.resume")
+    operations.find_pipe(call.store, call.caller, name, "pipe.pause" if check_bool(paused, "paused") else "pipe.resume")
     if paused:
         call.store.pause_pipe(name)
     else:
@@ -48,7 +48,7 @@ def alter_pipe(call: FlightCall, name: Any, settings: Any) -> dict[str, Any]:
 def rebuild_pipe(call: FlightCall, name: Any, settings: Any, accept_loss: Any = False) -> None:
     """Start a rebuild. The action `pipes` shows its progress."""
     changes = check_object(settings, "settings")
-    operations.rebuild_pipe(call.store, call.caller, name, changes, flag(accept_loss, "accept_loss"))
+    operations.rebuild_pipe(call.store, call.caller, name, changes, check_bool(accept_loss, "accept_loss"))
 
 
 @action

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from jjq.api.topic import Topic
-from jjq.base.checks import MAX_INT, check_int, flag, short_repr
+from jjq.base.checks import MAX_INT, check_bool, check_int, short_repr
 from jjq.columns.schema import MAX_COLUMNS
 from jjq.errors import InvalidArgument
 from jjq.model import Slice, segment_to_json
@@ -41,7 +41,7 @@ def plan(
 ) -> list[Any]:
     """Split a range into slices: `partition, start, end, lineage, bytes`, and with `files` the sealed segment."""
     slices = call.topic("read", topic_id).plan(partition, start, end, lineage, skip_lost=skip_lost)
-    return [_pack_slice(log_slice, flag(files, "files")) for log_slice in slices]
+    return [_pack_slice(log_slice, check_bool(files, "files")) for log_slice in slices]
 
 
 @action
@@ -50,7 +50,7 @@ def plan_all(call: FlightCall, topic_id: Any, ranges: Any, files: bool = False) 
     topic = call.topic("read", topic_id)
     plans = topic.reader.plan_all(_check_ranges(topic, ranges, "start", "its lineage", "end", "its lineage"))
     return [
-        None if slices is None else [_pack_slice(log_slice, flag(files, "files")) for log_slice in slices]
+        None if slices is None else [_pack_slice(log_slice, check_bool(files, "files")) for log_slice in slices]
         for slices in plans
     ]
 
@@ -62,7 +62,7 @@ def within(call: FlightCall, topic_id: Any, ranges: Any, since: Any, until: Any,
     since_us = check_int(since, "since", -MAX_INT)
     until_us = check_int(until, "until", -MAX_INT)
     return [
-        _pack_slice(log_slice, flag(files, "files"))
+        _pack_slice(log_slice, check_bool(files, "files"))
         for log_slice in topic.reader.within(_plan_ranges(topic, ranges), since_us, until_us)
     ]
 
@@ -80,7 +80,7 @@ def bounds(call: FlightCall, topic_id: Any, ranges: Any, columns: Any, batches: 
     return [
         [partition, start, end, [None if column is None else list(column) for column in statistics]]
         for partition, start, end, statistics in internals(call.store).column_bounds(
-            topic, _plan_ranges(topic, ranges), names, batches=flag(batches, "batches")
+            topic, _plan_ranges(topic, ranges), names, batches=check_bool(batches, "batches")
         )
     ]
 

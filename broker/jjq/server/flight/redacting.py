@@ -9,7 +9,7 @@ from typing import Any
 
 from jjq.api.backend import RedactionStep
 from jjq.api.redaction import check_request
-from jjq.base.checks import flag
+from jjq.base.checks import check_bool
 from jjq.errors import InvalidArgument
 from jjq.server.auth.guard import PERMISSION_FOR
 from jjq.server.flight.actions import FlightCall, action
@@ -47,7 +47,7 @@ def redact(
 
     def start() -> _Redaction:
         call.caller.require(PERMISSION_FOR["topic.redact"], name)
-        is_count = flag(only_count, "only_count")
+        is_count = check_bool(only_count, "only_count")
         steps = internals(call.store).redact(name, where, columns, is_count)
         if not is_count:
             call.caller.audit("topic.redact", name, columns=columns)

@@ -9,7 +9,7 @@ from jjq import wire
 from jjq.access import outcomes
 from jjq.api.produce.received import append_topics, format_of, rows_request
 from jjq.api.topic import Topic
-from jjq.base.checks import check_int, size_of
+from jjq.base.checks import check_int, estimate_bytes
 from jjq.errors import InvalidArgument, JjqError, StoreError, TopicDeleted
 from jjq.format.requests import MorePartitions, TopicAppend
 from jjq.server.flight.actions import FlightCall, report_error
@@ -83,7 +83,7 @@ def _append(call: FlightCall, producer: bytes, entries: list[_TopicRows], *, is_
     writes = [TopicAppend(entry.topic_id, entry.name, [], entry.partition_count) for entry in entries]
     all_receipts: list[dict[int, tuple[int, int]]] = [{} for _ in entries]
     for entry, write, receipts in zip(entries, writes, all_receipts, strict=True):
-        with write.keeping_error():
+        with write.recording_error():
             if is_resent and not in_cluster:  # in a cluster, the append finds its own receipts
                 receipts.update(_find_receipts(call, producer, entry))
             unwritten_rows = {
@@ -96,7 +96,7 @@ def _append(call: FlightCall, producer: bytes, entries: list[_TopicRows], *, is_
     append_topics(checked_writes)
     for entry, write, receipts in zip(entries, writes, all_receipts, strict=True):
         if is_resent and in_cluster and isinstance(write.error, JjqError):
-            with write.keeping_error():
+            with write.recording_error():
                 if not isinstance(write.error, TopicDeleted):  # it says nothing about the attempt on the other broker
                     raise outcomes.as_unknown_error(write.error)
                 # A replaced topic accepts no more appends, so a search is conclusive.
@@ -106,7 +106,7 @@ def _append(call: FlightCall, producer: bytes, entries: list[_TopicRows], *, is_
             write.requests = [
                 (partition, request) for partition, request in write.requests if partition not in receipts
             ]
-            write.blame_unwritten()
+            write.fail_unwritten()
         if not isinstance(write.error, JjqError):
             continue
         is_outage = in_cluster and isinstance(write.error, StoreError) and write.error.outcome == "unknown"
@@ -137,7 +137,7 @@ def _prepare_write(call: FlightCall, producer: bytes, entry: _TopicRows, write: 
     limit = call.state.settings.max_record_bytes
     size = sum(
         [
-            size_of(cell)
+            estimate_bytes(cell)
             for columns in entry.rows_by_partition.values()
             for column in columns
             for cell in column or ()

@@ -18,7 +18,7 @@ from pyarrow import flight
 from jjq import wire
 from jjq.base.checks import short_repr
 from jjq.errors import Forbidden, InvalidArgument, JjqError, StoreClosed, Unauthorized
-from jjq.format.codec import tight
+from jjq.format.codec import compact_slice
 from jjq.server.auth.guard import Guard
 from jjq.server.counters import ConcurrencyLimit, RequestCounters
 from jjq.server.flight import (  # noqa: F401
@@ -330,7 +330,7 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
 
     def _stream_batches(self, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         with self._count_request("do_get_batches"):
-            yield from map(tight, batches)
+            yield from map(compact_slice, batches)
 
     def do_put(
         self,

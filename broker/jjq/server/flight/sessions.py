@@ -19,7 +19,7 @@ from typing import Any, NoReturn, Protocol, TypeVar
 
 from pyarrow import flight
 
-from jjq.base.checks import check_int, size_of
+from jjq.base.checks import check_int, estimate_bytes
 from jjq.errors import BrokerUnavailable, Forbidden, InvalidArgument, JjqError, StoreClosed, StoreError, TooManyRequests
 from jjq.wire import flag_as_settled
 
@@ -171,7 +171,7 @@ class FlightSession:
         size = _RESPONSE_BYTES
         try:
             value = response.value = (fallback or act)()
-            size += size_of(value)
+            size += estimate_bytes(value)
             return value
         except BaseException as error:
             response.error = error
@@ -179,7 +179,7 @@ class FlightSession:
                 flag_as_settled(error)
             # Cache a copy: the original's traceback keeps the request data alive.
             response.error = copy.copy(error)
-            size += _ERROR_BYTES + size_of([*map(str, error.args), getattr(error, "details", None)])
+            size += _ERROR_BYTES + estimate_bytes([*map(str, error.args), getattr(error, "details", None)])
             raise
         finally:
             with self._mutex:

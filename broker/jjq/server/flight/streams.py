@@ -15,9 +15,9 @@ from jjq import wire
 from jjq.access import outcomes
 from jjq.api.produce.received import append, append_to_partitions, append_value
 from jjq.api.topic import Topic
-from jjq.base.checks import check_int, counted, flag, short_repr
+from jjq.base.checks import check_bool, check_int, counted, short_repr
 from jjq.columns.evolution import can_represent
-from jjq.columns.schema import RAW
+from jjq.columns.schema import RAW_SCHEMA
 from jjq.columns.views import buffer_bytes
 from jjq.errors import InvalidArgument, JjqError, SchemaMismatch, TopicDeleted
 from jjq.format.projection import output_schema
@@ -57,7 +57,7 @@ def plan_read(call: FlightCall, descriptor: flight.FlightDescriptor) -> tuple[pa
     name = options.pop("topic", None)
     topic_id = options.pop("topic_id", None)
     topic = call.topic_by_name("read", name) if topic_id is None else call.topic("read", topic_id)
-    sharded = flag(options.pop("sharded", False), "sharded")
+    sharded = check_bool(options.pop("sharded", False), "sharded")
     unknown_options = [option for option in options if option not in _READ_OPTIONS]
     if unknown_options:
         raise InvalidArgument(f"unknown read option {unknown_options[0]!r}; expected {', '.join(_READ_OPTIONS)}")
@@ -103,7 +103,7 @@ def _refuse_if_stopping(call: FlightCall) -> None:
 
 def check_columns(topic: Topic, schema: pa.Schema) -> None:
     """Require distinct columns of the topic. Others would be filled with nulls, without a memory bound."""
-    types = {field.name: field.type for field in (RAW if topic.schema is None else topic.schema)}
+    types = {field.name: field.type for field in (RAW_SCHEMA if topic.schema is None else topic.schema)}
     bad_field = next(
         (field for field in schema if field.name not in types or not can_represent(types.pop(field.name), field.type)),
         None,

@@ -16,7 +16,7 @@ from jjq import wire
 from jjq.api.consume.pubsub import Message, PubSub
 from jjq.api.consume.subscriber import Credit, Subscriber
 from jjq.api.topic import Topic
-from jjq.base.checks import check_int, flag, short_repr
+from jjq.base.checks import check_bool, check_int, short_repr
 from jjq.errors import InvalidArgument, JjqError, StoreClosed, SubscriberNotFound, TopicNotFound
 from jjq.model import TAKE_BYTES, LogPosition, Record
 from jjq.server.flight.actions import FlightCall, action, check_strings
@@ -300,7 +300,9 @@ def follow(
 
     def create() -> FollowHandle:
         own_topic = call.store.topic_by_id(topic.id)  # a fetcher needs its own handle
-        return FollowHandle(call, own_topic, _parse_positions(places), columns, flag(new_partitions, "new_partitions"))
+        return FollowHandle(
+            call, own_topic, _parse_positions(places), columns, check_bool(new_partitions, "new_partitions")
+        )
 
     with waiting_slot(call, timeout) as seconds:
         follower = call.require_session().handle(handle, FollowHandle, create)

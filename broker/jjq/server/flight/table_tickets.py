@@ -11,11 +11,11 @@ import pyarrow as pa
 
 from jjq import wire
 from jjq.api.topic import Topic
-from jjq.base.checks import MAX_INT, check_int, flag, short_repr
+from jjq.base.checks import MAX_INT, check_bool, check_int, short_repr
 from jjq.columns.schema import MAX_COLUMNS
 from jjq.errors import InvalidArgument, TopicDeleted
 from jjq.format.projection import output_schema
-from jjq.model import NOW, TablePart, TableRead, check_named
+from jjq.model import NOW, TablePart, TableRead, check_name_is_current
 from jjq.scans.change_feed import check_feed, feed_schema
 from jjq.scans.feed_commits import MAX_PAGE
 from jjq.scans.lookups import current_rows
@@ -44,14 +44,14 @@ def look_up(
     metadata_names = topic.check_metadata(check_strings(metadata, "metadata"))
     try:
         rows = current_rows(
-            topic, record_keys, check_strings(columns, "columns"), metadata_names, skip=flag(skip, "skip")
+            topic, record_keys, check_strings(columns, "columns"), metadata_names, skip=check_bool(skip, "skip")
         )
     except TopicDeleted:  # the cached handle may only have an outdated name
         return None
     is_current = topic.name == name and topic.schema_version == schema_version
     if not is_current or sum(map(pa.ipc.get_record_batch_size, rows.batches)) > MAX_REPLY_BYTES:
         return None
-    check_named(topic.id, topic.name)
+    check_name_is_current(topic.id, topic.name)
     schema = output_schema(rows.user_schema, rows.metadata)
     return b"".join([schema.serialize(), *(batch.serialize() for batch in rows.batches)])
 
@@ -96,7 +96,7 @@ def feed_versions(
     else:
         after = check_int(after, "after", -1)
     count = min(check_int(count, "count"), MAX_PAGE)
-    return topic.feed_versions(after, count, flag(record, "record"), flag(times, "times"))
+    return topic.feed_versions(after, count, check_bool(record, "record"), check_bool(times, "times"))
 
 
 @action
@@ -122,13 +122,13 @@ def read(call: FlightCall, ticket: Mapping[str, Any]) -> tuple[pa.Schema, Iterat
     tasks = [_parse_scan_task(topic, fields) for fields in check_list(ticket.get("parts"), "parts")]
     topic.check_partitions([task.partition for task in tasks])
     if any(task.end == NOW for task in tasks):  # only a planned read may finish on a replaced topic
-        check_named(topic.id, topic.name)
+        check_name_is_current(topic.id, topic.name)
     metadata = topic.check_metadata(check_strings(ticket.get("metadata"), "metadata"))
-    skip = flag(ticket.get("skip", False), "skip")
-    unfiltered = flag(ticket.get("unfiltered", False), "unfiltered")
-    deletes = flag(ticket.get("deletes", False), "deletes")
-    records = flag(ticket.get("records", False), "records")
-    changes = flag(ticket.get("changes", False), "changes")
+    skip = check_bool(ticket.get("skip", False), "skip")
+    unfiltered = check_bool(ticket.get("unfiltered", False), "unfiltered")
+    deletes = check_bool(ticket.get("deletes", False), "deletes")
+    records = check_bool(ticket.get("records", False), "records")
+    changes = check_bool(ticket.get("changes", False), "changes")
     target_bytes = min(check_int(ticket.get("target_bytes", MAX_TARGET_BYTES), "target_bytes", 1), MAX_TARGET_BYTES)
     is_range = all(task.keys is None and [end for _, end in task.spans] in ([], [task.end]) for task in tasks)
     where = ticket.get("where")

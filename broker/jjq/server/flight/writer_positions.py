@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from jjq.base.checks import list_of
+from jjq.base.checks import check_list
 from jjq.model import check_name
 from jjq.server.flight.actions import FlightCall, action
 from jjq.server.operations.internals import writer_positions
@@ -35,7 +35,7 @@ def writer_removals(call: FlightCall, writer_id: Any) -> list[Any]:
 def subscriber_owners(call: FlightCall, subscribers: Any) -> list[Any]:
     """List the writers of some subscribers, with their offsets in the topics that the caller may read."""
     names = [
-        check_name(name, "subscriber") for name in list_of(subscribers, str, "subscribers must be a list of names")
+        check_name(name, "subscriber") for name in check_list(subscribers, str, "subscribers must be a list of names")
     ]
     owners = []
     for owner in writer_positions(call.store).owners(names):

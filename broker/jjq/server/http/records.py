@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from jjq.api.topic import Topic
-from jjq.base.clock import EARLIEST_US, LATEST_US, iso, parse_instant
+from jjq.base.clock import EARLIEST_US, LATEST_US, format_iso, parse_instant
 from jjq.columns.json_values import decode_base64
 from jjq.errors import InvalidArgument, SchemaMismatch
 from jjq.model import Position, Record
@@ -21,7 +21,7 @@ _POSITIONS = re.compile(r"\d{1,4}:\d{1,19}(?:,\d{1,4}:\d{1,19})*")
 def format_instant(us: int | None) -> str | None:
     if us is None:
         return None
-    return iso(us) if EARLIEST_US <= us <= LATEST_US else f"{us} us"
+    return format_iso(us) if EARLIEST_US <= us <= LATEST_US else f"{us} us"
 
 
 def record_json(record: Record) -> dict[str, Any]:

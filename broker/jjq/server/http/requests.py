@@ -17,7 +17,7 @@ from starlette.responses import Response
 
 from jjq.access.by_name import by_name
 from jjq.api.topic import Topic
-from jjq.base.checks import unique
+from jjq.base.checks import reject_duplicate_keys
 from jjq.server.auth.guard import Caller
 from jjq.server.http import tickets
 from jjq.server.http.bodies import Body, check_body, parse_json
@@ -303,7 +303,7 @@ def _classify_write(size: int) -> None:
 
 
 def _parse_body(data: bytes, model: type[Body]) -> Any:
-    document = parse_json(data, unique) if data.strip() else {}  # curl sends no body by default
+    document = parse_json(data, reject_duplicate_keys) if data.strip() else {}  # curl sends no body by default
     check_body(document, model)
     return document
 

@@ -18,13 +18,13 @@ import pyarrow as pa
 
 from jjq.access import append
 from jjq.api.topic import Topic
-from jjq.base.background import overlapped
+from jjq.base.background import map_concurrently
 from jjq.base.blocking import WouldBlock, before_blocking, without_blocking
 from jjq.base.clock import LATEST_US
 from jjq.columns.headers import headers_size
 from jjq.errors import JjqError, RecordTooLarge
 from jjq.format.requests import Append
-from jjq.format.sequences import ID_BITS, REMEMBERED, Sequenced, StaleEpoch, UnknownProducer
+from jjq.format.sequences import ID_BITS, REMEMBERED_BATCHES, ProducerSequence, StaleEpoch, UnknownProducer
 from jjq.server.auth.guard import PERMISSION_FOR
 from jjq.server.kafka import configs, rows
 from jjq.server.kafka.codes import Code, KafkaError, ProtocolError
@@ -79,7 +79,7 @@ class _ReceivedBatch(NamedTuple):
     topic: Topic
     partition: int
     batch: OpenedBatch
-    sequenced: Sequenced | None
+    sequenced: ProducerSequence | None
     budget: DecodeBudget
     reply: Reply
 
@@ -125,7 +125,7 @@ class ProduceGroup:
     @property
     def wants_more(self) -> bool:
         """Whether to read requests that have arrived meanwhile. An idempotent producer has only a few in flight."""
-        return len(self.replies) < REMEMBERED and self._has_room and not self._has_begun
+        return len(self.replies) < REMEMBERED_BATCHES and self._has_room and not self._has_begun
 
     @property
     def topics(self) -> set[Topic]:
@@ -333,7 +333,7 @@ class ProduceGroup:
         by_topic = self._unanswered_by_topic()
         # A shared store sends the first topic at once, and the concurrent others in one more round trip.
         is_concurrent = len(by_topic) > 2 and not self._client.state.is_local
-        map_topics = overlapped if is_concurrent else map
+        map_topics = map_concurrently if is_concurrent else map
         list(map_topics(lambda writes: self._append_to_topic(writes, may_block), by_topic.values()))
 
     async def write_shared(self) -> bool:
@@ -433,7 +433,7 @@ class ProduceGroup:
             offset += count
 
     def _refuse_batch(
-        self, name: str, reply: Reply, batch: Sequenced | None, error: KafkaError, *, exists: bool = True
+        self, name: str, reply: Reply, batch: ProducerSequence | None, error: KafkaError, *, exists: bool = True
     ) -> None:
         client = self._client
         partition = reply["index"]

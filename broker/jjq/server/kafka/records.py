@@ -15,7 +15,7 @@ from typing import NamedTuple
 import pyarrow as pa
 from crc32c import crc32c
 
-from jjq.format.sequences import ID_BITS, Sequenced
+from jjq.format.sequences import ID_BITS, ProducerSequence
 from jjq.server.kafka import record_arrays
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.compression import check_size, decompress
@@ -101,11 +101,11 @@ def _headers_to_lists(column: pa.ListArray) -> list[Headers | None] | None:
     return [pairs[start - bounds[0] : end - bounds[0]] if valid else None for (start, end), valid in ranges]
 
 
-def sequence_of(data: bytes | None) -> Sequenced | None:
+def sequence_of(data: bytes | None) -> ProducerSequence | None:
     """The producer and sequence number of a batch that may be invalid, or None without idempotence."""
     if not data or len(data) < _BATCH_OVERHEAD:
         return None
-    sequence = Sequenced(*_HEADER.unpack_from(data, _PREFIX.size)[4:7])
+    sequence = ProducerSequence(*_HEADER.unpack_from(data, _PREFIX.size)[4:7])
     return sequence if sequence.producer >= 0 else None
 
 

@@ -35,7 +35,7 @@ def _encode_delete(topic: Topic, key_format: KeyFormat | None, key: bytes | None
         reason = "a null value is a delete, which needs a key"
     else:
         try:
-            return encode_json(key_format.columns_of(key, topic.schema) | {DELETED: True})
+            return encode_json(key_format.decode_key(key, topic.schema) | {DELETED: True})
         except ValueError as error:
             reason = f"{short_repr(key)} is not a key of the columns {', '.join(topic.key or ())}: {error}"
     raise KafkaError(Code.INVALID_RECORD, f"record {index}: {reason}", index)

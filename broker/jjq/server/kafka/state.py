@@ -15,7 +15,7 @@ from typing import NamedTuple
 from jjq.api.topic import Topic
 from jjq.base.urls import is_loopback
 from jjq.errors import Forbidden, JjqError, Unauthorized
-from jjq.format.sequences import Sequenced
+from jjq.format.sequences import ProducerSequence
 from jjq.model import PartitionOffsets, TopicOffsets, TopicRow
 from jjq.server.auth.guard import ANY, Caller, Guard
 from jjq.server.counters import RequestCounters
@@ -216,8 +216,8 @@ class FailedBatches(NamedTuple):
     A producer retries from its oldest pending batch, so any before `first` were stored elsewhere or given up.
     """
 
-    first: Sequenced
-    last: Sequenced
+    first: ProducerSequence
+    last: ProducerSequence
 
 
 @dataclass(eq=False, slots=True)

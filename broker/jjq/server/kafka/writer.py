@@ -75,7 +75,7 @@ class SharedWriter:
         record_batch_work(0)
         while requests:
             write = TopicAppend(topic.id, topic.name, requests, 0)
-            with write.keeping_error():
+            with write.recording_error():
                 internals(self._store).append(topic, requests)
             if write.error is None:
                 return

@@ -8,8 +8,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jjq.api.topic import Topic
-from jjq.columns.frames import is_variable, longest
-from jjq.columns.schema import MAX_COLUMNS, NO_LIST_VIEWS, RAW, match_names
+from jjq.columns.frames import is_variable_width, longest_value_bytes
+from jjq.columns.schema import MAX_COLUMNS, NO_LIST_VIEWS, RAW_SCHEMA, match_names
 from jjq.columns.views import buffer_bytes, is_view, view_lengths
 from jjq.errors import InvalidArgument
 from jjq.server.operations.limits import check_limit
@@ -42,7 +42,7 @@ def check_batch(batch: pa.RecordBatch, max_record_bytes: int, max_request_bytes:
 def check_rows(topic: Topic, batch: pa.RecordBatch | pa.Table) -> None:
     """Check the size of a validated batch after widening its types and filling missing columns with nulls."""
     size = batch.num_rows * _ROW_BYTES
-    user_schema = RAW if topic.schema is None else topic.schema
+    user_schema = RAW_SCHEMA if topic.schema is None else topic.schema
     indexes = {name: i for i, name in enumerate(match_names(batch.schema.names, user_schema.names))}
     for field in user_schema:
         i = indexes.get(field.name, -1)
@@ -51,7 +51,7 @@ def check_rows(topic: Topic, batch: pa.RecordBatch | pa.Table) -> None:
 
 
 def _max_length(column: Any) -> int:
-    return int(pc.max(view_lengths(column)).as_py() or 0) if is_view(column.type) else longest(column)
+    return int(pc.max(view_lengths(column)).as_py() or 0) if is_view(column.type) else longest_value_bytes(column)
 
 
 def _plain_bytes(column: Any) -> int:
@@ -77,7 +77,7 @@ def _plain_bytes(column: Any) -> int:
 def _dictionary_bytes(column: Any) -> int:
     values = column.dictionary
     kind = values.type
-    if is_variable(kind) or is_view(kind):
+    if is_variable_width(kind) or is_view(kind):
         lengths = view_lengths(values) if is_view(kind) else pc.binary_length(values)
         return int(pc.sum(lengths.take(column.indices).cast(pa.int64())).as_py() or 0)
     is_ = pa.types

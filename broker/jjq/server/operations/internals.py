@@ -294,7 +294,7 @@ def listen_to(store: Store, partitions: Callable[[], Collection[PartitionKey]]) 
 
 def physical_schema(topic: Topic, version: int) -> Any:
     """The stored columns of one of a topic's schema versions."""
-    return context_of(topic).metadata(topic.id).physical(version)
+    return context_of(topic).metadata(topic.id).physical_schema(version)
 
 
 def stabilize_offsets(store: Store, topics: Iterable[Topic]) -> None:

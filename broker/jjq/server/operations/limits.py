@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from jjq.api.produce.received import check_limit as check_limit
-from jjq.base.checks import byte_limit
+from jjq.base.checks import check_byte_limit
 from jjq.columns import records
 from jjq.errors import JjqError
 from jjq.model import Record
@@ -18,7 +18,7 @@ MAX_RECORDS = RESPONSE_BYTES // _POSITION_BYTES
 
 def response_bytes(max_bytes: Any) -> int:
     """Validate a client's `max_bytes` and cap it at the response limit."""
-    return min(byte_limit(max_bytes, "max_bytes"), RESPONSE_BYTES)
+    return min(check_byte_limit(max_bytes, "max_bytes"), RESPONSE_BYTES)
 
 
 def bytes_of(record: Record) -> int:

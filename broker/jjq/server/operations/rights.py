@@ -9,7 +9,7 @@ from typing import Any
 
 from jjq.api.consume.channel import Channel
 from jjq.api.topic import Topic
-from jjq.base.checks import flag
+from jjq.base.checks import check_bool
 from jjq.errors import Forbidden, TopicDeleted
 from jjq.history.run_ids import RunId
 from jjq.history.versions import ANY_VERSION, Version
@@ -129,7 +129,7 @@ def revert_topic(store: Store, caller: Caller, name: Any, force: Any) -> Topic:
     return internals(store).revert_topic(
         store,
         check_name(name, "topic"),
-        flag(force, "force"),
+        check_bool(force, "force"),
         lambda old_topic: check_former_name(caller, "topic.revert", old_topic),
     )
 

@@ -14,7 +14,7 @@ import pyarrow.compute as pc
 
 from jjq.api.topic import Topic
 from jjq.columns.records import METADATA, to_records
-from jjq.columns.schema import RAW
+from jjq.columns.schema import RAW_SCHEMA
 from jjq.errors import JjqError
 from jjq.model import Record, Slice
 from jjq.scans.backdated import OffsetInterval
@@ -129,7 +129,7 @@ class _TextScan:
 
     def _read(self, slices: list[Slice]) -> Iterator[tuple[pa.Array, pa.RecordBatch]]:
         """Yield the timestamps and the matching rows of each batch."""
-        user_schema = RAW if self._topic.schema is None else self._topic.schema
+        user_schema = RAW_SCHEMA if self._topic.schema is None else self._topic.schema
         for batch in filter(len, self._topic.reader.read(slices, user_schema, METADATA, _BATCH_BYTES)):
             metadata = dict(zip(METADATA, batch.columns[len(user_schema) :], strict=True))
             columns = [*batch.columns[: len(user_schema)], metadata["_key"], metadata["_headers"]]

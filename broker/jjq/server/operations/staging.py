@@ -13,9 +13,9 @@ from jjq.access.partitioning import check_route, with_declared_keys
 from jjq.api.topic import Topic
 from jjq.base.checks import short_repr
 from jjq.columns.declared_key import DELETED
-from jjq.columns.schema import SYSTEM_FIELDS, physical
+from jjq.columns.schema import SYSTEM_FIELDS, physical_schema_of
 from jjq.errors import InvalidArgument, StagedFileMissing
-from jjq.model import MergingFile, StagedFile, StagedRows, check_named, is_hidden, visible_name
+from jjq.model import MergingFile, StagedFile, StagedRows, check_name_is_current, is_hidden, visible_name
 from jjq.server.auth.guard import PERMISSION_FOR, Caller
 from jjq.server.operations.internals import internals, store_time_us
 from jjq.server.operations.rights import check_may_write_as
@@ -28,7 +28,7 @@ _CLOCK_ERROR_US = 5 * 10**6
 def check_target(topic: Topic, file: StagedFile) -> None:
     """Check that a file belongs to the topic for which the caller was authorized."""
     if is_hidden(topic.name) and topic.successor_row() is None:
-        check_named(topic.id, topic.name)
+        check_name_is_current(topic.id, topic.name)
     if not topic.row.stands_for(file.topic_id) or visible_name(topic.name) != visible_name(file.topic):
         raise InvalidArgument(f"file {file.uuid} was not staged for topic {short_repr(file.topic)}")
     topic.check_partition(file.partition)
@@ -43,7 +43,7 @@ def _check_inline_rows(topic: Topic, rows: StagedRows, now_us: int) -> None:
     """Apply a stage's rules to valid rows that come in a commit request, since no broker may have seen them."""
     if rows.schema_version != topic.schema_version:
         raise StagedFileMissing(f"topic {topic.name!r} has changed since these rows were staged; write them again")
-    batch = pa.ipc.read_record_batch(pa.py_buffer(rows.data), physical(topic.schema))
+    batch = pa.ipc.read_record_batch(pa.py_buffer(rows.data), physical_schema_of(topic.schema))
     topic.check_records(batch.columns[1:], topic.config.max_record_bytes)
     age_us = now_us - rows.min_ts, now_us - rows.max_ts
     is_valid = topic.config.timestamps != "broker" or (age_us[0] <= _MAX_AGE_US and age_us[1] >= -_CLOCK_ERROR_US)

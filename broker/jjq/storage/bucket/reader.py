@@ -18,15 +18,15 @@ from pathlib import Path
 
 import pyarrow as pa
 
-from jjq.base.background import Task, overlapped
+from jjq.base.background import BackgroundCall, map_concurrently
 from jjq.base.shortages import USE_TEMPORARY
 from jjq.errors import DamagedSegment
 from jjq.format import codec as fmt
 from jjq.format import flatbuffers, layout
-from jjq.format.layout import Columns
+from jjq.format.layout import FieldNumbers
 from jjq.format.sealed import BATCH_SUMMARIES, MAGIC, SealedReader, unpack_summaries
 from jjq.format.shifted_arrays import find_damage
-from jjq.format.stream import damaged
+from jjq.format.stream import segment_damage_error
 from jjq.model import Segment, Slice
 from jjq.storage.bucket.object_store import ObjectFile, ObjectStore
 from jjq.storage.bucket.packs import locate_member
@@ -47,15 +47,15 @@ SLICES_AHEAD = 8
 _FILES_AHEAD = 4  # this many files are opened in advance, whatever their size
 
 OpenFile = Callable[[Slice, Segment], SealedReader]
-_Run = tuple[int, Columns | None]  # a run's number, and the columns that are fetched of it
+_Run = tuple[int, FieldNumbers | None]  # a run's number, and the columns that are fetched of it
 
 
 class _RunFetch:
     """The requests for ascending ranges of an object. They start at once."""
 
-    def __init__(self, read: Callable[[int, int], pa.Buffer], ranges: Sequence[layout.Range]) -> None:
+    def __init__(self, read: Callable[[int, int], pa.Buffer], ranges: Sequence[layout.ByteRange]) -> None:
         self._starts = [start for start, _ in ranges]
-        self.tasks = [Task(partial(read, start, end - start)) for start, end in ranges]
+        self.tasks = [BackgroundCall(partial(read, start, end - start)) for start, end in ranges]
         self.bytes = sum(end - start for start, end in ranges)
 
     def read(self, position: int, length: int) -> pa.Buffer:
@@ -82,11 +82,11 @@ class ColdReader(SealedReader):
         self._fetches: OrderedDict[_Run, _RunFetch] = OrderedDict()  # least recently used first
         self._finished_run: _Run | None = None
         # The run, end and columns of the last read-ahead.
-        self._last_read_ahead: tuple[int, int, Columns | None] | None = None
-        self._latest_batch: tuple[int, Columns | None, pa.RecordBatch] | None = None  # an uncompressed batch
+        self._last_read_ahead: tuple[int, int, FieldNumbers | None] | None = None
+        self._latest_batch: tuple[int, FieldNumbers | None, pa.RecordBatch] | None = None  # an uncompressed batch
         self.is_exhausted = False  # whether the latest scan has reached the end of the file
         # A cache can limit the read-ahead of large batches. It gets this file, a batch's number and the columns.
-        self.may_prefetch: Callable[[ColdReader, int, Columns | None], bool] | None = None
+        self.may_prefetch: Callable[[ColdReader, int, FieldNumbers | None], bool] | None = None
         self._check_size(self._file.size)
         is_small = segment.length <= (_SMALL_MEMBER_BYTES if locate_member(segment.key) else layout.SMALL_FILE_BYTES)
         self._tail_position = 0 if is_small else segment.length - _TAIL_BYTES
@@ -97,28 +97,28 @@ class ColdReader(SealedReader):
         self._summaries = unpack_summaries(self.footer_metadata().get(BATCH_SUMMARIES))
         if len(self._summaries) != len(self):  # older files describe a batch only in its head
             self._summaries = []
-            deque(overlapped(self._try_head, range(len(self))), maxlen=0)
+            deque(map_concurrently(self._try_head, range(len(self))), maxlen=0)
 
     def _file_head(self, schema: pa.Schema | None, tail: bytes) -> bytes:
         if schema is not None:
             expected_head = MAGIC + fmt.stream_head(schema)
             if fmt.crc32c(tail, fmt.crc32c(expected_head)) == self.segment.meta_crc:
                 return expected_head  # saves a request
-        start = bytes(self._range(0, min(_TAIL_BYTES, self.segment.length)))
+        start = bytes(self._read_range(0, min(_TAIL_BYTES, self.segment.length)))
         length = min(len(MAGIC) + 8 + flatbuffers.metadata_length(start[len(MAGIC) :]), self.segment.length)
-        return start[:length] if length <= len(start) else bytes(self._range(0, length))
+        return start[:length] if length <= len(start) else bytes(self._read_range(0, length))
 
     def check_length(self) -> None:
         """Does nothing: no file is mapped, so truncation cannot crash the process."""
 
-    def _can_select(self, columns: Columns) -> bool:
+    def _can_select(self, columns: FieldNumbers) -> bool:
         return not self._entries and super()._can_select(columns)
 
     def _head_bytes(self, number: int) -> bytes:
         position, length, _ = self._blocks[number]
         if self._entries:
             return self._entries[number][:length]
-        return bytes((self._fetch(number, None) if self._summaries else self._range)(position, length))
+        return bytes((self._fetch(number, None) if self._summaries else self._read_range)(position, length))
 
     def field(self, number: int) -> fmt.SealedField:
         return self._summaries[number] if self._summaries else super().field(number)
@@ -129,12 +129,12 @@ class ColdReader(SealedReader):
     def _end_row(self, number: int) -> int:
         return self._first_row(number) + self._summaries[number].rows if self._summaries else super()._end_row(number)
 
-    def _range(self, position: int, length: int) -> pa.Buffer:
+    def _read_range(self, position: int, length: int) -> pa.Buffer:
         if position >= (tail_position := self._tail_position):
             return self._tail.slice(position - tail_position, length)
         return DISK.read(self._file, position, length)
 
-    def _run_of(self, number: int, columns: Columns | None) -> _Run:
+    def _run_of(self, number: int, columns: FieldNumbers | None) -> _Run:
         run = bisect.bisect_right(self._run_edges, number) - 1
         return run, None if columns is None or not self._entries or (run, None) in self._fetches else columns
 
@@ -147,7 +147,7 @@ class ColdReader(SealedReader):
             fetch = self._fetches.get(run)
             if fetch is None or any(task.error for task in fetch.tasks):
                 self._drop_locked(run)
-                column_ranges = (byte_range for number in numbers for byte_range in self.ranges(number, run[1]))
+                column_ranges = (byte_range for number in numbers for byte_range in self.byte_ranges(number, run[1]))
                 ranges = layout.join_ranges(column_ranges, _GAP_BYTES, _RUN_REQUESTS)
                 fetch = self._fetches[run] = _RunFetch(partial(CACHE.read, self.segment.uuid, self._file), ranges)
                 self.mapped_bytes += fetch.bytes
@@ -156,9 +156,9 @@ class ColdReader(SealedReader):
                 self._drop_locked(next(iter(self._fetches)))
         return fetch
 
-    def _fetch(self, number: int, columns: Columns | None) -> Callable[[int, int], pa.Buffer]:
+    def _fetch(self, number: int, columns: FieldNumbers | None) -> Callable[[int, int], pa.Buffer]:
         if (fetch := self._start_fetch(self._run_of(number, columns))) is None:
-            return self._range
+            return self._read_range
         for task in fetch.tasks:
             task.result()  # now, so that a failed request is not taken for damage
         return fetch.read
@@ -167,7 +167,9 @@ class ColdReader(SealedReader):
         if run is not None and (fetch := self._fetches.pop(run, None)) is not None:
             self.mapped_bytes -= fetch.bytes
 
-    def prefetch(self, start: int, end: int, budget: int = READ_AHEAD_BYTES, columns: Columns | None = None) -> int:
+    def prefetch(
+        self, start: int, end: int, budget: int = READ_AHEAD_BYTES, columns: FieldNumbers | None = None
+    ) -> int:
         """Starts to fetch the offsets `[start, end)`, up to about `budget` bytes. Returns the unused budget."""
         numbers = self.batches_in(start, end)
         while numbers and budget > 0:
@@ -183,19 +185,19 @@ class ColdReader(SealedReader):
         """Whether a batch is compressed, and takes most of a run even so."""
         return bool(self._entries) and 2 * self._blocks[number][2] > _RUN_BYTES and self.is_compressed(number)
 
-    def _is_withheld(self, run: _Run, number: int, columns: Columns | None) -> bool:
+    def _is_withheld(self, run: _Run, number: int, columns: FieldNumbers | None) -> bool:
         if self.may_prefetch is None or run in self._fetches or not self.is_large(number):
             return False
         return not self.may_prefetch(self, number, columns)
 
-    def release(self, number: int, columns: Columns | None) -> None:
+    def release(self, number: int, columns: FieldNumbers | None) -> None:
         """Frees the fetched bytes of a batch that the caller keeps in decoded form, unless later batches need them."""
         run = self._run_of(number, columns)
         if self._entries and number + 1 == self._run_edges[run[0] + 1]:
             with self._mutex:
                 self._drop_locked(run)
 
-    def _approach(self, number: int, end: int, columns: Columns | None) -> None:
+    def _before_batch(self, number: int, end: int, columns: FieldNumbers | None) -> None:
         run = self._run_of(number, columns)
         if self._last_read_ahead != (run[0], end, columns):
             self._last_read_ahead = run[0], end, columns
@@ -204,7 +206,7 @@ class ColdReader(SealedReader):
                     self._drop_locked(self._finished_run)
             self.prefetch(self.segment.base + self._first_row(number), end, columns=columns)
 
-    def _passed(self, number: int, offset: int, columns: Columns | None) -> None:
+    def _after_batch(self, number: int, offset: int, columns: FieldNumbers | None) -> None:
         """Frees runs as scans pass their ends. The latest stays, for redeliveries and readers that are close behind."""
         self.is_exhausted = offset == self.segment.end
         run = self._run_of(number, columns)
@@ -218,7 +220,7 @@ class ColdReader(SealedReader):
                 self._drop_locked(run)
                 self._latest_batch = None
 
-    def batch(self, number: int, columns: Columns | None) -> pa.RecordBatch:
+    def batch(self, number: int, columns: FieldNumbers | None) -> pa.RecordBatch:
         # Unlike mapped pages, fetched bytes cannot change, so small reads of one batch share a verification.
         cached_batch = self._latest_batch
         if cached_batch is not None and cached_batch[:2] == (number, columns):
@@ -227,7 +229,7 @@ class ColdReader(SealedReader):
         self._latest_batch = None if self.is_compressed(number) else (number, columns, batch)
         return batch
 
-    def damaged(self, why: str, number: int | None = None) -> DamagedSegment:
+    def damage_error(self, reason: str, number: int | None = None) -> DamagedSegment:
         """Drops the cached bytes and returns the error. A retry fetches them again, in case of damage in transit."""
         CACHE.forget(self._file)
         DISK.drop(self._file.key)
@@ -235,7 +237,7 @@ class ColdReader(SealedReader):
             for run in list(self._fetches):
                 self._drop_locked(run)
             self._tail_position = self.segment.length
-        return super().damaged(why, number)
+        return super().damage_error(reason, number)
 
 
 def open_sealed(directory: Path, segment: Segment, schema: pa.Schema, cold: Callable[[], ObjectStore]) -> SealedReader:
@@ -258,7 +260,7 @@ def _run_edges(blocks: Sequence[tuple[int, int, int]]) -> list[int]:
 
 
 def read_ahead(
-    slices: Sequence[Slice], open_file: OpenFile, columns_in: Callable[[SealedReader], Columns | None]
+    slices: Sequence[Slice], open_file: OpenFile, columns_in: Callable[[SealedReader], FieldNumbers | None]
 ) -> Iterator[tuple[Slice, Callable[[], SealedReader]]]:
     """Yields each slice with a call that gives its file, while columns of the next few archived ones are fetched."""
     groups = [list(group) for _, group in itertools.groupby(slices, lambda log_slice: log_slice.segment)]
@@ -275,19 +277,19 @@ def read_ahead(
                 budget = file.prefetch(log_slice.start, log_slice.end, budget, columns)
         return file
 
-    open_tasks: dict[int, Task[SealedReader]] = {}
-    fetch_tasks: dict[int, Task[SealedReader]] = {}
+    open_tasks: dict[int, BackgroundCall[SealedReader]] = {}
+    fetch_tasks: dict[int, BackgroundCall[SealedReader]] = {}
     for index, group in enumerate(groups):
         for number in range(index, min(index + 1 + SLICES_AHEAD, len(groups))):
             if len(slices) > 1 and groups[number][0].cold_url and number not in fetch_tasks:
                 is_near = sum(sizes[index + 1 : number]) < READ_AHEAD_BYTES
                 if number not in open_tasks and (is_near or number < index + _FILES_AHEAD):
-                    open_tasks[number] = Task(partial(open_slice, groups[number][0]))
+                    open_tasks[number] = BackgroundCall(partial(open_slice, groups[number][0]))
                 if is_near:
                     call = partial(
                         prefetch, open_tasks.pop(number).result, groups[number][:WIDTH], READ_AHEAD_BYTES // 2
                     )
-                    fetch_tasks[number] = Task(call)
+                    fetch_tasks[number] = BackgroundCall(call)
         task = fetch_tasks.pop(index, None)
         for position, log_slice in enumerate(group):
             if task is None:
@@ -315,7 +317,7 @@ def check_object(objects: ObjectStore, segment: Segment, on_bytes: Callable[[int
             batches = map(reader.get_batch, range(reader.num_record_batches))
             reason = next(filter(None, map(find_damage, batches)), None)
     if reason:
-        raise damaged(objects.location(key), 0, (segment.base, segment.end), reason)
+        raise segment_damage_error(objects.location(key), 0, (segment.base, segment.end), reason)
 
 
 def estimate_timestamp(segment: Segment, offset: int) -> int:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Generator, Iterable
 from functools import partial
 from typing import TypeVar
 
-from jjq.base.background import Task
+from jjq.base.background import BackgroundCall
 from jjq.base.forks import register_at_fork
 
 Item = TypeVar("Item")
@@ -42,7 +42,7 @@ def map_in_order(
     `size` gives the bytes that a call transfers, so that fewer large transfers overlap. No call starts once a failure
     has been noticed, and none is still running when the generator has raised or been closed.
     """
-    tasks: deque[tuple[Task[Result], int]] = deque()
+    tasks: deque[tuple[BackgroundCall[Result], int]] = deque()
 
     def take_oldest() -> Result:
         tasks[0][0].wait()
@@ -59,7 +59,7 @@ def map_in_order(
             while not (has_slot := not is_blocked(weight) and slots.acquire(blocking=False)) and tasks:
                 yield take_oldest()
             if has_slot:
-                tasks.append((Task(partial(_call_and_release, slots, call, item)), weight))
+                tasks.append((BackgroundCall(partial(_call_and_release, slots, call, item)), weight))
             else:
                 yield call(item)
         while tasks:

@@ -41,7 +41,7 @@ class RecentBatch:
         self.size = size
         self._data = data
         self.version = version
-        self.schema = metadata.physical(version)
+        self.schema = metadata.physical_schema(version)
         self.codec = metadata.row_codec(version)
         self.forms: dict[Hashable, Any] = {}
         self.valid_at = float("-inf")

@@ -15,7 +15,7 @@ from jjq.access.data_loss import skips_loss
 from jjq.api.jobs import ExportRun, Jobs, report_export
 from jjq.api.topic import Topic
 from jjq.base.backoff import Backoff
-from jjq.base.checks import check_int, flag, list_of, short_repr
+from jjq.base.checks import check_bool, check_int, check_list, short_repr
 from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import CommitConflict, DataLoss, Forbidden, Hint, InvalidArgument, JjqError, TopicDeleted
 from jjq.reports import DeltaExport, Progress, no_progress
@@ -68,7 +68,7 @@ class Exporter:
             raise InvalidArgument(f"partition_by must be the name of one column, not {short_repr(partition_by)}")
         self._grace_hours = None if grace_hours is None else check_int(grace_hours, "grace_hours", 0, 100_000)
         self._metadata = None if metadata is None else _check_metadata(metadata)
-        self._overwrite = flag(overwrite, "overwrite")
+        self._overwrite = check_bool(overwrite, "overwrite")
         self._skips_loss = skips_loss(on_data_loss)
         self._open_topic = open_topic
         self._jobs = jobs
@@ -278,7 +278,7 @@ class Exporter:
 
 
 def _check_metadata(metadata: object) -> list[str]:
-    names = list_of(metadata, str, "metadata must be a list of names")
+    names = check_list(metadata, str, "metadata must be a list of names")
     for name in names:
         if name not in METADATA_TYPES:
             raise InvalidArgument(f"unknown metadata column {name!r} (available: {', '.join(METADATA_TYPES)})")

@@ -22,7 +22,7 @@ from deltalake.transaction import RemoveAction
 from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import CommitConflict, InvalidArgument
 from jjq.loading.delta import GRACE_PROPERTY
-from jjq.loading.delta_files import MAPPING_PROPERTY, DataFile, FileReader, list_files
+from jjq.loading.delta_files import MAPPING_PROPERTY, DataFile, DataFileReader, list_files
 from jjq.loading.delta_folder import LOG, read_ahead
 from jjq.store.delta.column_changes import column_types, has_renamed_fields, only_adds_fields, with_comments
 from jjq.store.delta.direct_commit import LogAction, file_actions, has_foreign_spelling, schema_action, write_commit
@@ -130,7 +130,7 @@ class ExportTable:
         return (rows for _, rows in self.rows_by_file(schema, files))
 
     def rows_by_file(self, schema: pa.Schema, files: Sequence[DataFile]) -> Iterator[tuple[DataFile, pa.RecordBatch]]:
-        readers = read_ahead(partial(FileReader, self.location, schema=schema), files)
+        readers = read_ahead(partial(DataFileReader, self.location, schema=schema), files)
         for file, reader in zip(files, readers, strict=True):
             with contextlib.closing(reader):
                 for rows in reader.batches(_BATCH_BYTES):

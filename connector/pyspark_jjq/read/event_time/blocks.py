@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from jjq import DataLoss, Slice, Topic, TopicDeleted
-from jjq.integration import Bounds, intersect, name_of
+from jjq.integration import Bounds, intersect, statistics_name
 from pyspark_jjq.read.event_time.column import (
     LAST_TIME,
     NULL_TIME,
@@ -103,7 +103,7 @@ class TopicTimes:
     def _cover_slices(self, partitions: Sequence[Sequence[Slice]], *, batches: bool) -> list[TimeBlock]:
         """Return a block for each batch or file that has statistics, and blocks of unknown times for the gaps."""
         slices = [chunk for group in partitions for chunk in group]
-        name = name_of(self._column.path)
+        name = statistics_name(self._column.path)
         statistics = self._topic.reader.bounds(slices, [name], batches=batches) if slices else ()
         unknown_blocks = _split_unknown_slices if batches else functools.partial(map, TimeBlock)
         ranges_by_partition: dict[int, list[tuple[int, int, tuple[int, int, int]]]] = {}

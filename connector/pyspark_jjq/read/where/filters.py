@@ -9,7 +9,7 @@ from typing import Any
 import pyarrow as pa
 from pyspark.sql import datasource as spark
 
-from jjq.integration import NEVER, Column, Compare, IsNull, Junction, Matches, OneOf, Predicate
+from jjq.integration import NEVER, Column, Compare, IsNull, Junction, OneOf, Predicate, TextMatch
 from pyspark_jjq.predicate_columns import Fields, comparable_column, resolve_column
 
 # Each filter's Arrow function, and that of its negation.
@@ -57,10 +57,10 @@ def _translate_filter(spark_filter: Any, negated: bool, fields: Fields) -> Predi
             function = negation
         return Compare(column, function, constants[0])
     if kind in _MATCHES:
-        return Matches(column, _MATCHES[kind], constants[0], negated)
+        return TextMatch(column, _MATCHES[kind], constants[0], negated)
     equality = OneOf(column, constants, negated)
     if kind is spark.EqualNullSafe and negated:
-        return Junction(every=False, terms=(equality, IsNull(column)))
+        return Junction(is_and=False, terms=(equality, IsNull(column)))
     return equality
 
 

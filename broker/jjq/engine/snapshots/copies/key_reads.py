@@ -15,7 +15,7 @@ import pyarrow as pa
 from jjq.access.topic_log import KeyRead
 from jjq.api.topic import Topic
 from jjq.columns import compute as pc
-from jjq.columns.buffers import binaries
+from jjq.columns.buffers import binary_array
 from jjq.columns.declared_key import DELETED
 from jjq.engine.snapshots import reading
 from jjq.engine.snapshots.copies.keeper import CopyKeeper, keeper_of
@@ -96,7 +96,7 @@ def read_parts(context: Context, topic: Topic, request: TableRead) -> Iterator[p
     if not topic.key or request.deletes or request.unfiltered or not request.parts:
         return reading.read(context, topic, request)
     topic = topic._fixed_handle()
-    keys = binaries([key for part in request.parts for key in part.keys or ()])
+    keys = binary_array([key for part in request.parts for key in part.keys or ()])
     user_schema = latest.with_delete_marker(topic, request.user)
     metadata = tuple(dict.fromkeys((*request.metadata, "_key", "_offset", "_partition")))
     batches = find_in_copies(context, topic, request.parts, keys, user_schema, metadata)

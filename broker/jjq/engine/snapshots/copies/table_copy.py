@@ -20,10 +20,10 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from jjq.columns import compute as pc
-from jjq.columns.buffers import binaries
+from jjq.columns.buffers import binary_array
 from jjq.config import EMPTIED
 from jjq.engine.snapshots.copies.runs import HashedKeys, KeyRun, run_in_memory
-from jjq.format.snapshots import erased
+from jjq.format.snapshots import digest_deleted_key
 from jjq.model import PartitionOffsets, TopicRow
 
 _RUN_RATIO = 4  # each run in memory is more than this many times as long as the next
@@ -107,7 +107,7 @@ class TableCopy:
             return batches
         found_keys = pa.chunked_array([batch["_key"] for batch in batches], pa.binary())
         missing_keys = keys.keys.filter(pc.invert(pc.is_in(keys.keys, found_keys)))
-        digests = binaries(list(map(erased, missing_keys.to_pylist())))
+        digests = binary_array(list(map(digest_deleted_key, missing_keys.to_pylist())))
         for deletes in self.find(HashedKeys(digests), names):
             restored_keys = missing_keys.take(pc.index_in(deletes["_key"], digests))
             batches.append(deletes.set_column(names.index("_key"), "_key", restored_keys))

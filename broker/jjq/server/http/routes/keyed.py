@@ -10,8 +10,8 @@ from msgspec import Meta
 from jjq.access.data_loss import ON_DATA_LOSS
 from jjq.access.row_keys import from_text
 from jjq.api.topic import Topic
-from jjq.base.checks import size_of
-from jjq.base.clock import iso
+from jjq.base.checks import estimate_bytes
+from jjq.base.clock import format_iso
 from jjq.columns.records import METADATA, to_records
 from jjq.model import LogPosition, Positions, Record
 from jjq.scans.backdated import times_of
@@ -176,7 +176,7 @@ def _format_next_cursor(scan: Scan, tasks: list[Part], record: Record) -> str:
         start_us = times_of(scan.topic, scan.start).get(record.partition)
         if not scan.current:
             end_us = times_of(scan.topic, scan.end).get(record.partition)
-    times = ["" if time is None else iso(time) for time in (end_us, start_us)]
+    times = ["" if time is None else format_iso(time) for time in (end_us, start_us)]
     return _CURSOR_SEPARATOR.join([*cursors, *times]).rstrip(_CURSOR_SEPARATOR)
 
 
@@ -206,5 +206,5 @@ def _push_deletes(request: Request, data: bytes) -> Positions:
             keys.append(row_for(topic, topic.deletion(key)[0], f"key {i}"))
         else:
             keys.append(key if type(key) is int else decode_bytes(key, f"key {i}"))
-        request.check_record_size(size_of(keys[-1] or b""))
+        request.check_record_size(estimate_bytes(keys[-1] or b""))
     return topic.delete_many(keys, atomic=body.get("atomic", False))

@@ -15,7 +15,7 @@ from typing import Any
 from jjq.access.by_name import across_replacements
 from jjq.api.continued_reads import resume_positions
 from jjq.api.topic import Topic
-from jjq.base.patterns import check_pattern, glob
+from jjq.base.patterns import check_pattern, compile_glob
 from jjq.errors import DataLoss, JjqError, OffsetOutOfRange, TopicDeleted
 from jjq.model import LogPosition, Record, TopicOffsets, TopicRow, check_name
 from jjq.scans.planning import omitted_base_rows
@@ -66,7 +66,7 @@ class TopicSelection:
         self.patterns = [check_pattern(term) for term in terms if _IS_PATTERN.search(term)]
         if any(len(pattern) > _MAX_CHARACTERS for pattern in self.patterns):
             raise RequestError(f"a topic pattern is limited to {_MAX_CHARACTERS} characters")
-        self._globs = [glob(pattern) for pattern in self.patterns]
+        self._globs = [compile_glob(pattern) for pattern in self.patterns]
 
     def matches(self, name: str) -> bool:
         return name in self.names or any(pattern.match(name) for pattern in self._globs)

@@ -6,7 +6,7 @@ from typing import Any
 
 from starlette.responses import Response
 
-from jjq.base.clock import iso
+from jjq.base.clock import format_iso
 from jjq.model import check_name
 from jjq.scans.listing import list_versions as versions_of
 from jjq.server.auth.guard import ANY, PERMISSION_FOR
@@ -106,7 +106,7 @@ def _describe_versions(request: Request) -> dict[str, Any]:
     record = request.arguments["record"] is not False and request.caller.can(PERMISSION_FOR["push"], topic.name)
     versions, newer_records = versions_of(topic, limit, record=record)
     versions = rights.visible_versions(request.store, request.caller, topic, versions)
-    documents = [version.to_dict() | {"timestamp": iso(version.timestamp)} for version in versions]
+    documents = [version.to_dict() | {"timestamp": format_iso(version.timestamp)} for version in versions]
     return {"versions": documents, "newer_records": newer_records}
 
 

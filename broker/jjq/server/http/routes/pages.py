@@ -11,7 +11,7 @@ from starlette.responses import Response
 from starlette.routing import compile_path
 
 import jjq
-from jjq.base.clock import iso
+from jjq.base.clock import format_iso
 from jjq.errors import Unauthorized
 from jjq.server.auth.tokens import ACTIONS, hash_secret
 from jjq.server.http import tickets
@@ -168,4 +168,7 @@ async def create_ticket(request: Request) -> dict[str, Any]:
         raise RequestError("url must be percent-encoded, and have no fragment or ticket")
     expires_s = request.state.guard.now_us() // 1_000_000 + body.get("seconds", NewTicket(url).seconds) + 1
     ticket = tickets.sign(hash_secret(request.token() or ""), route, parameters, expires_s)
-    return {"url": f"{route}?{parameters}{parameters and '&'}ticket={ticket}", "expires_at": iso(expires_s * 1_000_000)}
+    return {
+        "url": f"{route}?{parameters}{parameters and '&'}ticket={ticket}",
+        "expires_at": format_iso(expires_s * 1_000_000),
+    }

@@ -11,7 +11,7 @@ from urllib.parse import quote
 import pyarrow as pa
 
 from jjq.api.topic import Topic
-from jjq.base.checks import short_repr, size_of
+from jjq.base.checks import estimate_bytes, short_repr
 from jjq.columns.buffers import key_to_bytes
 from jjq.columns.json_rows import JsonRow
 from jjq.columns.views import buffer_bytes
@@ -140,7 +140,9 @@ def _push_documents(request: Request, records: Sequence[Any], atomic: bool, topi
         keys.append(key_to_bytes(key) if type(key) is int else decode_bytes(key, f"the key of {label}"))
         headers.append(headers_for(record.get("headers"), label))
         stamps.append(timestamp_for(record.get("timestamp"), label, now))
-        request.check_record_size(size_of(values[-1]) + size_of(keys[-1] or b"") + size_of(headers[-1] or b""))
+        request.check_record_size(
+            estimate_bytes(values[-1]) + estimate_bytes(keys[-1] or b"") + estimate_bytes(headers[-1] or b"")
+        )
     return topic.push_many(
         values,
         keys=unless_all_none(keys),

@@ -13,9 +13,9 @@ from starlette.responses import Response, StreamingResponse
 from jjq.access.data_loss import ON_DATA_LOSS
 from jjq.api.topic import Topic
 from jjq.base.checks import MAX_INT, short_repr
-from jjq.base.clock import iso
+from jjq.base.clock import format_iso
 from jjq.errors import TopicDeleted
-from jjq.format.codec import tight
+from jjq.format.codec import compact_slice
 from jjq.model import Record
 from jjq.scans import backdated
 from jjq.scans.past import resolve_scan
@@ -241,7 +241,7 @@ async def _answer_page(request: Request, find: Callable[..., RecordPage], *argum
             limits = offsets if start_us is None else dict.fromkeys(offsets, MAX_INT)
             offset_ranges = backdated.offset_ranges_before(topic, before_us, limits)
             offsets |= {partition: backdated.end_of(ranges) for partition, ranges in offset_ranges.items() if ranges}
-            continuation["before"] = iso(before_us)
+            continuation["before"] = format_iso(before_us)
         page = find(topic, offsets, *arguments, backwards=backwards, offset_ranges=offset_ranges)
         continuation["next"] = format_cursor({topic.id: with_offsets(positions, page.next)})
         return page, continuation
@@ -321,7 +321,7 @@ def _encode_arrow_stream(reader: pa.RecordBatchReader, check: Callable[[], objec
     yield reader.schema.serialize().to_pybytes()
     for batch in reader:
         check()
-        yield tight(batch).serialize().to_pybytes()
+        yield compact_slice(batch).serialize().to_pybytes()
     yield b"\xff\xff\xff\xff\0\0\0\0"  # end-of-stream marker
 
 

@@ -12,7 +12,7 @@ from starlette.responses import Response
 from jjq.access.by_name import by_name
 from jjq.api.topic import Topic
 from jjq.base.checks import short_repr
-from jjq.columns.type_names import data_type
+from jjq.columns.type_names import parse_data_type
 from jjq.config import retention_warning
 from jjq.errors import DamagedSegment, InvalidArgument, StoreError
 from jjq.model import SegmentInfo, TopicOffsets, visible_name
@@ -39,7 +39,7 @@ def parse_columns(columns: dict[str, str]) -> pa.Schema:
 
 def _type_of(name: str, text: str) -> pa.DataType:
     try:
-        return data_type(text)
+        return parse_data_type(text)
     except InvalidArgument as error:
         raise InvalidArgument(f"column {short_repr(name)}: {error.message}") from error
 

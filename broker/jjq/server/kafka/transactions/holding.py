@@ -9,7 +9,7 @@ from jjq.access.by_name import by_name
 from jjq.api.topic import Topic
 from jjq.errors import TopicDeleted
 from jjq.format.requests import Append
-from jjq.format.sequences import Sequenced
+from jjq.format.sequences import ProducerSequence
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.state import Client
 from jjq.server.kafka.transactions.coordinator import change_transaction, fence_after_failover
@@ -54,7 +54,7 @@ def _buffer_writes(client: Client, name: str, writes: Sequence[Write]) -> list[K
     ]
     batches = [
         TransactionBatch(
-            (topic.name, partition), request.sequenced or Sequenced(-1, -1, 0), request.rows, len(frame.data)
+            (topic.name, partition), request.sequenced or ProducerSequence(-1, -1, 0), request.rows, len(frame.data)
         )
         for (topic, partition, request), frame in zip(writes, frames, strict=True)
     ]

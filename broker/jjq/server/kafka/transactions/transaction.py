@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import NamedTuple
 
-from jjq.format.sequences import Sequenced
+from jjq.format.sequences import ProducerSequence
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.operations.internals import Phase, TransactionRow
 
@@ -25,7 +25,7 @@ Serial = tuple[int, int, int]  # identifies one transaction
 
 class TransactionBatch(NamedTuple):
     partition: Partition
-    sequenced: Sequenced
+    sequenced: ProducerSequence
     records: int
     bytes: int
 
@@ -172,7 +172,7 @@ class Transaction:
         sequences = dict(self.sequences)
         total_bytes = self.bytes
 
-        def accept_batch(partition: Partition, sender: Sequenced, records: int, size: int) -> BufferedBatch:
+        def accept_batch(partition: Partition, sender: ProducerSequence, records: int, size: int) -> BufferedBatch:
             nonlocal total_bytes
             self._check_sender((sender.producer, sender.epoch), Code.INVALID_PRODUCER_EPOCH, Code.INVALID_TXN_STATE)
             if self.phase != Phase.OPEN or partition not in record_counts:

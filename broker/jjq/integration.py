@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 from jjq.access.by_name import across_replacements
 from jjq.access.erased_times import erased_times
-from jjq.access.kept_offsets import check_end_offsets, check_range, resume_at, translate
 from jjq.access.objects import HEADER as OBJECT_HEADER
+from jjq.access.offset_translation import check_end_offsets, check_range, resume_at, translate
 from jjq.access.read_point import last_emptied, last_redacted
 from jjq.access.row_keys import record_keys
 from jjq.api import table_names
@@ -64,7 +64,7 @@ from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.format.statistics import Bounds
 from jjq.history.queries import QueryInfo, QueryRecord, WrittenTopic, topics_in, unselected_topics_in
 from jjq.history.run_ids import PER_TABLE, RunId, run_with_call
-from jjq.history.sink_letters import POSITION_HEADER, TRUNCATED_HEADER, TargetPosition
+from jjq.history.sink_dead_letters import POSITION_HEADER, TRUNCATED_HEADER, TargetPosition
 from jjq.history.versions import ANY_VERSION, Change
 from jjq.history.versions import UNKNOWN as UNKNOWN_REPLACEMENT
 from jjq.model import LogPosition, TablePart, TableRead, TableSnapshot, check_name, visible_name

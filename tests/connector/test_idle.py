@@ -97,7 +97,7 @@ def test_partitions_stay_followed_between_waits_until_they_are_unused(store, mon
     topic = store.create_topic("t", partitions=3)
     assert not store.await_records([(topic.id, partition, 0) for partition in range(3)], 0.01)
     assert len(store.context.tail_caches.all()) == 3
-    monkeypatch.setattr("jjq.engine.awaited_ends._LINGER_S", 0)
+    monkeypatch.setattr("jjq.engine.awaited_end_offsets._LINGER_S", 0)
     store.topic("t")
     assert store.context.tail_caches.all() == []
 

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.engine.change_feed import earlier, indexes, steps
+from jjq.engine.change_feed import earlier_records, indexes, steps
 from jjq.engine.snapshots import tail_index
 from tests.readers.model import moment
 from tests.support.tables import eager_snapshots, feed_of, pass_history, snapshot_paths  # noqa: F401
@@ -72,9 +72,9 @@ def test_rows_do_not_depend_on_ranges_steps_indexes_or_snapshots(reopen, monkeyp
             for module, name, small in (
                 (steps, "STEP_BYTES", 1000),
                 (steps, "EARLIER_BYTES", 700),
-                (earlier, "_LOOKUP_ROWS", 0),
-                (earlier, "_SCAN_BYTES", 1),
-                (earlier, "_GAP_BYTES", 0),
+                (earlier_records, "_LOOKUP_ROWS", 0),
+                (earlier_records, "_SCAN_BYTES", 1),
+                (earlier_records, "_GAP_BYTES", 0),
                 (indexes, "_SEARCH_FROM", 0),
                 (tail_index, "MAX_BYTES", 500),
             ):

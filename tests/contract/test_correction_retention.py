@@ -7,7 +7,7 @@ import pytest
 import jjq
 from jjq.base.clock import now_us
 from jjq.config import DAY_US
-from jjq.plans import keeping
+from jjq.plans import segment_reuse
 from tests.support.cold import maintain_at
 from tests.support.kept_segments import ROWS, add_segment, contents, day, load
 
@@ -52,7 +52,7 @@ def test_only_new_rows_and_restores_get_a_new_age(store):
 def test_a_draft_does_not_expire(store, location):
     topic = load(store, 2, retention="1 hour")
     draft = store.draft_topic("t", mode="overwrite")
-    keeping.copy_records(store, draft.name, keeping.RecordScan.at_point(topic, jjq.ReadPoint.of(topic)), [])
+    segment_reuse.copy_records(store, draft.name, segment_reuse.RecordScan.at_point(topic, jjq.ReadPoint.of(topic)), [])
     maintain_at(location, now_us() + DAY_US // 12)
     assert (len(contents(store)), len(contents(store, draft.name))) == (0, 2 * ROWS)
 

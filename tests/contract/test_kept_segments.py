@@ -8,7 +8,7 @@ import pytest
 
 import jjq
 from jjq.api.features import Features
-from jjq.plans import keeping
+from jjq.plans import segment_reuse
 from jjq.plans.copies import RecordScan
 from tests.support.kept_segments import METADATA, ROWS, add_segment, checksums, contents, day, load
 from tests.support.kept_segments import start as start_edits
@@ -64,27 +64,27 @@ def test_a_segment_that_compaction_merges_after_planning_is_still_copied(store, 
     store.create_topic("t", schema=day(0).schema)
     for number in range(10):
         add_segment(store, day(number))
-    requests = keeping._split_into_requests
+    requests = segment_reuse._split_into_requests
 
     def after_maintenance(ordered):
         store.maintain(grace_us=0)
         return requests(ordered)
 
-    monkeypatch.setattr(keeping, "_split_into_requests", after_maintenance)
+    monkeypatch.setattr(segment_reuse, "_split_into_requests", after_maintenance)
     store.delete_rows("t", "day = 4")
     assert contents(store)["day"].to_pylist() == [number for number in range(10) if number != 4 for _ in range(ROWS)]
 
 
 @pytest.mark.parametrize("change", ["trim", "column"])
 def test_a_change_before_the_segments_are_kept_is_a_conflict(store, monkeypatch, change):
-    topic, requests = load(store), keeping._split_into_requests
+    topic, requests = load(store), segment_reuse._split_into_requests
     topic.push({"day": 6, "n": 0})
 
     def after_change(ordered):
         topic.trim({0: ROWS}) if change == "trim" else store.alter_topic("t", add_columns={"more": int})
         return requests(ordered)
 
-    monkeypatch.setattr(keeping, "_split_into_requests", after_change)
+    monkeypatch.setattr(segment_reuse, "_split_into_requests", after_change)
     with pytest.raises(jjq.CommitConflict):
         store.delete_rows("t", "day = 4")
     assert "drafts" not in store.topic("t").describe()
@@ -197,7 +197,7 @@ def outcome(store, seed):
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 30))])
 def test_kept_segments_give_the_same_records_as_a_plain_copy(store, monkeypatch, seed):
-    monkeypatch.setattr(keeping, "_REQUEST_FILES", 7)
+    monkeypatch.setattr(segment_reuse, "_REQUEST_FILES", 7)
     kept = outcome(store, seed)
     monkeypatch.setattr(type(store.backend), "features", lambda _: Features(keeps_segments=False))
     assert kept == outcome(store, seed)

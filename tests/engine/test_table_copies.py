@@ -17,7 +17,7 @@ import pytest
 import jjq
 from jjq.columns import compute
 from jjq.directory.sqlite import SqliteDriver
-from jjq.engine.change_feed import earlier
+from jjq.engine.change_feed import earlier_records
 from jjq.engine.snapshots import caching
 from jjq.engine.snapshots.copies import copy_set, filling, keeper, runs
 from jjq.engine.topic_log import context_of
@@ -284,7 +284,7 @@ def test_filters_on_the_key_earn_and_use_a_copy(store):
 @pytest.mark.parametrize("sequence_by", [None, "n"])
 def test_a_feed_that_keeps_up_takes_earlier_rows_from_a_copy(store, eager_snapshots, monkeypatch, sequence_by):
     monkeypatch.setattr(keeper, "MIN_KEYS", 1)
-    monkeypatch.setattr(earlier, "_LOOKUP_ROWS", 1)
+    monkeypatch.setattr(earlier_records, "_LOOKUP_ROWS", 1)
     chance = random.Random(1)
     topic = create(store, sequence_by=sequence_by)
     topic.delete_many([{"id": key, "n": 3} for key in range(30)])
@@ -296,7 +296,7 @@ def test_a_feed_that_keeps_up_takes_earlier_rows_from_a_copy(store, eager_snapsh
         feed += topic.change_feed(start).read_all().to_pylist()
         settle(topic)
         if step == 1:
-            monkeypatch.setattr(earlier, "reading", None)  # from now on, only the copy can answer
+            monkeypatch.setattr(earlier_records, "reading", None)  # from now on, only the copy can answer
     assert feed == feed_of(topic.read().read_all().to_pylist(), sequence_by)
 
 

@@ -4,7 +4,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.directory import ends, source, topics
+from jjq.directory import end_offset_reads, source, topics
 
 READS = {
     "offsets": lambda store: [at.end for at in store.topic("t").offsets()],
@@ -25,7 +25,9 @@ def store(tmp_path):
 
 def before_each_index(monkeypatch, action):
     def take(read_rows, last_entry):
-        return ends.consistent_end_offsets(read_rows, lambda row, until_us: action() or last_entry(row, until_us))
+        return end_offset_reads.consistent_end_offsets(
+            read_rows, lambda row, until_us: action() or last_entry(row, until_us)
+        )
 
     for module in (source, topics):
         monkeypatch.setattr(module, "consistent_end_offsets", take)
@@ -54,7 +56,7 @@ def test_ends_are_a_state_that_the_topic_had(store, monkeypatch, read, writes):
 
 @pytest.mark.parametrize("read", READS)
 def test_a_clock_that_went_back_hides_no_record(store, monkeypatch, read):
-    monkeypatch.setattr(ends, "now_us", lambda: 1)
+    monkeypatch.setattr(end_offset_reads, "now_us", lambda: 1)
     assert READS[read](store) == [1, 1, 1]
 
 

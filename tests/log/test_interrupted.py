@@ -26,8 +26,8 @@ from jjq.directory.log.active import ActiveFile
 from jjq.directory.log.partition import PartitionLog
 from jjq.format.sealed import SealedWriter
 from jjq.format.stream import StreamReader
-from jjq.storage.following.waiting import wait_for_records
 from jjq.storage.stage_writer import PartitionWriter
+from jjq.storage.tailing.waiting import wait_for_records
 from jjq.system import files, notification
 from jjq.system.notification import Listener
 from tests.support.stores import roll

@@ -15,7 +15,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.directory.log import partition, rolling, rounds, together
+from jjq.directory.log import multi_partition, partition, rolling, rounds
 from jjq.format.requests import Append
 from jjq.format.sequences import ProducerSequence
 from jjq.system import descriptors, files, platform, syncs
@@ -196,7 +196,7 @@ def test_a_failed_sync_is_not_lost_in_an_interrupt(monkeypatch):
 @pytest.mark.parametrize("after_commit", [False, True])
 def test_an_interrupted_push_leaves_no_lock_and_no_part_twice(store, after_commit, stride):
     topic = store.create_topic("t", partitions=2)
-    sources = {each.__file__ for each in (partition, rolling, rounds, together, syncs, descriptors)}
+    sources = {each.__file__ for each in (partition, rolling, rounds, multi_partition, syncs, descriptors)}
     keys, locks = KEYS[:8], [store.context.logs[topic.id, number].directory / "lock" for number in range(2)]
     topic.push_many(keys, keys=keys)
     for number in itertools.count(1, stride):

@@ -4,7 +4,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.directory.log import partition, rounds, together
+from jjq.directory.log import multi_partition, partition, rounds
 from jjq.format.requests import Append
 from jjq.storage.group_commit import GroupCommit
 from jjq.system import descriptors
@@ -63,8 +63,8 @@ def test_push_is_encoded_again_if_another_process_added_a_column(store):
 def test_broker_time_does_not_follow_the_clock_backwards(store, monkeypatch):
     topic = store.create_topic("t", partitions=2)
     topic.push_many(KEYS, keys=KEYS)
-    earlier = together.now_us() - 60_000_000
-    monkeypatch.setattr(together, "now_us", lambda: earlier)
+    earlier = multi_partition.now_us() - 60_000_000
+    monkeypatch.setattr(multi_partition, "now_us", lambda: earlier)
     topic.push_many(KEYS, keys=KEYS)
     assert len(topic.read(metadata=["_timestamp"]).read_all()["_timestamp"].unique()) == 1
 

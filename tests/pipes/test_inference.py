@@ -12,7 +12,7 @@ from jjq.columns.json_rows import JsonRow
 from jjq.columns.schema import TIMESTAMP
 from jjq.decoding.decoder import Decoder
 from jjq.decoding.names import SOURCE_COLUMNS, TableRules
-from jjq.engine.pipes import stored
+from jjq.engine.pipes import stored_rows
 from jjq.engine.write import staging
 from jjq.pipe_settings import Decoding
 from jjq.recovery import repair
@@ -129,13 +129,13 @@ def test_repair_finds_the_later_types(tmp_path):
 
 def test_value_that_is_written_during_the_check_keeps_its_type(store, monkeypatch):
     feed(store, [[{"x": 0, "l": []}]])
-    read = stored.stored_rows
+    read = stored_rows.stored_rows
 
     def late(*arguments):
         yield from read(*arguments)
         store.topic("table").push({"x": 2**60 + 1, "l": ["text"]})
 
-    monkeypatch.setattr(stored, "stored_rows", late)
+    monkeypatch.setattr(stored_rows, "stored_rows", late)
     rows = feed(store, [[{"x": 0.5, "l": [1]}]]).to_pydict()
     assert rows == {"x": [0, 2**60 + 1, Decimal("0.5")], "l": [[], ["text"], ["1"]]}
 

@@ -13,7 +13,7 @@ import jjq
 from jjq.columns.rows import rows_to_table
 from jjq.directory.sqlite import SqliteDriver
 from jjq.server.operations.json_rows import encode_json
-from jjq.storage.following.recent import RecentBatch
+from jjq.storage.tailing.recent import RecentBatch
 from tests.support import nsq
 from tests.support.generated_rows import MOMENT, random_headers, random_key, random_row, random_schema
 from tests.support.http import Events

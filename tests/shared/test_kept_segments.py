@@ -8,7 +8,7 @@ import pytest
 import jjq
 from jjq.engine.swaps import drafts
 from jjq.engine.swaps.continuation import Handover
-from jjq.plans import keeping
+from jjq.plans import segment_reuse
 from jjq.storage.bucket.object_client import ObjectClient
 from jjq.storage.bucket.object_store import ObjectStore
 from tests.support.cold import maintain
@@ -44,7 +44,7 @@ def test_a_pack_is_copied_only_if_all_of_its_parts_are_kept(shared, monkeypatch)
 def test_packs_are_copied_if_the_segments_need_several_requests(shared, monkeypatch):
     store, copied, copy_many = shared.open(), [], ObjectStore.copy_many
     monkeypatch.setattr(ObjectStore, "copy_many", lambda self, keys: (copied.extend(keys), copy_many(self, keys))[1])
-    monkeypatch.setattr(keeping, "_REQUEST_FILES", 8)
+    monkeypatch.setattr(segment_reuse, "_REQUEST_FILES", 8)
     store.create_topic("t", schema={"day": int}, partitions=4)
     for number in range(6):
         with store.stage() as stage:

@@ -7,7 +7,7 @@ import pytest
 
 from jjq.engine.read import PartitionRequest, WaitingRead, read
 from jjq.postgres import notifications
-from jjq.storage.following.follower import Wait
+from jjq.storage.tailing.tail_cache import Wait
 from tests.support.costs import counting
 
 pytestmark = pytest.mark.slow

@@ -9,8 +9,8 @@ import pytest
 import jjq
 from jjq.base.blocking import WouldBlock
 from jjq.engine.read import PartitionRequest, WaitingRead
-from jjq.storage.following.follower import Wait
-from jjq.storage.following.waiting import WaitLoop
+from jjq.storage.tailing.tail_cache import Wait
+from jjq.storage.tailing.waiting import WaitLoop
 from jjq.system import notification
 
 FORMS = {

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from jjq.storage.following.waiting import wait_for_records
+from jjq.storage.tailing.waiting import wait_for_records
 from jjq.system import notification
 from jjq.system.notification import Listener
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 
-from jjq.access.kept_offsets import resume_at, translate
+from jjq.access.offset_translation import resume_at, translate
 from jjq.api.backend import Backend
 from jjq.api.topic import Topic
 from jjq.errors import TopicDeleted

@@ -11,9 +11,9 @@ from jjq.base import blocking
 from jjq.catalog.base import Catalog
 from jjq.config import GRACE_US
 from jjq.directory import layout
+from jjq.directory.log.multi_partition import WideAppends, append_to_unlocked, lock_and_run
 from jjq.directory.log.observers import AppendObserver
 from jjq.directory.log.partition import PartitionLog
-from jjq.directory.log.together import WideAppends, append_to_unlocked, lock_and_run
 from jjq.directory.outdated import WriteGuard
 from jjq.directory.space import Disk, DiskSpace
 from jjq.directory.syncer import Syncer

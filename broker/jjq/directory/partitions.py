@@ -7,8 +7,8 @@ from typing import Any, Self
 
 from jjq.catalog.rows import PartitionRow
 from jjq.directory.log.locking import PartitionLocks
+from jjq.directory.log.multi_partition import run_locked
 from jjq.directory.log.partition import PartitionLog
-from jjq.directory.log.together import run_locked
 from jjq.errors import DamagedSegment
 from jjq.model import Segment
 from jjq.system import descriptors

@@ -16,7 +16,7 @@ from jjq.base.clock import await_instant, host, now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import MAX_OFFSET, PartitionRow
 from jjq.directory.dropped_segments import find_dropped
-from jjq.directory.ends import consistent_end_offsets
+from jjq.directory.end_offset_reads import consistent_end_offsets
 from jjq.directory.log.live import LiveFiles
 from jjq.directory.log.recovery import fields_of, survey
 from jjq.errors import DamagedSegment, StoreError

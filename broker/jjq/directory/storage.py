@@ -32,9 +32,9 @@ from jjq.model import Segment, TopicRow
 from jjq.reports import VerifyReport
 from jjq.storage.bucket import object_url
 from jjq.storage.bucket.cold import ColdStore
-from jjq.storage.following.followers import TailCaches
 from jjq.storage.lifecycle import Lifecycle
 from jjq.storage.space import StoreUsage, bucket_usage
+from jjq.storage.tailing.tail_caches import TailCaches
 from jjq.storage.topic_cache import TopicCache
 from jjq.storage.upkeep import Housekeeping, Inspection, MaintenanceRun
 from jjq.system import files

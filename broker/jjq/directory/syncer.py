@@ -8,8 +8,8 @@ import threading
 import time
 from collections.abc import Mapping
 
+from jjq.directory.log.multi_partition import lock_and_run
 from jjq.directory.log.partition import PartitionLog
-from jjq.directory.log.together import lock_and_run
 from jjq.errors import StoreClosed, TopicDeleted
 
 log = logging.getLogger("jjq.maintenance")

@@ -13,7 +13,7 @@ from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow, Statements
 from jjq.directory import layout, topic_file
-from jjq.directory.ends import consistent_end_offsets
+from jjq.directory.end_offset_reads import consistent_end_offsets
 from jjq.directory.log import linking
 from jjq.directory.partitions import LockedPartitions, Logs
 from jjq.directory.reserve import Reserve

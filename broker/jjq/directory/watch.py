@@ -20,9 +20,9 @@ from jjq.directory.source import DirectorySource, active_segment
 from jjq.errors import JjqError
 from jjq.format.codec import CLOSE, iter_entries
 from jjq.model import PartitionOffsets, Segment
-from jjq.storage.following.follower import Tail, TailCache
-from jjq.storage.following.followers import TailCaches
-from jjq.storage.following.recent import MAX_BYTES, RecentBatch, from_scan
+from jjq.storage.tailing.recent import MAX_BYTES, RecentBatch, from_scan
+from jjq.storage.tailing.tail_cache import Tail, TailCache
+from jjq.storage.tailing.tail_caches import TailCaches
 from jjq.storage.topic_cache import TopicCache, TopicMetadata
 from jjq.system import notification
 from jjq.system.notification import FileWatch

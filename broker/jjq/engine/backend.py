@@ -27,7 +27,7 @@ from jjq.catalog.groups import GroupCatalog
 from jjq.catalog.views import ViewCatalog
 from jjq.catalog.writers import described_writers, writer_lookup
 from jjq.engine import conditions, topics
-from jjq.engine.awaited_ends import AwaitedEndOffsets
+from jjq.engine.awaited_end_offsets import AwaitedEndOffsets
 from jjq.engine.channels import admin as channel_admin
 from jjq.engine.channels.channel import EngineChannel, all_channels
 from jjq.engine.consume import fetcher, groups, subscriber_admin, warming
@@ -39,7 +39,7 @@ from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.read import WaitingRead
 from jjq.engine.swaps import drafts, hidden_topics, reverts, swap
 from jjq.engine.topic_log import all_topics, find_topic, log_reader, open_topic
-from jjq.engine.transactions.held import PendingTransactions
+from jjq.engine.transactions.pending_transactions import PendingTransactions
 from jjq.engine.write import ephemeral, objects, query_writers, staging, table_writers
 from jjq.engine.writer_positions import EngineWriterPositions
 from jjq.format.requests import Append

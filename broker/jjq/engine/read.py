@@ -33,10 +33,10 @@ from jjq.model import PartitionOffsets, Slice, TableSnapshot, is_replaced
 from jjq.storage.cache import SegmentPins
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
-from jjq.storage.following.follower import UnreadTail, Wait
-from jjq.storage.following.waiting import WaitLoop
 from jjq.storage.many_topics import fetch_streams, pin_readers
 from jjq.storage.reader import LogReader
+from jjq.storage.tailing.tail_cache import UnreadTail, Wait
+from jjq.storage.tailing.waiting import WaitLoop
 
 MAX_ROWS = 64 << 10
 _POLL_S = 0.05  # without notifications

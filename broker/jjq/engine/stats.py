@@ -22,7 +22,7 @@ from jjq.engine.maintenance.scheduler import last_run
 from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.swaps import hidden_topics
 from jjq.engine.topic_log import all_topics, log_reader
-from jjq.engine.transactions.held import PendingTransactions
+from jjq.engine.transactions.pending_transactions import PendingTransactions
 from jjq.errors import DamagedSegment, JjqError
 from jjq.model import PartitionLag, PartitionOffsets
 from jjq.storage.bucket.cold import ColdSettings

@@ -9,8 +9,8 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.access.kept_offsets import translate
 from jjq.access.objects import ObjectRecord, ObjectSource, open_source, read_source
+from jjq.access.offset_translation import translate
 from jjq.access.read_point import table_redacted_at
 from jjq.access.stage import CommitRequest, Stage
 from jjq.access.topic_log import KeyRead, TopicLog

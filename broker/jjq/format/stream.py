@@ -18,8 +18,8 @@ from jjq.base.properties import cached_property
 from jjq.columns.buffers import binary_array, integer_array
 from jjq.columns.headers import null_headers
 from jjq.errors import DamagedSegment
+from jjq.format import checksum_cache
 from jjq.format import codec as fmt
-from jjq.format import verified
 from jjq.format.codec import BATCH, CLOSE, ENTRY_SIZE, NO_TS, IndexEntry
 from jjq.format.mapping import map_file
 from jjq.format.shifted_arrays import find_damage
@@ -365,13 +365,13 @@ class StreamReader:
     def _verify(self, previous_entry: IndexEntry, final_entry: IndexEntry, data: pa.Buffer, start: int) -> bool:
         """Whether a run matches its checksum. A read that resumes inside a large message reuses a recent result."""
         is_large = final_entry.length > RUN_BYTES  # such a message is a run of its own
-        if is_large and start > final_entry.base_offset and verified.is_recent(self.path, final_entry):
+        if is_large and start > final_entry.base_offset and checksum_cache.is_recent(self.path, final_entry):
             return True
         if fmt.crc32c(data, previous_entry.file_crc) != final_entry.file_crc:
-            verified.forget(self.path, final_entry)
+            checksum_cache.forget(self.path, final_entry)
             return False
         if is_large:
-            verified.remember(self.path, final_entry)
+            checksum_cache.remember(self.path, final_entry)
         return True
 
     def _decode_joined(self, run: list[IndexEntry], data: pa.Buffer) -> pa.RecordBatch | None:

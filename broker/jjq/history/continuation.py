@@ -136,7 +136,7 @@ class Continuation(NamedTuple):
         offset: int,
         old: Continuation | Literal["unknown"] | None = "unknown",
     ) -> TranslatedPosition:
-        """Implements `translate` in `access/kept_offsets.py`. `old` is the earlier topic's own continuation."""
+        """Implements `translate` in `access/offset_translation.py`. `old` is the earlier topic's own continuation."""
         is_previous = topic_id in self.earlier[-1:]
         floor = _get_or_zero(self.floors, partition)
         if topic_id is None or self.keeps_offsets_of(topic_id) or partition >= len(self.floors):

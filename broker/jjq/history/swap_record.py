@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from jjq.history.continuation import Continuation
-from jjq.history.originals import RevertedTopic
+from jjq.history.reverted_topics import RevertedTopic
 
 _ANY_SETTING = "*"
 

@@ -23,7 +23,6 @@ from jjq.history.versions import Change
 from jjq.model import StagedFile
 from jjq.plans.blanks import warn_of_lost_nan
 from jjq.plans.copies import RecordScan, filter_of
-from jjq.plans.holds import retaining_topic
 from jjq.plans.losses import check_losses
 from jjq.plans.moved_offsets import check_offsets_unmoved
 from jjq.plans.new_rows import with_all_columns
@@ -38,6 +37,7 @@ from jjq.plans.repeating import (
     repeat_on_conflict,
     replacement_as_conflict,
 )
+from jjq.plans.retaining_drafts import retaining_topic
 from jjq.plans.target import WriteStore, topic_at
 from jjq.reports import Progress, no_progress
 

@@ -25,7 +25,6 @@ from jjq.history.continuation import CORRECT
 from jjq.history.versions import Change
 from jjq.model import Commit, StagedFile, is_hidden
 from jjq.plans.copies import RecordScan, split_by_partition
-from jjq.plans.keeping import ChangedOffsets, copy_records
 from jjq.plans.losses import is_compacted
 from jjq.plans.moved_offsets import check_selected_unmoved
 from jjq.plans.overlaps import as_overwrite
@@ -35,6 +34,7 @@ from jjq.plans.plan import ALL_ROWS, Append, RowSummary, Swap, WritePlan, Writer
 from jjq.plans.preconditions import Precondition
 from jjq.plans.provenance import Provenance
 from jjq.plans.repeating import replacement_as_conflict
+from jjq.plans.segment_reuse import ChangedOffsets, copy_records
 from jjq.plans.target import WriteStore, topic_at
 from jjq.scans.latest import partition_runs
 

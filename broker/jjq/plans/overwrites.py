@@ -16,7 +16,6 @@ from jjq.errors import Forbidden, TopicInUse
 from jjq.filters.predicates import Predicate
 from jjq.model import Commit, StagedFile, is_hidden
 from jjq.plans.copies import RecordScan, filter_of
-from jjq.plans.holds import create_retaining_draft
 from jjq.plans.losses import check_losses, is_compacted
 from jjq.plans.overlaps import as_overwrite, commit_overwrite, has_later_match
 from jjq.plans.partial_swap import required_keys
@@ -36,6 +35,7 @@ from jjq.plans.plan import (
 from jjq.plans.preconditions import Precondition, check_may_change, check_same_table, may_expire, was_trimmed
 from jjq.plans.provenance import Provenance
 from jjq.plans.repeating import current_topic_and_point, repeat_on_conflict, replacement_as_conflict
+from jjq.plans.retaining_drafts import create_retaining_draft
 from jjq.plans.target import WriteStore, topic_at
 
 Result = TypeVar("Result")

@@ -20,8 +20,8 @@ from jjq.filters.pruning import Filter
 from jjq.history.swap_record import BackdatedRange
 from jjq.model import StagedFile, visible_name
 from jjq.plans.copies import RecordScan, match_mask, split_by_partition, stage_records
-from jjq.plans.keeping import ChangedOffsets, copy_records
 from jjq.plans.losses import is_compacted, missing_record_keys
+from jjq.plans.segment_reuse import ChangedOffsets, copy_records
 from jjq.plans.tally import ChangeTally
 from jjq.plans.target import WriteStore
 from jjq.plans.vacated_offsets import EarlyRows, choose_offsets, find_early_rows, find_removed

@@ -26,9 +26,9 @@ from jjq.model import LogPosition, StagedFile, TableRead, TopicRow
 from jjq.plans.copies import COPIED_METADATA, RecordScan, stage_records
 from jjq.plans.corrections import Correction
 from jjq.plans.gaps import advising_a_copy
-from jjq.plans.keeping import copy_records
 from jjq.plans.plan import ChangeRows, Swap
 from jjq.plans.preconditions import check_may_change, warn_of_unknown_trim
+from jjq.plans.segment_reuse import copy_records
 from jjq.reports import Progress, no_progress
 from jjq.scans.feed_commits import versions_after
 from jjq.scans.history import emptied_at, table_start_offsets

@@ -32,11 +32,11 @@ from jjq.postgres.shared_appends import SharedAppends
 from jjq.postgres.tails import Tails
 from jjq.storage.bucket.cold import staged_key
 from jjq.storage.contracts import SegmentSink
-from jjq.storage.following.followers import TailCaches
-from jjq.storage.following.recent import MAX_BYTES, RecentBatch
 from jjq.storage.group_commit import GroupCommit
 from jjq.storage.lifecycle import Lifecycle, OnFirstUse
 from jjq.storage.stage_writer import PartitionWriter
+from jjq.storage.tailing.recent import MAX_BYTES, RecentBatch
+from jjq.storage.tailing.tail_caches import TailCaches
 from jjq.storage.topic_cache import TopicCache
 
 INLINE_BYTES = 256 << 10

@@ -38,10 +38,10 @@ from jjq.reports import VerifyReport
 from jjq.storage.bucket.cold import ColdStore
 from jjq.storage.bucket.object_url import check_url
 from jjq.storage.cluster import Cluster
-from jjq.storage.following.followers import TailCaches
 from jjq.storage.lifecycle import Lifecycle
 from jjq.storage.space import StoreUsage, bucket_usage
 from jjq.storage.statistics import StoreFigures
+from jjq.storage.tailing.tail_caches import TailCaches
 from jjq.storage.topic_cache import TopicCache
 from jjq.storage.upkeep import MaintenanceRun
 

@@ -10,7 +10,7 @@ from jjq.format.codec import NO_TS
 from jjq.model import PartitionOffsets, Segment
 from jjq.postgres.driver import PostgresDriver, Row
 from jjq.storage.contracts import OffsetRange, TopicEndOffsets
-from jjq.storage.following.follower import PartitionKey, Tail
+from jjq.storage.tailing.tail_cache import PartitionKey, Tail
 from jjq.storage.topic_cache import DefinitionParser, TopicCache
 
 _END_COLUMNS = 13

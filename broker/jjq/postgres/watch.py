@@ -11,9 +11,9 @@ from jjq.postgres.bulk_reads import PostgresBulkReads
 from jjq.postgres.notifications import Notifications
 from jjq.postgres.tails import Tails
 from jjq.storage.contracts import StreamRange
-from jjq.storage.following.follower import Tail, TailCache
-from jjq.storage.following.followers import TailCaches
-from jjq.storage.following.recent import RecentBatch, from_scan
+from jjq.storage.tailing.recent import RecentBatch, from_scan
+from jjq.storage.tailing.tail_cache import Tail, TailCache
+from jjq.storage.tailing.tail_caches import TailCaches
 from jjq.storage.topic_cache import TopicCache
 from jjq.storage.upkeep import Batches
 

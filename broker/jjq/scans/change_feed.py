@@ -32,9 +32,9 @@ from jjq.scans.feed_commits import (
     with_closed_end,
 )
 from jjq.scans.feed_removals import PreviousRead, warn_of_removals
-from jjq.scans.originals import point_in_copy
 from jjq.scans.past import Gap, locate
 from jjq.scans.reading import base_snapshot_end_offsets, check_base_stays, in_order_of, read_parts
+from jjq.scans.reverted_topics import point_in_copy
 from jjq.scans.scan import Part, Scan
 from jjq.scans.source import LogAccess, TableSource
 

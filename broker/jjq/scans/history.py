@@ -14,7 +14,7 @@ from jjq.base.checks import counted
 from jjq.base.clock import format_iso
 from jjq.config import EMPTIED
 from jjq.errors import DataLoss, Hint
-from jjq.history.originals import RevertedTopic
+from jjq.history.reverted_topics import RevertedTopic
 from jjq.history.versions import UNKNOWN, EarlierNameUse
 from jjq.model import PartitionOffsets, TableSnapshot, TopicRow
 from jjq.scans.source import TableSource

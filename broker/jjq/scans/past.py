@@ -22,7 +22,7 @@ from jjq.history.versions import ANY_VERSION, Version
 from jjq.model import LogPosition, PartitionOffsets, TopicRow
 from jjq.scans import history
 from jjq.scans.as_of import end_offsets_as_of
-from jjq.scans.originals import point_in_copy, version_in_copy
+from jjq.scans.reverted_topics import point_in_copy, version_in_copy
 from jjq.scans.scan import Scan
 from jjq.scans.source import TableSource
 from jjq.start import At, Last, parse_for

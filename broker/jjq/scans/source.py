@@ -13,7 +13,7 @@ from typing import Any, Self, TypeVar
 import pyarrow as pa
 
 from jjq.access.data_loss import plan_or_raise, plan_skipping_loss, read_skipping_loss
-from jjq.access.kept_offsets import check_end_offsets, check_range, resume_at, translate
+from jjq.access.offset_translation import check_end_offsets, check_range, resume_at, translate
 from jjq.access.topic_log import TopicLog, TopicReader
 from jjq.access.topic_state import TopicState
 from jjq.config import has_bases, has_snapshots

@@ -14,8 +14,8 @@ from jjq.base.forks import register_at_fork
 from jjq.model import TopicRow, visible_name
 from jjq.storage.cache import HotStore
 from jjq.storage.contracts import Storage, WatchedTopic
-from jjq.storage.following.follower import PartitionKey
 from jjq.storage.reader import LogReader
+from jjq.storage.tailing.tail_cache import PartitionKey
 from jjq.system.descriptors import READERS, WRITERS
 from jjq.system.notification import Listener
 

@@ -28,12 +28,12 @@ from jjq.reports import VerifyReport
 from jjq.storage.bucket.cold import ColdStore
 from jjq.storage.cluster import Cluster
 from jjq.storage.coordinator import Coordinator
-from jjq.storage.following.followers import TailCaches
 from jjq.storage.lifecycle import Lifecycle
 from jjq.storage.objects import ObjectUpload
 from jjq.storage.reused_files import SegmentCopier
 from jjq.storage.space import Space, StoreUsage
 from jjq.storage.statistics import StoreFigures
+from jjq.storage.tailing.tail_caches import TailCaches
 from jjq.storage.topic_cache import TopicCache
 from jjq.storage.upkeep import Batches, Housekeeping, Inspection, MaintenanceRun, PartitionSegments, Rewrite
 

@@ -19,7 +19,7 @@ from pyspark_jjq.read.reader import read_slices
 from pyspark_jjq.read.resuming import ResumingStreamReader
 from pyspark_jjq.read.rows import RowFormat
 from pyspark_jjq.read.selection_keys import with_selection
-from pyspark_jjq.resume_marks import position_in
+from pyspark_jjq.resume_tokens import position_in
 from pyspark_jjq.stores import open_store, with_retries
 from pyspark_jjq.write.checkpoints import location_digest
 

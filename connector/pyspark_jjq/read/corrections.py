@@ -21,13 +21,13 @@ from jjq.integration import ANY_VERSION, UNKNOWN_REPLACEMENT, can_represent_fiel
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import ranges
 from pyspark_jjq.read.added_rows import first_added_offsets
-from pyspark_jjq.read.kept_offsets import (
+from pyspark_jjq.read.offsets import StreamOffsets, StreamPosition, TopicPositions
+from pyspark_jjq.read.stable_offsets import (
     find_retained_topic,
     first_retained_successor,
     translate_offsets,
     translate_positions,
 )
-from pyspark_jjq.read.offsets import StreamOffsets, StreamPosition, TopicPositions
 from pyspark_jjq.read.stream_losses import START_OVER, StreamLosses
 from pyspark_jjq.stores import TopicView, find_topic, open_store, pinned_topic, view_of
 

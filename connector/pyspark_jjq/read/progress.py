@@ -25,8 +25,8 @@ from jjq import (
 )
 from jjq.integration import SubscriberOwner, check_name
 from pyspark_jjq.options.selection import Selection
-from pyspark_jjq.read.kept_offsets import translate_positions
 from pyspark_jjq.read.offsets import StreamOffsets, StreamPosition, TopicPositions
+from pyspark_jjq.read.stable_offsets import translate_positions
 from pyspark_jjq.stores import find_topic, open_store
 
 log = logging.getLogger("jjq.spark")

@@ -20,7 +20,7 @@ from pyspark_jjq.read.progress import subscriber_names
 from pyspark_jjq.read.selection_keys import with_selection
 from pyspark_jjq.read.start_log import log_start, warn_if_unrecorded
 from pyspark_jjq.read.stream import NO_OFFSETS, BaseStreamReader
-from pyspark_jjq.resume_marks import JobOptions, ResumeToken
+from pyspark_jjq.resume_tokens import JobOptions, ResumeToken
 from pyspark_jjq.stores import fetch_views, open_store, with_retries
 
 Json = dict[str, object]

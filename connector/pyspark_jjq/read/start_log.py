@@ -9,7 +9,7 @@ from jjq import JjqError
 from jjq.integration import RunId
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.offsets import StreamOffsets
-from pyspark_jjq.resume_marks import ResumeToken
+from pyspark_jjq.resume_tokens import ResumeToken
 from pyspark_jjq.stores import open_store
 
 log = logging.getLogger("jjq.spark")

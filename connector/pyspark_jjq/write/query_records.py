@@ -14,7 +14,7 @@ from pyspark.sql import SparkSession
 from jjq import InvalidArgument, JjqError, StagedFile, Store, Topic, WriterConflict
 from jjq.integration import QueryInfo, QueryRecord, RunId, WrittenTopic, topics_in, unselected_topics_in
 from pyspark_jjq.options.parse import SinkOptions
-from pyspark_jjq.resume_marks import JobOptions, job_options_in, position_in, resume_token_in
+from pyspark_jjq.resume_tokens import JobOptions, job_options_in, position_in, resume_token_in
 from pyspark_jjq.stores import find_topic, has_store_id, open_store
 from pyspark_jjq.write.checkpoints import LoggedBatch, read_in_session
 from pyspark_jjq.write.identity import numbered_writer

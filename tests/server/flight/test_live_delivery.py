@@ -21,7 +21,7 @@ from jjq.server.auth.tokens import TokenFile
 from jjq.server.flight.server import FlightServer
 from jjq.server.settings import ServerSettings
 from jjq.storage.cluster import Cluster
-from jjq.storage.following.recent import RecentBatch
+from jjq.storage.tailing.recent import RecentBatch
 from jjq.system import notification
 from tests.compat.harness import V0_9, broker, run_python
 from tests.support.flight import WAIT_S, until

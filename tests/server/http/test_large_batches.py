@@ -3,8 +3,8 @@
 import pytest
 
 import jjq
+from jjq.format import checksum_cache
 from jjq.format import codec as fmt
-from jjq.format import verified
 from jjq.server.auth.guard import Guard
 from jjq.server.flight.server import FlightServer
 from jjq.server.settings import ServerSettings
@@ -32,7 +32,7 @@ def checksummed(topic, monkeypatch):
         return crc32c(data, *rest)
 
     monkeypatch.setattr(fmt, "crc32c", counting)
-    monkeypatch.setattr(verified, "_VALID_S", float("inf"))
+    monkeypatch.setattr(checksum_cache, "_VALID_S", float("inf"))
     return lengths
 
 
@@ -108,7 +108,7 @@ def test_server_sent_events(front, checksummed):
 
 @pytest.mark.parametrize(("valid_s", "starts"), [(float("inf"), [0, 80]), (0.0, [80])])
 def test_later_damage_is_found_by_a_read_from_the_start_or_after_expiry(tmp_path, monkeypatch, valid_s, starts):
-    monkeypatch.setattr(verified, "_VALID_S", valid_s)
+    monkeypatch.setattr(checksum_cache, "_VALID_S", valid_s)
     with jjq.open(tmp_path / "store", maintenance=False) as store:
         topic = store.create_topic("t", sync="none")
         topic.push_many(VALUES)

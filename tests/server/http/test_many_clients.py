@@ -10,7 +10,7 @@ import httpx
 import pytest
 
 import jjq
-from jjq.server.http.feeds import EventChunk
+from jjq.server.http.broadcasters import EventChunk
 from jjq.server.http.state import EVENT_SCHEMA as SCHEMA
 from tests.support.brokers import serving
 from tests.support.stores import assert_intact

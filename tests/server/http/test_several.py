@@ -452,7 +452,7 @@ def test_streams_share_one_feed_per_topic_and_need_no_threads(front: RunningServ
 
 @pytest.mark.parametrize("path", ["/api/stream?topics=t,u&start=earliest", "/api/topics/t/stream?start=earliest"])
 def test_lagging_partitions_take_turns(front: RunningServer, monkeypatch: pytest.MonkeyPatch, path: str) -> None:
-    monkeypatch.setattr("jjq.server.http.feeds._CHUNK_ROWS", 2)
+    monkeypatch.setattr("jjq.server.http.broadcasters._CHUNK_ROWS", 2)
     topic = front.store.create_topic("t", partitions=3)
     for partition, count in enumerate((8, 2, 4)):
         topic.push_many([str(partition)] * count, partition=partition)

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from confluent_kafka import TopicPartition
 
-from jjq.engine.transactions.held import PendingTransactions
+from jjq.engine.transactions.pending_transactions import PendingTransactions
 from jjq.server.kafka.codes import Code
 from jjq.server.kafka.groups import commits, handover
 from tests.support import kafka_consumer_groups

@@ -17,7 +17,7 @@ from jjq.cli import main
 from jjq.directory import layout
 from jjq.engine.maintenance.run import Maintenance
 from jjq.engine.transactions import commit
-from jjq.engine.transactions.held import PendingTransactions
+from jjq.engine.transactions.pending_transactions import PendingTransactions
 from jjq.migration import migrate
 from jjq.recovery import backup, repair, restore_backup
 from jjq.server.kafka.codes import Code
@@ -217,7 +217,7 @@ def test_rebuilt_catalog_has_the_rows_of_a_contested_commit_once(broker, monkeyp
 
     def fence_through_another_process():
         with monkeypatch.context() as patch:
-            patch.setattr("jjq.engine.transactions.held._committing_revisions", {})
+            patch.setattr("jjq.engine.transactions.pending_transactions._committing_revisions", {})
             assert successor.init() == 0
 
     before_append(monkeypatch, fence_through_another_process)
@@ -340,7 +340,7 @@ def test_no_transaction_begins_beside_an_older_broker(shared, serve):
 
 
 def test_redaction_is_refused_while_a_matching_record_is_held(each_broker, job, monkeypatch):
-    monkeypatch.setattr("jjq.engine.transactions.held.REDACTION_WAIT_S", 0)
+    monkeypatch.setattr("jjq.engine.transactions.pending_transactions.REDACTION_WAIT_S", 0)
     assert each_broker.store.redact("t", "id = 9") == 0
     with pytest.raises(jjq.TopicInUse):
         each_broker.store.redact("t", "id IN (1, 4)")

@@ -19,7 +19,7 @@ from jjq.postgres.notifications import Notifications
 from jjq.server.auth.tokens import TokenFile
 from jjq.server.kafka import live_fetch
 from jjq.server.kafka.codes import Code
-from jjq.storage.following import followers
+from jjq.storage.tailing import tail_caches
 from jjq.system import files, notification
 from tests.compat.harness import V0_7, environment
 from tests.support.costs import counting
@@ -291,7 +291,7 @@ def test_a_live_consumer_notices_that_its_offset_was_reused(each_broker, own):
 
 
 def test_a_slow_consumer_reads_from_storage_and_returns(each_broker, own, monkeypatch):
-    monkeypatch.setattr(followers, "MEMORY_BYTES", 40_000)
+    monkeypatch.setattr(tail_caches, "MEMORY_BYTES", 40_000)
     topic, values = create(own), [b"%1000d" % number for number in range(20)]
     quick, slow, subscriber = Consumer(each_broker), Consumer(each_broker), subscribe(own)
     for value in values:

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 from confluent_kafka import KafkaError, KafkaException
 
-from jjq.engine.transactions.held import PendingTransactions
+from jjq.engine.transactions.pending_transactions import PendingTransactions
 from jjq.server.kafka.codes import Code
 from jjq.server.kafka.transactions import coordinator, retries
 from tests.support.brokers import create_token_secret

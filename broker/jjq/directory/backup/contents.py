@@ -73,7 +73,7 @@ def capture(root: Path, copy: Path) -> dict[str, int]:
 
 
 def _sizes_at_one_moment(indexes: dict[str, Path]) -> dict[str, int]:
-    """Returns sizes that include no push without those that finished before it, in the way of `directory/ends.py`.
+    """Returns sizes that include no push without those that finished before it, in the way of `directory/end_offset_reads.py`.
 
     A second pass adds the pushes that began before the first pass ended.
     """

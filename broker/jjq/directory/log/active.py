@@ -32,7 +32,7 @@ from jjq.format.row_template import SingleRowTemplate
 from jjq.format.stream import PREALLOCATED_ZEROS, empty_index_error, stream_paths
 from jjq.format.template import RowsTemplate
 from jjq.model import Segment
-from jjq.storage.following.recent import MAX_BYTES
+from jjq.storage.tailing.recent import MAX_BYTES
 from jjq.system import files, platform
 from jjq.system.syncs import Directory
 

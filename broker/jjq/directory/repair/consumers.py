@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from jjq.access.kept_offsets import translate
+from jjq.access.offset_translation import translate
 from jjq.catalog.base import Catalog
 from jjq.catalog.continuations import REVIVAL_GUARD
 from jjq.catalog.pipes import PipeRow

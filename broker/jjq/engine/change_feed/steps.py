@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from jjq.api.topic import Topic
 from jjq.columns import compute as pc
-from jjq.engine.change_feed.earlier import EarlierRecords
+from jjq.engine.change_feed.earlier_records import EarlierRecords
 from jjq.engine.change_feed.images import build_images, split_into_batches
 from jjq.engine.snapshots.files import UnusableSnapshot
 from jjq.engine.snapshots.locator import SnapshotLocator

@@ -25,7 +25,7 @@ from jjq.columns.casting import conform
 from jjq.columns.deferral import NOT_BEFORE, HeaderPairs
 from jjq.columns.headers import headers_array
 from jjq.columns.records import METADATA
-from jjq.engine.channels import dead_letter_topics, letter_origins
+from jjq.engine.channels import dead_letter_sources, dead_letter_topics
 from jjq.engine.channels.dead_letter_topics import PREFIX
 from jjq.engine.channels.lookahead import key_hash, rows_at
 from jjq.engine.channels.open_channels import open_channels
@@ -205,12 +205,12 @@ def revive(context: Context, topic: Topic, channel: ChannelRow, state: ChannelSt
         if start >= end:
             return count
         topic.catch_up()
-        source_positions = letter_origins.source_positions(
+        source_positions = dead_letter_sources.source_positions(
             topic, channel, dead_letter_topic.records(dead_letter_topic.plan(0, start, end, skip_lost=True))
         )
         revivals = [
             (source.partition, source.offset, key_hash(source.dead_letter.key) if channel.ordered else None)
-            for source in letter_origins.find_surviving(topic, source_positions)
+            for source in dead_letter_sources.find_surviving(topic, source_positions)
         ]
         guard = position[1] & REVIVAL_GUARD if end < bounds.end else 0
         if state.revive(position, (dead_letter_topic.id, end | guard), revivals, now):

@@ -19,7 +19,7 @@ from jjq.engine.channels.open_channels import open_channels
 from jjq.engine.channels.reader import ChannelReader
 from jjq.model import ChannelRow, Record
 from jjq.storage.context import Context
-from jjq.storage.following.follower import Wait
+from jjq.storage.tailing.tail_cache import Wait
 
 CHECK_S = 1.0  # the interval between checks for dead consumers and lost notifications
 _LATE_S = 0.005  # a timer may fire slightly early

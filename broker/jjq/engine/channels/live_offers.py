@@ -11,7 +11,7 @@ from jjq.columns.records import bytes_of
 from jjq.engine.channels.lookahead import key_hash
 from jjq.engine.consume.live import live_records
 from jjq.model import Record
-from jjq.storage.following.follower import UnreadTail
+from jjq.storage.tailing.tail_cache import UnreadTail
 
 _SURPLUS_ROWS = 16  # decoding this many unwanted records costs no more than buffering them
 

@@ -29,7 +29,7 @@ from jjq.errors import JjqError
 from jjq.model import ChannelRow
 from jjq.storage.context import Context
 from jjq.storage.coordinator import WatchLock
-from jjq.storage.following.follower import Wait
+from jjq.storage.tailing.tail_cache import Wait
 
 STANDBY_S = 0.9  # a process that is not watching the channel checks it this often, in case the watching one has frozen
 ACK_DELAY_S = 0.02  # how long an acknowledgement without a reply waits for a transaction that it can share

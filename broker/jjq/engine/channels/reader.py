@@ -20,7 +20,7 @@ from jjq.engine.redaction_state import RedactionWatch
 from jjq.engine.topic_log import context_of, log_reader
 from jjq.errors import ChannelNotFound, JjqError, ObjectStoreUnavailable, StoreClosed, StoreError, TopicDeleted
 from jjq.model import ChannelRow, LogPosition, Record
-from jjq.storage.following.follower import Wait
+from jjq.storage.tailing.tail_cache import Wait
 
 FATAL_ERRORS = (TopicDeleted, ChannelNotFound, StoreClosed)  # errors that end the consumer
 READ_ERRORS = (JjqError, OSError, pa.ArrowException)  # errors that may affect only one partition or record

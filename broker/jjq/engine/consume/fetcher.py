@@ -26,8 +26,8 @@ from jjq.model import TAKE_BYTES, LogPosition, Record
 from jjq.storage.cache import SegmentPins
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
-from jjq.storage.following.follower import Wait
-from jjq.storage.following.waiting import wait_for_records
+from jjq.storage.tailing.tail_cache import Wait
+from jjq.storage.tailing.waiting import wait_for_records
 from jjq.system.notification import dispatch_all
 
 _LARGE_BYTES = 32 << 20  # the most to keep of decoded records that did not fit in a take

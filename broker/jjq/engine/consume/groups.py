@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
-from jjq.access.kept_offsets import translate
+from jjq.access.offset_translation import translate
 from jjq.api.consume.groups import GroupInfo, GroupMember, GroupPartition
 from jjq.catalog.groups import GroupState, check_unused, group_not_found
 from jjq.engine.bases import count_unread_rows

@@ -9,7 +9,7 @@ from itertools import repeat
 from jjq.api.topic import Topic
 from jjq.columns.records import METADATA, bytes_of, plain_records, to_records
 from jjq.model import Record
-from jjq.storage.following.recent import RecentBatch
+from jjq.storage.tailing.recent import RecentBatch
 
 
 class LiveRecords(list[Record]):

@@ -9,9 +9,9 @@ from __future__ import annotations
 from jjq.api.consume.subscriber import Credit
 from jjq.api.topic import Topic
 from jjq.engine.consume.live import LiveRecords, live_records
-from jjq.storage.following.follower import Wait
-from jjq.storage.following.followers import TailCaches
-from jjq.storage.following.waiting import WaitLoop
+from jjq.storage.tailing.tail_cache import Wait
+from jjq.storage.tailing.tail_caches import TailCaches
+from jjq.storage.tailing.waiting import WaitLoop
 from jjq.system.notification import Listener
 
 

@@ -20,8 +20,8 @@ from jjq.engine.write import ephemeral
 from jjq.errors import DataLoss, JjqError, TopicDeleted
 from jjq.model import LogPosition, TopicRow
 from jjq.storage.context import Context
-from jjq.storage.following.follower import Wait
-from jjq.storage.following.waiting import WaitLoop, wait_for_records
+from jjq.storage.tailing.tail_cache import Wait
+from jjq.storage.tailing.waiting import WaitLoop, wait_for_records
 
 _subscriptions: weakref.WeakSet[EnginePubSub] = weakref.WeakSet()
 

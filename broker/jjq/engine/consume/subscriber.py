@@ -24,8 +24,8 @@ from jjq.errors import DataLoss, Hint, JjqError, StoreError, SubscriberBusy, Sub
 from jjq.model import TAKE_BYTES, LogPosition, PartitionLag, Record, SubscriberRow
 from jjq.storage.context import Context
 from jjq.storage.coordinator import Lock
-from jjq.storage.following.follower import Wait
-from jjq.storage.following.waiting import WaitLoop, wait_for_records
+from jjq.storage.tailing.tail_cache import Wait
+from jjq.storage.tailing.waiting import WaitLoop, wait_for_records
 from jjq.system.notification import read_in_background, safety_poll_s
 
 Result = TypeVar("Result")

@@ -13,7 +13,7 @@ from jjq.engine.jobs.queries import load_queries, record_progress
 from jjq.engine.jobs.redeployments import Deployment, without_superseded
 from jjq.engine.jobs.sources import query_sources
 from jjq.engine.jobs.status import MeasuredJob, export_status, query_status, with_states
-from jjq.engine.jobs.tables import TopicListing
+from jjq.engine.jobs.topic_listing import TopicListing
 from jjq.errors import InvalidArgument
 from jjq.storage.context import Context
 

@@ -9,7 +9,7 @@ from typing import Any
 from jjq.api.jobs import ReaderStats
 from jjq.engine.jobs.rule import BEHIND_S, judge_lag
 from jjq.engine.jobs.status import MeasuredJob
-from jjq.engine.jobs.tables import TopicListing
+from jjq.engine.jobs.topic_listing import TopicListing
 from jjq.engine.jobs.waiting import ReaderBacklog, waiting_seconds
 from jjq.storage.context import Context
 

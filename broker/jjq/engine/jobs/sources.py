@@ -11,7 +11,7 @@ import pyarrow as pa
 from jjq.api.jobs import kafka_topics_in
 from jjq.catalog.job_list import QueryProgress
 from jjq.columns import compute as pc
-from jjq.engine.jobs.tables import TopicListing
+from jjq.engine.jobs.topic_listing import TopicListing
 from jjq.history.queries import ReadTopic, topics_in, unselected_topics_in
 from jjq.model import TopicRow
 

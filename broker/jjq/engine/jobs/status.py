@@ -12,7 +12,7 @@ from jjq.catalog.job_list import ExportRecord
 from jjq.engine.jobs.queries import QueryWriter
 from jjq.engine.jobs.rule import BEHIND_S, judge_lag
 from jjq.engine.jobs.sources import JobSource, source_at
-from jjq.engine.jobs.tables import TopicListing
+from jjq.engine.jobs.topic_listing import TopicListing
 from jjq.engine.jobs.waiting import ReaderBacklog, waiting_seconds
 from jjq.storage.context import Context
 

@@ -28,7 +28,7 @@ from jjq.engine.maintenance.snapshots import SnapshotMaintenance
 from jjq.engine.maintenance.statistics import copy_statistics
 from jjq.engine.swaps import hidden_topics, inherited_retention
 from jjq.engine.swaps.correction_drafts import topics_being_corrected
-from jjq.engine.transactions.held import PendingTransactions
+from jjq.engine.transactions.pending_transactions import PendingTransactions
 from jjq.engine.write import ephemeral, objects
 from jjq.errors import JjqError, StoreClosed, TopicDeleted
 from jjq.model import TableSnapshot, TopicRow, is_hidden

@@ -123,7 +123,7 @@ class EnginePipes:
 
         An empty result keeps `positions`, the positions that `start` gives. Raises InvalidArgument if rows would repeat.
         """
-        from jjq.engine.pipes.stored import has_source_columns, source_end_offsets
+        from jjq.engine.pipes.stored_rows import has_source_columns, source_end_offsets
 
         target = open_topic(self._context, row)
         twin_pipes = [

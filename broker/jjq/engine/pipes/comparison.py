@@ -26,8 +26,8 @@ from jjq.config import EMPTIED
 from jjq.decoding.names import RESCUED, SOURCE_COLUMNS, column_name
 from jjq.decoding.rescue import has_inexact_time
 from jjq.decoding.values import as_number, json_text, parse_time
-from jjq.engine.pipes.origin_columns import SOURCE_OFFSET, SOURCE_PARTITION, SOURCE_POSITION
-from jjq.engine.pipes.stored import has_source_columns, stored_rows
+from jjq.engine.pipes.source_position_columns import SOURCE_OFFSET, SOURCE_PARTITION, SOURCE_POSITION
+from jjq.engine.pipes.stored_rows import has_source_columns, stored_rows
 from jjq.engine.pipes.target import declared_columns, with_source_columns
 from jjq.format.spill import Spill, group_by_hash
 from jjq.pipe_settings import PipeSettings

@@ -35,7 +35,7 @@ from jjq.decoding.registry import SchemaRegistry
 from jjq.decoding.rows import DecodedBatch
 from jjq.decoding.values import json_text, reason_of
 from jjq.engine.pipes import gaps
-from jjq.engine.pipes.origin_columns import SOURCE_POSITION, SOURCE_TOPIC
+from jjq.engine.pipes.source_position_columns import SOURCE_POSITION, SOURCE_TOPIC
 from jjq.errors import InvalidArgument, SchemaMismatch
 from jjq.pipe_settings import PipeSettings
 

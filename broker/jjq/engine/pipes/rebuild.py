@@ -37,9 +37,9 @@ from jjq.engine import topics
 from jjq.engine.pipes import target as targets
 from jjq.engine.pipes.comparison import PipeOutput, RebuildComparison
 from jjq.engine.pipes.gaps import LOST
-from jjq.engine.pipes.origin_columns import SOURCE_OFFSET, SOURCE_TOPIC
 from jjq.engine.pipes.source import start_positions
-from jjq.engine.pipes.stored import count_updated_rows, has_source_columns, stored_rows
+from jjq.engine.pipes.source_position_columns import SOURCE_OFFSET, SOURCE_TOPIC
+from jjq.engine.pipes.stored_rows import count_updated_rows, has_source_columns, stored_rows
 from jjq.engine.pipes.stored_warnings import add_warnings
 from jjq.engine.redaction_state import REDACTED
 from jjq.engine.swaps import swap

@@ -14,9 +14,9 @@ from jjq.columns.declared_key import DELETED, KeyFormat
 from jjq.decoding.framing import KEY_HEADER, prepend_schema_ids
 from jjq.decoding.names import SOURCE_COLUMNS
 from jjq.decoding.rows import DecodedBatch
-from jjq.engine.pipes.origin_columns import SOURCE_OFFSET, SOURCE_PARTITION, SOURCE_TOPIC
 from jjq.engine.pipes.sink_retries import without_unsafe_dead_letters
-from jjq.engine.pipes.stored import has_source_columns, stored_rows, with_microseconds
+from jjq.engine.pipes.source_position_columns import SOURCE_OFFSET, SOURCE_PARTITION, SOURCE_TOPIC
+from jjq.engine.pipes.stored_rows import has_source_columns, stored_rows, with_microseconds
 from jjq.engine.pipes.target import with_source_columns
 from jjq.storage.context import Context
 

@@ -25,8 +25,8 @@ from jjq.engine.topic_log import open_topic
 from jjq.errors import InvalidArgument, JjqError, TopicDeleted, TopicInUse
 from jjq.model import LogPosition
 from jjq.storage.context import Context
-from jjq.storage.following.follower import Wait
 from jjq.storage.space import writing_for_pipe
+from jjq.storage.tailing.tail_cache import Wait
 
 log = logging.getLogger("jjq.pipes")
 

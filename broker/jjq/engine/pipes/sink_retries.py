@@ -18,10 +18,10 @@ from jjq.columns.declared_key import DELETED, KeyFormat
 from jjq.decoding.names import SOURCE_COLUMNS
 from jjq.decoding.rows import DecodedBatch
 from jjq.engine.channels.dead_letter_topics import PREFIX
-from jjq.engine.pipes.origin_columns import SOURCE_OFFSET, SOURCE_PARTITION, SOURCE_TOPIC
-from jjq.engine.pipes.stored import has_source_columns, stored_rows, with_microseconds
+from jjq.engine.pipes.source_position_columns import SOURCE_OFFSET, SOURCE_PARTITION, SOURCE_TOPIC
+from jjq.engine.pipes.stored_rows import has_source_columns, stored_rows, with_microseconds
 from jjq.engine.topic_log import find_topic, log_reader
-from jjq.history.sink_letters import POSITION_HEADER, TRUNCATED_HEADER, TargetPosition
+from jjq.history.sink_dead_letters import POSITION_HEADER, TRUNCATED_HEADER, TargetPosition
 from jjq.model import Segment
 from jjq.storage.context import Context
 

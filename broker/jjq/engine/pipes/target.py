@@ -29,7 +29,7 @@ from jjq.decoding.rows import DecodedBatch
 from jjq.decoding.sizes import fixed_bytes
 from jjq.engine import topics
 from jjq.engine.channels.dead_letter_topics import PREFIX
-from jjq.engine.pipes.stored import has_source_columns
+from jjq.engine.pipes.stored_rows import has_source_columns
 from jjq.engine.topic_log import find_topic
 from jjq.errors import Hint, InvalidArgument, SchemaMismatch, TopicExists
 from jjq.model import TopicRow

@@ -31,9 +31,9 @@ from jjq.engine.pipes import gaps, rebuild
 from jjq.engine.pipes import target as targets
 from jjq.engine.pipes.mirror import BlockingEvent, Mirror, without_placeholders
 from jjq.engine.pipes.order import SourceBatch, count_by_partition
-from jjq.engine.pipes.origin_columns import SOURCE_TOPIC
 from jjq.engine.pipes.retries import DeadLetterKeys, without_superseded
-from jjq.engine.pipes.stored import replace_types
+from jjq.engine.pipes.source_position_columns import SOURCE_TOPIC
+from jjq.engine.pipes.stored_rows import replace_types
 from jjq.engine.pipes.stored_warnings import add_warnings, unseen_warnings
 from jjq.engine.topic_log import open_topic
 from jjq.engine.write import staging

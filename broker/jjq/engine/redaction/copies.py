@@ -5,7 +5,7 @@ from __future__ import annotations
 from jjq.catalog.job_list import JobListCatalog
 from jjq.catalog.pipes import PipeCatalog
 from jjq.catalog.writers import described_writers
-from jjq.engine.jobs.tables import TopicListing
+from jjq.engine.jobs.topic_listing import TopicListing
 from jjq.engine.swaps import hidden_topics
 from jjq.model import TopicRow, visible_name
 from jjq.storage.context import Context

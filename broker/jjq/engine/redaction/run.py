@@ -28,7 +28,7 @@ from jjq.engine.redaction import effects
 from jjq.engine.redaction.copies import find_copies
 from jjq.engine.redaction.selection import RedactionSelection, check_topic
 from jjq.engine.swaps import hidden_topics
-from jjq.engine.transactions.held import PendingTransactions
+from jjq.engine.transactions.pending_transactions import PendingTransactions
 from jjq.errors import DamagedSegment, DataLoss, JjqError, StoreError
 from jjq.filters.pruning import intersect
 from jjq.format.projection import output_schema, project

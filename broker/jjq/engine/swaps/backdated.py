@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from jjq.access.kept_offsets import translate
+from jjq.access.offset_translation import translate
 from jjq.errors import InvalidArgument
 from jjq.history.continuation import CopiedPartition
 from jjq.history.swap_record import BackdatedRange

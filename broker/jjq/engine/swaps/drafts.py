@@ -18,8 +18,8 @@ from jjq.errors import DataLoss, InvalidArgument, JjqError, SchemaMismatch
 from jjq.filters.pruning import intersect, offset_ranges_of
 from jjq.model import DRAFT_PREFIX, Slice, StagedFile, TablePart, TopicRow, visible_name
 from jjq.plans.copies import COPIED_METADATA, stage_records
-from jjq.plans.keeping import age_group, plan_copy_passes
 from jjq.plans.preconditions import Precondition
+from jjq.plans.segment_reuse import age_group, plan_copy_passes
 from jjq.scans.source import LogAccess
 from jjq.storage.context import Context
 from jjq.storage.reused_files import ReusedFile, with_append_time

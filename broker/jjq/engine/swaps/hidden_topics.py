@@ -22,8 +22,8 @@ from jjq.engine import topics
 from jjq.errors import TopicDeleted, TopicNotFound
 from jjq.history.continuation import CORRECT
 from jjq.model import DRAFT_PREFIX, TopicRow, is_hidden, is_replaced, replaced_name, visible_name
-from jjq.plans.holds import HOLD
 from jjq.plans.preconditions import discarded_draft_error
+from jjq.plans.retaining_drafts import HOLD
 from jjq.storage.context import Context
 from jjq.storage.upkeep import STAGED_US
 

@@ -11,7 +11,7 @@ from jjq.catalog.commit_times import has_commit_times
 from jjq.catalog.removal_times import record_removal
 from jjq.catalog.rows import MAX_OFFSET, Statements
 from jjq.catalog.snapshot_rows import snapshot_rows
-from jjq.history.originals import RevertedTopic
+from jjq.history.reverted_topics import RevertedTopic
 from jjq.history.swap_record import SwapRecord
 from jjq.model import PartitionOffsets, TopicRow
 from jjq.scans.history import emptied_at, initial_start_offsets, table_start_offsets, visible_from

@@ -6,7 +6,7 @@ import dataclasses
 import uuid
 from collections.abc import Sequence
 
-from jjq.access.kept_offsets import translate
+from jjq.access.offset_translation import translate
 from jjq.catalog.base import Catalog, drop_subscriber
 from jjq.catalog.meta_keys import Meta
 from jjq.catalog.rows import Statements

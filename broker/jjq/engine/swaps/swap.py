@@ -74,8 +74,8 @@ from jjq.model import (
     replaced_name,
     visible_name,
 )
-from jjq.plans.holds import HOLD, HOLD_SCHEMA
 from jjq.plans.preconditions import Precondition, may_copy_again
+from jjq.plans.retaining_drafts import HOLD, HOLD_SCHEMA
 from jjq.scans.history import initial_start_offsets
 from jjq.storage.context import Context
 

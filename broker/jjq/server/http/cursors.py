@@ -15,7 +15,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from jjq.access.kept_offsets import resume_at
+from jjq.access.offset_translation import resume_at
 from jjq.api.topic import Topic
 from jjq.errors import DataLoss, TopicDeleted
 from jjq.model import LogPosition, PartitionOffsets, TopicRow

@@ -18,9 +18,9 @@ from jjq.api.topic import Topic
 from jjq.base.checks import counted
 from jjq.errors import JjqError, TopicDeleted
 from jjq.model import LogPosition
+from jjq.server.http.broadcasters import EventChunk, RecordFilter, StreamEncoding, TopicBroadcaster
 from jjq.server.http.cursors import check_position, cursor_affixes, offsets_of
 from jjq.server.http.errors import error_body
-from jjq.server.http.feeds import EventChunk, RecordFilter, StreamEncoding, TopicBroadcaster
 from jjq.server.http.outbox import Outbox
 from jjq.server.http.requests import Receive, Request, Scope, Send
 from jjq.server.http.state import HttpState

@@ -18,8 +18,8 @@ from jjq.server.auth.guard import Guard
 from jjq.server.auth.tokens import hash_secret
 from jjq.server.counters import HttpCounters
 from jjq.server.http.batching import Batcher, PendingRecord
+from jjq.server.http.broadcasters import StreamHub
 from jjq.server.http.consumers import HttpConsumers
-from jjq.server.http.feeds import StreamHub
 from jjq.server.http.health import HealthChecker
 from jjq.server.http.routing import Operation
 from jjq.server.http.shared_call import SharedCall

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 import pyarrow as pa
 
-from jjq.access.kept_offsets import resume_at
+from jjq.access.offset_translation import resume_at
 from jjq.api.topic import Topic
 from jjq.errors import JjqError, TooManyRequests, TopicDeleted
 from jjq.scans.history import emptied_at

@@ -42,7 +42,7 @@ from jjq.server.kafka.records import (
 )
 from jjq.server.kafka.small_batches import SMALL_BYTES
 from jjq.server.kafka.state import Client, FailedBatches, check_partition
-from jjq.server.kafka.transactions import coordinator, holding
+from jjq.server.kafka.transactions import buffering, coordinator
 from jjq.server.memory import Reservation
 from jjq.server.operations.internals import internals, store_time_us
 from jjq.server.operations.limits import check_limit
@@ -373,7 +373,7 @@ class ProduceGroup:
             raise WouldBlock
         writes = [(write.topic, write.partition, write.request) for write in self._writes]
         for write, refusal in zip(
-            self._writes, holding.buffer_in_transaction(self._client, transactional_id, writes), strict=True
+            self._writes, buffering.buffer_in_transaction(self._client, transactional_id, writes), strict=True
         ):
             self._answer_write(write, refusal)
 

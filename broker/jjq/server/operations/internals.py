@@ -42,7 +42,7 @@ from jjq.engine.stats import save_small_batches
 from jjq.engine.swaps.correction_drafts import require_stable_offsets
 from jjq.engine.topic_log import context_of, log_reader
 from jjq.engine.transactions.chunks import SpilledChunk
-from jjq.engine.transactions.held import PendingTransactions, StaleGeneration, StaleSpill
+from jjq.engine.transactions.pending_transactions import PendingTransactions, StaleGeneration, StaleSpill
 from jjq.engine.write.ephemeral import TopicHolder
 from jjq.format.requests import Append
 from jjq.format.statistics import Bounds
@@ -54,11 +54,11 @@ from jjq.storage.bucket.range_cache import CACHE
 from jjq.storage.cluster import Cluster, PipeShare, owner_of
 from jjq.storage.contracts import InconclusiveSearch
 from jjq.storage.coordinator import Lock, Registration
-from jjq.storage.following.follower import PartitionKey, ReaderPosition, UnreadTail, Wait
-from jjq.storage.following.followers import TailCaches
-from jjq.storage.following.recent import RecentBatch
-from jjq.storage.following.waiting import WaitLoop, wait_for_records
 from jjq.storage.objects import ObjectUpload
+from jjq.storage.tailing.recent import RecentBatch
+from jjq.storage.tailing.tail_cache import PartitionKey, ReaderPosition, UnreadTail, Wait
+from jjq.storage.tailing.tail_caches import TailCaches
+from jjq.storage.tailing.waiting import WaitLoop, wait_for_records
 from jjq.store import Store
 from jjq.system.notification import Listener
 

@@ -18,7 +18,7 @@ import logging
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from jjq.access.kept_offsets import translate
+from jjq.access.offset_translation import translate
 from jjq.errors import CommitConflict, DataLoss, Forbidden, InvalidArgument, TopicDeleted
 from jjq.history.continuation import TranslatedPosition
 from jjq.history.versions import ANY_VERSION, Version

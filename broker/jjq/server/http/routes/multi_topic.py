@@ -20,9 +20,9 @@ from jjq.errors import DataLoss, JjqError, OffsetOutOfRange, TopicDeleted
 from jjq.model import LogPosition, Record, TopicOffsets, TopicRow, check_name
 from jjq.scans.planning import omitted_base_rows
 from jjq.server.http import cursors
+from jjq.server.http.broadcasters import EventChunk, TopicBroadcaster
 from jjq.server.http.cursors import LogPositions, format_cursor
 from jjq.server.http.errors import RequestError
-from jjq.server.http.feeds import EventChunk, TopicBroadcaster
 from jjq.server.http.long_poll import poll_listener
 from jjq.server.http.parameters import LAST_EVENT_ID, TICKET, TIMEOUT, max_records
 from jjq.server.http.records import RecordEncoding, parse_start_text, record_json

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from jjq.access.kept_offsets import translate
+from jjq.access.offset_translation import translate
 from jjq.errors import DamagedSegment, StoreError
 from jjq.history.versions import EarlierNameUse
 from jjq.model import TopicOffsets, TopicRow, is_hidden

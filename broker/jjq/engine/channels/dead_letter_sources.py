@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from jjq.access.kept_offsets import translate
+from jjq.access.offset_translation import translate
 from jjq.api.topic import Topic
 from jjq.engine.channels.dead_letter_topics import source_headers_of
 from jjq.model import ChannelRow, Record

@@ -15,7 +15,7 @@ from jjq.columns.provisional import FieldPath, apply_replacements, can_replace
 from jjq.columns.schema import check_schema
 from jjq.decoding.names import SOURCE_COLUMNS
 from jjq.engine.early_closes import close_early
-from jjq.engine.pipes.origin_columns import SOURCE_POSITION
+from jjq.engine.pipes.source_position_columns import SOURCE_POSITION
 from jjq.engine.snapshots.files import SnapshotFile
 from jjq.storage.context import Context
 

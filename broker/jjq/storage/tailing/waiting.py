@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from jjq.base.backoff import Backoff
-from jjq.storage.following.follower import Wait
+from jjq.storage.tailing.tail_cache import Wait
 from jjq.system.notification import Listener, safety_poll_s
 
 Outcome = TypeVar("Outcome")

@@ -9,7 +9,7 @@ from typing import NamedTuple, Protocol
 
 from jjq.model import PartitionOffsets, Segment, TopicRow
 from jjq.storage.batch_size import estimate_bytes
-from jjq.storage.following.recent import MAX_BYTES, RecentBatch
+from jjq.storage.tailing.recent import MAX_BYTES, RecentBatch
 from jjq.system.notification import Listener
 
 PartitionKey = tuple[str, int]  # topic ID and partition

@@ -10,8 +10,8 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 
 from jjq.base.blocking import WouldBlock
 from jjq.model import PartitionOffsets
-from jjq.storage.following.follower import LogWatch, PartitionKey, ReaderPosition, Tail, TailCache, UnreadTail, Wait
-from jjq.storage.following.recent import RecentBatch
+from jjq.storage.tailing.recent import RecentBatch
+from jjq.storage.tailing.tail_cache import LogWatch, PartitionKey, ReaderPosition, Tail, TailCache, UnreadTail, Wait
 from jjq.system.notification import Listener, dispatch_unread
 
 MEMORY_BYTES = 32 << 20

@@ -309,6 +309,27 @@ __all__ = [
 
 following_bases = retry_for_new_bases  # its name up to release 0.10.0
 
+# These were the names up to release 0.13.0.
+Admitted = RowSummary
+Matches = TextMatch
+Owner = StageOwner
+Rules = TableRules
+as_version = convert_to_version
+behind = ranges_after
+convertible = can_cast
+declare = declare_key
+ends_as_of = end_offsets_as_of
+holds = can_represent
+holds_fields = can_represent_fields
+name_of = statistics_name
+narrowed = select_field_paths
+overlapped = map_concurrently
+paths = column_paths
+spans_by_time = offset_ranges_by_time
+unique = reject_duplicate_keys
+unselected_in = unselected_topics_in
+whole_version_ends = round_up_to_version
+
 
 def decoder(settings: Decoding, **options: Any) -> Decoder:
     """Create the decoder of pipes, which is imported on first use."""

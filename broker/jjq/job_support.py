@@ -24,3 +24,9 @@ __all__ = [
     "infer_schema",
     "options",
 ]
+
+# These were the names up to release 0.13.0.
+Input = InputFile
+Ledger = ConventionLedger
+Source = InputSource
+safe = escape_controls

@@ -4,8 +4,8 @@ import httpx
 import pytest
 
 import jjq
-from jjq import integration
-from tests.compat.harness import V0_4, broker
+from jjq import integration, job_support
+from tests.compat.harness import V0_4, V0_13, broker
 from tests.support.tables import pass_history
 
 pytestmark = pytest.mark.slow
@@ -47,3 +47,10 @@ def test_released_table_methods_take_offsets_and_producer_times(tmp_path):
         assert topic.read_latest(0, 2, None, None, None, "error", {0: time}).read_all().to_pylist() == [{"id": 1}]
         parts = topic.table_parts("earliest", "latest", 2, range(1), False, {})
         assert parts == {0: integration.TablePart(0, 0, 2, 0, ((0, 2),))}
+
+
+@pytest.mark.parametrize("module", [integration, job_support], ids=["integration", "job_support"])
+def test_renamed_helpers_keep_their_names_of_0_13(module):
+    released = V0_13.python("-c", f"from {module.__name__} import __all__; print(*__all__)").split()
+    assert released
+    assert [name for name in released if not hasattr(module, name)] == []

@@ -6,7 +6,6 @@ Candidates overlap after a compaction, or when a process died between a commit's
 
 from __future__ import annotations
 
-import bisect
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
@@ -46,6 +45,7 @@ from jjq.directory.repair.catalog_rows import (
 )
 from jjq.directory.repair.consumers import restore_consumers
 from jjq.directory.repair.names import assign_names
+from jjq.directory.repair.offset_claims import OffsetClaims, PartitionId
 from jjq.directory.repair.writer_targets import RebuiltTable, flag_changed_target
 from jjq.errors import SchemaMismatch
 from jjq.format.codec import NO_TS, stream_head
@@ -59,7 +59,6 @@ from jjq.system import files
 
 # Skips the lineages that the lost catalog may have started, one per reboot, since the topic file was written.
 LINEAGE_STEP = REPAIR_LINEAGES
-PartitionId = tuple[str, int]  # topic id, partition
 
 
 class CatalogRebuild:
@@ -258,7 +257,7 @@ class CatalogRebuild:
 
     def _accept_manifests(self) -> list[sidecars.Manifest]:
         """Returns the commits that succeeded or may have, oldest first, and adds their files as candidates."""
-        claims = _OffsetClaims()
+        claims = OffsetClaims()
         for partition_id, candidates in self._candidates.items():
             for candidate in candidates:
                 if candidate.source == "stream":
@@ -313,7 +312,7 @@ class CatalogRebuild:
             if file.segment.kind == "arrow" and (file.topic_id, file.partition) in self._candidates
         ]
 
-    def _has_succeeded(self, manifest: sidecars.Manifest, claims: _OffsetClaims) -> bool:
+    def _has_succeeded(self, manifest: sidecars.Manifest, claims: OffsetClaims) -> bool:
         """Whether later records, a compaction of its files or an older catalog prove that a commit succeeded."""
         for file in self._linked_files(manifest):
             partition_id = (file.topic_id, file.partition)
@@ -562,42 +561,3 @@ def _has_partition(catalog: Catalog, partition_id: PartitionId) -> bool:
 
 def _has_segments(directory: Path) -> bool:
     return int(directory.name) < MAX_PARTITIONS and bool(layout.segment_files(directory))
-
-
-class _OffsetClaims:
-    """The offsets and files already claimed by stream files and accepted commits."""
-
-    def __init__(self) -> None:
-        self._file_ids: set[str] = set()
-        self._stream_starts: dict[PartitionId, list[int]] = {}
-        self._commit_ranges: dict[PartitionId, list[tuple[int, int]]] = {}
-
-    def add_stream(self, partition_id: PartitionId, base_offset: int) -> None:
-        bisect.insort(self._stream_starts.setdefault(partition_id, []), base_offset)
-
-    def conflicts(self, linked_files: Sequence[sidecars.CommittedSegment]) -> bool:
-        for file in linked_files:
-            partition_id = (file.topic_id, file.partition)
-            segment = file.segment
-            stream_starts = self._stream_starts.get(partition_id, [])
-            ranges = self._commit_ranges.get(partition_id, [])
-            index = bisect.bisect_left(stream_starts, segment.base)
-            if segment.uuid in self._file_ids or (index < len(stream_starts) and stream_starts[index] < segment.end):
-                return True
-            index = bisect.bisect_left(ranges, (segment.end, 0))
-            if index and ranges[index - 1][1] > segment.base:
-                return True
-        return False
-
-    def has_commit_from(self, partition_id: PartitionId, end: int) -> bool:
-        """Whether a commit begins at or after an offset."""
-        ranges = self._commit_ranges.get(partition_id, [])
-        return bool(ranges) and ranges[-1][0] >= end
-
-    def add_commit(self, linked_files: Sequence[sidecars.CommittedSegment]) -> None:
-        for file in linked_files:
-            self._file_ids.add(file.segment.uuid)
-            bisect.insort(
-                self._commit_ranges.setdefault((file.topic_id, file.partition), []),
-                (file.segment.base, file.segment.end),
-            )

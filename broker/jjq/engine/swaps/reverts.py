@@ -19,6 +19,7 @@ from jjq.engine.swaps.drafts import OpenTopic
 from jjq.engine.swaps.hidden_topics import RETAINED_US
 from jjq.engine.swaps.lost_ranges import split_at_gaps
 from jjq.engine.swaps.overwrites import last_load
+from jjq.engine.swaps.renamed_rows import VersionLabel
 from jjq.engine.swaps.swap_state import SwapState, check_state
 from jjq.errors import CommitConflict, Hint
 from jjq.model import StagedFile, TopicRow, replaced_name
@@ -146,7 +147,7 @@ class _RevertByCopy:
                 [draft],
                 check_unchanged=False,
                 also=lambda tx: self._check_unchanged(tx, draft),
-                label=swap.VersionLabel(change),
+                label=VersionLabel(change),
             )
 
     def _check_unchanged(self, tx: Statements, draft: TopicRow) -> None:

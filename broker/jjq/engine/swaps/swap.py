@@ -10,16 +10,13 @@ import contextlib
 import functools
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any
 
 import pyarrow as pa
 
-from jjq.access.read_point import inherit_redaction_time
 from jjq.access.stage import CommitRequest
-from jjq.catalog import continuations, renames, versions
+from jjq.catalog import continuations, versions
 from jjq.catalog.pipes import inherit_positions
-from jjq.catalog.removal_times import record_removal
 from jjq.catalog.rows import Statements, topic_row, update_topic
 from jjq.catalog.transactions import check_committable
 from jjq.catalog.views import check_no_view
@@ -29,12 +26,8 @@ from jjq.config import TopicConfig
 from jjq.engine import topics
 from jjq.engine.early_closes import close_early
 from jjq.engine.swaps import (
-    backdated,
     hidden_topics,
-    inherited_retention,
-    reverted_copies,
     subscriber_moves,
-    succession,
 )
 from jjq.engine.swaps.continuation import Handover
 from jjq.engine.swaps.correction_drafts import (
@@ -42,10 +35,16 @@ from jjq.engine.swaps.correction_drafts import (
     reuses_offsets,
     start_at,
     used_end_offsets,
-    with_former_end_offsets,
 )
 from jjq.engine.swaps.drafts import OpenTopic, stage_for_draft
 from jjq.engine.swaps.hidden_topics import draft_to_swap, earlier_name, erase_after_rename
+from jjq.engine.swaps.renamed_rows import (
+    COPY_OF_REPLACED,
+    OffsetsOf,
+    VersionLabel,
+    rename_rows,
+    take_name,
+)
 from jjq.engine.swaps.swap_state import SwapState, check_state
 from jjq.engine.swaps.topic_users import check_unused, check_users
 from jjq.engine.write import objects, staging
@@ -58,41 +57,26 @@ from jjq.errors import (
     TopicExists,
     TopicNotFound,
 )
-from jjq.history.continuation import CORRECT, Continuation, successor_id
-from jjq.history.epochs import last_epoch_s
+from jjq.history.continuation import CORRECT, successor_id
 from jjq.history.swap_record import SwapRecord
 from jjq.history.versions import Change
 from jjq.model import (
-    DRAFT_PREFIX,
     EPHEMERAL,
     SWAP,
     PartitionOffsets,
     TopicOffsets,
     TopicRow,
     is_hidden,
-    is_replaced,
     replaced_name,
     visible_name,
 )
 from jjq.plans.preconditions import Precondition, may_copy_again
 from jjq.plans.retaining_drafts import HOLD, HOLD_SCHEMA
-from jjq.scans.history import initial_start_offsets
 from jjq.storage.context import Context
 
-_LATER_PERIODS = 15  # recorded after the first period in which a topic was current; each revert or rename adds one
-_COPY_OF_REPLACED = Change("revert")  # the revert of a load also counts its removed rows
-_UNDO_OPERATIONS = "restore", "revert"
 _log = logging.getLogger("jjq.topic")
 
-_OffsetsOf = Callable[[str], list[PartitionOffsets]]  # of a locked topic, by its ID
-RenamePlan = Callable[[Statements, Mapping[str, TopicRow], _OffsetsOf], Mapping[str, str]]
-
-
-class VersionLabel(NamedTuple):
-    """What the version of a replacement says. Without a change, it names the draft's mode."""
-
-    change: Change | None = None
-    writer: str | None = None
+RenamePlan = Callable[[Statements, Mapping[str, TopicRow], OffsetsOf], Mapping[str, str]]
 
 
 def draft(
@@ -173,7 +157,7 @@ def swap(
 ) -> None:
     """Gives the drafts their names in one transaction. `also` runs at its start, and rolls it back by raising."""
 
-    def plan(tx: Statements, topics_by_name: Mapping[str, TopicRow], offsets_of: _OffsetsOf) -> dict[str, str]:
+    def plan(tx: Statements, topics_by_name: Mapping[str, TopicRow], offsets_of: OffsetsOf) -> dict[str, str]:
         if also is not None:
             also(tx)
         moves: dict[str, str] = {}
@@ -190,7 +174,7 @@ def swap(
                     draft_row, used_end_offsets(tx, old_topic, offsets_of(old_topic.id))
                 ):
                     raise Precondition.SAME_READERS.conflict(name)
-                if label is None or label.change != _COPY_OF_REPLACED:
+                if label is None or label.change != COPY_OF_REPLACED:
                     inherit_positions(tx, old_topic.id, draft_row.id)
             moves |= {draft_row.name: name, name: replaced_name(name)}
         return moves
@@ -213,7 +197,7 @@ def swap(
 
 
 def _check_unchanged(
-    offsets_of: _OffsetsOf, draft_row: TopicRow, old_topic: TopicRow | None, expected: TopicOffsets | None
+    offsets_of: OffsetsOf, draft_row: TopicRow, old_topic: TopicRow | None, expected: TopicOffsets | None
 ) -> None:
     name = visible_name(draft_row.name)
     state = draft_row.swap
@@ -227,10 +211,6 @@ def _check_unchanged(
         check_state(
             name, read_state._replace(topic_id=expected.id, start_sum=read_state.start_sum or None), current_state
         )
-
-
-def _sum_end_offsets(offsets: Sequence[PartitionOffsets]) -> int:
-    return sum(bounds.end for bounds in offsets)
 
 
 class _RepeatedBatch(Exception):
@@ -329,7 +309,7 @@ def swap_back(context: Context, name: str, check: Callable[[Statements, TopicRow
     """Gives the replaced topic its name back. `check` gets that topic and the current one, both locked, and may raise."""
     hidden_name = replaced_name(name)
 
-    def plan(tx: Statements, topics_by_name: Mapping[str, TopicRow], _: _OffsetsOf) -> dict[str, str]:
+    def plan(tx: Statements, topics_by_name: Mapping[str, TopicRow], _: OffsetsOf) -> dict[str, str]:
         if hidden_name not in topics_by_name:
             raise TopicNotFound(f"there is no earlier topic {name!r} to revert to; a replaced topic is kept for a day")
         check(tx, topics_by_name[hidden_name], topics_by_name.get(name))
@@ -348,7 +328,7 @@ def rename(context: Context, name: str, new_name: str) -> TopicRow:
         earlier_name(topic): replaced_name(new_name, topic.id) for topic in hidden_topics.find_replaced(context, name)
     }
 
-    def plan(_: Statements, topics_by_name: Mapping[str, TopicRow], _offsets: _OffsetsOf) -> dict[str, str]:
+    def plan(_: Statements, topics_by_name: Mapping[str, TopicRow], _offsets: OffsetsOf) -> dict[str, str]:
         if name not in topics_by_name:
             raise context.catalog.deleted_error(row.id)
         if new_name in topics_by_name:
@@ -420,7 +400,7 @@ def _move(
                     name: earlier_name(topics_by_name[name])
                     for name in topics_by_name.keys() & moves.values() - moves.keys()
                 }
-                new_rows = _rename_rows(
+                new_rows = rename_rows(
                     tx,
                     [(topics_by_name[old_name], new_name) for old_name, new_name in moves.items()],
                     offsets_of,
@@ -429,7 +409,7 @@ def _move(
                 moved_subscribers.clear()
                 for i, source in enumerate(moves):
                     if not is_hidden(name := new_rows[i].name):
-                        new_rows[i], offsets = _take_name(
+                        new_rows[i], offsets = take_name(
                             tx, topics_by_name[source], new_rows[i], topics_by_name, offsets_of, label, handover
                         )
                         for subscriber in switching_subscribers.get(name, ()):
@@ -464,135 +444,6 @@ def _lock_topics(context: Context, stack: contextlib.ExitStack, rows: Iterable[T
     for topic_id, lock in locks.items():
         close_early(context, lock, topics_by_id[topic_id])
         stack.enter_context(lock.renaming())
-
-
-def _rename_rows(
-    tx: Statements, moves: Sequence[tuple[TopicRow, str]], offsets_of: _OffsetsOf, now: int
-) -> list[TopicRow]:
-    now = max(now, *(row.named_at + 1 for row, _ in moves))  # repair relies on the order, even if the clock steps back
-    new_rows = []
-    names = {row.id: name for row, name in moves}
-    for row, name in moves:
-        state = row.swap
-        if row.name.startswith(DRAFT_PREFIX):
-            table_id = next((topic.table_id for topic, _ in moves if topic.name == name), row.id)
-            state = SwapRecord(origin=table_id, history_from=now if state.replaces else 0, continues=state.continues)
-        state = state._replace(at=now, names=names)
-        if not is_hidden(name) and state.continues:  # it begins a new series, with the same starts
-            series = {"since": now, "earlier": [], "numbered_by": row.id, "kept": 0}
-            series["before_rename"] = Continuation.load(state.continues).ids_with_same_offsets()
-            state = state._replace(continues={**state.continues, **series})
-        if not is_hidden(row.name):
-            periods = [*state.current_during, [row.named_at if state.continues else row.created_at, now]]
-            state = state._replace(current_during=[periods[0], *periods[1:][-_LATER_PERIODS:]])
-        elif state.swapped_at and not state.current_during:  # an older version replaced it
-            state = state._replace(current_during=[[row.created_at, state.swapped_at]])
-        if is_hidden(row.name) != is_hidden(name):
-            state = state._replace(swapped_at=now, written=_sum_end_offsets(offsets_of(row.id)), last_visible_as=None)
-        elif is_replaced(name):
-            state = state._replace(last_visible_as=row.last_visible_as)
-        created_at = row.created_at if is_hidden(name) else now  # Kafka's clients detect a new topic by this
-        new_rows.append(
-            replace(row, name=name, config=row.config | {SWAP: state.to_stored_fields()}, created_at=created_at)
-        )
-    values = [{"id": row.id, "name": row.name, "created_at": row.created_at} for row in new_rows]
-    # Names must be unique after every statement.
-    tx.run_many("rename_topic", [*(parameters | {"name": f"#{parameters['id']}"} for parameters in values), *values])
-    return new_rows
-
-
-def _take_name(
-    tx: Statements,
-    source: TopicRow,
-    new_topic: TopicRow,
-    topics_by_name: Mapping[str, TopicRow],
-    offsets_of: _OffsetsOf,
-    label: VersionLabel | None,
-    handover: Handover | None,
-) -> tuple[TopicRow, list[PartitionOffsets]]:
-    """Finishes renaming `source` to `new_topic`. Returns the topic to save, and its offsets.
-
-    `topics_by_name` has the topics by their former names.
-    """
-    labelled_change = label.change if label else None
-    was_draft = source.name.startswith(DRAFT_PREFIX)
-    reverted_topic = (
-        topics_by_name.get(replaced_name(new_topic.name))
-        if was_draft and labelled_change == _COPY_OF_REPLACED
-        else None
-    )
-    old_topic = topics_by_name.get(new_topic.name)
-    if old_topic is not None:
-        new_topic = inherited_retention.after_swap(
-            tx, reverted_topic or old_topic, new_topic, labelled_change, was_draft
-        )
-        new_topic = _record_changed_settings(old_topic, new_topic)
-        new_topic = inherit_redaction_time(old_topic, new_topic)
-        new_topic = with_former_end_offsets(tx, old_topic, new_topic)
-        new_topic = renames.inherit_names(old_topic, new_topic)
-        is_undo = not was_draft or bool(labelled_change and labelled_change.operation in _UNDO_OPERATIONS)
-        if handover:
-            new_topic = _continue_push_counts(tx, old_topic, new_topic, added=handover.added_totals)
-        elif is_undo:
-            new_topic = _continue_push_counts(tx, old_topic, new_topic, added=(0, 0))
-        else:
-            new_topic = _continue_push_counts(tx, old_topic, new_topic, added=None)
-    if handover and old_topic:
-        new_topic, new_offsets = handover.commit(tx, old_topic, new_topic)
-        new_topic = backdated.after_swap(source, new_topic, new_offsets, old_topic, offsets_of(old_topic.id))
-    else:
-        new_offsets = offsets_of(new_topic.id)
-        new_topic = backdated.after_swap(source, new_topic, new_offsets)
-    if was_draft and source.swap.continues:
-        record_removal(tx, new_topic.id, 0)  # no earlier state of this topic had lower offsets
-    if new_topic.numbered_by == new_topic.id:
-        if old_topic is None:
-            earlier_use = renames.earlier_use(tx, new_topic.name)
-            issued_s = earlier_use.epoch_s
-            if label is not None:
-                new_topic = renames.with_earlier_use(new_topic, earlier_use)
-        else:
-            issued_s = last_epoch_s(old_topic.created_at, [bounds.lineage for bounds in offsets_of(old_topic.id)])
-        new_topic, new_offsets = succession.begin(tx, new_topic, new_offsets, was_draft=was_draft, issued_s=issued_s)
-    if reverted_topic is not None:
-        new_topic = reverted_copies.take_over(tx, reverted_topic, new_topic, new_offsets)
-    new_state = versions.VersionState.of(new_topic, new_offsets)
-    if label is None:
-        new_topic = renames.record_rename(
-            tx, source, new_topic, versions.VersionState.of(source, offsets_of(source.id)), new_state
-        )
-    else:
-        old_version = (old_topic, versions.VersionState.of(old_topic, offsets_of(old_topic.id))) if old_topic else None
-        change = label.change or Change(source.swap.mode or "replace")
-        versions.record_swap(tx, old_version, (new_topic, new_state), change, label.writer)
-    return new_topic, new_offsets
-
-
-def _continue_push_counts(
-    tx: Statements, old_topic: TopicRow, new_topic: TopicRow, added: tuple[int, int] | None
-) -> TopicRow:
-    """Continues the table's counts of pushed records and bytes. With None, all of the new topic counts as `added`."""
-    own_totals = continuations.pushed_totals(tx, new_topic) if added else (sum(initial_start_offsets(new_topic)), 0)
-    totals = (
-        old_topic.swap.pushed_before or (0, 0),
-        continuations.pushed_totals(tx, old_topic),
-        added or (0, 0),
-        own_totals,
-    )
-    pushed_before = [earlier + last + more - counted for earlier, last, more, counted in zip(*totals, strict=True)]
-    return replace(
-        new_topic,
-        config=new_topic.config | {SWAP: new_topic.swap._replace(pushed_before=pushed_before).to_stored_fields()},
-    )
-
-
-def _record_changed_settings(old_topic: TopicRow, new_topic: TopicRow) -> TopicRow:
-    """Records the settings that a replacement changes. A restore undoes these, but not those of `alter_topic`."""
-    old_settings, new_settings = (TopicConfig.from_dict(row.config).to_dict() for row in (old_topic, new_topic))
-    state = new_topic.swap.after_replacing(
-        old_topic.swap, (name for name in new_settings if old_settings[name] != new_settings[name])
-    )
-    return replace(new_topic, config=new_topic.config | {SWAP: state.to_stored_fields()})
 
 
 def _check_not_ephemeral(name: str, *settings: Mapping[str, Any]) -> None:

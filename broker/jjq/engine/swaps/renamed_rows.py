@@ -1,0 +1,181 @@
+"""Updates the catalog rows of the topics that change their names, inside the transaction of a swap or rename."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from jjq.access.read_point import inherit_redaction_time
+from jjq.catalog import continuations, renames, versions
+from jjq.catalog.removal_times import record_removal
+from jjq.catalog.rows import Statements
+from jjq.config import TopicConfig
+from jjq.engine.swaps import (
+    backdated,
+    inherited_retention,
+    reverted_copies,
+    succession,
+)
+from jjq.engine.swaps.continuation import Handover
+from jjq.engine.swaps.correction_drafts import (
+    with_former_end_offsets,
+)
+from jjq.history.continuation import Continuation
+from jjq.history.epochs import last_epoch_s
+from jjq.history.swap_record import SwapRecord
+from jjq.history.versions import Change
+from jjq.model import (
+    DRAFT_PREFIX,
+    SWAP,
+    PartitionOffsets,
+    TopicRow,
+    is_hidden,
+    is_replaced,
+    replaced_name,
+)
+from jjq.scans.history import initial_start_offsets
+
+_LATER_PERIODS = 15  # recorded after the first period in which a topic was current; each revert or rename adds one
+COPY_OF_REPLACED = Change("revert")  # the revert of a load also counts its removed rows
+_UNDO_OPERATIONS = "restore", "revert"
+
+OffsetsOf = Callable[[str], list[PartitionOffsets]]  # of a locked topic, by its ID
+
+
+class VersionLabel(NamedTuple):
+    """What the version of a replacement says. Without a change, it names the draft's mode."""
+
+    change: Change | None = None
+    writer: str | None = None
+
+
+def sum_end_offsets(offsets: Sequence[PartitionOffsets]) -> int:
+    return sum(bounds.end for bounds in offsets)
+
+
+def rename_rows(
+    tx: Statements, moves: Sequence[tuple[TopicRow, str]], offsets_of: OffsetsOf, now: int
+) -> list[TopicRow]:
+    now = max(now, *(row.named_at + 1 for row, _ in moves))  # repair relies on the order, even if the clock steps back
+    new_rows = []
+    names = {row.id: name for row, name in moves}
+    for row, name in moves:
+        state = row.swap
+        if row.name.startswith(DRAFT_PREFIX):
+            table_id = next((topic.table_id for topic, _ in moves if topic.name == name), row.id)
+            state = SwapRecord(origin=table_id, history_from=now if state.replaces else 0, continues=state.continues)
+        state = state._replace(at=now, names=names)
+        if not is_hidden(name) and state.continues:  # it begins a new series, with the same starts
+            series = {"since": now, "earlier": [], "numbered_by": row.id, "kept": 0}
+            series["before_rename"] = Continuation.load(state.continues).ids_with_same_offsets()
+            state = state._replace(continues={**state.continues, **series})
+        if not is_hidden(row.name):
+            periods = [*state.current_during, [row.named_at if state.continues else row.created_at, now]]
+            state = state._replace(current_during=[periods[0], *periods[1:][-_LATER_PERIODS:]])
+        elif state.swapped_at and not state.current_during:  # an older version replaced it
+            state = state._replace(current_during=[[row.created_at, state.swapped_at]])
+        if is_hidden(row.name) != is_hidden(name):
+            state = state._replace(swapped_at=now, written=sum_end_offsets(offsets_of(row.id)), last_visible_as=None)
+        elif is_replaced(name):
+            state = state._replace(last_visible_as=row.last_visible_as)
+        created_at = row.created_at if is_hidden(name) else now  # Kafka's clients detect a new topic by this
+        new_rows.append(
+            replace(row, name=name, config=row.config | {SWAP: state.to_stored_fields()}, created_at=created_at)
+        )
+    values = [{"id": row.id, "name": row.name, "created_at": row.created_at} for row in new_rows]
+    # Names must be unique after every statement.
+    tx.run_many("rename_topic", [*(parameters | {"name": f"#{parameters['id']}"} for parameters in values), *values])
+    return new_rows
+
+
+def take_name(
+    tx: Statements,
+    source: TopicRow,
+    new_topic: TopicRow,
+    topics_by_name: Mapping[str, TopicRow],
+    offsets_of: OffsetsOf,
+    label: VersionLabel | None,
+    handover: Handover | None,
+) -> tuple[TopicRow, list[PartitionOffsets]]:
+    """Finishes renaming `source` to `new_topic`. Returns the topic to save, and its offsets.
+
+    `topics_by_name` has the topics by their former names.
+    """
+    labelled_change = label.change if label else None
+    was_draft = source.name.startswith(DRAFT_PREFIX)
+    reverted_topic = (
+        topics_by_name.get(replaced_name(new_topic.name)) if was_draft and labelled_change == COPY_OF_REPLACED else None
+    )
+    old_topic = topics_by_name.get(new_topic.name)
+    if old_topic is not None:
+        new_topic = inherited_retention.after_swap(
+            tx, reverted_topic or old_topic, new_topic, labelled_change, was_draft
+        )
+        new_topic = _record_changed_settings(old_topic, new_topic)
+        new_topic = inherit_redaction_time(old_topic, new_topic)
+        new_topic = with_former_end_offsets(tx, old_topic, new_topic)
+        new_topic = renames.inherit_names(old_topic, new_topic)
+        is_undo = not was_draft or bool(labelled_change and labelled_change.operation in _UNDO_OPERATIONS)
+        if handover:
+            new_topic = _continue_push_counts(tx, old_topic, new_topic, added=handover.added_totals)
+        elif is_undo:
+            new_topic = _continue_push_counts(tx, old_topic, new_topic, added=(0, 0))
+        else:
+            new_topic = _continue_push_counts(tx, old_topic, new_topic, added=None)
+    if handover and old_topic:
+        new_topic, new_offsets = handover.commit(tx, old_topic, new_topic)
+        new_topic = backdated.after_swap(source, new_topic, new_offsets, old_topic, offsets_of(old_topic.id))
+    else:
+        new_offsets = offsets_of(new_topic.id)
+        new_topic = backdated.after_swap(source, new_topic, new_offsets)
+    if was_draft and source.swap.continues:
+        record_removal(tx, new_topic.id, 0)  # no earlier state of this topic had lower offsets
+    if new_topic.numbered_by == new_topic.id:
+        if old_topic is None:
+            earlier_use = renames.earlier_use(tx, new_topic.name)
+            issued_s = earlier_use.epoch_s
+            if label is not None:
+                new_topic = renames.with_earlier_use(new_topic, earlier_use)
+        else:
+            issued_s = last_epoch_s(old_topic.created_at, [bounds.lineage for bounds in offsets_of(old_topic.id)])
+        new_topic, new_offsets = succession.begin(tx, new_topic, new_offsets, was_draft=was_draft, issued_s=issued_s)
+    if reverted_topic is not None:
+        new_topic = reverted_copies.take_over(tx, reverted_topic, new_topic, new_offsets)
+    new_state = versions.VersionState.of(new_topic, new_offsets)
+    if label is None:
+        new_topic = renames.record_rename(
+            tx, source, new_topic, versions.VersionState.of(source, offsets_of(source.id)), new_state
+        )
+    else:
+        old_version = (old_topic, versions.VersionState.of(old_topic, offsets_of(old_topic.id))) if old_topic else None
+        change = label.change or Change(source.swap.mode or "replace")
+        versions.record_swap(tx, old_version, (new_topic, new_state), change, label.writer)
+    return new_topic, new_offsets
+
+
+def _continue_push_counts(
+    tx: Statements, old_topic: TopicRow, new_topic: TopicRow, added: tuple[int, int] | None
+) -> TopicRow:
+    """Continues the table's counts of pushed records and bytes. With None, all of the new topic counts as `added`."""
+    own_totals = continuations.pushed_totals(tx, new_topic) if added else (sum(initial_start_offsets(new_topic)), 0)
+    totals = (
+        old_topic.swap.pushed_before or (0, 0),
+        continuations.pushed_totals(tx, old_topic),
+        added or (0, 0),
+        own_totals,
+    )
+    pushed_before = [earlier + last + more - counted for earlier, last, more, counted in zip(*totals, strict=True)]
+    return replace(
+        new_topic,
+        config=new_topic.config | {SWAP: new_topic.swap._replace(pushed_before=pushed_before).to_stored_fields()},
+    )
+
+
+def _record_changed_settings(old_topic: TopicRow, new_topic: TopicRow) -> TopicRow:
+    """Records the settings that a replacement changes. A restore undoes these, but not those of `alter_topic`."""
+    old_settings, new_settings = (TopicConfig.from_dict(row.config).to_dict() for row in (old_topic, new_topic))
+    state = new_topic.swap.after_replacing(
+        old_topic.swap, (name for name in new_settings if old_settings[name] != new_settings[name])
+    )
+    return replace(new_topic, config=new_topic.config | {SWAP: state.to_stored_fields()})

@@ -1,6 +1,6 @@
 """Catalog rows of the files in object storage.
 
-Every upload has a new key, and its `pending` row exists before the first byte is sent. The row becomes `live` when
+Every upload has a new key, and its `pending` row exists before the first byte is sent. The row becomes `live_key` when
 readers may use the object, and `dead` in the transaction that drops its subject: a segment or a large object. A dead
 row never becomes live, and only the objects of dead rows are deleted. Times are in microseconds.
 """

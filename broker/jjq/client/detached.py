@@ -14,7 +14,7 @@ from jjq.model import Slice, TopicRow
 
 
 class _FixedTopicSource:
-    """Implements `TopicSource`."""
+    """Implements `DefinitionSource`."""
 
     def __init__(self, row: TopicRow) -> None:
         self._row = row

@@ -194,7 +194,7 @@ class AppendStreams:
         self._return_stream(stream)
         error = reply.get("error")
         if error is not None and error["code"] != wire.MORE_PARTITIONS:
-            # Raised like any other error of the broker, because `persist` knows whether an earlier reply was lost.
+            # Raised like the broker's other errors: `call_with_retries` knows whether an earlier reply was lost.
             raise flight.FlightServerError(error["code"], extra_info=wire.encode(error))
         return reply
 
@@ -239,7 +239,7 @@ class AppendStreams:
 
 
 class RemoteAppender(NamedTuple):
-    """The remote `Appender` of one partition."""
+    """The remote `ValueAppender` of one partition."""
 
     streams: AppendStreams
     topic_id: str

@@ -29,8 +29,8 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
         self._skipped_before = 0  # counted by earlier broker handles
         self._fetch_lock = threading.Lock()
         self._buffered_records: deque[Record] = deque()  # fetched but not yet returned
-        self._fetched_positions: dict[int, tuple[int, int]] = {}  # the position after `_ahead`
-        self._returned_positions: dict[int, tuple[int, int]] = {}  # the position before `_ahead`
+        self._fetched_positions: dict[int, tuple[int, int]] = {}  # the position after `_buffered_records`
+        self._returned_positions: dict[int, tuple[int, int]] = {}  # the position before `_buffered_records`
         self._seek_lock = threading.Lock()  # orders fetches against seeks
         self._popped_end_offsets: dict[int, int] = {}  # a running poll must drop records below these offsets
         # The subscriber's count of seeks at `_fetched_positions`, if the broker reports it.

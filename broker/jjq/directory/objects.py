@@ -17,7 +17,7 @@ from jjq.system import files
 
 
 class ObjectFiles:
-    """Implements `Objects`."""
+    """Implements `LargeObjects`."""
 
     keeps_local_copy = True
 

@@ -30,7 +30,7 @@ _NAMES_ONE_BY_ONE = 8  # for more names, one query for all topics is faster
 
 
 class DirectoryTopics:
-    """Implements `Topics`."""
+    """Implements `TopicAdmin`."""
 
     def __init__(
         self,

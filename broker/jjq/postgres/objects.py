@@ -20,7 +20,7 @@ from jjq.system.scratch import ScratchDirectory
 
 
 class PostgresObjects:
-    """Implements `Objects`.
+    """Implements `LargeObjects`.
 
     An upload row maps each hash to a unique key, so a deletion cannot hit a later upload of the same content.
     """

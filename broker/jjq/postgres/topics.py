@@ -17,7 +17,7 @@ BOOT_ID = "shared"  # a shared store outlives every reboot
 
 
 class PostgresTopics:
-    """Implements `Topics`."""
+    """Implements `TopicAdmin`."""
 
     def __init__(self, driver: PostgresDriver, catalog: Catalog, tails: Tails, notify: Callable[[str], None]) -> None:
         self._driver = driver

@@ -156,7 +156,7 @@ def _plan_tails(
 
 
 class _SnapshotBatches:
-    """Implements `Statistics` for slices that each lie in a batch of a snapshot."""
+    """Implements `StatisticsReader` for slices that each lie in a batch of a snapshot."""
 
     def __init__(self) -> None:
         self.bounds: dict[Slice, Mapping[str, Bounds | None]] = {}

@@ -338,9 +338,8 @@ class LogReader:
 
         def matching_ranges(log_slice: Slice, segment: Segment) -> list[tuple[int, int]]:
             if segment.kind == "arrow":
-                return self._open(log_slice.partition, segment).ranges_within(
-                    log_slice.start, log_slice.end, since, until
-                )
+                sealed_file = self._open(log_slice.partition, segment)
+                return sealed_file.ranges_within(log_slice.start, log_slice.end, since, until)
             return self.source.stream_ranges(log_slice, segment, since, until)
 
         return narrow_slices(slices, keeps, matching_ranges)
@@ -432,9 +431,8 @@ class LogReader:
             reader = self.unpinned
             read_cache = cache or self._cache
             plan = self._plan_missing_segments(slices)
-            files = read_ahead(
-                plan, reader._opener(plan, read_cache), lambda f: fields_to_read(f.schema, user, metadata)
-            )
+            open_file = reader._opener(plan, read_cache)
+            files = read_ahead(plan, open_file, lambda file: fields_to_read(file.schema, user, metadata))
             streams = fetch_remote_streams(self.source, self.topic_id, self._pinned, plan)
             for (log_slice, file), stream in zip(files, streams, strict=True):
                 scan = functools.partial(

@@ -149,7 +149,7 @@ class LiveFiles:
     def read_single_rows(
         self, partition: int, offset: int
     ) -> tuple[list[tuple[int, bytes | None, bytes | None]], bool]:
-        """Call `StreamReader.singles` on the active file. If it returns no records, use `tail`."""
+        """Call `StreamReader.read_single_rows` on the active file. If it returns no records, use `tail`."""
         with self._mutex:
             reader = self._readers.get(partition)
             if reader is None:

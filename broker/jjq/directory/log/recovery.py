@@ -26,7 +26,7 @@ from jjq.system import files
 
 @dataclass(frozen=True, slots=True)
 class FileSurvey:
-    """The intact part of an active file. `clean` means that index and data agree and nothing follows them."""
+    """The intact part of an active file. `is_clean` means that index and data agree and nothing follows them."""
 
     entries: list[fmt.IndexEntry]
     end: int

@@ -399,7 +399,7 @@ class Fetcher:
         return record
 
     def take_many(self, max_records: int, max_bytes: int = TAKE_BYTES, wait: Wait | None = None) -> list[Record]:
-        """Takes up to `most` records and `most_bytes`, shared evenly among partitions and ordered within each.
+        """Takes up to `max_records` records and `max_bytes`, shared evenly among partitions and ordered within each.
 
         It stops at the first record that does not fit, but always takes at least one if there is any.
         """

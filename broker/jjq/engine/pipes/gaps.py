@@ -129,7 +129,7 @@ def without_outdated(events: Sequence[Event], target: Topic | None, source: str)
 
 
 def _stored_source_position(target: Topic | None, values: Mapping[str, Any], key_names: Sequence[str]) -> list[Any]:
-    """The `SOURCE` columns of a key's stored row, or nulls."""
+    """The `SOURCE_COLUMNS` of a key's stored row, or nulls."""
     row = None
     with contextlib.suppress(SchemaMismatch):  # a key can be wider than the table's so far
         if target:

@@ -99,7 +99,7 @@ class Mirror:
     ) -> MirroredBatch:
         """Turns change events into rows and deletes. Raises BlockingEvent if one would make the table wrong.
 
-        `records` have the `SOURCE` columns, and are ordered if their topic has one partition. `earlier_rejections` has
+        `records` have the `SOURCE_COLUMNS`, and are ordered if their topic has one partition. `earlier_rejections` has
         the reasons for those that are rejected already, by index. `state` is from the previous batch.
         `read_dead_letter_positions` and `losses` show which rows may have missed a change; see `gaps`.
         """

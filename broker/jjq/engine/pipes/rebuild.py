@@ -256,7 +256,7 @@ def _check_only_writer(context: Context, name: str, settings: PipeSettings) -> N
 def were_skipped(context: Context, hidden_pipe: PipeRow, records: pa.RecordBatch) -> list[bool]:
     """Returns, for each record, whether the user told the present pipe to skip it and no retry has made it a row.
 
-    Such a record does not stop the rebuild, which could otherwise never finish. `records` have the `SOURCE` columns.
+    Such a record does not stop the rebuild, which could otherwise never finish. `records` have the `SOURCE_COLUMNS`.
     """
     assert hidden_pipe.rebuild is not None
     pipe = _pipe_by_id(context, hidden_pipe.rebuild.pipe_id)

@@ -1,4 +1,4 @@
-"""The names of the `SOURCE` columns, which identify the record from which a pipe decoded a row."""
+"""The names of the `SOURCE_COLUMNS`, which identify the record from which a pipe decoded a row."""
 
 from __future__ import annotations
 

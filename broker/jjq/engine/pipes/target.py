@@ -285,7 +285,7 @@ def compress_if_sparse(context: Context, target: Topic, schema: pa.Schema, value
     # If even a row of nulls is far larger than the average source record, most of a row must be null.
     limit = max(_SPARSE_ROW_BYTES, _SPARSE_FACTOR * values.nbytes / len(values))
     is_wasteful = target.config.compression is None and sum(fixed_bytes(schema)) > limit
-    # A pipe created the table if every version of its schema has the `SOURCE` columns that pipes add.
+    # A pipe created the table if every version of its schema has the `SOURCE_COLUMNS` that pipes add.
     if is_wasteful and all(map(has_source_columns, context.catalog.schemas(target.id).values())):
         state = topics.state_of(context, target.row)
         topics.alter(context, state, partitions=None, added_columns=None, settings={"compression": "zstd"})
@@ -347,7 +347,7 @@ def large_objects(records: pa.RecordBatch) -> dict[int, str]:
 
 
 def with_source_columns(records: pa.RecordBatch, source: str) -> pa.RecordBatch:
-    """Adds the `SOURCE` columns. A pipe's dead letter gets back its record's source position and headers."""
+    """Adds the `SOURCE_COLUMNS`. A pipe's dead letter gets back its record's source position and headers."""
     source_columns = [
         pa.repeat(pa.scalar(source, pa.string()), len(records)),
         records["_partition"],
@@ -361,7 +361,7 @@ def with_source_columns(records: pa.RecordBatch, source: str) -> pa.RecordBatch:
 
 
 def _restore_source_columns(source_columns: list[pa.Array], headers: pa.Array) -> list[pa.Array]:
-    """Returns the `SOURCE` columns and then the headers, as they were before the records became dead letters."""
+    """Returns the `SOURCE_COLUMNS` and then the headers, as they were before the records became dead letters."""
     topic_names, partitions, offsets = (column.to_pylist() for column in source_columns)
     header_lists = headers.to_pylist()
     for index, header_list in enumerate(header_lists):

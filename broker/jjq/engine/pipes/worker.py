@@ -74,7 +74,7 @@ class _TargetColumns(NamedTuple):
 
     version: tuple[str, int] | None  # the target's ID and schema version, or None before it exists
     declared_schema: pa.Schema
-    columns_to_decode: pa.Schema  # all except the `SOURCE` columns
+    columns_to_decode: pa.Schema  # all except the `SOURCE_COLUMNS`
 
 
 class PipeWorker:
@@ -342,7 +342,7 @@ class PipeWorker:
                 declared_schema = targets.declared_columns(settings)
             else:
                 declared_schema = targets.columns_declared_in(self._context, settings, target.id)
-            # Decode all columns except the `SOURCE` columns. Undeclared timestamps count as inferred.
+            # Decode all columns except the `SOURCE_COLUMNS`. Undeclared timestamps count as inferred.
             columns_to_decode = targets.with_inferred_times(
                 targets.columns_to_decode(settings, target), declared_schema
             )
@@ -390,7 +390,7 @@ class PipeWorker:
         return self._dead_letter_keys.latest_positions(self._dead_letter_topic())
 
     def _decode(self, records: pa.RecordBatch, target: Topic | None, rejections: Mapping[int, str]) -> _DecodeOutcome:
-        """Decodes JSON, Avro or Protobuf into rows with the `SOURCE` columns. Records in `rejections` give no row."""
+        """Decodes JSON, Avro or Protobuf into rows with the `SOURCE_COLUMNS`. Records in `rejections` give no row."""
         settings = self._settings
         if target is None:
             key = settings.key

@@ -63,8 +63,8 @@ class EngineStage(Stage):
         system_columns: dict[str, Any],
         merge_schema: bool,
     ) -> None:
-        # `default` selects the partition for rows that neither `partition` nor a key routes.
-        # `extra` has the record keys, headers and timestamps that the caller passed as separate arrays.
+        # `default_partition` selects the partition for rows that neither `partition` nor a key routes.
+        # `system_columns` has the record keys, headers and timestamps that the caller passed as separate arrays.
         if topic_id not in self._topics:
             row = self._context.topic_row(topic_id)
             if is_replaced(row.name) and successor(self._context.catalog.driver, topic_id, row.name):

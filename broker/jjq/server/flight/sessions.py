@@ -75,7 +75,7 @@ class FlightSession:
         last_forgotten_request: int = 0,
         is_full: Callable[[int], bool] = lambda size: False,
     ) -> None:
-        """`forgotten` is the last request number of an expired session with this ID.
+        """`last_forgotten_request` is the last request number of an expired session with this ID.
 
         `is_full` tells whether a response cache of the given size in bytes is over budget.
         """
@@ -116,7 +116,7 @@ class FlightSession:
         self._last_seen_at = time.monotonic()
 
     def renew(self) -> bool:
-        """Like `seen`, but only if the session is far from expiry, so that it cannot be expiring now."""
+        """Like `record_activity`, but only if the session is far from expiry, so that it cannot be expiring now."""
         now = time.monotonic()
         if is_recent := now - self._last_seen_at < SILENCE_S / 2:
             self._last_seen_at = now
@@ -137,9 +137,9 @@ class FlightSession:
     ) -> Any:
         """Run `act` once per request number, and replay its result or error on retries.
 
-        The client has all responses below `done`, and all below `number` except `waiting`, if given. `instead` replaces
-        `act` for a retry whose first attempt may have run before a broker restart or session expiry. The client
-        never got the responses in `lost`, and will ask for them again.
+        The client has all responses below `done`, and all below `number` except `waiting`, if given. `fallback`
+        replaces `act` for a retry whose first attempt may have run before a broker restart or session expiry. The
+        client never got the responses in `lost`, and will ask for them again.
         """
         with self._mutex:
             if done > self._answered_below:
@@ -334,7 +334,7 @@ class FlightSessions:
         act: Callable[[], Any],
         fallback: Callable[[], Any] | None = None,
     ) -> Any:
-        """Call `Session.once` with a request's retry fields: `id`, `done`, `waiting`, `lost`, `broker` and `again`."""
+        """Call `Session.run_once` with the retry fields `id`, `done`, `waiting`, `lost`, `broker` and `again`."""
         number = check_int(fields.get("id"), "id")
         done = check_int(fields.get("done", 0), "done")
         may_have_run = fields.get("again") and (

@@ -12,7 +12,7 @@ from jjq.server.kafka.groups.assignors import ListedTopic, Partition
 from jjq.server.kafka.groups.consumer_group import ConsumerGroup, ConsumerMember, MemberProfile
 from jjq.server.operations.internals import GroupState, Membership, SavedMember
 
-# `Profile` and `SavedMember` both have these fields.
+# `MemberProfile` and `SavedMember` both have these fields.
 _COMMON_FIELDS = ("instance_id", "client_id", "host", "session_s", "rebalance_s")
 _PROGRESS_FIELDS = ("rack_id", "assignor", "pattern")
 

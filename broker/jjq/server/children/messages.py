@@ -1,7 +1,8 @@
 """The lines of JSON between a broker and a child.
 
 The broker writes one `ChildSetup` to the child's standard input, and then a `DutyAssignment` every second.
-The child answers each of those with a `ChildReport` on its standard output. Its log goes to its standard error. The end of its input stops it.
+The child answers each of those with a `ChildReport` on its standard output. Its log goes to its standard error.
+The end of its input stops it.
 """
 
 from __future__ import annotations

@@ -3,6 +3,7 @@
 import pytest
 
 import jjq
+from tests.support.shared import wait_until
 
 SCHEMA = {"id": int, "n": int, "note": str}
 
@@ -67,3 +68,18 @@ def test_pending_records_do_not_go_to_a_recreated_topic(store, producer):
     producer.flush()
     assert isinstance(future.exception(), jjq.TopicDeleted)
     assert not len(topic.read().read_all())
+
+
+def test_record_for_a_recreated_topic_does_not_join_a_batch_of_the_deleted_one(store):
+    store.create_topic("t", partitions=2, sync="none")
+    with store.producer(linger_ms=60_000, batch_bytes=1024) as producer:
+        lingering_push = producer.push("t", b"old", partition=0)
+        store.delete_topic("t")
+        topic = store.create_topic("t", partitions=2, sync="none")
+        full_push = producer.push("t", bytes(1024), partition=1)
+        wait_until(full_push.done)
+        assert isinstance(full_push.exception(), jjq.TopicDeleted)
+        producer.push("t", b"new", partition=0)
+        producer.flush()
+        assert isinstance(lingering_push.exception(), jjq.TopicDeleted)
+    assert topic.read().read_all()["value"].to_pylist() == [b"new"]

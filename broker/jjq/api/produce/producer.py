@@ -186,6 +186,7 @@ class Producer:
                     batch is not None
                     and batch.is_plain
                     and batch.partition_count == partition_count
+                    and batch.topic is target
                     and batch.row_format is row_format
                     and batch.size + size <= batch.limit
                     and self._pending_count < self._window

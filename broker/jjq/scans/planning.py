@@ -52,13 +52,13 @@ def plan(scan: Scan, log: LogAccess, *, use_caches: bool = True) -> list[Part]:
             "this broker is too old for where; upgrade it, or read without where and filter the result"
         )
     check_order(scan.start, scan.end, topic.partitions, partitions)
-    ranges, bases = _resolve_ranges(scan, log, partitions)
+    ranges, base_snapshots = _resolve_ranges(scan, log, partitions)
     backdated_ranges = _with_backdated_rows(scan, ranges)
     ranges |= backdated_ranges
     if scan.where is not None and not scan.current:
         return [Part(topic.id, rows, current=False) for rows in ranges.values()]
     if not scan.current:
-        included_bases = bases if scan.with_base else None
+        included_bases = base_snapshots if scan.with_base else None
         record_parts = _plan_record_parts(log, list(ranges.values()), included_bases)
         if scan.changes and topic.key:
             return [replace(part, changes=True) for part in record_parts]
@@ -115,15 +115,15 @@ def _resolve_ranges(
         offsets = [PartitionOffsets(p, earliest_offsets[p], latest_offsets[p], 0) for p in needed_partitions]
         lineages = {}
     topic.refresh()  # its columns now hold every record before the ends
-    bases = (
+    base_snapshots = (
         topic._base_snapshots() if (scan.current or scan.with_base) and any(bounds.start for bounds in offsets) else {}
     )
-    table_starts = history.table_start_offsets(offsets, bases.values())
+    table_starts = history.table_start_offsets(offsets, base_snapshots.values())
     log_ends = {bounds.partition: bounds.end for bounds in offsets}
     if scan.current:
         history.check_replaced(topic, end_positions.values())
         history.check_bases(
-            topic, [snapshot for p, snapshot in bases.items() if p in partition_set], scan.start, scan.end
+            topic, [snapshot for p, snapshot in base_snapshots.items() if p in partition_set], scan.start, scan.end
         )
         try:
             tables = (
@@ -139,7 +139,7 @@ def _resolve_ranges(
             _warn_of_feed_start(scan, offsets, resolved_starts)
         try:
             history.check_bases(
-                topic, [snapshot for p, snapshot in bases.items() if p in partition_set], scan.start, scan.end
+                topic, [snapshot for p, snapshot in base_snapshots.items() if p in partition_set], scan.start, scan.end
             )
             _check_feed(
                 scan,
@@ -164,7 +164,7 @@ def _resolve_ranges(
         ranges[partition] = TablePart(
             partition, start, end, lineage, ((read_start, end),) if read_start < end else (), times.get(partition)
         )
-    return ranges, bases
+    return ranges, base_snapshots
 
 
 def _with_backdated_rows(scan: Scan, ranges: Mapping[int, TablePart]) -> dict[int, TablePart]:
@@ -222,9 +222,9 @@ def _check_feed(scan: Scan, tables: Sequence[PartitionOffsets]) -> None:
 
 
 def _plan_record_parts(
-    log: LogAccess, ranges: Sequence[TablePart], bases: Mapping[int, TableSnapshot] | None
+    log: LogAccess, ranges: Sequence[TablePart], base_snapshots: Mapping[int, TableSnapshot] | None
 ) -> list[Part]:
-    base_ends = [None if bases is None else _base_end(log.topic, rows, bases) for rows in ranges]
+    base_ends = [None if base_snapshots is None else _base_end(log.topic, rows, base_snapshots) for rows in ranges]
     logs = log.slices(
         [(rows, base_end or rows.start, rows.end) for rows, base_end in zip(ranges, base_ends, strict=True)]
     )
@@ -234,12 +234,12 @@ def _plan_record_parts(
     ]
 
 
-def _base_end(topic: TableSource, rows: TablePart, bases: Mapping[int, TableSnapshot]) -> int | None:
+def _base_end(topic: TableSource, rows: TablePart, base_snapshots: Mapping[int, TableSnapshot]) -> int | None:
     """The offset at which a range passes from the base to the log, or 0 if the table has no base yet.
 
     Returns None if the range does not cover the whole base, or the topic cannot have one.
     """
-    if (snapshot := bases.get(rows.partition)) is None:
+    if (snapshot := base_snapshots.get(rows.partition)) is None:
         return 0 if rows.start == 0 and has_bases(topic.row.config) else None
     return snapshot.end if rows.start == snapshot.start and snapshot.end <= rows.end else None
 
@@ -292,12 +292,12 @@ def stream_starts(log: LogAccess, start: Any, partitions: Iterable[int]) -> dict
     """The first offset of the table, in the partitions where a stream begins with the rows of a base."""
     bases_by_partition = log.topic._base_snapshots()
     is_earliest = history.is_earliest(log.topic, start)
-    bases = [bases_by_partition[p] for p in partitions if p in bases_by_partition]
+    base_snapshots = [bases_by_partition[p] for p in partitions if p in bases_by_partition]
     try:
-        history.check_bases(log.topic, bases, start, "latest")
+        history.check_bases(log.topic, base_snapshots, start, "latest")
     except DataLoss as error:
         log.report_loss(error)
-    return {snapshot.partition: snapshot.start for snapshot in bases if is_earliest(snapshot.partition)}
+    return {snapshot.partition: snapshot.start for snapshot in base_snapshots if is_earliest(snapshot.partition)}
 
 
 def plan_first_batch(log: LogAccess, ranges: Sequence[TablePart], *, current: bool) -> list[Part]:
@@ -306,11 +306,11 @@ def plan_first_batch(log: LogAccess, ranges: Sequence[TablePart], *, current: bo
     A stream that is further on would miss the deletes in a base, so planning its log reports the loss.
     """
     topic = log.topic
-    bases = log.topic._base_snapshots()
-    ranges = [rows for rows in ranges if _base_end(topic, rows, bases) is not None]
+    base_snapshots = log.topic._base_snapshots()
+    ranges = [rows for rows in ranges if _base_end(topic, rows, base_snapshots) is not None]
     if not current:
-        return _with_first_deletes(log, _plan_record_parts(log, ranges, bases))
-    parts = [Part(topic.id, rows, True, deletes=rows.partition not in bases) for rows in ranges]
+        return _with_first_deletes(log, _plan_record_parts(log, ranges, base_snapshots))
+    parts = [Part(topic.id, rows, True, deletes=rows.partition not in base_snapshots) for rows in ranges]
     return [part for part in parts if not part.deletes or topic._log.extends_tables()]
 
 

@@ -570,7 +570,7 @@ class LogReader:
     def _open_and_scan(
         self,
         log_slice: Slice,
-        user: pa.Schema,
+        user_schema: pa.Schema,
         metadata: Sequence[str],
         cache: SegmentCache,
         file: Callable[[], SealedReader],
@@ -583,7 +583,7 @@ class LogReader:
             sealed = (
                 file() if segment == log_slice.segment else self._sealed_reader(log_slice.partition, segment, cache)
             )
-            columns = fields_to_read(sealed.schema, user, metadata)
+            columns = fields_to_read(sealed.schema, user_schema, metadata)
             yield from cache.scan((self.topic_id, log_slice.partition), sealed, start, end, columns, target_bytes)
         else:
             stream_cache = functools.partial(cache.file, self, log_slice.partition, segment)

@@ -73,13 +73,13 @@ class EngineJobs:
         row = self._context.catalog.topic_by_id(run.topic_id)
         if row is None:
             raise self._context.catalog.deleted_error(run.topic_id)
-        ends = check_list(run.ends, int, "ends must be a list of offsets")
-        check_int(len(ends), "the number of ends", 1, MAX_PARTITIONS)
+        end_offsets = check_list(run.ends, int, "ends must be a list of offsets")
+        check_int(len(end_offsets), "the number of ends", 1, MAX_PARTITIONS)
         record = ExportRecord(
             location=_check_location(run.location),
             origin=row.table_id,
             topic_id=row.id,
-            ends=[check_int(end, "an end offset") for end in ends],
+            ends=[check_int(end, "an end offset") for end in end_offsets],
             redacted_at=check_int(run.redacted_at, "redacted_at"),
             version=check_int(run.version, "version"),
             ran_at=self._context.now_us(),

@@ -46,7 +46,7 @@ def test_each_position_gets_its_batch_end_loss_or_error(store):
 def test_a_batch_keeps_to_its_limits_but_has_at_least_one_record(store):
     topic = store.create_topic("t", compression=None)
     topic.push_many([bytes(1000)] * 100)
-    limits = [{"rows": 7}, {"max_bytes": 10_000}, {"max_bytes": 1}]
+    limits = [{"max_rows": 7}, {"max_bytes": 10_000}, {"max_bytes": 1}]
     by_rows, by_bytes, least = (
         each.read().num_rows for each in read([PartitionRequest(topic, 0, 0, **each) for each in limits])
     )

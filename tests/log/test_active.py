@@ -19,7 +19,7 @@ from jjq.system import files
 TOPIC, UUID = bytes(16), "0" * 32
 TEMPLATE = RowsTemplate(physical_schema_of(None))
 KNOWN = (
-    "base",
+    "base_offset",
     "head_length",
     "end",
     "length",

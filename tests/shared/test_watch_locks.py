@@ -23,7 +23,7 @@ def topic(shared, monkeypatch):
         "postgres.notifications.SAFETY_POLL_S",
         "postgres.watch_locks.STANDBY_S",
         "postgres.watch_locks.RENEW_S",
-        "storage.following.follower._VALID_S",
+        "storage.tailing.tail_cache._VALID_S",
     ):
         monkeypatch.setattr(f"jjq.{name}", 3600.0)
     store = shared.open()

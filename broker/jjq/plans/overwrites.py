@@ -155,7 +155,7 @@ class Overwrite(WritePlan):
     is_keyed: bool = False
     is_compacted: bool = False
     matches_nothing: bool = False  # it is known to replace no record at `read_at`, so it only appends
-    held_by: str | None = None  # see `holds.py`
+    held_by: str | None = None  # see `retaining_drafts.py`
 
     @classmethod
     def of(

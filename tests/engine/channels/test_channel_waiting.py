@@ -45,7 +45,7 @@ def no_timers(monkeypatch):
         "engine.channels.owner.STANDBY_S",
         "system.notification._SAFETY_POLL_S",
         "postgres.notifications.SAFETY_POLL_S",
-        "storage.following.follower._VALID_S",
+        "storage.tailing.tail_cache._VALID_S",
     ):
         monkeypatch.setattr(f"jjq.{name}", 3600.0)
 

@@ -188,7 +188,8 @@ def test_lists_omit_items_deleted_during_the_request(
         front.store.create_subscriber("t", name).close()
         front.store.channel("t", name, create=True).close()
     module = {"subscribers": subscribers, "channels": channels}[kind]
-    describe = module._channel_json
+    function_name = {"subscribers": "_subscriber_json", "channels": "_channel_json"}[kind]
+    describe = getattr(module, function_name)
 
     def last(*arguments: Any) -> dict[str, Any]:
         consumer = arguments[-1]
@@ -197,7 +198,7 @@ def test_lists_omit_items_deleted_during_the_request(
             front.store.delete_channel("t", "b")
         return describe(*arguments)
 
-    monkeypatch.setattr(module, "_channel_json", last)
+    monkeypatch.setattr(module, function_name, last)
     assert [each["name"] for each in front.json("GET", f"/api/{kind}")[kind]] == ["a"]
 
 

@@ -127,7 +127,7 @@ def test_a_record_costs_the_same_with_many_partitions_and_consumers(each_broker,
         "directory.watch._CATALOG_S",
     ):
         monkeypatch.setattr(f"jjq.{name}", 3600)
-    for name in ("server.operations.topics._FRESH_S", "storage.following.follower._VALID_S"):
+    for name in ("server.operations.topics._FRESH_S", "storage.tailing.tail_cache._VALID_S"):
         monkeypatch.setattr(f"jjq.{name}", 3600)
 
     def cost(partitions, count):

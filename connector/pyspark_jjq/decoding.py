@@ -47,6 +47,7 @@ class _Call:
 
 @functools.lru_cache(16)
 def _cached_decoder(call: _Call, *, infers: bool) -> Any:
+    """Return the decoder of a `decode` call. Unless `infers`, the decoder adds no columns."""
     from jjq.integration import decoder
 
     settings = call.decoding if infers else dataclasses.replace(call.decoding, max_columns=0)
@@ -123,7 +124,8 @@ def decode(
     output_schema = types.StructType(
         [*map(spark_field, sent_columns), *passed_fields, *map(spark_field, error_columns)]
     )
-    if len({name.lower() for name in output_schema.names}) < len(output_schema):
+    has_duplicate_names = len({name.lower() for name in output_schema.names}) < len(output_schema)
+    if has_duplicate_names:
         raise SchemaMismatch(
             f"a column of the frame has the name of a decoded one; the result would be {output_schema.names}"
         )
@@ -143,12 +145,12 @@ def _has_time_type(spark: SparkSession) -> bool:
         return False
     try:
         return str(spark.conf.get("spark.sql.timeType.enabled")).lower() == "true"
-    except PySparkException:  # a version without the switch
+    except PySparkException:  # this Spark release lacks the setting
         return True
 
 
 def _with_time_type(field: pa.Field, time_type: pa.DataType) -> pa.Field:
-    """Give the times of day in a field, at any depth, the type in which Spark takes them."""
+    """Return the field with `time_type` in place of every time-of-day type, at any depth."""
     import pyarrow as pa
 
     kind = field.type
@@ -164,6 +166,10 @@ def _with_time_type(field: pa.Field, time_type: pa.DataType) -> pa.Field:
 
 
 def _resolve_columns(frame: DataFrame, call: _Call, declared_columns: pa.Schema, rules: TableRules) -> pa.Schema:
+    """Return the decoded columns: those declared, or those of the registry's subject, the proto file or the data.
+
+    For Avro and Protobuf data, a Spark job collects the values' prefixes, which identify their schemas.
+    """
     import pyarrow as pa
     from pyspark.sql import functions
 
@@ -198,6 +204,7 @@ def _resolve_columns(frame: DataFrame, call: _Call, declared_columns: pa.Schema,
             prefixes = non_null_rows.select("value", topic.alias("topic"), *headers)
             prefixes = prefixes.mapInArrow(functools.partial(_extract_prefixes, call), "prefix binary, topic string")
         else:
+            # A prefix is a magic byte and a schema ID of four bytes.
             prefixes = non_null_rows.select(functions.substring("value", 1, 5), topic)
         rows = sorted(prefixes.distinct().limit(10_000).collect(), key=lambda row: (row[0], row[1] or ""))
         topics = pa.array([row[1] for row in rows], pa.string())
@@ -255,6 +262,10 @@ def _decode_batches(
     batches: Iterator[pa.RecordBatch],
     retyped: Sequence[pa.Field] = (),
 ) -> Iterator[pa.RecordBatch]:
+    """Decode each batch's `value` into `columns`, in a Spark task.
+
+    The input columns in `passed_names` are copied to the result. The fields in `retyped` are cast for Spark.
+    """
     import pyarrow as pa
 
     from jjq import SchemaMismatch
@@ -288,6 +299,7 @@ def _decode_batches(
             arrays_by_name[field.name] = arrays_by_name[field.name].cast(field.type)
         if key:
             arrays_by_name[DELETED] = arrays_by_name[DELETED].fill_null(False)
+        # For each input record, this is the index of its decoded row, or null if the record was rejected.
         rows = compute.index_in(compute.arange(0, len(batch)), decoded_batch.indices)
         if decoded_batch.rejected:
             arrays_by_name = {name: column.take(rows) for name, column in arrays_by_name.items()}

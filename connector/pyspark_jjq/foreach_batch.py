@@ -63,9 +63,11 @@ class BatchFunction:
         run = self._current_run(frame)
         topic = str(self._options.get("topic", "")).strip()
         batch = run.run_id, batch_id
-        if run.query_id not in _current_writes or _current_writes[run.query_id][0] != batch:
+        is_new_batch = run.query_id not in _current_writes or _current_writes[run.query_id][0] != batch
+        if is_new_batch:
             _current_writes[run.query_id] = batch, Counter()
-        if _first_batches.get(run.query_id, ("", 0))[0] != run.run_id:
+        is_new_run = _first_batches.get(run.query_id, ("", 0))[0] != run.run_id
+        if is_new_run:
             _first_batches[run.query_id] = batch
         write_counts = _current_writes[run.query_id][1]
         logged_batch = (
@@ -84,6 +86,7 @@ class BatchFunction:
         write_counts[topic] = max(write_counts[topic], number)
 
     def _current_run(self, frame: DataFrame) -> QueryRun:
+        """Return the query ID and run ID of the streaming query that has called this function."""
         from jjq import InvalidArgument
         from pyspark_jjq.write.identity import run_of_thread
 

@@ -60,13 +60,16 @@ def register(spark: SparkSession) -> None:
     except Exception as error:  # noqa: BLE001 - a vendor's Spark can refuse in any way
         reason = " ".join(str(error).partition("\n\tat ")[0].split())  # without Java's stack trace
         log.warning('format("jjq") runs without its adapter, so it has no update mode or pruning: %s', reason)
-        if reason == OLD_JAR:  # it would refuse every read and write
+        if reason == OLD_JAR:  # the old jar would refuse every read and write
             spark.conf.set(_ADAPTER_SETTING, "false")
         _register_locally(spark)
 
 
 def _start_adapter(spark: SparkSession) -> None:
-    """Add the adapter, and tell it which Python to run. Unlike registering a source, that starts no Spark worker."""
+    """Add the adapter's jar to Spark, and tell the adapter which Python to run.
+
+    Where possible, this avoids registering a Python source, which would start a Spark worker.
+    """
     from pyspark.sql.udf import _wrap_function
 
     from pyspark_jjq.source import AdapterSource
@@ -93,7 +96,7 @@ def _register_locally(spark: SparkSession) -> None:
 def _using_task_python(spark: SparkSession) -> Iterator[SparkContext]:
     """Give the block a context with the tasks' interpreter and this process's current credentials.
 
-    The JVM has only the variables of its start.
+    The credentials must be passed on, because the JVM has only the environment variables that it started with.
     """
     context = spark.sparkContext
     environment = context.environment
@@ -119,7 +122,11 @@ def using_task_interpreter(spark: SparkSession) -> Iterator[None]:
 
 
 def _current_credentials(spark: SparkSession) -> dict[str, str]:
-    """Return this process's credentials. A `spark.executorEnv` setting overrides one only until that is renewed."""
+    """Return the environment variables with this process's credentials, for the tasks.
+
+    A different value in `spark.executorEnv` takes precedence, unless the driver's variable has changed since the JVM
+    started, as after a renewal.
+    """
     jvm: Any = spark._jvm
     credentials = {}
     for name in _CREDENTIAL_VARIABLES:
@@ -135,9 +142,10 @@ def _current_credentials(spark: SparkSession) -> dict[str, str]:
 
 
 def _configure_source(function: Any, context: SparkContext) -> None:
-    """Give a source that Spark already has the settings that registering it would give it.
+    """Set the Python interpreter and environment of a source that Spark has already discovered, by reflection.
 
-    Spark 4.0 refuses to replace a source that it has discovered. Later versions warn again in every copy of the session.
+    Registering the source again would be simpler, but Spark 4.0 refuses that, and later releases log a warning in every
+    copy of the session.
     """
     settings = {
         "pythonExec": context.pythonExec,
@@ -167,7 +175,8 @@ def _register_source(spark: SparkSession) -> None:
 def _task_python(spark: SparkSession) -> str:
     """Choose the Python interpreter for tasks.
 
-    Spark's default may lack jjq, so use the driver's in local mode, or if only the driver's was configured.
+    Spark's default interpreter may lack jjq. The driver's interpreter is used instead in local mode, or if
+    PYSPARK_DRIVER_PYTHON is set and PYSPARK_PYTHON is not.
     """
     context = spark.sparkContext
     driver_python = shutil.which(os.environ.get("PYSPARK_DRIVER_PYTHON", ""))
@@ -243,7 +252,7 @@ def _initialize_catalog(spark: SparkSession, name: str, options: dict[str, str])
 
 @contextlib.contextmanager
 def _as_active_session(spark: SparkSession) -> Iterator[None]:
-    """Spark looks for catalogs and data sources in the thread's active session."""
+    """Make `spark` the thread's active session during the block. Spark looks for catalogs and sources there."""
     jvm: Any = spark._jvm
     sessions = jvm.org.apache.spark.sql.classic.SparkSession
     previous_session = sessions.getActiveSession()
@@ -258,7 +267,10 @@ def _as_active_session(spark: SparkSession) -> Iterator[None]:
 
 
 def _add_jar(spark: SparkSession) -> bool:
-    """Add the adapter to the class loader of spark-submit, or else with ADD JAR. Return whether every thread sees it."""
+    """Add the adapter's jar to Spark, and return whether every thread can load its classes.
+
+    That is so if the class loader of spark-submit takes the jar. Otherwise, the jar is added with ADD JAR.
+    """
     from py4j.java_gateway import is_instance_of
 
     from pyspark_jjq.adapter.jar import CATALOG_ENTRY, cached_jar, outdated_jar
@@ -266,10 +278,11 @@ def _add_jar(spark: SparkSession) -> bool:
     jvm: Any = spark._jvm
     loader = jvm.java.lang.Thread.currentThread().getContextClassLoader()
     root_loader = None
-    if loader.getResource(CATALOG_ENTRY) and not loader.getResource("jjq/spark/Host.class"):
+    has_jar_without_host = loader.getResource(CATALOG_ENTRY) and not loader.getResource("jjq/spark/Host.class")
+    if has_jar_without_host:
         from jjq import InvalidArgument
 
-        raise InvalidArgument(OLD_JAR)  # its classes would be mixed with the new ones
+        raise InvalidArgument(OLD_JAR)  # the old jar's classes would be mixed with the new ones
     jar = cached_jar(spark.version, spark.sparkContext._gateway)
     if (outdated_path := outdated_jar(jvm)) and outdated_path != jar:
         log.warning(

@@ -78,7 +78,10 @@ def resume_token_in(log_line: str) -> ResumeToken | None:
 
 
 def position_in(log_line: str) -> str:
-    """Return a line of the offset log without what only a repeat of that micro-batch needs."""
+    """Return a line of Spark's offset log, reduced to the fields that describe the source's position.
+
+    The other fields are needed only to repeat the micro-batch. The line of a source other than jjq is unchanged.
+    """
     if topics_in(log_line) is None:
         return log_line
     offsets = json.loads(log_line)

@@ -45,6 +45,10 @@ def topic_schema(schema: StructType) -> pa.Schema:
 
 
 def _arrow_field(name: str, kind: DataType, column: str, metadata: dict[str, Any] | None = None) -> pa.Field:
+    """Convert a Spark field to Arrow, and keep in its metadata the details that Arrow's type cannot express.
+
+    `column` is the name of the top-level column, for error messages.
+    """
     lasting_metadata = {key: value for key, value in (metadata or {}).items() if not key.startswith(_TRANSIENT_KEYS)}
     details: dict[str, Any] = {"metadata": lasting_metadata} if lasting_metadata else {}
     if isinstance(kind, UserDefinedType):
@@ -85,6 +89,7 @@ def _spark_details(field: pa.Field) -> dict[str, Any]:
 
 
 def _spark_field(field: pa.Field) -> StructField:
+    """Convert an Arrow field to Spark, restoring any details of its Spark type from its metadata."""
     details = _spark_details(field)
     arrow_type = field.type
     kind: DataType
@@ -119,7 +124,7 @@ def _user_defined_type(column: str, name: str) -> UserDefinedType | None:
 def check_details(given_field: pa.Field, stored_field: pa.Field) -> None:
     """Raise SchemaMismatch if the stored field's Spark type would reinterpret or truncate the given values.
 
-    A column's collation applies to any text, as in a table.
+    Collations are not compared, because a column applies its own collation to any text that is written to it.
     """
     if pa.types.is_null(given_field.type):
         return

@@ -102,7 +102,7 @@ def widening_advice(column: str, kind: DataType) -> str:
 
 
 def warn_about_read(options: Mapping[str, str], schema: StructType) -> None:
-    """Warn about the batch reads of a table that can be wrong in ways that a source cannot detect."""
+    """Warn if a batch read of a session table may get the wrong options, which the source cannot detect."""
     if options and _options_metadata(schema):
         log.warning(
             "a table is read with its own options (%s). Spark applies one WITH clause to every reference to a table "
@@ -118,7 +118,10 @@ def warn_about_read(options: Mapping[str, str], schema: StructType) -> None:
 
 
 def options_for_read(options: Mapping[str, str], schema: StructType) -> Mapping[str, str]:
-    """Merge a read's options with the table's, unless they name a store themselves. Raises InvalidArgument."""
+    """Return a read's options, merged over the table's options that are saved in `schema`. Raises InvalidArgument.
+
+    A read that names a store itself uses only its own options.
+    """
     if options.get("path") or options.get("broker") or options.get("url"):
         return options
     if not is_table(schema):

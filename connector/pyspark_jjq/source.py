@@ -85,7 +85,7 @@ class DefaultSource(DataSource):
         return StreamReader(*self.stream_arguments(schema))
 
     def stream_arguments(self, schema: StructType) -> tuple[SourceOptions, RowFormat, list[Topic]]:
-        """Check a stream's options and columns. The adapter calls this too."""
+        """Check a stream's options and columns, and return the arguments for its reader. The adapter calls this too."""
         from jjq import InvalidArgument
         from pyspark_jjq.read.rows import RowFormat
         from pyspark_jjq.session_tables import options_for_read
@@ -94,7 +94,8 @@ class DefaultSource(DataSource):
         options = self._parse_options(options_for_read(self.options, schema))
         topics = open_topics(options.path, options.selection)
         if options.latest_by_key:
-            # Spark asks for the schema without saying that it is for a stream, so it cannot gain `_deleted` by itself.
+            # Spark does not say that a schema is for a stream when it asks, so `_deleted` cannot be added
+            # automatically.
             if any(topic.key for topic in topics) and "_deleted" not in map(str.lower, schema.names):
                 raise InvalidArgument(
                     "on a stream, latestByKey gives each key's last change in a micro-batch, which can be a delete; "

@@ -34,9 +34,9 @@ _in_use_by_thread: dict[int, set[CacheEntry]] = {}  # by thread
 
 
 def find(key: Hashable) -> CacheEntry | None:
-    """Return the entry, and record that this thread uses it.
+    """Return the cached entry for a key, if any, and mark it as in use by this thread.
 
-    A thread without a link, such as one that reads ahead, records that for every link.
+    A thread outside `keeping_open`, such as one that reads ahead, marks the entry for all threads that are inside.
     """
     with _lock:
         if (entry := _entries.get((os.getpid(), key))) is not None:
@@ -57,7 +57,7 @@ def add(key: Hashable, identity: object, store: Store) -> Store:
 
 
 def retire(key: Hashable, entry: CacheEntry, *, close: bool) -> None:
-    """Free the key for another store. Without `close`, the old one stays open for those who still use it."""
+    """Remove a store from its cache key. Without `close`, the store stays open for the threads that still use it."""
     with _lock:
         if _entries.get((os.getpid(), key)) is entry:
             del _entries[os.getpid(), key]
@@ -81,6 +81,7 @@ def keeping_open() -> Iterator[None]:
 
 
 def close_unused() -> None:
+    """Close the stores that no thread uses, except the MAX_UNUSED most recent that were used within UNUSED_S."""
     with _lock:
         entries_in_use = set().union(*_in_use_by_thread.values())
         idle_cutoff = time.monotonic() - UNUSED_S

@@ -115,7 +115,10 @@ def starts_among_artifacts(path: str) -> bool:
 
 
 def _path_advice(path: str) -> str | None:
-    """Explain the mistake if a missing directory would be temporary, or is named like Kafka's bootstrap servers."""
+    """Return an error message if the path of a missing store is probably a mistake, and otherwise None.
+
+    Such a path is in the session's temporary folder, or looks like Kafka's bootstrap servers.
+    """
     if starts_among_artifacts(path) and store_identity(path) is None:
         return f"the path {path!r} starts in the temporary folder of the session's artifacts; use an absolute path"
     directory, name = os.path.split(os.path.abspath(path))  # a catalog's path is already absolute
@@ -172,12 +175,13 @@ def not_visible_error(path: str) -> StoreNotFound:
 
 
 def polled_store(path: str) -> Store:
-    """Like `open_store`, without the round trip that checks whether a shared store was replaced."""
+    """Return the cached store, or open it. This skips the request that checks if a shared store was replaced."""
     cache_entry = store_cache.find(path.full_url) if isinstance(path, SharedUrl) else None
     return open_store(path) if cache_entry is None else cache_entry.store
 
 
 def _open_shared(url: SharedUrl, create: bool) -> Store:
+    """Return the cached shared store, or open it if it is not cached or fails its probe for good."""
     key = url.full_url
     if (cache_entry := store_cache.find(key)) is not None:
         store = cache_entry.store
@@ -196,6 +200,7 @@ def _open_shared(url: SharedUrl, create: bool) -> Store:
 
 
 def _connect(broker: BrokerUrl) -> Store:
+    """Return the cached connection to a broker, or connect if there is none or the TLS files have changed."""
     access = broker.access
     file_versions = tuple(_file_version(path) for path in (access.tls_ca, access.tls_cert, access.tls_key) if path)
     cache_entry = store_cache.find(_connection_key(broker))
@@ -204,7 +209,7 @@ def _connect(broker: BrokerUrl) -> Store:
     authorities = trust.read_authorities(access.tls_ca)
     try:
         store = _new_connection(broker, access.tls_ca)
-    except JjqError:  # a renewal changes several files and the broker, one at a time
+    except JjqError:  # while certificates are being renewed, the files and the broker may not match
         interim_store = _interim_connection(broker, cache_entry, file_versions, authorities)
         if interim_store is None:
             raise
@@ -217,9 +222,10 @@ def _connect(broker: BrokerUrl) -> Store:
 def _interim_connection(
     broker: BrokerUrl, cache_entry: store_cache.CacheEntry | None, file_versions: Hashable, authorities: bytes
 ) -> Store | None:
-    """Return a connection for the time in which the TLS files do not work, or None.
+    """Return a connection to use while the changed TLS files do not work, or None if there is none.
 
-    If possible, it trusts both the earlier and the new authorities, so that its calls outlast the broker's renewal.
+    If possible, the connection trusts both the old and the new certificate authorities, so that it still works once the
+    broker has its new certificate. Otherwise, the cached connection is kept.
     """
     identity = ("interim", file_versions)
     if cache_entry is not None and cache_entry.identity == identity:
@@ -295,7 +301,7 @@ def open_topics(path: str, selection: Selection) -> list[Topic]:
     if selection.ending_time is None:
         return selected_topics
     end_us = Instant(selection.ending_time).at_us(store_time_us(store))
-    is_pattern = selection.pattern is not None  # it may match topics that were created later
+    is_pattern = selection.pattern is not None  # a pattern may match topics that were created later
     return [topic_to_read_at(topic, end_us - 1, may_be_newer=is_pattern) for topic in selected_topics]
 
 
@@ -335,7 +341,7 @@ def fetch_views(path: str, selection: Selection, *, must_exist: bool = False) ->
     store, offsets = _fetch_offsets(path, selection)
     for name in selection.names:
         if must_exist and name not in offsets:
-            store.topic(name)
+            store.topic(name)  # raises TopicNotFound
     return {
         name: _build_view(store, topic, selection.partitions(name, len(topic.partitions)))
         for name, topic in offsets.items()
@@ -353,7 +359,8 @@ def _fetch_offsets(path: str, selection: Selection) -> tuple[Store, dict[str, To
     if not isinstance(path, SharedUrl):
         store = open_store(path)
         return store, read_offsets(store)
-    # A shared store that still has the topics of the last poll cannot have been replaced.
+    # A shared store may have been replaced, but `open_store` needs a request to check that. Skip the check if the store
+    # has only topics that the last poll saw.
     cached_store = polled_store(path)
     key = (selection.names, selection.pattern)
     cache_entry = store_cache.find(path.full_url)

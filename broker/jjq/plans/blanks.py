@@ -19,7 +19,10 @@ _log = logging.getLogger("jjq.topic")
 def warn_of_lost_nan(
     tables: Iterable[pa.Table], schema: pa.Schema, read_old: Callable[[list[str]], Iterable[pa.RecordBatch]]
 ) -> Iterator[pa.Table]:
-    """Yield the tables, and then warn of columns that had NaN, but now have nulls and no NaN."""
+    """Yield the tables, and then warn of columns that had NaN, but now have nulls and no NaN.
+
+    `read_old` reads the given columns of the rows that the tables replace.
+    """
     float_columns = {field.name for field in schema if pa.types.is_floating(field.type)}
     null_columns = set[str]()
     nan_columns = set[str]()
@@ -45,7 +48,10 @@ def _has_nan(column: pa.Array | pa.ChunkedArray) -> bool:
 
 @contextlib.contextmanager
 def warning_of_lost_columns(draft: Topic, open_topic: Callable[[str], Topic]) -> Iterator[None]:
-    """After a swap, warns of columns that have lost all values, as when a stale handle has read the rows."""
+    """Wrap a swap, and then warn of columns that had values in the old topic but have only nulls in the draft.
+
+    That happens if the rows were read through a stale handle, which lacks the columns that were added later.
+    """
     lost_columns = set[str]()
     with contextlib.suppress(JjqError):  # the old topic may be missing or unreadable
         old_topic = open_topic(visible_name(draft.name))

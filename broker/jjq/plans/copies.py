@@ -116,14 +116,17 @@ def stage_records(
     *,
     merge_schema: bool = False,
 ) -> None:
-    """Stages rows with those of the `COPIED_METADATA` columns that they have, and adds the result to `files`."""
+    """Stage the batches' rows for a topic, and add the staged files to `files`.
+
+    A batch may also have any of the `COPIED_METADATA` columns, which then give the records' metadata.
+    """
     keeps_times = topic.config.timestamps == "producer" or topic.name.startswith(DRAFT_PREFIX)
     with contextlib.ExitStack() as stack:
         stage = stack.enter_context(new_stage())
         size = 0
         previous_partition = None
         for partition, rows in (run for batch in batches for run in split_by_partition(batch)):
-            # A stage buffers rows for each of its partitions.
+            # A stage buffers rows for each of its partitions, so start a new stage to limit the memory in use.
             if partition != previous_partition and size > _STAGE_BYTES:
                 files += stage.finish()
                 stage = stack.enter_context(new_stage())
@@ -144,6 +147,7 @@ def stage_records(
 
 
 def split_by_partition(batch: pa.RecordBatch) -> Iterator[tuple[int | None, pa.RecordBatch]]:
+    """Yield each partition with its rows. A batch without `_partition` is yielded intact, with None."""
     if "_partition" not in batch.schema.names:
         yield None, batch
         return

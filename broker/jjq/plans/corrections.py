@@ -57,7 +57,10 @@ class Correction:
         self._provenance = Provenance("elsewhere" if read_at is None else "itself", self.point, is_strict=is_strict)
 
     def parse(self, where: object, *, for_new_rows: bool = False) -> Filter:
-        """Parses a condition. One that new rows must meet cannot use the metadata that their commit assigns."""
+        """Parse a SQL condition on the topic's columns and metadata columns.
+
+        With `for_new_rows`, the condition cannot use metadata that only the commit assigns, such as offsets.
+        """
         if not isinstance(where, str):
             raise InvalidArgument(f"where must be SQL text, such as 'total > 100', not {type(where).__name__}")
         writable_metadata = () if self.topic.key else tuple(field.name for field in SYSTEM_FIELDS)
@@ -86,11 +89,13 @@ class Correction:
         return repeat_on_conflict(self.store, self.point, rebase_predicate, attempt, accepts_appends=True)
 
     def _delete(self, where: Filter, progress: Progress, batch: WriterBatch | None) -> int:
+        """Make one attempt to delete the matching rows, and return their number."""
         if not self.topic.key and not self._record_scan().has_match(where):
             if batch is not None:
                 Append().commit(self.store, [], batch)
             return 0
-        provenance = Provenance(read_at=replace(self.point, removed=None))  # the copy is read after any trim so far
+        # Earlier trims are no conflict, because the remaining records are read only after those trims.
+        provenance = Provenance(read_at=replace(self.point, removed=None))
         if self.topic.key:
             return self._delete_keys(where, provenance, batch)
         check_may_overwrite(self.topic, self.point, provenance)
@@ -108,6 +113,7 @@ class Correction:
         return removed_count
 
     def _delete_keys(self, where: Filter, provenance: Provenance, batch: WriterBatch | None) -> int:
+        """Write a delete for each matching row of a keyed topic, and return the number of those rows."""
         removed_count = (
             plan_overwrite(self.store, self.topic, where.predicate, provenance).commit(self.store, [], batch).rows
         )
@@ -129,7 +135,7 @@ class Correction:
         *,
         is_lazy: bool = False,
     ) -> None:
-        """Writes rows in place of those that match. `key` names the column of their record keys.
+        """Replace the rows that match `where` with `tables`. `key` names the column with the new record keys.
 
         With `is_lazy`, the rows are still being computed, perhaps from this topic.
         """
@@ -144,9 +150,12 @@ class Correction:
     def _overwrite(
         self, tables: Iterable[pa.Table], where: Filter, key: str | None, progress: Progress, is_lazy: bool
     ) -> None:
+        """Check, plan and write an overwrite. The plan is chosen from the metadata columns of the first table."""
         store = self.store
-        topic = self.topic.pinned()  # a load of other rows may replace it
-        may_read_later = is_lazy and self._provenance.source != "itself"  # otherwise their read point is known
+        # Pin the topic, because a concurrent overwrite of other rows may replace it.
+        topic = self.topic.pinned()
+        # Lazy rows without a known read point may be computed from records that are appended later.
+        may_read_later = is_lazy and self._provenance.source != "itself"
         check_may_overwrite(topic, self.point, self._provenance)
         warn_of_unknown_trim(topic, self.point)
         new_tables = with_all_columns(topic, tables)
@@ -181,7 +190,7 @@ class Correction:
         return replace(self._provenance, metadata=frozenset(names & METADATA_TYPES.keys()))
 
     def _as_records(self, table: pa.Table, key: str | None) -> pa.Table:
-        """Gives new rows the columns that `stage_records` takes."""
+        """Convert new rows to the topic's stored columns, including metadata, as `stage_records` needs them."""
         topic = self.topic
         names = table.schema.names
         check_arrays(names, table.columns)

@@ -53,14 +53,16 @@ def find_deletes(topic: Topic, point: ReadPoint, where: Predicate, written_keys:
 def _read_matching_keys(topic: Topic, point: ReadPoint, where: Predicate) -> pa.Table:
     """Returns the key and sequence columns of the rows that match `where` at a read point.
 
-    A delete carries its row's sequence value, and wins the tie.
+    The sequence column is needed because a delete repeats its row's sequence value. Of two records with equal values,
+    the later record wins.
     """
     names = list(filter(None, (*(topic.key or ()), topic.config.sequence_by)))
     needed_names = dict.fromkeys((*names, "_key", *sorted(path[0] for path in column_paths(where))))
     columns = [name for name in needed_names if name not in METADATA_TYPES]
     metadata = [name for name in needed_names if name in METADATA_TYPES]
     offsets = topic.offsets()
-    if any(bounds.start > point._end_position(bounds.partition).offset for bounds in offsets):
+    is_history_lost = any(bounds.start > point._end_position(bounds.partition).offset for bounds in offsets)
+    if is_history_lost:
         was_emptied = last_emptied(topic.row) != point.emptied_at
         raise (Precondition.NOT_EMPTIED if was_emptied else Precondition.HISTORY_KEPT).conflict(topic.name)
     snapshots = topic.table_snapshots() if any(bounds.start for bounds in offsets) else []

@@ -111,10 +111,12 @@ class EditRecords(WritePlan):
         batch: WriterBatch | None = None,
         admitted: Sequence[RowSummary] = (),
     ) -> Commit:
+        """Commit the edits by swapping in an edited copy. If there are no edits, only append the new rows."""
         point = self.read_at
         topic = topic_at(store, self.read_at)
         if edit_count := sum(RowSummary.combine(admitted).edit_counts):
-            if self.refusal is not None:  # a repeat may update the rows that its first commit appended
+            if self.refusal is not None:
+                # A repeated batch may try to update the rows that its first commit appended. Skip such a batch.
                 return skip_if_repeated(store, files, batch, as_overwrite(point, point.ends), self.refusal)
             commit = self._swap(store, topic, files, batch, edit_count)
         elif files or batch:
@@ -127,8 +129,11 @@ class EditRecords(WritePlan):
     def _swap(
         self, store: WriteStore, topic: Topic, files: Sequence[StagedFile], batch: WriterBatch | None, edit_count: int
     ) -> Commit:
+        """Copy the topic to a draft with the edits applied, add the new rows, and swap the draft in."""
+
         @functools.cache
         def commit_edits() -> list[int]:
+            """Commit the edits to the scratch topic, only once, and return the partitions that have edits."""
             return list(
                 store.commit([file for file in files if is_hidden(file.topic)]).positions[str(self.scratch_topic)]
             )
@@ -149,6 +154,10 @@ class EditRecords(WritePlan):
     def _copy_to_draft(
         self, store: WriteStore, plan: Swap, records: RecordScan, partitions: list[int], copies: list[StagedFile]
     ) -> None:
+        """Copy `records` to the plan's draft, applying the scratch topic's edits of `partitions`.
+
+        Files that still need a commit are added to `copies`.
+        """
         topic = records.topic
         scratch = store.topic(str(self.scratch_topic))
         tally = plan.tally(store)
@@ -167,13 +176,17 @@ class EditRecords(WritePlan):
         rewrite = functools.partial(self._read_edited_records, pending_edits)
         send_tally = functools.partial(tally.send, records)
         copy_records(store, plan.draft, records, copies, changed_offsets(), rewrite, before_fill=send_tally)
-        if any(edits.peek() for edits in pending_edits.values()):
+        has_edits_of_missing_records = any(edits.peek() for edits in pending_edits.values())
+        if has_edits_of_missing_records:
             raise Precondition.NOT_TRIMMED.conflict(topic.name)
 
     def _read_edited_records(
         self, pending_edits: Mapping[int | None, _PendingEdits], old_records: RecordScan
     ) -> Iterator[pa.RecordBatch]:
-        """Yield the records with their updates, and without the deleted ones. One batch of each side is in memory."""
+        """Yield the records with their updates applied, and without the deleted records.
+
+        Only one batch of records and one batch of edits are in memory at a time.
+        """
         for batch in old_records.read_for_copy(["_offset"]):
             for partition, records in split_by_partition(batch):
                 rows = records
@@ -189,11 +202,13 @@ class EditRecords(WritePlan):
                     yield rows
 
     def _apply_edits(self, records: pa.RecordBatch, edits: pa.RecordBatch) -> LabelledBatch:
+        """Return the records with their updated values, and a label for each that says whether it is deleted."""
         edit_indices = pc.index_in(records["_offset"], edits[_OFFSET])
         if len(edit_indices) - edit_indices.null_count < len(edits):  # compaction has removed an edited record
             raise Precondition.NOT_TRIMMED.conflict(self.read_at.topic)
         is_delete = edits[_IS_DELETE].take(edit_indices)
         if is_delete.false_count:
+            # Each column below is the old values followed by the edits' values. Updated records select the latter.
             value_indices = pc.if_else(
                 is_delete.fill_null(True), pc.arange(0, len(records)), pc.add(edit_indices, len(records))
             )
@@ -243,6 +258,7 @@ class _PendingEdits:
 
     @staticmethod
     def _read_edits(scratch: Topic, partition: int) -> Iterator[pa.RecordBatch]:
+        """Yield a partition's edits. Raises InvalidArgument unless their offsets strictly increase."""
         last_offset = pa.array([-1])
         with scratch.read(partitions=[partition]) as batches:
             for batch in filter(len, batches):

@@ -38,7 +38,8 @@ def find_collision(
 ) -> str | None:
     """Return an inserted key that had a row at `point`, other than one of the `replaced_rows`.
 
-    Only current rows are compared. If one has changed since `point`, the commit fails for that reason.
+    Only current rows are compared. That is enough, because the commit fails if the row of an inserted key has changed
+    since `point`.
     """
     if not len(inserted_keys):
         return None
@@ -47,9 +48,8 @@ def find_collision(
     for rows in _group_into_tables(
         batch.filter(pc.invert(replaced_rows.mask(batch).fill_null(False))) for batch in batches
     ):
-        old_keys = (
-            rows["_key"].filter(pc.less(rows["_offset"], end_offsets.take(rows["_partition"]))).cast(pa.large_binary())
-        )
+        existed_at_point = pc.less(rows["_offset"], end_offsets.take(rows["_partition"]))
+        old_keys = rows["_key"].filter(existed_at_point).cast(pa.large_binary())
         if (index := pc.index(pc.is_in(old_keys, inserted_keys), True).as_py()) >= 0:
             return str(old_keys[index].as_py().decode(errors="backslashreplace"))
     return None

@@ -78,6 +78,7 @@ def warn_of_unknown_read(table_id: str, name: str) -> None:
 
 
 def _check_objects(topic: Topic, where: Predicate, provenance: Provenance) -> None:
+    """Refuse an overwrite that detaches large objects. Only warn if the new rows come from another source."""
     if any(any(digests_in(batch["_headers"])) for batch in _read_replaced_rows(topic, where, provenance, ["_headers"])):
         problem = f"rows of topic {topic.name!r} have large objects, which this overwrite detaches"
         if provenance.source != "elsewhere":
@@ -99,6 +100,7 @@ def _check_objects(topic: Topic, where: Predicate, provenance: Provenance) -> No
 def _lost_metadata(topic: Topic, where: Predicate, provenance: Provenance) -> dict[str, str]:
     """Describe each metadata column that has values in the replaced rows, but not in the new ones."""
     descriptions = {"_timestamp": "timestamps", "_key": "record keys", "_headers": "headers"}
+    # A keyed topic computes record keys from its rows, and may assign timestamps, so those are not reported as lost.
     derived_columns = {"_key", *["_timestamp"] * (topic.config.timestamps == "broker")} if topic.key else set()
     absent_columns = sorted(descriptions.keys() - provenance.metadata - derived_columns)
     lost_columns = set[str]()
@@ -116,7 +118,10 @@ def _has_values(column: pa.Array) -> bool:
 def _read_replaced_rows(
     topic: Topic, where: Predicate, provenance: Provenance, names: list[str]
 ) -> Iterator[pa.RecordBatch]:
-    """Read some metadata columns of the replaced rows. Unreadable rows are left out, so that they can be replaced."""
+    """Read the metadata columns `names` of the rows that an overwrite replaces.
+
+    Unreadable rows are skipped, so that they do not prevent the overwrite.
+    """
     with contextlib.suppress(Forbidden):
         try:
             yield from RecordScan.at_point(topic, provenance.read_at or ReadPoint.of(topic)).read_matching(

@@ -14,7 +14,10 @@ _POSITION_COLUMNS = {"_topic", "_partition", "_offset"}
 
 
 def check_offsets_unmoved(topic: TopicRow, where: Filter) -> None:
-    """Raises InvalidArgument if some branch of a condition selects an offset that has moved, and tests nothing else."""
+    """Raise InvalidArgument if an OR branch of the condition may select a moved record by its position alone.
+
+    A correction has moved the records below each partition's `floor`, so a stored offset may now name another record.
+    """
     if (continuation := topic.swap.continuation) is None or not any(continuation.piped_floors):
         return
     for branch in _or_branches(where.predicate):
@@ -29,7 +32,7 @@ def check_offsets_unmoved(topic: TopicRow, where: Filter) -> None:
 
 
 def check_selected_unmoved(topic: TopicRow, columns: Collection[str], partition: int, offset: int) -> None:
-    """Like `check_offsets_unmoved`, for a record that another engine has selected by testing these columns."""
+    """Raise InvalidArgument if another engine has selected a moved record by testing only position `columns`."""
     continuation = topic.swap.continuation
     floors = continuation.piped_floors if continuation else ()
     is_by_position = "_offset" in columns and set(columns) <= _POSITION_COLUMNS
@@ -62,7 +65,7 @@ def _tested_columns(predicate: Predicate, where: Filter) -> set[str]:
 
 
 def _may_select_by_position(predicate: Predicate, where: Filter, moved_bounds: dict[str, Bounds]) -> bool:
-    """Whether a position within these bounds may be enough to make a predicate true."""
+    """Return whether the predicate may select a record within `moved_bounds` by its position alone."""
     if isinstance(predicate, Junction):
         combine = all if predicate.is_and else any
         return combine(_may_select_by_position(term, where, moved_bounds) for term in predicate.terms)

@@ -26,7 +26,10 @@ _log = logging.getLogger("jjq.topic")
 
 
 def tables_of(topic: Topic, rows: Any) -> Iterator[pa.Table]:
-    """Converts whatever `push_table` takes, or a list of rows. A reader is read a batch at a time."""
+    """Yield `rows` as Arrow tables. They may be a list of rows, or any value that `push_table` accepts.
+
+    A RecordBatchReader is converted one batch at a time.
+    """
     if isinstance(rows, list) and not (rows and isinstance(rows[0], pa.RecordBatch)):
         if topic.schema is None:
             yield pa.table(
@@ -65,7 +68,10 @@ def _with_stored_headers(row: Any) -> Any:
 
 
 def with_all_columns(topic: Topic, tables: Iterable[pa.Table]) -> Iterator[pa.Table]:
-    """Yields the tables. Raises SchemaMismatch if one lacks a column, as when that was added after the read."""
+    """Yield the tables that have rows. Raises SchemaMismatch if a table lacks one of the topic's columns.
+
+    A column can be missing because it was added after the rows were read.
+    """
     required_names = [name for name in topic.select(None).names if not (topic.key and name == DELETED)]
     for table in filter(len, tables):
         given_names = match_names(table.schema.names, required_names)
@@ -80,7 +86,10 @@ def with_all_columns(topic: Topic, tables: Iterable[pa.Table]) -> Iterator[pa.Ta
 def with_checked_times(
     topic: Topic, batches: Iterable[pa.RecordBatch], *, are_sorted_later: bool
 ) -> Iterator[pa.RecordBatch]:
-    """Checks the timestamps that new records bring to a topic with broker timestamps."""
+    """Yield new records for a topic with broker timestamps, and check the `_timestamp` values that they supply.
+
+    A future timestamp raises InvalidArgument. Timestamps out of order cause a warning, unless `are_sorted_later`.
+    """
     last_times: dict[int | None, int] = {}
     is_ordered = True
     for batch in filter(len, batches):

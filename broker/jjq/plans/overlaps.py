@@ -26,6 +26,10 @@ _log = logging.getLogger("jjq.topic")
 def commit_overwrite(
     store: WriteStore, topic: Topic, point: ReadPoint, where: Predicate, commit: Callable[[ReadPoint], Commit]
 ) -> Commit:
+    """Call `commit`, and retry it after a conflict with overwrites that wrote no row matching `where`.
+
+    The store's conflict lists the offset ranges of those overwrites. Each retry says how far they have been checked.
+    """
     if not store.backend.features().detects_overlaps:
         _log.warning("the broker cannot detect two overwrites of topic %r at one time; upgrade it", topic.name)
         return commit(point)
@@ -55,12 +59,13 @@ def has_later_match(topic: Topic, point: ReadPoint, where: Predicate) -> bool:
 
 
 def _has_match(topic: Topic, ranges: Sequence[Sequence[int]], where: Predicate) -> bool:
+    """Return whether a record in the (partition, start, end) ranges matches `where`. Deletes do not count."""
     start_offsets = {partition: start for partition, start, _ in ranges}
     end_offsets = {partition: end for partition, _, end in ranges}
     needed_names = {
         "_partition",
         *(path[0] for path in column_paths(where)),
-    }  # a keyed topic's rows always have DELETED
+    }  # a read of a keyed topic adds DELETED by itself
     columns = sorted(needed_names - METADATA_TYPES.keys())
     metadata = sorted(needed_names & METADATA_TYPES.keys())
     try:

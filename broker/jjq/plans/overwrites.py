@@ -67,7 +67,7 @@ def plan_overwrite(
 def _rebase_predicate(topic: Topic, provenance: Provenance, where: Predicate | None) -> Predicate | None:
     """Return `where` if the overwrite may be repeated after corrections of other rows, and otherwise None.
 
-    Its new rows must not depend on those other rows.
+    A repeat is safe only if the overwrite's new rows do not depend on the corrected rows.
     """
     is_independent = provenance.source != "itself" and not (provenance.is_strict or topic.key or is_compacted(topic))
     return where if is_independent and where != ALL_ROWS else None
@@ -80,7 +80,10 @@ def _plan_with_retries(
     where: Predicate | None,
     run: Callable[[Topic, ReadPoint], Result],
 ) -> Result:
-    """Calls `run` with the topic and the read point, and again with a successor if the overwrite may switch to it."""
+    """Call `run` with the topic and its read point, and return the result.
+
+    If a correction of other rows replaces the topic meanwhile, `run` may be called again with the replacement.
+    """
     topic, first_point = current_topic_and_point(topic) if provenance.read_at is None else (topic, provenance.read_at)
 
     def attempt(point: ReadPoint) -> Result:
@@ -97,6 +100,11 @@ def _choose_plan(
     provenance: Provenance,
     definition: Mapping[str, Any],
 ) -> WritePlan:
+    """Check an overwrite, and return the cheapest plan for it.
+
+    A keyed topic gets row changes, unless it has a new `definition`. A partial overwrite that matches no row can
+    usually just append. Any other overwrite swaps in a draft.
+    """
     check_may_overwrite(topic, point, provenance)
     check_losses(topic, where, replace(provenance, read_at=point))
     if topic.key and not definition:
@@ -120,7 +128,7 @@ def _choose_plan(
 
 
 def check_may_overwrite(topic: Topic, point: ReadPoint, provenance: Provenance) -> None:
-    """Run the checks that do not depend on the new rows. A writer can call this before it computes those."""
+    """Run the checks of an overwrite that do not depend on its new rows, which need not be computed yet."""
     check_may_change(topic)
     check_same_table(topic, point)
     # A trim conflicts with an overwrite, but retention normally does not. `was_trimmed` cannot tell them apart,
@@ -202,6 +210,7 @@ class Overwrite(WritePlan):
     def _commit(
         self, store: WriteStore, files: Sequence[StagedFile], batch: WriterBatch | None, summaries: Sequence[RowSummary]
     ) -> Commit:
+        """Append the files if they are known to replace no record. Otherwise, choose a plan now and commit it."""
         where = self.replaces
         if self.columns:
             where = matching_values(RowSummary.combine(summaries).partition_values, self.columns)
@@ -224,6 +233,7 @@ class Overwrite(WritePlan):
     def _append(
         self, store: WriteStore, topic: Topic, files: Sequence[StagedFile], batch: WriterBatch | None
     ) -> Commit:
+        """Commit an overwrite that replaces no record, by appending its files."""
         require(store.backend.features().loads, "commit an overwrite that only appends")
         reads_own_topic = self.rows.source == "itself"
         removed_count = self.read_at.removed if reads_own_topic and store.backend.features().continues else None
@@ -234,7 +244,8 @@ class Overwrite(WritePlan):
         _check_not_redacted(topic, self.read_at, self.rows)
         may_repeat = files and self.rows.may_read_later and has_later_match(topic, self.read_at, self.replaces)
         commit = commit_overwrite(store, topic, self.read_at, self.replaces, commit_at)
-        if may_repeat and not commit.duplicate:  # a conflict would fail every load from a reader beside a producer
+        # Only warn. A conflict would fail every overwrite with lazily read rows while a producer is appending.
+        if may_repeat and not commit.duplicate:
             _log.warning(
                 "topic %r gained matching records during an overwrite, and they stay; if the new rows were read from "
                 "that topic, they may repeat those records",

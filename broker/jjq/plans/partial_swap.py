@@ -52,7 +52,12 @@ def copy_remaining(
     appended_keys: Sequence[pa.Array] = (),
     dated_batches: Sequence[pa.RecordBatch] = (),
 ) -> int:
-    """Give the draft the records that do not match, as `copy_records` does. Returns how many match."""
+    """Copy the records that do not match `where` to the draft, and return the number of records that match.
+
+    `dated_batches` are new rows with their own timestamps. They are merged among the copies by time where possible, and
+    otherwise go last. `appended_keys` are the record keys of the new rows that the caller has staged itself. Files that
+    still need a commit are added to `files`.
+    """
     topic = records.topic
     quiet_records = records._replace(progress=no_progress)
     removed_count = 0
@@ -116,14 +121,19 @@ def copy_remaining(
 def _stage_trailing_rows(
     store: WriteStore, draft: Topic, rows: dict[int | None, pa.Table], files: list[StagedFile], is_in_order: bool
 ) -> None:
-    """Stage the dated rows that go after all records. Unless `is_in_order`, some are older than a remaining one."""
+    """Stage the new rows that have their own timestamps and go after all copied records.
+
+    `is_in_order` is false if some of these rows are older than a copied record.
+    """
     stage_records(store.stage, draft, _trailing_batches(rows), files)
-    if is_compacted(draft):  # a time selects its rows by their commit
+    # A read of a compacted topic at a time selects rows by their commit, so it needs no backdated ranges.
+    if is_compacted(draft):
         return
     backdated_ranges = []
     for partition, table in rows.items():
         assert partition is not None
         if len(table):
+            # These offsets are relative to the partition's end.
             backdated_ranges.append(BackdatedRange(partition, start=-len(table), end=0))
     if backdated_ranges:
         draft.note_backdated(backdated_ranges, if_carried=is_in_order)
@@ -151,9 +161,9 @@ def _take_early_rows(
     dated_rows: dict[int | None, pa.Table],
     tally: ChangeTally,
 ) -> dict[int | None, pa.Table]:
-    """Take the rows out of `dated_rows` that go among the records of a topic that keeps its offsets.
+    """Remove from `dated_rows`, and return, the new rows that can take the offsets of removed records.
 
-    In the result, `_offset` is the offset after which each row goes.
+    This is for a topic that keeps its offsets. In the result, `_offset` is the offset after which each row goes.
     """
     if not early_rows or not tally.may_refill_offsets:  # consumers must get all new rows
         return {}
@@ -172,7 +182,10 @@ def _take_early_rows(
 def _choose_insert_offsets(
     records: RecordScan, where: Filter, early_rows: dict[int, EarlyRows]
 ) -> dict[int, list[int]] | None:
-    """Return the offsets for each partition's rows, or None if any lacks room, so that readers then get all rows."""
+    """Return, by partition, the offset before which each early row is inserted.
+
+    Return None if any row has no room. The caller then appends all new rows, so that readers get every one of them.
+    """
     removed_records = find_removed(records, where)
     insert_offsets = {}
     for partition, rows in early_rows.items():
@@ -206,7 +219,7 @@ def _refilled_offsets(inserted_rows: dict[int | None, pa.Table], tally: ChangeTa
 def _insertion_points(
     records: RecordScan, pending_rows: dict[int | None, pa.Table], tally: ChangeTally
 ) -> Iterator[ChangedOffsets]:
-    """Yield the offsets of the records before which `_merge_new_rows` may put a pending one."""
+    """Yield the offsets of the records before which `_merge_new_rows` may insert one of `pending_rows`."""
     for task in records.plan() if pending_rows else ():
         if (new_rows := pending_rows.get(task.part.rows.partition)) is None:
             continue
@@ -231,6 +244,7 @@ def _trailing_batches(pending_rows: dict[int | None, pa.Table]) -> Iterator[pa.R
 
 
 def _partition_and_sort(topic: Topic, batches: Sequence[pa.RecordBatch]) -> dict[int | None, pa.Table]:
+    """Route new rows to their partitions, and return each partition's rows sorted by `_timestamp`."""
     routed_batches: dict[int, list[pa.RecordBatch]] = {}
     for given_partition, rows in (run for batch in batches for run in split_by_partition(batch)):
         table = pa.Table.from_batches([rows if given_partition is None else rows.drop_columns("_partition")])
@@ -246,7 +260,10 @@ def _partition_and_sort(topic: Topic, batches: Sequence[pa.RecordBatch]) -> dict
 def _merge_new_rows(
     labelled_batches: Iterable[LabelledBatch], pending_rows: dict[int | None, pa.Table], column: str
 ) -> Iterator[LabelledBatch]:
-    """Put each pending record before the first one of its partition with a higher value in that column."""
+    """Yield the batches with new rows merged in, and remove the merged rows from `pending_rows`.
+
+    Each new row goes before the first record of its partition that has a higher value in `column`.
+    """
     for batch, batch_actions in labelled_batches:
         for partition, old_rows in split_by_partition(batch):
             actions = batch_actions.filter(pc.equal(batch["_partition"], partition))
@@ -262,7 +279,7 @@ def _merge_new_rows(
                 new_rows[:due_count].select(old_rows.schema.names).cast(old_rows.schema),
                 new_rows[due_count:],
             )
-            # The sort is stable.
+            # The sort is stable, so the old rows keep their order, and precede new rows with an equal value.
             order = pc.sort_indices(pa.concat_arrays([running_max, *new_rows[column].cast(pa.int64()).chunks]))
             all_rows = pa.concat_batches([old_rows, *new_rows.to_batches()])
             yield all_rows.take(order), pa.concat_arrays([actions, pa.repeat(_ADD_RECORD, due_count)]).take(order)
@@ -271,7 +288,7 @@ def _merge_new_rows(
 def check_no_stale_values(
     topic: Topic, labelled_batches: Iterable[LabelledBatch], keys: pa.Array, appended_keys: Sequence[pa.Array]
 ) -> None:
-    """Refuse to make an outdated value of one of these keys current.
+    """Raise InvalidArgument if a correction would make an outdated value of one of `keys` current.
 
     That happens if a key's last record is removed and an older one ends up last, or if the correction of an older record
     ends up after a last record that stays.
@@ -279,6 +296,7 @@ def check_no_stale_values(
     action_tables = []
 
     def collect_actions(record_keys: pa.Array, actions: pa.Array) -> None:
+        """Record the actions on the records that exist before the correction, and on those that exist after it."""
         old_actions, new_actions = (
             pc.if_else(pc.equal(actions, skipped_action), None, actions)
             for skipped_action in (_ADD_RECORD, REMOVE_RECORD)
@@ -291,6 +309,7 @@ def check_no_stale_values(
 
     for batch, actions in labelled_batches:
         collect_actions(batch["_key"], actions)
+    # The empty chunk ensures that there is at least one table to concatenate.
     for chunk in (*appended_keys, keys[:0]):
         collect_actions(chunk, pa.repeat(_ADD_RECORD, len(chunk)))
     last_actions = (
@@ -306,7 +325,7 @@ def check_no_stale_values(
 
 
 def _check_none_outdated(records: RecordScan, where: Filter, trailing_rows: pa.Table) -> None:
-    """Refuse rows that go last if they would hide a remaining record of their key with a later timestamp."""
+    """Raise InvalidArgument if an appended row would hide a remaining record of its key with a later timestamp."""
     newest_by_key = trailing_rows.group_by("_key", use_threads=False).aggregate([("_timestamp", "max")])
     keys = newest_by_key["_key"].combine_chunks()
     times = newest_by_key["_timestamp_max"].combine_chunks().cast(pa.int64())

@@ -70,7 +70,8 @@ def _constant(value: Any) -> Any:
 def _any_of(columns: Sequence[Column], combinations: Sequence[tuple[Any, ...]]) -> Predicate:
     """Return the condition that a row has one of these combinations of values.
 
-    Statistics can prune by the values of each column. Combinations are compared only if some are absent.
+    The condition lists each column's values separately, so that statistics can prune by them. It compares whole rows
+    only if those lists would also allow an unwanted combination.
     """
     if not combinations:
         return NEVER
@@ -82,6 +83,7 @@ def _any_of(columns: Sequence[Column], combinations: Sequence[tuple[Any, ...]]) 
 
 
 def _is_in(column: Column, values: Sequence[Any]) -> Predicate:
+    """Return the condition that a column, or the start of its period, has one of `values`. None matches null."""
     constants = tuple(value for value in values if value is not None)
     stored_column = Column(column.path, column.type)
     terms: list[Predicate] = []

@@ -35,11 +35,12 @@ def period_starts(values: pa.Array, period: str) -> pa.Array:
 
 
 def period_ranges(column: Column, period: str, starts: Iterable[date]) -> list[Predicate]:
-    """Return a condition for each run of consecutive periods, by which statistics can prune."""
+    """Return a range condition for each run of consecutive periods. Statistics can prune by such ranges."""
     first_values: list[date] = []
     last_values: list[date] = []
     for start in sorted(starts):
-        if last_values and start - last_values[-1] == start.resolution:
+        continues_last_range = last_values and start - last_values[-1] == start.resolution
+        if continues_last_range:
             last_values.pop()
         else:
             first_values.append(start)
@@ -51,7 +52,10 @@ def period_ranges(column: Column, period: str, starts: Iterable[date]) -> list[P
 
 
 def _last_value(start: date, period: str) -> date:
-    """Return a period's last date or microsecond. Unlike the next period's start, it exists in the year 9999."""
+    """Return the last date or microsecond of the period that begins at `start`.
+
+    Ranges end with this value, because the start of the next period would overflow in the year 9999.
+    """
     last_day = start
     if period == "year":
         last_day = start.replace(month=12, day=31)

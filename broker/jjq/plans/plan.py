@@ -89,7 +89,7 @@ class WritePlan(abc.ABC):
         """Check rows before they are staged, and return their summary. Raises InvalidArgument for a forbidden row.
 
         Call this for all staged rows, and give the results to `commit`. `key` names the columns that give their record
-        keys. `is_insert` tells the inserts of a merge from its updates.
+        keys. In a merge, `inserted` is true for each insert and false for each update.
         """
         return RowSummary()
 
@@ -126,7 +126,7 @@ class WritePlan(abc.ABC):
         """Make the write visible in one transaction. Raises CommitConflict if a precondition fails."""
 
     def abort(self, store: WriteStore, files: Sequence[StagedFile] = ()) -> None:
-        """Remove what a failed write has staged, without masking its error."""
+        """Remove the files and the draft of a failed write. Failures are logged, so as not to mask its error."""
         try:
             if files:
                 store.discard(files)
@@ -141,7 +141,7 @@ class WritePlan(abc.ABC):
 
     @contextlib.contextmanager
     def aborting(self, store: WriteStore, files: Sequence[StagedFile] = ()) -> Iterator[None]:
-        """Abort if the block fails. It may add to `files`."""
+        """Abort the write if the block fails. The block may add further staged files to `files`."""
         try:
             yield
         except BaseException:
@@ -178,6 +178,7 @@ class ChangeRows(WritePlan):
     change: Change | None = None  # the label of the version, unless the plan `replaces` rows
 
     def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> RowSummary:
+        """Check rows, and return the keys that the commit needs to find replaced rows or colliding inserts."""
         if self.replaces is None and not self.checks_inserts:
             return RowSummary()
         keys, _ = KeyFormat(rows.schema, tuple(key)).apply(rows.columns)
@@ -196,6 +197,7 @@ class ChangeRows(WritePlan):
         batch: WriterBatch | None = None,
         admitted: Sequence[RowSummary] = (),
     ) -> Commit:
+        """Commit the files, together with a delete for each replaced row that the files do not write again."""
         if self.replaces is None and not self.checks_inserts:
             only_deletes = self.change == Change("delete")
             label = Change("delete", sum(file.rows for file in files)) if only_deletes else self.change
@@ -220,6 +222,7 @@ class ChangeRows(WritePlan):
         return commit
 
     def _find_collision_error(self, topic: Topic, point: ReadPoint, summary: RowSummary) -> InvalidArgument | None:
+        """Return an error if a new row has the key of an existing row that the write must not replace."""
         if self.replaces == ALL_ROWS:
             return None
         if self.replaces is None:
@@ -261,14 +264,15 @@ class Swap(WritePlan):
     def begin(
         cls, store: WriteStore, name: str, mode: str, read_at: ReadPoint | None = None, **definition: Any
     ) -> Swap:
-        """Create the draft; see `Store.draft_topic`."""
+        """Create a draft of topic `name`, and return the plan that swaps it in. See `Store.draft_topic`."""
         old_topic = None
         if mode != "create":
             with contextlib.suppress(TopicNotFound):
                 check_may_change(old_topic := store.topic(name))
         plan = cls(store.draft_topic(name, mode=mode, **definition).name, read_at, continues=mode == CORRECT)
         with plan.aborting(store):
-            # The swap notices later trims. A correction's swap also tells earlier ones from retention.
+            # Check for a trim between the read and the draft's creation, because the swap notices only later trims. If
+            # a corrected topic has retention, leave this check to the swap, which can tell a trim from retention.
             if (
                 old_topic is not None
                 and read_at is not None
@@ -301,6 +305,7 @@ class Swap(WritePlan):
             rows, is_partial = self._admit_tables(topic, records, summaries), self.replaces != ALL_ROWS
             if self.brings_times:
                 rows = with_checked_times(topic, rows, are_sorted_later=is_partial)
+            # Rows with their own timestamps are merged among the copies later. Listing them leaves none to stage here.
             dated_batches = list(rows) if self.brings_times and is_partial else []
             stage_records(store.stage, store.topic(self.draft), rows, files)
             return self._copy_and_commit(
@@ -325,6 +330,8 @@ class Swap(WritePlan):
         dated_batches: Sequence[pa.RecordBatch],
         progress: Progress,
     ) -> Commit:
+        """Copy the records that stay to the draft, and swap the draft in with the new rows in `files`."""
+
         def copy_and_swap(plan: Swap) -> Commit:
             if (point := plan.read_at) is not None and (conflict := plan._find_append_conflict(store)):
                 commit = skip_if_repeated(store, files, batch, as_overwrite(point, point.ends), conflict)
@@ -334,20 +341,21 @@ class Swap(WritePlan):
             with Append().aborting(store, copies):
                 return plan._swap(store, [*copies, *files], change, batch)
 
-        if self.replaces == ALL_ROWS:  # the caller has made any copy
+        if self.replaces == ALL_ROWS:  # there are no records to copy, or the caller has copied them
             with replacement_as_conflict(self.draft):
                 return copy_and_swap(self)
         return self.repeating(store, copy_and_swap)
 
     def repeating(self, store: WriteStore, run: Callable[[Swap], Result]) -> Result:
-        """Calls `run` with this plan and, if its copy must be repeated, with one that has a new draft."""
+        """Call `run` with this plan. After a conflict that allows a retry, call it with a plan for a new draft."""
         if self.read_at is None:
             return run(self)
         attempts = itertools.count()
         name = visible_name(self.draft)
 
         def attempt(point: ReadPoint) -> Result:
-            if not next(attempts):
+            is_first_attempt = not next(attempts)
+            if is_first_attempt:
                 return run(self)
             plan = replace(self, draft=Swap.begin(store, name, CORRECT, point).draft, read_at=point)
             with plan.aborting(store):
@@ -392,7 +400,9 @@ class Swap(WritePlan):
     def _swap(
         self, store: WriteStore, files: Sequence[StagedFile], change: Change | None, batch: WriterBatch | None = None
     ) -> Commit:
-        # A correction has committed its copies. Its new rows must follow the records that the swap carries over.
+        """Commit the files, and replace the topic with the draft. Return the offset ranges that were written."""
+        # A correction has already committed its copies. The swap itself commits the new rows, because they must follow
+        # the concurrent appends that it carries over.
         swap_files = [file for file in files if self.continues or not is_hidden(file.topic)]
         draft_commit = store.commit([] if self.continues else [file for file in files if is_hidden(file.topic)])
         draft = store.topic(self.draft)
@@ -406,9 +416,10 @@ class Swap(WritePlan):
         topic = store.swap_topic(
             self.draft, expected=expected_offsets, staged=swap_files, change=change, **(batch.ids if batch else {})
         )
-        if topic.id != draft.id:
+        was_skipped_as_repeat = topic.id != draft.id
+        if was_skipped_as_repeat:
             return Commit(duplicate=True)
-        if self.read_at is not None:  # with the copies
+        if self.read_at is not None:  # report the ranges of the copied records too
             with contextlib.suppress(JjqError):  # the swap has succeeded
                 ranges = {
                     extent.partition: (extent.start, extent.end)
@@ -420,7 +431,7 @@ class Swap(WritePlan):
 
 def correction_mode(store: WriteStore) -> str:
     """Return the mode of a draft for a change of some rows. An older broker can only replace the topic."""
-    features = store.backend.features()  # with the last two, the whole copy is committed before the swap
+    features = store.backend.features()  # a correction must be able to commit its whole copy before the swap
     return CORRECT if features.continues and features.keeps_segments and features.keeps_ages else "overwrite"
 
 
@@ -452,7 +463,8 @@ def skip_if_repeated(
     """Raise `error` unless the batch is a repeat, which may collide with the rows of its own first commit."""
     if batch is not None:
         stale_point = replace(point, emptied_at=point.emptied_at + 1)
-        with contextlib.suppress(CommitConflict):  # the store recognises a repeat first, and this point never holds
+        # The stale point makes a new batch conflict. The store skips a repeated batch before it checks the point.
+        with contextlib.suppress(CommitConflict):
             return commit_files(store, files, batch, stale_point)
     raise error
 
@@ -472,12 +484,14 @@ def commit_files(
     read_at: ReadPoint | None = None,
     change: Change | None = None,
 ) -> Commit:
+    """Commit staged files. A repeated `batch` is skipped, and changes since `read_at` can cause a conflict."""
     points = [] if read_at is None else [read_at]
     if batch is None:
         return store.commit(files, read_at=points, change=change)
 
     def attempt() -> Commit:
-        may_differ = batch.rows_may_differ or bool(points)  # the first commit changed the table that a repeat reads
+        # A repeated batch that reads the table sees its own first commit, so it may compute other rows.
+        may_differ = batch.rows_may_differ or bool(points)
         return store.commit(files, **batch.ids, rows_may_differ=may_differ, read_at=points, change=change)
 
     return attempt() if batch.retry is None else batch.retry(attempt)

@@ -26,7 +26,7 @@ def rebase(
 ) -> ReadPoint | None:
     """Return the topic's current point if the rows that match `where` are the same as at each of the earlier points.
 
-    With `accepts_appends`, further matching rows may follow those in each partition.
+    With `accepts_appends`, each partition may also have gained matching rows at its end.
     """
     if topic.key or not points:  # the commit of a keyed topic compares the keys itself
         return None
@@ -40,14 +40,16 @@ def rebase(
 def _is_unchanged(
     topic: Topic, point: ReadPoint, current_point: ReadPoint, where: Predicate, accepts_appends: bool
 ) -> bool:
+    """Return whether the rows that match `where` are the same at `point` and at `current_point`."""
     old_topic = topic.pinned(point.topic_id)
     old_topic.refresh()
-    # The new rows may have been computed from any of the erased ones.
+    # Any redaction counts as a change, because the new rows may have been computed from the erased values.
     is_redacted = max(last_redacted(old_topic.row), last_redacted(topic.row)) > (point.redacted_at or 0)
     if old_topic.key or is_redacted or last_emptied(old_topic.row) != point.emptied_at or was_trimmed(old_topic, point):
         return False
     types = [{field.name: field.type for field in source.select(None)} for source in (old_topic, topic)]
-    if any(types[0].get(path[0]) != types[1].get(path[0]) for path in column_paths(where)):
+    filter_type_changed = any(types[0].get(path[0]) != types[1].get(path[0]) for path in column_paths(where))
+    if filter_type_changed:
         return False
     if point == current_point:
         return True
@@ -66,9 +68,10 @@ def _read_matches(topic: Topic, point: ReadPoint, where: Predicate) -> Iterator[
 
 
 def _same_rows(old_tables: Iterator[pa.Table], new_tables: Iterator[pa.Table], accepts_appends: bool) -> bool:
-    """Return whether both sides have the same rows, in the same order.
+    """Return whether the old and new tables have the same rows in the same order, however the rows are batched.
 
-    The two sides may be divided differently. A column that was added in between must be null.
+    A column that only the new tables have must be null. With `accepts_appends`, each partition of the new tables may
+    end with further rows.
     """
     old_rows = next(old_tables, None)
     new_rows = next(new_tables, None)

@@ -57,7 +57,10 @@ def removal_as_conflict(store: WriteStore, point: ReadPoint) -> Iterator[None]:
 
 
 def current_topic_and_point(topic: Topic) -> tuple[Topic, ReadPoint]:
-    """Returns a topic or its successor, with its current point. This suits a write that has read nothing yet."""
+    """Return the topic, or the topic that has replaced it, with its current read point.
+
+    Only a write that has read nothing yet may switch to a replacement in this way.
+    """
     while True:
         try:
             topic = topic._fixed_handle()
@@ -79,10 +82,11 @@ def repeat_on_conflict(
     *,
     accepts_appends: bool = False,
 ) -> Result:
-    """Calls `attempt` with a point, and again after a conflict that leaves the rows matching `where` as they were.
+    """Call `attempt` with a read point, and retry after conflicts that leave the rows matching `where` unchanged.
 
-    With None for `where`, only a first reader with its own offsets causes a repeat. `draft` holds the new rows.
-    A delete `accepts_appends`: its repeat also removes the matching rows that were appended meanwhile.
+    If `where` is None, the only conflict that is retried is that the topic got its first reader with its own offsets.
+    `draft` names the draft with the new rows; there is no retry once it is discarded. A delete sets `accepts_appends`,
+    so that its retry also removes the matching rows that were appended meanwhile.
     """
     for _ in range(_ATTEMPTS - 1):
         try:
@@ -100,6 +104,7 @@ def repeat_on_conflict(
 def _next_point(
     store: WriteStore, point: ReadPoint, where: Predicate | None, error: CommitConflict, accepts_appends: bool
 ) -> ReadPoint | None:
+    """Return the read point at which to retry after a conflict, or None if a retry is not safe."""
     if Precondition.SAME_READERS.has_failed(error):
         return point
     if where is None or not may_copy_again(error) or not store.backend.features().marks:

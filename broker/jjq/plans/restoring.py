@@ -79,9 +79,10 @@ class Restore:
 
     @functools.cached_property
     def forgotten_deletes(self) -> int:
-        """The number of deletes that base snapshots keep for their sequence.
+        """The number of deletes in the source's base snapshots, which a copy of the source loses.
 
-        Their keys are erased, so they cannot be copied.
+        With `sequence_by`, a base keeps deletes so that they hide late changes. Their keys are erased, so they cannot
+        be copied. A scan omits them, so they are counted as the stored rows less the scanned rows.
         """
         if not self.source.config.sequence_by or not (snapshots := self.source._base_snapshots()):
             return 0
@@ -100,7 +101,7 @@ class Restore:
 
     @functools.cached_property
     def forgotten_state_warning(self) -> str:
-        """A warning about what the source knows and its copy would not. It is empty if nothing is forgotten."""
+        """A warning about lost records or deletes that the restored copy would not remember, or an empty string."""
         source = self.source
         subject = f"a {self._operation} of topic {self._topic.name!r} forgets"
         if self._reverts_incomplete_base:
@@ -119,6 +120,7 @@ class Restore:
         return ""
 
     def run(self, progress: Progress = no_progress) -> None:
+        """Restore the earlier rows, by swapping in a copy or by appending changes that undo the later writes."""
         if self.changes_nothing:
             return
         check_may_change(self._topic)
@@ -149,9 +151,10 @@ class Restore:
         *,
         split: Callable[[RecordScan], Iterable[RecordScan]] = lambda records: [records],
     ) -> Change:
-        """Copies the earlier records to a draft, as `copy_records` does. Returns the label for its version.
+        """Copy the earlier state's records to a draft, and return the label for the restored version.
 
-        `split` divides the records into ranges, which are copied in turn.
+        Files that still need a commit are added to `files`. `split` divides the records into ranges, which are copied
+        in turn.
         """
         if self.source is self._topic:
             self._removed_count = sum(self._point.ends.values()) - sum(self.end_offsets.values())
@@ -174,20 +177,24 @@ class Restore:
             self._store.topic(draft).note_backdated(backdated_ranges)
 
     def _earlier_config(self) -> TopicConfig:
-        """The current settings, except for those that a replacement has changed since the source was current."""
+        """Return the settings of the restored topic.
+
+        They are usually the current settings, but a setting that a later swap changed gets the source's value again.
+        """
         topic = self._topic
         source = self.source
         if source is topic:
             return topic.config
         if self._operation == "revert":  # as if the source itself had returned
             return TopicConfig.from_dict(source.row.config | raised_limits(topic.row, source.row))
-        if (source.schema is None) != (topic.schema is None) or any(
+        has_other_structure = (source.schema is None) != (topic.schema is None) or any(
             getattr(source.config, name) != getattr(topic.config, name) for name in _STRUCTURAL_SETTINGS
-        ):
+        )
+        if has_other_structure:
             return source.config
         swapped_at = source.row.swap.swapped_at
         changed_settings = {name for name in source.config.to_dict() if topic.row.swap.has_changed(name, swapped_at)}
-        if not changed_settings.isdisjoint(RETENTION_LIMITS):  # some of them exclude each other
+        if not changed_settings.isdisjoint(RETENTION_LIMITS):  # restore all limits, as some exclude each other
             changed_settings.update(RETENTION_LIMITS)
         return replace(topic.config, **{name: getattr(source.config, name) for name in changed_settings})
 
@@ -271,6 +278,7 @@ def describe_lowered_limits(old_config: TopicConfig, new_config: TopicConfig) ->
 
 
 def _parse_target(topic: Topic, time: Any, version: Any) -> At | ReadPoint | Mapping[Any, int] | int:
+    """Return the state to restore: a time, a read point, end offsets by partition, or a version number."""
     if (time is None) == (version is None):
         raise InvalidArgument("a restore needs either a time or a version")
     if version is not None:
@@ -295,7 +303,10 @@ def _has_later_records(topic: Topic, time_us: int) -> bool:
 
 
 def _check_time(current_topic: Topic, past_state: PastTable[Topic], time_us: int) -> None:
-    """Refuses a time at which a read of the table would show other rows than the restore gives. Both are inclusive."""
+    """Refuse a restore to a time at which a read of the table would show other rows than the restore gives.
+
+    Such a read and the restore both include the writes at exactly that time.
+    """
     topic = past_state.topic
     reads_other_topic = current_topic.config.timestamps == "producer" and topic is not current_topic
     if reads_other_topic or (topic.config.timestamps == "producer" and _has_later_records(topic, time_us)):
@@ -305,11 +316,12 @@ def _check_time(current_topic: Topic, past_state: PastTable[Topic], time_us: int
             "condition"
         )
     _check_write_at(past_state, time_us)
-    if (
+    is_before_creation = (
         not any(past_state.end_offsets.values())
         and time_us < topic.created_at
         and not topic.row.swap.was_current(time_us)
-    ):
+    )
+    if is_before_creation:
         message = (
             f"topic {topic.name!r} cannot be restored to a state before its creation at {format_iso(topic.created_at)}"
         )
@@ -317,9 +329,10 @@ def _check_time(current_topic: Topic, past_state: PastTable[Topic], time_us: int
 
 
 def _check_write_at(past_state: PastTable[Topic], time_us: int) -> None:
-    """Refuses a time at which a push was written, and warns of another write to a table at exactly that time.
+    """Refuse a restore to the exact time of a push. For other writes at that time, a keyed or compacted topic warns.
 
-    A version's or commit's time names the state after it. A push's may mean the last good or the first bad record.
+    The time of a version or commit means the state after that write. The time of a push is ambiguous, because the user
+    may mean the last good record or the first bad record.
     """
     topic = past_state.topic
     if topic.row.swap.swapped_at != time_us and not any(start == time_us for start, _ in topic.row.swap.current_during):

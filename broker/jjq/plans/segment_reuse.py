@@ -39,7 +39,9 @@ def copy_records(
     keeps_age: bool = True,
     before_fill: Callable[[Counter[int]], None] | None = None,
 ) -> None:
-    """Copy records to an empty draft. The caller then commits `files`, which gets whatever is still only staged.
+    """Copy records to an empty draft, reusing unchanged segments where the store can.
+
+    Files that are only staged are added to `files`, which the caller must commit.
 
     `rewrite` gets at least the segments that contain one of `changed_offsets`, in several calls but in order within
     each partition. `before_fill` gets the number of copied rows by partition, while the draft is still empty.
@@ -90,7 +92,8 @@ def copy_records(
         for file in draft_files:
             row_counts[file.partition] += file.end - file.start if isinstance(file, Slice) else file.rows
         before_fill(row_counts)
-    if len(draft_files) > len(files) - initial_file_count or (keeps_age and draft_files):
+    has_reused_slices = len(draft_files) > len(files) - initial_file_count
+    if has_reused_slices or (keeps_age and draft_files):
         for request in _split_into_requests(draft_files):
             store.backend.fill_draft(target.id, records.topic.id, request, source_end_offsets if keeps_age else None)
         del files[initial_file_count:]
@@ -113,9 +116,10 @@ def age_group(config: TopicConfig | None, log_slice: Slice) -> int:
 def plan_copy_passes(
     partitions: Sequence[Sequence[Item]], group: Callable[[Item], int | None]
 ) -> Iterator[tuple[list[Item], list[list[Item]]]]:
-    """Yield the next items to reuse, whose `group` is None, and then each partition's next run of one group to rewrite.
+    """Divide a copy into passes. Yield each pass as the items to reuse, and one run to rewrite for each partition.
 
-    A staged file must end with its run. One stage can therefore take one run of every partition.
+    `group` returns None for an item to reuse. A run is a series of adjacent items of the same group. A staged file must
+    end with its run, so one pass, which uses one stage, takes at most one run of every partition.
     """
 
     def steps(items: Sequence[Item]) -> Iterator[tuple[list[Item], list[Item]]]:
@@ -133,7 +137,10 @@ def plan_copy_passes(
 
 
 def _find_changed_slices(tasks: Sequence[Divided], changed_offsets: Iterable[ChangedOffsets]) -> set[Slice]:
-    """Return the slices that have one of the offsets, and those of base snapshots, which are not segments."""
+    """Return the slices that must be rewritten because they contain a changed offset.
+
+    Slices of base snapshots are always included, because only segments can be reused.
+    """
     changed_slices = {log_slice for task in tasks for log_slice in task.pieces if log_slice.start < task.log_start}
     slices_by_partition = {task.part.rows.partition: task.pieces for task in tasks}
     for partition, offsets in changed_offsets:
@@ -149,7 +156,11 @@ def _find_changed_slices(tasks: Sequence[Divided], changed_offsets: Iterable[Cha
 
 
 def _split_into_requests(draft_files: Sequence[StagedFile | Slice]) -> Iterator[list[StagedFile | Slice]]:
-    """Split files into requests. Partitions alternate, because a pack is copied only if one request has all of it."""
+    """Split a draft's files into requests of limited size.
+
+    The partitions take turns, so that the members of a pack, a file that partitions share, stay together. The store
+    copies a pack only if one request has all its members.
+    """
     files_by_partition: dict[int, list[StagedFile | Slice]] = {}
     for file in draft_files:
         files_by_partition.setdefault(file.partition, []).append(file)

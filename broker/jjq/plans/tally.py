@@ -24,7 +24,7 @@ class ChangeTally:
     def record_changes(self, partition: int, changed_offsets: pa.Array, removed_offsets: pa.Array) -> None:
         """Records a partition's changed offsets, which include `removed_offsets`.
 
-        They must be ascending, and come after those of the partition's last call.
+        The offsets must be ascending, and higher than the offsets of earlier calls for this partition.
         """
         summary = self._summaries[partition]
         if summary.first_changed < 0:
@@ -57,15 +57,16 @@ class ChangeTally:
         self._summaries[partition] = summary._replace(first_removed=first_offset, removed=summary.removed - count)
 
     def send(self, records: RecordScan, row_counts: Counter[int]) -> None:
+        """Tell the store what a correction changes in each partition. `row_counts` counts the copied rows."""
         if self._draft.row.swap.mode != CORRECT:
             return
         summaries = []
         base_snapshots = records.topic._base_snapshots()
         for summary, offsets in zip(self._summaries, records.topic.offsets(), strict=False):
             count = row_counts[offsets.partition]
-            # The copy closes the gaps between the rows of a base, and retention may have passed the read point.
+            # Offsets below `floor` may move. That includes a base snapshot's rows, because the copy closes their gaps.
             floor = max(summary.floor, offsets.start) if offsets.partition in base_snapshots else summary.floor
-            summaries.append(
-                summary._replace(rows=count, floor=floor, end=summary.end if count else max(summary.end, offsets.start))
-            )
+            # If no row was copied, retention may have moved the partition's start past the read point.
+            end_offset = summary.end if count else max(summary.end, offsets.start)
+            summaries.append(summary._replace(rows=count, floor=floor, end=end_offset))
         self._draft.begin_copy(summaries, self._point.removed, self._is_strict)

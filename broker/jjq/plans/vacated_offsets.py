@@ -48,7 +48,10 @@ class RemovedRecords(NamedTuple):
 
 
 def find_early_rows(records: RecordScan, task: Divided, where: Filter, new_rows: pa.Table) -> EarlyRows:
-    """Compares a partition's new rows, which are sorted by time, with its records. Those that match are being removed."""
+    """Find a partition's new rows that are older than a remaining record, and where their times fall in the log.
+
+    `new_rows` must be sorted by time. The records that match `where` are being removed, and all others remain.
+    """
     times = new_rows["_timestamp"].cast(pa.int64()).to_pylist()
     slices = [log_slice for log_slice in task.pieces if log_slice.start < task.log_start]
     segments = task.pieces[len(slices) :]
@@ -90,7 +93,10 @@ def find_removed(records: RecordScan, where: Filter) -> dict[int, RemovedRecords
 
 
 def choose_offsets(rows: EarlyRows, removals: RemovedRecords | None) -> list[int] | None:
-    """Returns the offset before which each row goes, or None unless all of them have room."""
+    """Return the offset before which each new row goes, or None if any row has no room.
+
+    No remaining record may get a lower offset, so each row needs a removed record at or after its position.
+    """
     if removals is None or len(removals.offsets) < len(rows.times):
         return None
     spare_count = len(removals.offsets) - len(rows.times)

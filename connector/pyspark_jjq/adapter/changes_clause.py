@@ -32,6 +32,7 @@ def range_options(clause: Mapping[str, Any]) -> dict[str, str]:
     start = clause["start"]
     end = clause["end"]
     if clause["unit"] == "time":
+        # An exclusive start or an inclusive end moves its bound by one microsecond.
         times = {"startingtimestamp": start + (not clause["includes_start"])}
         times |= {} if end is None else {"endingtimestamp": end + clause["includes_end"]}
         return {name: time_of(us).isoformat() for name, us in times.items()}

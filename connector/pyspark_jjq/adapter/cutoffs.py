@@ -70,7 +70,7 @@ def find_cutoff(
     slice_groups: Sequence[Sequence[Slice]],
     table_scans: Sequence[Divided],
 ) -> Predicate | None:
-    """Return a filter that keeps all the wanted rows of a plan, or None if none is cheap to find."""
+    """Return a filter that keeps at least the first rows in each of `orders`, or None if none is cheap to find."""
     # Without a snapshot, finding any current row means reading all later keys.
     if any(scan.part.log is not None or scan.part.rows.keys is not None for scan in table_scans):
         return None
@@ -79,7 +79,7 @@ def find_cutoff(
     scans = [*table_scans, *(Divided(Part.of_records(slices), slices) for slices in slice_groups if slices)]
     try:
         cutoffs = list(map_concurrently(lambda order: _CutoffSearch(topic, rows, order, scans).find_cutoff(), orders))
-    except (JjqError, ValueError, OverflowError):  # the scan reports a loss; Python cannot compare every value
+    except (JjqError, ValueError, OverflowError):  # lost data, which the scan reports, or incomparable values
         return None
     return None if None in cutoffs else Junction(False, tuple(filter(None, cutoffs)))
 
@@ -97,6 +97,10 @@ class _CutoffSearch:
         self._rows = _select_column(rows, self._column)
 
     def find_cutoff(self) -> Predicate | None:
+        """Read the most promising batches, and return a filter that ends at the last of their first `limit` values.
+
+        Return None if those batches have fewer than `limit` values.
+        """
         order = self._order
         by_partition = dict[int, list[tuple[int, int]]]()
         for batch in self._choose_best(self._candidate_batches()):
@@ -116,7 +120,11 @@ class _CutoffSearch:
         return Junction(False, (within_cutoff, IsNull(self._column))) if has_nulls else within_cutoff
 
     def _candidate_batches(self) -> Iterator[_Candidate]:
-        """Yield the batches of the snapshots, and those of the most promising files of the log."""
+        """Yield the batches that may have the first rows, with the sort column's statistics.
+
+        These are the batches of the snapshots and of the log's most promising files. An order by `_offset` needs only
+        the first or last offsets of each partition.
+        """
         if self._name == "_offset":
             for partition, scan in self._scans.items():
                 start = scan.pieces[0].start
@@ -142,6 +150,7 @@ class _CutoffSearch:
         return (_Candidate(partition, start, end, bounds) for partition, start, end, (bounds,) in statistics if bounds)
 
     def _snapshot_candidates(self) -> Iterator[_Candidate]:
+        """Yield each batch of the scanned snapshots that has statistics for the sort column."""
         snapshot_end_offsets = {
             (partition, scan.log_start) for partition, scan in self._scans.items() if scan.log_start
         }
@@ -159,7 +168,10 @@ class _CutoffSearch:
                     yield _Candidate(file.partition, start, end, bounds)
 
     def _choose_best(self, candidates: Iterable[_Candidate]) -> list[_Candidate]:
-        """Take the first candidates until they have enough rows, and then a few whose values overlap theirs."""
+        """Choose the candidates that are most likely to have the first rows, judging by their statistics.
+
+        Take candidates in sort order until they have `limit` rows, and then a few more with overlapping values.
+        """
         descending = self._order.descending
         limit = self._order.limit
         ranked_candidates = [

@@ -59,6 +59,7 @@ def _parse_schema(request: CatalogRequest) -> StructType:
 
 
 def _creation_arguments(request: CatalogRequest) -> dict[str, Any]:
+    """Return the arguments of `create_topic` for the table that a request defines."""
     changes = is_changes(request["namespace"])
     arguments = topic_arguments(_parse_schema(request), request["properties"], request["options"], changes=changes)
     properties = arguments.get("properties", {})
@@ -87,6 +88,7 @@ def _partition_clause(request: CatalogRequest) -> str:
 
 
 def _partition_term(transform: dict[str, Any]) -> str:
+    """Convert one of Spark's partition transforms to text, such as `region` or `days(time)`."""
     name = transform["name"].lower()
     if name in ("bucket", "sorted_bucket", "cluster_by"):
         raise InvalidArgument(
@@ -105,6 +107,7 @@ def _partition_term(transform: dict[str, Any]) -> str:
 
 
 def create(request: CatalogRequest) -> dict[str, Any] | None:
+    """Create a table and return its description, or None if a table or view already has that name."""
     name = name_of(request)
     arguments = _with_properties(_creation_arguments(request), _provider_property(request))
     if view_of(request, None) is not None:
@@ -123,7 +126,11 @@ def create(request: CatalogRequest) -> dict[str, Any] | None:
 
 
 def prepare(request: CatalogRequest) -> dict[str, Any]:
-    """Describe the table that AS SELECT fills, with further arguments for that write."""
+    """Prepare a CREATE or REPLACE TABLE AS SELECT, and return the table's description with the write's arguments.
+
+    The write usually fills a new draft. It overwrites the existing topic instead if it replaces only some rows, or if
+    it is a saveAsTable that keeps the table's definition.
+    """
     arguments = _creation_arguments(request)
     provider = _provider_property(request)
     old_topic = topic_of(request)
@@ -138,9 +145,10 @@ def prepare(request: CatalogRequest) -> dict[str, Any]:
         if options.get("overwriteschema") == "true" and not partitioning and "partitionoverwritemode" not in options:
             dynamic = False  # as in Delta Lake, where such a write defines a table without partitions
         is_partial = "replacewhere" in options or (dynamic and (partitioning or is_partitioned(old_topic)))
-        if is_partial or (
+        overwrites_existing_topic = is_partial or (
             is_save and (options.get("overwriteschema") == "false" or _has_definition(old_topic, request, arguments))
-        ):
+        )
+        if overwrites_existing_topic:
             # An older jar does not send the session.
             mode_argument = {"dynamic": dynamic} if "session" in request else {}
             return describe(request, old_topic) | {
@@ -163,7 +171,10 @@ def _is_save_as_table(request: CatalogRequest) -> bool:
 
 
 def _has_definition(topic: Topic, request: CatalogRequest, arguments: dict[str, Any]) -> bool:
-    """Return whether an overwrite changes only the rows, so that a keyed topic keeps its history and its readers."""
+    """Return whether the topic already has the requested columns, partition count and settings.
+
+    An overwrite then changes only the rows, so that a keyed topic keeps its history and its readers.
+    """
     settings = {name: value for name, value in arguments.items() if name not in ("schema", "partitions")}
     old_types, new_types = (
         {field.name: field.dataType for field in schema.toNullable()}
@@ -224,6 +235,7 @@ def alter(request: CatalogRequest) -> dict[str, Any]:
 
 
 def _column_changes(old_columns: pa.Schema, new_columns: pa.Schema) -> dict[str, Any]:
+    """Return the arguments of `alter_topic` that turn the old columns into the new. Raises SchemaMismatch."""
     if new_columns.names[: len(old_columns)] != old_columns.names:
         raise SchemaMismatch("ALTER TABLE can only add columns at the end, widen their types and set their comments")
     changed_fields = [
@@ -248,7 +260,7 @@ def _column_changes(old_columns: pa.Schema, new_columns: pa.Schema) -> dict[str,
 
 
 def rename(request: CatalogRequest) -> dict[str, Any]:
-    """Rename a table, and return its description from before."""
+    """Rename a table, and return the description that it had under its old name."""
     store = store_of(request)
     target = with_new_name(request)
     topic = topic_of(request) or store.topic(name_of(request))

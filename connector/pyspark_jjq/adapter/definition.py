@@ -41,7 +41,10 @@ def topic_arguments(
     settings = settings_of(table_properties)
     if changes and DELETED in schema.names and "key" not in settings:
         settings = _inherited_settings(schema) | settings
-    if settings.get("key") and "__END_AT" in schema.names and any(name.startswith(_AUTO_CDC) for name in schema.names):
+    is_keyed_scd_type_2 = (
+        settings.get("key") and "__END_AT" in schema.names and any(name.startswith(_AUTO_CDC) for name in schema.names)
+    )
+    if is_keyed_scd_type_2:
         raise InvalidArgument(
             "a table of SCD type 2 has several rows for each key, and a keyed topic would keep only one; remove the "
             "table property key"
@@ -64,7 +67,10 @@ def stored_columns(schema: StructType, required_names: Collection[str]) -> pa.Sc
 
 
 def accepted_format(properties: Mapping[str, str], formats: Collection[str]) -> str | None:
-    """Return the format of USING if it is among those of acceptFormats. Raises InvalidArgument for a foreign one."""
+    """Return the format of the USING clause if acceptFormats lists it, or None for the catalog's own formats.
+
+    Raises InvalidArgument for any other format.
+    """
     if (provider := (properties.get("provider") or "jjq").lower()) not in (*_PROVIDERS, *formats):
         raise InvalidArgument(
             f'the catalog stores tables as topics, not as {provider}; use USING jjq or format("jjq"), or give the '

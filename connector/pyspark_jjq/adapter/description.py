@@ -33,6 +33,10 @@ def load(request: CatalogRequest) -> dict[str, Any] | None:
 
 
 def describe(request: CatalogRequest, topic: Topic, future_name: str | None = None) -> dict[str, Any]:
+    """Return the JSON from which the Java adapter builds a table, in the state that the request asks for.
+
+    If `topic` is a draft, `future_name` is the name that it gets in the swap.
+    """
     version = parse_version(request["version"]) if "version" in request else None
     if version is not None or "timestamp" in request:
         topic = topic_as_of(topic, request.get("timestamp"), version)
@@ -97,7 +101,10 @@ def _partitioning(topic: Topic) -> list[PartitionColumn]:
 
 
 def _describe_row_changes(table: CatalogTable, topic: Topic) -> dict[str, Any]:
-    """Describe how DELETE, UPDATE and MERGE become records. A delete has its row's sequence value, so it wins."""
+    """Describe the columns with which DELETE, UPDATE and MERGE write their changes to a keyed topic.
+
+    The row ID includes the sequence column, because a delete with a lower value than its row would have no effect.
+    """
     key = topic.key or ()
     (headers_name, flag_name) = CHANGE_COLUMNS
     extra_fields = (

@@ -17,7 +17,10 @@ _WRITES = ("writer", "begin", "truncate", "delete", "real_time_sink")
 
 
 def with_feed_option(text: str) -> str:
-    """Translate a request about a feed's table or a CHANGES clause. Raises InvalidArgument unless it only reads."""
+    """Add the option readChangeFeed to the JSON of a request about `NAME$feed` or with a CHANGES clause.
+
+    Other requests are returned unchanged. Raises InvalidArgument if the request does more than read the feed.
+    """
     request: CatalogRequest = json.loads(text)
     if "changes_clause" in request:
         options = without_clause_options(

@@ -62,13 +62,16 @@ def all_of(predicates: Iterable[Predicate]) -> Predicate:
 
 
 def _translate_node(node: Node, negated: bool, fields: Fields) -> Predicate:
+    """Translate a filter or its negation. An unsupported term becomes ALWAYS, since Spark filters the rows again."""
     name = node.get("name", "")
     children = node.get("children", ())
     if name == "NOT":
         return _translate_node(children[0], not negated, fields)
     if name in ("AND", "OR"):
         terms = tuple(_translate_node(child, negated, fields) for child in children)
-        if (name == "AND") != negated:
+        # The negation of an OR is an AND of the negated terms.
+        is_conjunction = (name == "AND") != negated
+        if is_conjunction:
             return all_of(terms)
         return ALWAYS if ALWAYS in terms else Junction(False, terms)
     if not children or "column" not in children[0]:
@@ -82,6 +85,7 @@ def _translate_node(node: Node, negated: bool, fields: Fields) -> Predicate:
 def _translate_comparison(
     name: str, path: Sequence[str], literals: Sequence[Node], negated: bool, fields: Fields
 ) -> Predicate:
+    """Translate the operator `name` on the column at `path`. Return ALWAYS if jjq cannot evaluate it exactly."""
     path_column, field = resolve_column(path, fields)
     if name in ("IS_NULL", "IS_NOT_NULL"):
         return IsNull(path_column, negated ^ (name == "IS_NOT_NULL"))
@@ -107,7 +111,7 @@ def _translate_comparison(
 
 
 def _parse_constant(text: str, column: Column) -> Any:
-    """Return a value in the form of the column's statistics. Raises ValueError or OverflowError if it has none."""
+    """Parse a literal into the form that the column's statistics use. Raises ValueError or OverflowError."""
     kind = column.type
     if pa.types.is_string(kind):
         return base64.b64decode(text).decode().encode()  # Spark's strings need not be valid UTF-8

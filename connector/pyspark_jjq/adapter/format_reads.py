@@ -99,6 +99,7 @@ class FormatReader(_FixedReader, QueryReader):
     """One query's columns and filters of a DataFrame."""
 
     def __init__(self, request: ReadRequest) -> None:
+        """Set up one query. The request's `moment` has the DataFrame's first use, or is empty if this is that use."""
         read = FormatRead.of(request)
         options = read.options()
         self.first_use = FirstUse.from_json(request["moment"])
@@ -128,6 +129,7 @@ class FormatReader(_FixedReader, QueryReader):
     def _tasks(
         self, options: SourceOptions, slices: Sequence[Sequence[Slice]], table_scans: Sequence[Divided]
     ) -> list[InputPartition]:
+        """Divide the read into tasks that return the rows in the same order as at the DataFrame's first use."""
         if options.live_read:
             return super()._tasks(options, slices, table_scans)
         layout = self.first_use.layout
@@ -154,7 +156,7 @@ class FormatReader(_FixedReader, QueryReader):
 def _has_lost_rows(options: SourceOptions, fixed_topic: FixedTopic, view: TopicView) -> bool:
     """Return whether rows that the first use covered have been removed.
 
-    A table survives when its records are merged into a base, but their changes do not.
+    Merging records into a base snapshot keeps a table's rows, so it is a loss only for a read of the change feed.
     """
     topic = pinned_topic(options.path, view.id)
     bounds = zip(view.offsets, fixed_topic.start, fixed_topic.end, strict=True)
@@ -167,11 +169,13 @@ def _has_lost_rows(options: SourceOptions, fixed_topic: FixedTopic, view: TopicV
 
 
 def _pruned_rows(request: ReadRequest, read: FormatRead, topics: Sequence[Topic], options: SourceOptions) -> RowFormat:
+    """Return the row format with only the columns and nested fields that the query uses."""
     pruned_structs = {
         field.name: field for field in StructType.fromJson(json.loads(request.get("structs", _NO_COLUMNS)))
     }
     names = request.get("columns", read.schema.names)
-    if not topics:  # only the whole schema says what the later topics of a pattern must have
+    # A pattern may match no topic yet. Keep all columns, so that later topics are checked against the whole schema.
+    if not topics:
         names = [*names, *read.schema.names]
     fields = [pruned_structs.get(field.name, field) for field in read.select(names)]
     if not fields:  # a batch needs a column to have rows
@@ -221,12 +225,12 @@ def _fix_first_use(options: SourceOptions, topics: Sequence[Topic], unpruned_row
 
 
 def _with_layout(first_use: FirstUse, options: SourceOptions, unpruned_rows: RowFormat) -> FirstUse:
-    """Add the tasks that the DataFrame would have without the adapter."""
+    """Return the first use with the task layout of an unpruned read, as it would be planned without the adapter."""
     reader = _FixedReader(options, unpruned_rows)
     reader.first_use = first_use
     try:
         tasks = [task.value for task in reader.partitions()]
-    except (DataLoss, DamagedSegment):  # the query reports it, unless its filters avoid those records
+    except (DataLoss, DamagedSegment):  # the query reports the error, unless its filters avoid those records
         bounds = [
             Slice(topic.id, topic.name, offsets.partition, start, end, offsets.lineage, 0)
             for topic in first_use.topics
@@ -241,15 +245,16 @@ def _with_layout(first_use: FirstUse, options: SourceOptions, unpruned_rows: Row
 
 
 def _absolute_time(options: SourceOptions, boundary: Boundary | None) -> Instant | None:
-    """Return the time that a boundary such as `-10 minutes` means now, or None if it does not move."""
+    """Return the time that a relative boundary such as `-10 minutes` means now, or None for any other boundary."""
     if not isinstance(boundary, Instant):
         return None
     now_us = store_time_us(open_store(options.path))
-    if boundary.at_us(now_us) == boundary.at_us(now_us + 1_000_000):
+    is_absolute = boundary.at_us(now_us) == boundary.at_us(now_us + 1_000_000)
+    if is_absolute:
         return None
     try:
         return Instant((_EPOCH + timedelta(microseconds=boundary.at_us(now_us))).isoformat())
-    except OverflowError:  # it is before or after all records
+    except OverflowError:  # the time is before or after all records
         return None
 
 
@@ -261,7 +266,10 @@ def _topic_positions(view: TopicView, offsets: Sequence[int]) -> TopicPositions:
 
 
 def _fixed_topics(options: SourceOptions, first_use: FirstUse) -> list[Topic]:
-    """The topics of the first use, even if they have been renamed or replaced. Raises DataLoss for a deleted one."""
+    """Open the topics of the first use, even if they have been renamed or replaced.
+
+    A deleted topic is reported as data loss.
+    """
     topics = []
     names = options.selection.names
     for read in sorted(first_use.topics, key=lambda topic: (names.index(topic.name) if names else 0, topic.name)):

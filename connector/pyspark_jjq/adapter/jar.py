@@ -61,7 +61,7 @@ def _marker_name() -> str:
 
 
 def write_jar(target: Path, gateway: Any = None) -> None:
-    """Compile the adapter in the JVM of a Py4J gateway, or else in a new one, and replace `target` atomically."""
+    """Build the adapter's jar, and replace `target` atomically. Without a Py4J `gateway`, compile in a new JVM."""
     require_spark_4()
     marker = _marker_name()
     with tempfile.TemporaryDirectory(prefix=".jjq-", dir=target.parent) as scratch:
@@ -81,7 +81,7 @@ def write_jar(target: Path, gateway: Any = None) -> None:
             archive.writestr(marker, b"")
             for class_file in sorted(classes.rglob("*.class")):
                 archive.write(class_file, class_file.relative_to(classes))
-            # Spark matches the name of a format in any case, but not the name of a class.
+            # Format names ignore case, but class names do not, so add a copy of the class for each spelling of "jjq".
             entry = (classes / "jjq" / "DefaultSource.class").read_bytes()
             for letters in list(itertools.product("jJ", "jJ", "qQ"))[1:]:
                 name = f"{''.join(letters)}/DefaultSource"

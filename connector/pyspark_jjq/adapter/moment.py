@@ -29,8 +29,11 @@ def topic_in(request: Request, table: CatalogTable, options: SourceOptions) -> T
 
 
 def point_in(request: Request, table: CatalogTable, topic: Topic, options: SourceOptions) -> tuple[ReadPoint, Moment]:
-    """Return where the statement reads the table, and the request's moment with that in it. Raises TopicDeleted."""
-    # A past time has its own end offsets, as it waits for the commits that it includes.
+    """Return the statement's read point for a table, and its moment: the read points of all its tables so far.
+
+    The statement's first read of a table adds the current end offsets to the moment. Raises TopicDeleted.
+    """
+    # The key includes the time of TIMESTAMP AS OF. Such a read waits for commits, so it needs its own end offsets.
     moment = Moment(request["moment"])
     key = _moment_key(table, options)
     if key not in moment:

@@ -34,7 +34,7 @@ def with_new_name(request: CatalogRequest) -> CatalogRequest:
 
 
 def topic_of(request: CatalogRequest) -> Topic | None:
-    """Return the topic with the name, or else the only one whose name differs in case, as SQL's names may."""
+    """Return the request's topic, or None. SQL ignores case, so a unique match in another case also counts."""
     try:
         store = store_of(request)
         name = name_of(request)

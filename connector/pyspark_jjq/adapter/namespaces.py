@@ -16,7 +16,7 @@ def _names_below(prefix: str, names: Iterable[str]) -> list[str]:
 
 
 def children(request: CatalogRequest) -> list[str] | None:
-    """Return the namespaces within one, or None if it does not exist."""
+    """Return the namespaces directly within the request's namespace, or None if that namespace does not exist."""
     prefix = prefix_of(request["namespace"])
     names = []
     with contextlib.suppress(StoreNotFound):

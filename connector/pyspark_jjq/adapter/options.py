@@ -74,11 +74,8 @@ class CatalogOptions:
     def for_stream(self, topic: str, raw_options: Mapping[str, str]) -> dict[str, str]:
         """Return the source options of a stream, which by default starts with the rows that the table already has."""
         options = _with_clause(_check_options(raw_options, _FIXED_READ_OPTIONS))
-        return (
-            ({} if "startingversion" in options else {"startingoffsets": "earliest"})
-            | options
-            | self._source_options(topic)
-        )
+        default_start = {} if "startingversion" in options else {"startingoffsets": "earliest"}
+        return default_start | options | self._source_options(topic)
 
     def for_write(self, topic: str, raw_options: Mapping[str, str]) -> dict[str, str]:
         """Return the sink options of a write. Raises InvalidArgument."""

@@ -37,9 +37,9 @@ def setting_name(name: str) -> str | None:
 
 
 def settings_of(properties: Mapping[str, str | None]) -> dict[str, Any]:
-    """Return arguments for `create_topic` or `alter_topic`, which check the values. None restores a default.
+    """Convert table properties to arguments for `create_topic` or `alter_topic`, which check the values.
 
-    Of two names for a setting, the later counts.
+    A value of None restores the default. If two properties name the same setting, the later property counts.
     """
     settings: dict[str, Any] = {}
     for property_name, text in properties.items():
@@ -59,9 +59,13 @@ def settings_of(properties: Mapping[str, str | None]) -> dict[str, Any]:
 
 
 def _check_own_name(property_name: str) -> None:
-    """Refuse a property that was probably meant as a setting. The clause OPTIONS has only settings."""
+    """Raise InvalidArgument if a user-defined property was probably meant as a setting.
+
+    Names from the OPTIONS clause, which have the prefix `option.`, must always be settings.
+    """
     name = property_name.removeprefix("option.")
-    means_key = _normalize_name(name) in _KEY_SYNONYMS or sorted(name.lower()) == sorted("key")  # too short to compare
+    # The word "key" is too short for `did_you_mean`, so check for swapped letters here.
+    means_key = _normalize_name(name) in _KEY_SYNONYMS or sorted(name.lower()) == sorted("key")
     suggestion = did_you_mean("key" if means_key else name, list(_SETTING_TYPES))
     if (name.startswith("user.") or name == PARTITIONED_BY) and name == property_name:
         return

@@ -36,6 +36,7 @@ _MICRO_BATCH_WRITES = ("writerId", "batchId", "txnAppId", "txnVersion", "deadLet
 
 
 def create_source(request: ReadRequest) -> tuple[dict[str, Any], RealTimeSource]:
+    """Check a read in real-time mode. Return the reply for the Java adapter, and the source that its tasks run."""
     if "format" in request:
         read = FormatRead.of(request)
         raw_options = options_for_read(read.raw_options, read.schema)
@@ -84,6 +85,7 @@ def create_source(request: ReadRequest) -> tuple[dict[str, Any], RealTimeSource]
 
 
 def create_sink(request: WriteRequest) -> RealTimeSink:
+    """Check a write in real-time mode, prepare its topic, and return the sink that its tasks run."""
     raw_options = sink_options_of(request)
     _refuse_options(raw_options, _MICRO_BATCH_WRITES, "writes at least once")
     schema = StructType.fromJson(request["schema"])

@@ -88,7 +88,10 @@ def _refuse_statement(request: CatalogRequest) -> None:
 
 
 def _create_reader(request: ReadRequest) -> tuple[QueryReader, dict[str, Any], Topic | None]:
-    """Return the reader, the request's moment with this table in it, and the topic if the catalog has named it."""
+    """Return the reader for a batch read, the statement's updated moment, and the topic.
+
+    The moment records where the statement reads each table. The topic is None for a read of `format("jjq")`.
+    """
     if "format" in request:
         reader = FormatReader(request)
         return reader, reader.first_use.to_json(), None
@@ -116,6 +119,7 @@ def _answer_schema(request: ReadRequest) -> Answer:
 
 
 def _answer_scan(request: ReadRequest) -> Answer:
+    """Return a scan's reader, with a reply that gives its schema and the filters that jjq applies."""
     reader, moment, _ = _create_reader(request)
     reader.first_rows = [FirstRows(**order) for order in request.get("firstRows", ())]
     reader.cores = request.get("cores")
@@ -156,7 +160,7 @@ def _open_stream(options: Mapping[str, str], schema: StructType, *, inferred: bo
 
 
 def stream_reader(stream: AdapterStream, request: ReadRequest) -> Answer:
-    """The reader of a micro-batch whose query uses only the columns in `used`, if the request has those."""
+    """Return the reader of a micro-batch. If the request has `used`, the reader reads only those columns."""
     rows = stream.rows
     if "used" in request:
         rows = prune_columns(rows, StructType.fromJson(json.loads(request["used"])))
@@ -164,12 +168,12 @@ def stream_reader(stream: AdapterStream, request: ReadRequest) -> Answer:
 
 
 def _answer_stream(request: ReadRequest) -> Answer:
+    """Open a stream of `format("jjq")` or of a catalog's table."""
     if "format" in request:
         read = FormatRead.of(request)
         schema = read.select([*request.get("columns", ()), *read.schema.names])
-        return _open_stream(
-            read.raw_options, schema, inferred=read.is_schema_inferred, warned=read.is_schema_inferred
-        )  # load() has warned
+        # If load() has inferred the schema, it has also logged the warnings about the options.
+        return _open_stream(read.raw_options, schema, inferred=read.is_schema_inferred, warned=read.is_schema_inferred)
     table = CatalogTable.from_json(request["table"])
     options = CatalogOptions(request["store"]).for_stream(table.topic, request["options"])
     table.check_feed(parse_source(options))

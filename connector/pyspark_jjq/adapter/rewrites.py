@@ -32,7 +32,10 @@ def check_columns(table: CatalogTable, topic: Topic) -> None:
 
 
 def check_unchanged(request: WriteRequest, topic: Topic) -> None:
-    """Compare a table with what its overwrite has read. The plan detects the changes from its own creation on."""
+    """Raise CommitConflict if the topic has columns or types that an overwrite's query did not see.
+
+    The write plan detects only the changes that are made after the plan is created.
+    """
     if "draft" not in request:
         check_columns(CatalogTable.from_json(request["table"]), topic)
     columns = _column_signatures(CatalogTable.of(topic, changes=False).schema)
@@ -48,7 +51,8 @@ def _column_signatures(schema: StructType) -> set[str]:
 def check_evolution(request: WriteRequest, table: CatalogTable) -> None:
     """Refuse a MERGE, or warn, if it asks for schema evolution but leaves out columns of its source.
 
-    Spark ignores Delta Lake's setting, and before 4.3 also WITH SCHEMA EVOLUTION. It has applied any change by now.
+    Spark ignores Delta Lake's autoMerge setting, and before 4.3 it also ignores WITH SCHEMA EVOLUTION. If Spark does
+    evolve the table, it adds the columns before this check.
     """
     table_columns = {name.lower() for name in (*table.schema.names, *table.metadata.names)}
     sql = request.get("sql")

@@ -92,7 +92,7 @@ class QueryReader(BatchReader):
         *,
         with_base: bool = False,
     ) -> None:
-        """`topic_ids` are the topics of the plan, and none if the tasks choose them."""
+        """Set up a read of the topics with `topic_ids`, which is empty if each task chooses its topics itself."""
         super().__init__(options, rows, with_base=with_base)
         self._topic_ids = topic_ids
         self._read_share = max((_read_share(topic, rows) for topic in topics), default=1.0)
@@ -102,6 +102,7 @@ class QueryReader(BatchReader):
         return translate([condition], {field.name: field for field in self.rows.schema}) != ALWAYS
 
     def _plan(self, share: LivePartition | None = None) -> tuple[list[list[Slice]], list[Divided]]:
+        """Plan the read. If the query needs only its first rows in some order, prune the plan by a cutoff value."""
         slice_groups, table_scans = super()._plan(share)
         self._planned_where = self.rows.where
         # A task that skips lost records could skip the rows that gave the cutoff.
@@ -118,6 +119,10 @@ class QueryReader(BatchReader):
         return where.prune_all(slice_groups, topic.reader), divide(topic, scan_ranges, where, split_bytes(self.options))
 
     def partitions(self) -> Sequence[InputPartition]:
+        """Return Spark's tasks, each with the plan's filter.
+
+        Unless the query depends on the tasks' numbers, empty tasks are dropped, and the rest may be merged.
+        """
         if self.options.live_read:
             return super().partitions()
         tasks = cast(list[SlicePartition], super().partitions())
@@ -153,13 +158,18 @@ class QueryReader(BatchReader):
 
     @message_first()
     def size(self, topic: Topic | None = None) -> int | None:
-        """The size that Spark compares with its broadcast threshold, unless it may change or takes too long to find.
+        """Estimate the bytes of the rows, which Spark compares with its broadcast threshold.
+
+        Return None for a live read, whose size may change, and for a read of too many topics to sample.
 
         `topic` is the only topic of the read, if the caller has it.
         """
         if self.options.live_read or len(self._topic_ids) > _MAX_SIZED_TOPICS:
             return None
         slice_groups, table_scans = with_retries(self._plan)
+        planned_topic_ids = {group[0].topic_id for group in slice_groups if group} | {
+            scan.part.topic_id for scan in table_scans
+        }
         return sum(
             estimate_bytes(
                 topic.pinned() if topic else pinned_topic(self.options.path, topic_id),
@@ -167,8 +177,7 @@ class QueryReader(BatchReader):
                 [group for group in slice_groups if group and group[0].topic_id == topic_id],
                 [scan for scan in table_scans if scan.part.topic_id == topic_id],
             )
-            for topic_id in {group[0].topic_id for group in slice_groups if group}
-            | {scan.part.topic_id for scan in table_scans}
+            for topic_id in planned_topic_ids
         )
 
 
@@ -209,6 +218,7 @@ class TableReader(QueryReader):
         super().__init__(options, rows, [table.id], [topic], with_base=with_base)
 
     def _views(self) -> dict[str, TopicView]:
+        """Return the topic's view by name, with its offsets cut at the query's end positions and TIMESTAMP AS OF."""
         topic = pinned_topic(self.options.path, self._table.id)
         if self._table.as_of_us is None:
             await_ending(self.options)
@@ -242,7 +252,11 @@ class TableReader(QueryReader):
     def _tasks(
         self, options: SourceOptions, slices: Sequence[Sequence[Slice]], table_scans: Sequence[Divided]
     ) -> list[InputPartition]:
-        """Divide a plan into tasks, in the order of partitions and offsets. Those of a lookup ignore the files."""
+        """Divide a plan into tasks, in the order of partitions and offsets.
+
+        With `exact_tasks`, a scan is divided by offsets alone, so that compaction cannot move rows between tasks.
+        Lookups by key and all other reads are divided by size.
+        """
         if self.exact_tasks and all(scan.part.rows.keys is None for scan in table_scans):
             return [
                 *fill_tasks(

@@ -41,11 +41,12 @@ class _Extent(NamedTuple):
         return max(self.rows / _WINDOW_ROWS, self.records.bytes / _WINDOW_BYTES)
 
     def window(self, middle: float) -> Part:
-        """The window around a position, which is a fraction of the extent."""
+        """Return a sample window around `middle`, which is a position in the extent from 0 to 1."""
         records = self.records
         offset_count = records.end - records.start
         length = math.ceil(offset_count / max(1.0, self.window_count))
-        start = records.start + max(0, min(offset_count - length, int(middle * offset_count) - length // 2))
+        centred_start = int(middle * offset_count) - length // 2
+        start = records.start + max(0, min(offset_count - length, centred_start))
         if self.snapshot is None:
             return Part.of_records([records.part(start, start + length)])
         return replace(self.snapshot, rows=self.snapshot.rows._replace(spans=((start, start + length),)))
@@ -60,8 +61,12 @@ class _SampleSize(NamedTuple):
 def estimate_bytes(
     topic: Topic, rows: RowFormat, slice_groups: Sequence[Sequence[Slice]], table_scans: Sequence[Divided]
 ) -> int:
-    """Return the bytes of a plan's rows. A changed key may count once for each of its records in the log."""
-    if rows.change_feed:  # a change has up to two images, and the earlier one has other values than its record
+    """Estimate the bytes that a plan's rows take in Spark, from a sample if their sizes vary or there is a filter.
+
+    A changed key may count once for each of its records in the log.
+    """
+    # A change gives up to two rows. The record lacks the earlier row's values, so the filter is ignored.
+    if rows.change_feed:
         images = 2 if topic.key else 1
         return images * estimate_bytes(topic, replace(rows, change_feed=False, where=None), slice_groups, table_scans)
     extents = [_Extent(log_slice, log_slice.end - log_slice.start) for log_slice in itertools.chain(*slice_groups)]
@@ -79,7 +84,7 @@ def estimate_bytes(
         row_bytes = _mean_row_bytes(topic, rows, extents)
         if row_bytes is not None:
             return math.ceil(count * row_bytes)
-    except JjqError:  # the scan reports it, or skips the lost records
+    except JjqError:  # the scan reports the error, or skips the lost records
         pass
     return fixed_bytes + sum(extent.records.bytes for extent in extents)
 
@@ -109,7 +114,7 @@ def _mean_row_bytes(topic: Topic, rows: RowFormat, extents: Sequence[_Extent]) -
 
 
 def _choose_windows(extents: Sequence[_Extent]) -> Iterator[tuple[_Extent, Part]]:
-    """Divide the extents into equal sections, and yield a window in each."""
+    """Divide the extents into equal sections, and yield a random sample window in each, with its extent."""
     window_totals = list(itertools.accumulate(extent.window_count for extent in extents))
     count = min(_WINDOWS, math.ceil(window_totals[-1]))
     # Even spacing could hit the same part of every partition. The seed gives a query the same plan each time.
@@ -118,10 +123,12 @@ def _choose_windows(extents: Sequence[_Extent]) -> Iterator[tuple[_Extent, Part]
         position = (section + generator.random()) * window_totals[-1] / count
         index = bisect.bisect_left(window_totals, position)
         extent = extents[index]
-        yield extent, extent.window(1 - (window_totals[index] - position) / extent.window_count)
+        fraction_of_extent = 1 - (window_totals[index] - position) / extent.window_count
+        yield extent, extent.window(fraction_of_extent)
 
 
 def _measure_rows(topic: Topic, rows: RowFormat, ranges: Sequence[Part]) -> _SampleSize:
+    """Read the ranges, and return their row count and their bytes in Spark before and after the filter."""
     converter = Converter(replace(rows, where=None), topic)
     count = size = passing_bytes = 0
     for records in read_parts(

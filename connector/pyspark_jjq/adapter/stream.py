@@ -62,7 +62,10 @@ class AdapterStream(ResumingStreamReader):
         return self._next_end(start, limited=limited)
 
     def end_now(self, start: Json, before_time: int | None = None) -> Json:
-        """Choose the end of a micro-batch again: before an event time, or else without waiting for a minimum."""
+        """Choose the end offsets of a micro-batch again, without waiting for minOffsetsPerTrigger.
+
+        With `before_time`, the micro-batch ends before that event time. Returns `start` if there is nothing to read.
+        """
         if before_time is None and self.options.min_offsets_per_trigger is None:
             return start
         start_offsets = self._parse_start(start)

@@ -49,6 +49,10 @@ class CatalogTable:
     def of(
         cls, topic: Topic, *, changes: bool, as_of_us: int | None = None, feed: bool = False, by_version: bool = False
     ) -> CatalogTable:
+        """Return the table that presents a topic as its current rows, its records (`changes`) or its change `feed`.
+
+        `by_version` says that a feed is read by versions, so that its commit columns are ordinary columns.
+        """
         typed = topic.schema is not None
         latest = bool(topic.key) and not (changes or feed)
         selection = Selection(names=(topic.name,))
@@ -61,12 +65,13 @@ class CatalogTable:
             include_headers=not typed,
         )
         schema = spark_schema([topic], options)
-        if topic.key and changes and not feed:  # toTable passes nothing but the columns to the creation of a copy
+        # toTable creates a copy of a table from its columns alone, so a column's metadata carries the key settings.
+        if topic.key and changes and not feed:
             settings_json = json.dumps(
                 {name: text for name, text in properties_of(topic).items() if name in INHERITED_SETTINGS}
             )
             schema[DELETED].metadata = {**schema[DELETED].metadata, INHERITED_KEY: settings_json}
-        # Before 4.2, a stream reads all hidden columns, and these can fail for old changes.
+        # Before Spark 4.2, a stream reads all hidden columns, and reading the commit columns can fail for old changes.
         hidden_names = commit_fields([topic]).names if feed and not by_version and versions.SPARK >= (4, 2) else []
         return cls(topic.name, topic.id, schema, typed, latest, as_of_us, changes, feed, commit_columns=hidden_names)
 
@@ -94,7 +99,10 @@ class CatalogTable:
         return StructType([fields[name] for name in dict.fromkeys(names)])
 
     def switched_to(self, topic: Topic, columns: Sequence[str]) -> CatalogTable:
-        """This table's columns, read from the topic that now has its name. Raises SchemaMismatch if that lacks one."""
+        """Return the table for `topic`, which may have replaced this table's topic since Spark loaded it.
+
+        `columns` keep the types that Spark expects. Raises SchemaMismatch if the topic cannot supply one of them.
+        """
         if topic.id == self.id:
             return self
         by_version = self.feed and not self.commit_columns and self.schema.names[-1] in COMMIT_TYPES

@@ -52,7 +52,10 @@ def is_versions_request(request: CatalogRequest) -> bool:
 
 
 def answer(request: CatalogRequest) -> tuple[Any, DataSourceReader | None]:
-    """Return the reply to the adapter, and the reader of a scan. Raises InvalidArgument unless it is a batch read."""
+    """Answer a request about the table `NAME$versions`. Return the reply and, for a scan, its reader.
+
+    Raises InvalidArgument unless the request belongs to a batch read.
+    """
     name = _table_name(request)[: -len(_SUFFIX)]
     match request["operation"]:
         case "load" if not (request.get("privileges") or request.keys() & {"timestamp", "version"}):

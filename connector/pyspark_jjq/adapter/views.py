@@ -13,7 +13,10 @@ from pyspark_jjq.adapter.options import reads_change_feed
 
 
 def view_of(request: CatalogRequest, topic: Topic | None) -> str | None:
-    """Return the name of the request's view, unless `topic`, the result of `topic_of`, matches at least as well."""
+    """Return the stored name of the view that the request names, or None.
+
+    `topic` is the topic that matches the name, if any. The topic wins unless only the view matches in exact case.
+    """
     if is_changes(request["namespace"]) or (topic is not None and topic.name == name_of(request)):
         return None
     try:
@@ -32,17 +35,19 @@ def load(request: CatalogRequest, name: str) -> dict[str, Any] | None:
     """Return the description of a view, or None if Spark asks only for a table."""
     if versions.SPARK < (4, 2):
         raise InvalidArgument(f"{name!r} is a stored view, which needs Spark 4.2 or later; query its tables instead")
-    if (
+    needs_table = (
         request.get("privileges")
         or {"timestamp", "version"} & request.keys()
         or reads_change_feed(request.get("options", {}))
-    ):
+    )
+    if needs_table:
         raise InvalidArgument(f"{name!r} is a view, so it takes no writes and has no history; name one of its tables")
     definition = stored_views(store_of(request)).get(name) if request.get("views") else None
     return None if definition is None else {"view": {"catalog": request["catalog"]} | definition}
 
 
 def put(request: CatalogRequest) -> bool:
+    """Create or replace a stored view, and return whether it was stored. A table of that name prevents this."""
     name = _new_name(request)
     topic = topic_of(request)
     definition = dict(request["view"])

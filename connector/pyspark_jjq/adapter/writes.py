@@ -35,7 +35,10 @@ _ASYNC_PROGRESS = "asyncprogresstrackingenabled"
 
 
 def begin(request: WriteRequest) -> dict[str, Any]:
-    """Fix the positions after which other writers' records conflict with a statement, before it runs."""
+    """Check a write before its query runs, and return its read point.
+
+    Other writers' records after that point can conflict with the write. A write that cannot conflict gets no point.
+    """
     table = CatalogTable.from_json(request["table"])
     rewrites.check_evolution(request, table)
     can_conflict = table.latest or request.get("overwrite") or "edits_rows" in request
@@ -60,6 +63,7 @@ def begin(request: WriteRequest) -> dict[str, Any]:
 
 
 def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
+    """Return the writer for a batch statement. `text` is the request's JSON, and `schema` the query's columns."""
     request: WriteRequest = json.loads(text)
     if "format" in request:
         return _format_writer(request, schema)
@@ -75,6 +79,7 @@ def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
         )
     check_defaults(request, schema)
     overwrite = request.get("overwrite", False)
+    # `own_reads` has an entry for each read of the target table, which is None if the read point is unknown.
     own_reads = request.get("own_reads", ())
     statement = Statement(
         read_at=_read_point(request),
@@ -116,6 +121,7 @@ def _selecting_columns(request: WriteRequest) -> list[str]:
 
 
 def _format_writer(request: WriteRequest, schema: StructType) -> writer.BatchWriter:
+    """Return the writer for a batch write with `format("jjq")`."""
     raw_options = _writer_options(request)
     statement = Statement()
     if overwrite := request.get("overwrite", False):
@@ -130,10 +136,14 @@ def _format_writer(request: WriteRequest, schema: StructType) -> writer.BatchWri
 
 
 def _format_overwrite(topic: Topic, points: Sequence[ReadPoint | None]) -> Statement:
-    """Describe an overwrite by the format. It must not undo what was written after the earliest of its reads."""
+    """Describe an overwrite with `format("jjq")`, which must not undo writes made after its earliest read.
+
+    `points` has a read point for each time that the query reads the topic, or None where the point is unknown.
+    """
     if known_points := [point for point in points if point is not None]:
         if None in points:
             warn_of_unknown_read(topic.row.table_id, topic.name)
+        # A point in a topic that has since been replaced sorts first.
         earliest_point = min(
             known_points, key=lambda point: (point.topic_id == topic.id, point.emptied_at, point.places)
         )
@@ -143,7 +153,7 @@ def _format_overwrite(topic: Topic, points: Sequence[ReadPoint | None]) -> State
             source="itself",
             may_read_later=any(point != earliest_point for point in points),
         )
-    # Collected rows may still be the topic's own, so the format never detaches large objects.
+    # The rows may have been collected from this topic earlier. With "unknown", detaching large objects is refused.
     return Statement(
         source="unknown" if points or topic.describe().get("has_objects") else "elsewhere", may_read_later=bool(points)
     )
@@ -206,6 +216,7 @@ def batch_of(request: WriteRequest) -> WriterBatch | None:
 
 
 def _writer_options(request: WriteRequest) -> dict[str, str]:
+    """Return a write's sink options. For a micro-batch, add what Spark's offset log records about its input."""
     if "offset_log" not in request:
         return sink_options_of(request)
     log_entry = request["offset_log"].encode()
@@ -238,7 +249,10 @@ def target_of(request: WriteRequest, table: CatalogTable) -> Topic:
 
 
 def _replaced_rows(request: WriteRequest) -> Predicate | None:
-    """Return an overwrite's condition. Spark does not check it again, so each of its terms must be exact."""
+    """Return the condition of an overwrite, or None if it has no condition.
+
+    Spark does not evaluate this condition itself, so InvalidArgument is raised unless the translation is exact.
+    """
     if "where" not in request:
         return None
     table = CatalogTable.from_json(request["table"])

@@ -125,7 +125,7 @@ class Replica:
                         f"the rows from here on do not fit topic {self._output!r}: {error}; if a column changed its "
                         "type, take a new snapshot into a new topic"
                     ) from None
-            # Check after the writes, because a type that does not fit has another remedy.
+            # Check the types after the writes, so that a type that does not fit gets the error above, with its advice.
             types = self._check_types(topic, stored_schema, typed_events, warnings)
             self._save_types(stage, topic, types)
             warnings.stage(stage, topic)
@@ -147,6 +147,7 @@ class Replica:
         A repeated batch is not decoded again, because its rows depend on what the topic held before it.
         """
         batches = {writer.id: writer.last_batch for writer in self._store.writers()}
+        # Batches from before the output topic existed were committed under a writer ID without the topic's ID.
         writer = _writer_id(topic if _writer_id(topic, query_id) in batches else None, query_id)
         last_batch = batches.get(writer, -1)
         if last_batch < batch_id - 1:
@@ -154,6 +155,7 @@ class Replica:
                 f"topic {self._output!r} lacks the earlier changes of this checkpoint, possibly because it was "
                 "deleted; use a new --checkpoint"
             )
+        # An empty commit lets the store check that the committed batch had the same input.
         try:
             return (
                 last_batch >= batch_id
@@ -166,7 +168,7 @@ class Replica:
             ) from None
 
     def _decode_events(self, records: pa.Table, batch_id: int, warnings: Notes) -> list[deque[Event]]:
-        """Return the events of each partition, in order."""
+        """Decode a micro-batch's records, and return a queue of each partition's events in offset order."""
         source = self._store.topic(self._source)
         offsets = source.offsets()
         has_base = source.config.history_us is not None  # a stream starts with the base
@@ -186,6 +188,7 @@ class Replica:
                 warnings.add("value" if column else "event", event, problem, column, skipped_value)
             if event.op == UNREADABLE:
                 continue
+            # Partitions have no common order, so refuse truncates, key changes, and keys that are in two partitions.
             if len(offsets) > 1 and (
                 event.op == TRUNCATE or event.old_key or partition_of.setdefault(event.key, partition) != partition
             ):
@@ -199,10 +202,14 @@ class Replica:
         check_key(self._output, key_names or (), events)
 
     def _check_columns(self, topic: jjq.Topic | None, events: list[Event], warnings: Notes) -> Alterations:
+        """Compare the events' columns with the source tables' last known columns, and return the alterations.
+
+        After a restart, the last known columns are recovered from the preceding events and the stored warnings.
+        """
         tables = dict(self._tables or {})
         if self._tables is None and topic is not None:
             stored_names = set(pa.schema(topic.schema).names) - {DELETED}
-            # The order of the columns is recorded only when it changes.
+            # A warning records the columns' order only when it changes, so take the initial order from earlier events.
             earlier_events = self._events_before(events[0].partition, events[0].offset) if events else ()
             tables = {
                 event.table: Columns(event.sent_columns)
@@ -221,6 +228,7 @@ class Replica:
     def _check_types(
         self, topic: jjq.Topic | None, stored_schema: pa.Schema | None, events: list[Event], warnings: Notes
     ) -> dict[str, TableTypes]:
+        """Check the events for changed column types, and return each source table's latest types."""
         types = dict(self._types)
         if events and not types and topic is not None and stored_schema is not None:
             types = self._earlier_types(events) | SavedTypes(self._store, topic).read()
@@ -240,7 +248,7 @@ class Replica:
             SavedTypes(self._store, topic).stage(stage, types)
 
     def _earlier_types(self, events: list[Event]) -> dict[str, TableTypes]:
-        """Return the types of the latest events before this micro-batch, from any partition."""
+        """Return each source table's column types as of its last event before this micro-batch, in any partition."""
         first_event = events[0]
         types = {
             event.table: TableTypes.of(event)
@@ -259,7 +267,7 @@ class Replica:
         return types
 
     def _events_before(self, partition: int, offset: int, count: int = 3) -> Iterator[Event]:
-        """Yield those of the preceding events that can still be read, and that show their table's columns."""
+        """Yield the readable events that list their table's columns, among the `count` records before `offset`."""
         start = {partition: max(0, offset - count)}
         end = {partition: offset}
         with contextlib.suppress(jjq.DataLoss, jjq.InvalidArgument):

@@ -25,6 +25,7 @@ class DriverCalls:
         pass
 
     def answer(self, message: Message) -> Message:
+        """Answer one request from the driver's JVM. Readers, writers and tasks travel as pickled attachments."""
         request: WriteRequest = message.value
         match request["operation"]:
             case "tasks":

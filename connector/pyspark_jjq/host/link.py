@@ -65,7 +65,9 @@ class Link:
         self._send({"result": message.value}, message.attachments)
 
     def _send(self, value: Any, attachments: Sequence[Any]) -> None:
+        """Send a reply. Each request gets exactly one, so first wait for a request if the last has been answered."""
         text = json.dumps(value).encode()
+        # The header has the number of parts, and then the length of the JSON and of each attachment.
         lengths = struct.pack(f">{2 + len(attachments)}i", 1 + len(attachments), len(text), *map(len, attachments))
         if not self._owes_reply:
             self.receive()

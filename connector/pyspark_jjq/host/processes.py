@@ -45,6 +45,7 @@ _SWITCH_INTERVAL_S = 0.0005
 
 
 def run_host() -> None:
+    """Listen on the host's sockets, tell the JVM their folder, and start children until standard input closes."""
     if _can_fork():
         preload("directory")
         pa.array([0])  # imports pandas, if it is installed
@@ -70,8 +71,11 @@ def _can_fork() -> bool:
 
 
 def _start_children(driver: socket.socket, tasks: socket.socket, log: socket.socket) -> None:
-    """Start children until standard input closes."""
-    driver_pipe: int | None = None  # a pipe that the driver's child holds open
+    """Start a child process for each task connection, and one for all driver connections.
+
+    A connection to `log` becomes standard output and error. Returns when standard input, descriptor 0, closes.
+    """
+    driver_pipe: int | None = None  # becomes readable when the driver's child exits
     while True:
         ready_descriptors, _, _ = select.select(
             [0, log.fileno(), tasks.fileno(), driver_pipe or driver.fileno()], [], []
@@ -108,6 +112,7 @@ def _start_child(role: str, descriptor: int, unused_descriptors: list[int]) -> N
 
 
 def _run_child(role: str, descriptor: int) -> NoReturn:
+    """Serve the socket `descriptor` as the driver's or a task's child, and then exit the process."""
     try:
         for number in (signal.SIGCHLD, signal.SIGTERM):
             signal.signal(number, signal.SIG_DFL)
@@ -128,7 +133,10 @@ def _close_unused_stores() -> NoReturn:
 
 
 def _serve_driver(listener: socket.socket) -> None:
-    """Serve links until none is left. A link that arrives later waits in the socket for the next child."""
+    """Serve each of the driver's connections in a thread, and return once all have closed.
+
+    A connection that arrives later waits in the listening socket until the host has started another child.
+    """
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
     links: dict[int, socket.socket] = {}
     events = select.poll()
@@ -148,6 +156,8 @@ def _serve_driver(listener: socket.socket) -> None:
 
 
 def _serve_task(link: socket.socket) -> None:
+    """Serve one task connection. The process exits as soon as the JVM hangs up, even during a request."""
+
     def exit_at_hang_up() -> None:
         while not events.poll(_POLL_MS):
             pass
@@ -170,10 +180,12 @@ def _set_threads(count: str) -> None:
 
 
 def _serve_link(connection: socket.socket, calls_class: type[DriverCalls | TaskCalls]) -> None:
+    """Answer a connection's requests with an instance of `calls_class`, until the connection closes."""
+
     def answer(message: Message) -> Message:
         """Answer a request, and keep its stores open until the reply.
 
-        A stream or real-time task keeps them open until its link closes.
+        A stream or real-time task keeps its stores open until its link closes.
         """
         if message.value["operation"] == "threads":
             _set_threads(message.value["threads"])

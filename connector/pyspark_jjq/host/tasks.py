@@ -30,6 +30,7 @@ class TaskCalls:
         return self._real_time is not None
 
     def answer(self, message: Message) -> Message:
+        """Answer one request of a Spark task: a read, a write, or a step of a real-time source or sink."""
         request: TaskRequest = message.value
         match request.pop("operation"):
             case "read":
@@ -40,8 +41,9 @@ class TaskCalls:
                 return Message(None, [pickle.dumps(message.load(0).write(self._received_rows()))])
             case "begin":
                 self._real_time = self._real_time or message.load(0)
+                # A process with a task context runs no maintenance. A sink's first task creates none, so it can.
                 if request["index"] or not isinstance(self._real_time, RealTimeSink):
-                    TaskContext._getOrCreate()  # without it, a query's first writer runs maintenance
+                    TaskContext._getOrCreate()
                 self._real_time.begin(**message.value)
             case "poll":
                 rows = self._real_time.next_message(request["ms"] / 1000)
@@ -53,11 +55,15 @@ class TaskCalls:
         return Message()
 
     def _read(self, message: Message) -> None:
-        """Reply to each request with the next rows, which are read while the JVM works on the previous ones."""
+        """Send a task's rows to the JVM, with one message for each of its requests.
+
+        The attachments are the reader and the task. The next rows are read while the JVM works on the previous rows.
+        """
         TaskContext._getOrCreate()
         has_replied = False
         for batch in filter(len, message.load(0).read(message.load(1))):
-            step = min(_MESSAGE_ROWS, -(-len(batch) // max(1, batch.nbytes // _MESSAGE_BYTES)))
+            message_count = max(1, batch.nbytes // _MESSAGE_BYTES)
+            step = min(_MESSAGE_ROWS, -(-len(batch) // message_count))
             for start in range(0, len(batch), step):
                 rows = batch.slice(start, step)
                 payload = rows.serialize() if message.value["columnar"] else _encode_ipc_stream(rows)

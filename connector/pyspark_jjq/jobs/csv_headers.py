@@ -22,7 +22,10 @@ _OTHER_CODECS = {".deflate", ".lz4", ".snappy", ".xz", ".zst", ".zstd"}
 
 
 def require_header(files: Path, separator: str, checkpoint: str, columns: Sequence[str], column_source: str) -> None:
-    """Raise Refused unless the next file's header has these columns in order. Unclear cases are left to Spark."""
+    """Raise Refused unless the next file's header has these columns in order.
+
+    `column_source` says in the error where the columns come from. A header that Python cannot read is left to Spark.
+    """
     path = next_file(files, checkpoint)
     names = None if path is None else _read_header(path, separator)
     if names is None or [name.lower() for name in names] == [name.lower() for name in columns]:
@@ -65,7 +68,7 @@ def is_visible(path: Path) -> bool:
 
 
 def next_file(files: Path, checkpoint: str) -> Path | None:
-    """Return the oldest file that the checkpoint has not recorded, or None if there is none or it is unknown."""
+    """Return the oldest file that the checkpoint has not recorded, or None if there is no such file to check."""
     recorded_paths = _recorded_files(checkpoint)
     if recorded_paths is None:
         return None

@@ -198,7 +198,8 @@ def _parse_files(
             path: loader.InputSource(loader.InputFile.in_directory(directory, path), reading, _print_note)
             for path in paths
         }
-        for path in _data_files(directory):  # the files of other tasks can settle an ambiguous value
+        # Also give the loader the files of other tasks, because they can show how to read an ambiguous value.
+        for path in _data_files(directory):
             if path not in sources:
                 with contextlib.suppress(JjqError):  # removed since the listing
                     sources[path] = loader.InputSource(

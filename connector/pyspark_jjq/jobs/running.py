@@ -100,8 +100,9 @@ def run_query(
 def _exclusive_checkpoint(checkpoint: str, job: str, store_id: str) -> Iterator[None]:
     """Lock a local checkpoint, and bind it to one job and one store. Raises Refused.
 
-    Spark checks that a log file is absent and then renames its own into place, so two concurrent runs could both claim
-    a micro-batch. It would also resume from the offsets of another job or a deleted store, and skip records.
+    The lock is needed because Spark checks that a log file is absent before it creates the file, so two runs could both
+    claim a micro-batch. Without the binding, Spark would resume from the offsets of another job or a deleted store, and
+    skip records.
     """
     path = as_local(checkpoint)
     if path is None:
@@ -120,6 +121,7 @@ def _exclusive_checkpoint(checkpoint: str, job: str, store_id: str) -> Iterator[
                 f"--checkpoint: another run is using {checkpoint}; wait for it to finish, or stop it"
             ) from None
         file = path / _OWNER_FILE
+        # The empty strings are the defaults for a missing or incomplete file.
         owner, owner_store, *_ = [*(file.read_text().splitlines() if file.exists() else []), "", ""]
         if owner not in ("", job):
             raise Refused(f"--checkpoint: {checkpoint} belongs to {owner}; give each query its own checkpoint")

@@ -29,10 +29,13 @@ def key_sources(table: TableDefinition, on: object) -> dict[str, str]:
 def added_columns(
     table: TableDefinition, columns: object, sources: Mapping[str, str], frame_columns: Sequence[str]
 ) -> dict[str, pa.Field]:
-    """Return the table's columns that the result gains, by their names in it. Raises InvalidArgument."""
+    """Return the table's columns that a lookup adds, keyed by their names in the result. Raises InvalidArgument.
+
+    `sources` maps each key column to the frame's column that supplies it.
+    """
     if columns is None:
         columns = [name for name in table.schema.names if name not in table.key]
-    elif isinstance(columns, str) and table.find_column(columns) is None:  # as in the option of a read
+    elif isinstance(columns, str) and table.find_column(columns) is None:  # a comma-separated list
         columns = [name.strip() for name in columns.split(",")]
     used_names = {name.lower() for name in frame_columns}
     fields: dict[str, pa.Field] = {}

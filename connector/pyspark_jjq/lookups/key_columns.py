@@ -31,7 +31,10 @@ class KeyColumn(NamedTuple):
 
 
 def select(frame: DataFrame, table: TableDefinition, sources: Mapping[str, str]) -> list[KeyColumn]:
-    """Return the frame's values in the order of the key. Raises InvalidArgument or SchemaMismatch."""
+    """Return the frame's expressions for the table's key, in key order. Raises InvalidArgument or SchemaMismatch.
+
+    `sources` maps each key column to the frame's column that supplies it.
+    """
     keys: list[KeyColumn] = []
     for key_field in table.key_fields:
         if (type_problem := inexact_type(key_field)) is not None:
@@ -60,6 +63,7 @@ def _column_reference(frame: DataFrame, name: str) -> Column:
 
 
 def _flatten_key(column: Column, frame_field: types.StructField, key_field: types.StructField) -> Iterator[KeyColumn]:
+    """Yield a frame's column converted for a key column. A struct gives one result for each innermost field."""
     frame_type = frame_field.dataType
     key_type = key_field.dataType
     if isinstance(frame_type, types.NullType):
@@ -74,6 +78,10 @@ def _flatten_key(column: Column, frame_field: types.StructField, key_field: type
 
 
 def _convert_key(column: Column, frame_field: types.StructField, key_field: types.StructField) -> KeyColumn:
+    """Convert a frame's column for comparison with a key column. A value that can equal no key becomes null.
+
+    Raises SchemaMismatch if the two types cannot be compared exactly.
+    """
     frame_type = frame_field.dataType
     key_type = key_field.dataType
     if isinstance(key_type, types.UserDefinedType):

@@ -61,6 +61,7 @@ class Matcher:
         return with_retries(lambda: across_replacements(lambda: self._match_once(keys)))
 
     def _match_once(self, keys: Sequence[pa.Array]) -> pa.StructArray:
+        """Look up the keys in the current table, and return a struct of the added columns and IS_FOUND for each."""
         topic = self.address.open()
         table = TableDefinition.of(topic)
         stored_names = [self._stored_name(table, column) for column in self.columns]
@@ -112,6 +113,7 @@ def _key_names(table: TableDefinition) -> list[str]:
 
 
 def _key_column(table: TableDefinition, column: pa.Field, keys_by_name: Mapping[str, pa.Array]) -> pa.Array:
+    """Return the lookup's values for one key column, in its stored type. A value that does not fit becomes null."""
     if pa.types.is_struct(column.type):
         children = [_key_column(table, child, keys_by_name) for child in column.flatten()]
         has_null = functools.reduce(compute.or_, [child.is_null() for child in children])

@@ -73,6 +73,7 @@ def _call_arrow_udf(matcher: Matcher, keys: Sequence[KeyColumn]) -> Column:
 
 
 def _call_pandas_udf(matcher: Matcher, keys: Sequence[KeyColumn]) -> Column:
+    """Return a column with each row's match, computed by a pandas UDF because Spark 4.0 has no Arrow UDFs."""
     import pandas as pd
 
     for column in matcher.spark_columns:

@@ -62,7 +62,10 @@ LATEST = Edge("latest")
 
 
 def parse_boundary(options: Mapping[str, str], side: str, selection: Selection) -> Boundary | None:
-    """Parse one side's options with Kafka's precedence: a timestamp, then per-partition timestamps, then offsets."""
+    """Parse where a read starts or ends. `side` is "starting" or "ending".
+
+    As in Kafka's source, a timestamp takes precedence over timestamps by partition, and those over offsets.
+    """
     time_option = f"{side}Timestamp"
     partition_times_option = f"{side}OffsetsByTimestamp"
     offsets_option = f"{side}Offsets"
@@ -81,6 +84,7 @@ def parse_boundary(options: Mapping[str, str], side: str, selection: Selection) 
 def _parse_version(
     options: Mapping[str, str], side: str, selection: Selection, conflicting_options: Sequence[str]
 ) -> Edge | Version:
+    """Parse startingVersion or endingVersion. `side` is "starting" or "ending"."""
     option = f"{side}Version"
     text = options[f"{side}version"]
     if options.get("readchangefeed", "").lower() != "true" or len(selection.names) != 1:
@@ -132,7 +136,10 @@ def parse_offsets(text: str, option: str, selection: Selection) -> Edge | Offset
 
 
 def _convert_report(text: str, option: str, selection: Selection) -> tuple[str, Mapping[str, Any] | None]:
-    """Convert the offsets of a progress report to Kafka's form, and also return them whole. Other text stays as it is."""
+    """If `text` has the offsets of a stream's progress report, return them as Kafka's JSON, with the parsed report.
+
+    Any other text is returned unchanged, with None.
+    """
     try:
         # PySpark 4.0 gives a dict's repr.
         report = ast.literal_eval(text) if text.startswith("{'") else json.loads(text)
@@ -180,7 +187,10 @@ def _milliseconds(ms: object, option: str, example: str) -> str:
 
 
 def _check_topics(by_topic: Mapping[str, object], option: str, selection: Selection) -> None:
-    """Check the topic names against the selection. `read.ranges.check_topics` checks a pattern's actual matches."""
+    """Raise InvalidArgument if an option names a topic that is not read, or omits a topic that is read by name.
+
+    The topics that a pattern matches are checked later, by `read.ranges.check_topics`.
+    """
     for topic in by_topic:
         if not selection.selects(topic):
             hint = (

@@ -303,6 +303,7 @@ def _parse_dead_letter(options: Mapping[str, str]) -> str | None:
 
 
 def _topic_settings(options: Mapping[str, str]) -> dict[str, Any]:
+    """Return the settings that the sink options give a new topic. Raises InvalidArgument for an invalid value."""
     settings: dict[str, Any] = {}
     for option, name in TOPIC_SETTINGS.items():
         if (text := options.get(option.lower())) is not None:
@@ -320,7 +321,10 @@ def _classify_options(
     other_side_options: tuple[Option, ...],
     operation: str,
 ) -> tuple[dict[str, str], tuple[str, ...]]:
-    """Return the supported options by lower-case name, and the names of those that have no effect."""
+    """Return the supported options by lower-case name, and the names of those that have no effect.
+
+    `operation` is "read" or "write". Unknown options, and those of the other operation, raise InvalidArgument.
+    """
     supported_names = {option.name.lower() for option in supported_options}
     other_side_names = {option.name.lower(): option.name for option in other_side_options}
     by_name: dict[str, str] = {}
@@ -368,7 +372,10 @@ _warned_options: set[str] = set()
 
 
 def warn_ignored(ignored_names: Sequence[str]) -> None:
-    """Warn of ignored options, once per process. Spark parses them in several, so call this from only one."""
+    """Warn of ignored options, once per process.
+
+    Spark parses the options in several processes, so only one of those processes should call this.
+    """
     if _CHECKPOINT in ignored_names and _CHECKPOINT not in _warned_options:
         _warned_options.add(_CHECKPOINT)
         log.warning(
@@ -381,7 +388,7 @@ def warn_ignored(ignored_names: Sequence[str]) -> None:
 
 
 def _parse_store(by_name: Mapping[str, str], options: Mapping[str, str], *, reads: bool) -> str:
-    """The store's directory, a SharedUrl or a BrokerUrl."""
+    """Return the store that the options name, as a directory, a SharedUrl or a BrokerUrl."""
     path = to_local_path(by_name.get("path", ""))
     broker = by_name.get("broker", "")
     if is_database_url(broker):  # Spark hides an option named url in plans and logs
@@ -413,7 +420,10 @@ def _parse_store(by_name: Mapping[str, str], options: Mapping[str, str], *, read
 
 
 def _check_checkpoint(checkpoint: str, store: str) -> None:
-    """Reject a checkpoint inside the store (a Delta habit): it would add unknown files and block store creation."""
+    """Raise InvalidArgument if the checkpoint is inside the store's directory, as is common with Delta Lake.
+
+    Such a checkpoint would add unknown files to the store, and prevent the creation of a new store.
+    """
     directory = checkpoint.removeprefix("file://").removeprefix("file:")
     if not directory or "://" in directory or isinstance(store, BrokerUrl | SharedUrl):
         return
@@ -445,7 +455,10 @@ def to_local_path(path: str) -> str:
 
 
 def _parse_broker(url: str, options: Mapping[str, str], files: str | None) -> BrokerUrl:
-    """Build a BrokerUrl, with defaults from the CLI's environment variables. Its files must exist on executors."""
+    """Build a BrokerUrl from the options, with defaults from the CLI's environment variables.
+
+    `files` is the broker's directory, for direct reads. It and the TLS files must exist on the executors.
+    """
     if not url.startswith(_BROKER_SCHEMES):
         raise InvalidArgument(f"broker must be jjq://host:port or jjq+tls://host:port, not {short_repr(url)}")
     tls = url.startswith("jjq+tls://")
@@ -454,7 +467,10 @@ def _parse_broker(url: str, options: Mapping[str, str], files: str | None) -> Br
         text = options.get(option.name.lower())
         if option.name.startswith("tls") and text and not tls:
             raise InvalidArgument(f"{option.name} requires jjq+tls://host:port, not {short_repr(url)}")
-        if not text and option.default.startswith("JJQ_") and (tls or not option.name.startswith("tls")):
+        reads_environment = (
+            not text and option.default.startswith("JJQ_") and (tls or not option.name.startswith("tls"))
+        )
+        if reads_environment:
             text = os.environ.get(option.default)
         settings[option.name] = text or None
     if (settings["tlsCert"] is None) != (settings["tlsKey"] is None):

@@ -122,6 +122,7 @@ def compile_java_pattern(pattern: str) -> re.Pattern[str]:
     in_brackets = False
 
     def translate_match(match: re.Match[str]) -> str:
+        """Return Python's syntax for one Java construct, and track whether a character class is open."""
         nonlocal in_brackets
         if (literal := match["quoted"]) is not None:
             return re.escape(literal)

@@ -12,9 +12,13 @@ from jjq import DataLoss, OffsetOutOfRange, Topic, TopicDeleted, Version
 
 
 def first_added_offsets(table: Topic, old_version: Version, swap: Version) -> list[int]:
-    """Return where the new rows start in each partition, or nothing unless they are known to follow all copies."""
+    """Return the offset at which an overwrite's new rows start in each partition.
+
+    `swap` is the version that the overwrite created. The list is empty unless the new rows are known to follow all the
+    records that were copied from `old_version`.
+    """
     if table.row.keeps_offsets_of(old_version.topic_id):
-        return [end for end, _ in old_version.places]  # both topics may be gone
+        return [end for end, _ in old_version.places]  # needs neither version's topic, which may be gone
     with contextlib.suppress(TopicDeleted, DataLoss, OffsetOutOfRange):
         new_topic = table.pinned(swap.topic_id)
         continuation = new_topic.row.swap.continuation
@@ -44,7 +48,7 @@ def _copies_come_first(old_topic: Topic, new_topic: Topic, partition: int, old_o
     later_times = _read_times(new_topic, partition, range(len(old_offsets), end))
     if all(times.index(last_time).as_py() < 0 for times in later_times):
         return True  # the last copy has not moved
-    # A new row only goes before a copy with a later timestamp, so it would change this sequence.
+    # A new row goes only before a copy with a later timestamp, so it would change the sequence of timestamps.
     old_digest = _digest_times(_read_times(old_topic, partition, old_offsets))
     new_digest = _digest_times(_read_times(new_topic, partition, range(len(old_offsets))))
     return old_digest == new_digest

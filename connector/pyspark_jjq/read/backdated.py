@@ -20,7 +20,10 @@ _log = logging.getLogger("jjq.spark")
 def batch_offset_ranges(
     options: SourceOptions, view: TopicView, start: TopicPositions, end: TopicPositions, policy: ranges.LossPolicy
 ) -> dict[int, list[OffsetInterval]]:
-    """Return the offsets of a batch read by time, for the partitions in which backdated rows change them."""
+    """Return the offset ranges of a batch read by time, for the partitions where backdated rows affect the range.
+
+    A backdated row is an old row that an overwrite has written after newer records.
+    """
     starting = options.starting or EARLIEST
     ending = options.ending or LATEST
     if not any(isinstance(boundary, Instant | TimesByTopic) for boundary in (starting, ending)):

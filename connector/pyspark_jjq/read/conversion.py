@@ -46,14 +46,17 @@ class Converter:
         self.user_schema = select_field_paths(topic.select(self.columns), leaf_paths(rows.arrow_schema))
 
     def probe(self) -> Probe | None:
-        """Return the filter in a form that reads its own columns first."""
+        """Return a probe, with which a read tests the filter's columns before it reads the other columns.
+
+        Return None if there is no filter that can be tested this early.
+        """
         where = self._rows.where
         if where is None:
             return None
         fields = select_field_paths(self._rows.arrow_schema, (), column_paths(where))
         if not fields:
             return None
-        if not set(fields.names).isdisjoint(self._rows.commit_columns):  # they are added after the read
+        if not set(fields.names).isdisjoint(self._rows.commit_columns):  # commit columns are added after the read
             return None
         metadata = [name for name in self.metadata if name in map(self._stored_names.get, fields.names)]
 
@@ -93,7 +96,8 @@ class Converter:
                     f"column {field.name!r} was widened, and has a value that does not fit the table's type. "
                     f"{widening_advice(field.name, wider_type)}"
                 ) from error
-        # The column is timestampType, one that only other topics have, or one that is added to a sample of a feed.
+        # The column is not stored: it is timestampType, belongs to other topics, or is missing from a feed's sample.
+        # Its value is constant, so one array serves all batches.
         array = self._constants.get(field.name)
         count = batch.num_rows
         if array is None or len(array) < count:

@@ -70,7 +70,10 @@ def _is_before(start: TopicPositions, end: TopicPositions) -> bool:
 
 
 def _is_ahead(versions: Sequence[Version], later_swaps: Sequence[SwapVersions], start: TopicPositions) -> bool:
-    """Whether a position is in a successor of the topic that its version has. `later_swaps` follow that version."""
+    """Return whether a position has been moved to a successor of the topic that its version belongs to.
+
+    That happens if the earlier topic is gone. `later_swaps` are the replacements after the position's version.
+    """
     start_version = next((version for version in versions if version.version == start.version), None)
     entry_version = next((new for _, new in later_swaps if new.topic_id == start.id), None)
     return (
@@ -82,7 +85,11 @@ def _is_ahead(versions: Sequence[Version], later_swaps: Sequence[SwapVersions], 
 
 
 def find_stretches(versions: Sequence[Version], start: TopicPositions, goal_id: str) -> list[Stretch] | None:
-    """Return the stretches from a position to the topic `goal_id`, or None if the versions cannot tell them."""
+    """Return the stretches that a stream reads to get from `start` to the topic `goal_id`.
+
+    A stretch has the records appended between two replacements. `versions` is the table's history, newest first. Return
+    None if that history does not show the way.
+    """
     oldest_first = reversed(versions)
     swaps = [SwapVersions(old, new) for old, new in itertools.pairwise(oldest_first) if old.topic_id != new.topic_id]
     while swaps and swaps[-1].after.topic_id != goal_id:
@@ -100,7 +107,8 @@ def find_stretches(versions: Sequence[Version], start: TopicPositions, goal_id: 
         return [Stretch(start, end=None)]
     elif not exits:
         return None
-    # A position without a version may fit several periods. The last will do, unless that skips records that came back.
+    # After reverts, a position without a version may fit several periods in which its topic was current. Assume the
+    # last period, unless that skips records of a topic that a later revert brought back.
     swap_pairs = itertools.pairwise(swaps[exits[0] : exits[-1] + 1])
     swaps = swaps[exits[-1] :]
     skipped_ids = {
@@ -175,9 +183,11 @@ class SkippedCorrections:
         return StreamOffsets({**polled_end_offsets.topics, **self._reported_end_positions})
 
     def in_retained_topics(self, *offsets: StreamOffsets, is_target: bool = False) -> list[StreamOffsets]:
-        """Move the positions in each topic that the last offsets end in, if only a successor has its records now.
+        """Return the offsets, with positions in topics that are gone translated to a successor that has their records.
 
-        Two offsets are the start and end of a planned micro-batch.
+        Pass either one value, or the start and end of a planned micro-batch. Only the topics in which the last value or
+        a backlog ends are translated. An inexact translation is reported as possible repeats, unless `is_target` says
+        that the offsets are where an AvailableNow query stops.
         """
         moved_offsets = list(offsets)
         if not self._options.skip_change_commits:
@@ -215,7 +225,7 @@ class SkippedCorrections:
         )
 
     def with_versions(self, offsets: StreamOffsets) -> StreamOffsets:
-        """Give each position that has no version the latest one of its topic."""
+        """Return the offsets, with each missing table version set to the latest version of the position's topic."""
         if not self._options.skip_change_commits:
             return offsets
         topics = dict(offsets.topics)
@@ -230,7 +240,10 @@ class SkippedCorrections:
     def unread_views(
         self, start: StreamOffsets, current_views: Mapping[str, TopicView], target: StreamOffsets | None
     ) -> dict[str, TopicView]:
-        """Return, for each name, the first topic that has unread records. `target` is that of an AvailableNow query."""
+        """Return, for each name, a view of the earliest topic with unread records, which may be a replaced topic.
+
+        This also sets `entry_positions` and `unfinished_ids`. `target` is where an AvailableNow query stops.
+        """
         views = dict(current_views)
         self.entry_positions = {}
         self.unfinished_ids = set()
@@ -282,7 +295,7 @@ class SkippedCorrections:
         return views
 
     def _with_later_records(self, end: TopicPositions, topic: Topic, current_view: TopicView) -> TopicPositions:
-        """Add the number of records that were appended after a stretch to its end."""
+        """Return `end` advanced by the number of records appended to later topics, so that the lag includes them."""
         current_end_positions = ranges.edge_positions(current_view, end=True)
         route = find_stretches(topic.versions(up_to=ANY_VERSION), end, current_view.id) or ()
         positions = dict(end.partitions)
@@ -297,7 +310,11 @@ class SkippedCorrections:
     def unread_stretches(
         self, name: str, start: TopicPositions, goal_id: str, up_to_version: int | None = None
     ) -> Iterator[tuple[Stretch, Topic]]:
-        """Yield the stretches with unread records, and then that of `goal_id`. Yields nothing if no versions lead there."""
+        """Yield each stretch with unread records, and the topic to read it from, up to the stretch of `goal_id`.
+
+        A stretch has the records appended between two replacements. If its topic is gone, a successor supplies them.
+        Nothing is yielded if neither the versions nor stable offsets lead from `start` to `goal_id`.
+        """
         goal_topic = find_retained_topic(self._options.path, goal_id)
         if goal_topic is None:
             return
@@ -340,7 +357,10 @@ class SkippedCorrections:
             self._check_columns(topic.schema, goal_topic)
             next_start, is_exact = self._translate_start(stretch_start, topic)
             stretch_end, is_end_exact = translate_positions(end, topic)
-            if source_index == i or (is_exact and is_end_exact and not _has_no_new_rows(topic, ids[i])):
+            reads_stretch_alone = source_index == i or (
+                is_exact and is_end_exact and not _has_no_new_rows(topic, ids[i])
+            )
+            if reads_stretch_alone:
                 # A partition that was added later belongs to a later stretch.
                 next_start = replace(
                     next_start,
@@ -351,6 +371,7 @@ class SkippedCorrections:
                 if _is_before(next_start, stretch_end):
                     yield Stretch(next_start, stretch_end), topic
                 continue
+            # Otherwise, read all stretches up to the end of the successor's own stretch as one.
             source_stretch = route[source_index]
             skipped_to = source_index + 1
             yield (
@@ -363,7 +384,10 @@ class SkippedCorrections:
     def _find_topic_with_records(
         self, table: Topic, ids: Sequence[str], stretch_index: int, first_index: int
     ) -> tuple[int, Topic] | None:
-        """Return the index and handle of a topic from `first_index` on with the records of `ids[stretch_index]`."""
+        """Find a retained topic that has the records of topic `ids[stretch_index]`. Return its index and handle.
+
+        The topic at `first_index` is tried first, and then the later topics, newest first.
+        """
         for i in (first_index, *range(len(ids) - 1, first_index, -1)):
             with contextlib.suppress(TopicDeleted):
                 if (topic := table.pinned(ids[i])).row.keeps_offsets_of(ids[stretch_index]):
@@ -371,7 +395,10 @@ class SkippedCorrections:
         return None
 
     def _translate_start(self, start: TopicPositions, topic: Topic) -> tuple[TopicPositions, bool]:
-        """Like `translate_positions`. A partition that was added later starts at 0, which may have moved too."""
+        """Translate start positions to a successor's offsets, and also return whether the translation is exact.
+
+        A partition that was added later starts at offset 0, which is translated too.
+        """
         next_start, is_exact = translate_positions(start, topic)
         if self._options.selection.assignment is None:
             added_partitions = (p for p in range(topic.partitions) if p not in next_start.partitions)
@@ -388,7 +415,11 @@ class SkippedCorrections:
         end: TopicPositions | None,
         version: int | None,
     ) -> Stretch:
-        """Return all records of a successor after a position, as one stretch. `old_id` is the topic of that position's stretch."""
+        """Return one stretch with all records of the successor `topic` from `start` to `end`.
+
+        `old_id` is the topic whose stretch `start` was in. If the result may include records that the stream has read,
+        or the new rows of corrections, that is reported.
+        """
         next_start, is_exact = self._translate_start(start, topic)
         if not (is_exact and _has_no_new_rows(topic, old_id)):
             self._report_possible_repeats(name, old_id)
@@ -400,13 +431,14 @@ class SkippedCorrections:
     def _start_after(self, name: str, table: Topic, old_version: Version, swap: Version) -> TopicPositions:
         """Return the positions at which the stream enters the new topic of a swap.
 
-        The rows of an overwrite that removed none count as appended, even if it replaced the topic.
-        Those of a restore or revert do not, because the stream has had them before.
+        The stream normally skips the rows that the swap wrote. If an overwrite removed no rows, its new rows count as
+        appended, and are read. The rows of a restore or revert are always skipped, because the stream has had them.
         """
         end_positions = _end_positions(swap)
         if swap.operation in ("restore", "revert") or swap.rows_removed != 0 or not swap.rows_added:
             return end_positions
-        if swap.rows_added == sum(end for end, _ in swap.places):
+        has_only_new_rows = swap.rows_added == sum(end for end, _ in swap.places)
+        if has_only_new_rows:
             offsets = [0] * len(swap.places)
         elif swap.operation not in ("overwrite", "replace"):
             return end_positions

@@ -28,6 +28,7 @@ class EmptiedFeeds:
         self._start_offset_sums: dict[str, int] = {}  # by topic ID, the sum of the start offsets at the last poll
 
     def check(self, start: StreamOffsets, views: Mapping[str, TopicView]) -> None:
+        """Check whether a topic was emptied, for each topic whose start offsets have moved since the last poll."""
         for name, view in views.items():
             start_sum = sum(bounds.start for bounds in view.offsets.values())
             saved_topic = start.topics.get(name)
@@ -57,8 +58,11 @@ def report_if_emptied(
             return
         continuation = row.swap.continuation
         start_offsets = continuation.starts if options.skip_change_commits and continuation else ()
-        if all(p < len(start_offsets) and emptied_at(row, p) == start_offsets[p] for p in offsets):
-            return  # a correction has moved the start up
+        start_moved_by_correction = all(
+            p < len(start_offsets) and emptied_at(row, p) == start_offsets[p] for p in offsets
+        )
+        if start_moved_by_correction:
+            return
         if options.change_feed:
             policy.report_loss(
                 f"topic {view.name!r} was emptied, and its change feed has no deletes for the removed rows; to start "

@@ -42,7 +42,10 @@ def at_version(options: SourceOptions, version: Version, view: TopicView) -> dic
 
 
 def at_times(options: SourceOptions, times: Mapping[int, int], view: TopicView, *, end: bool) -> dict[int, int]:
-    """Return the offsets up to which changes had become visible. They may be newer than the view."""
+    """Return, for each partition, the offset up to which changes had become visible at its time.
+
+    The offsets may be beyond the view's end offsets. `end` says that the times end a read.
+    """
     topic = pinned_topic(options.path, view.id)
 
     def resolve(added_us: int) -> dict[int, int]:
@@ -63,14 +66,18 @@ def at_times(options: SourceOptions, times: Mapping[int, int], view: TopicView, 
 
 
 def ends_with_version(options: SourceOptions, has_commit_columns: bool) -> bool:
-    """Return whether a read shows versions, and so must not end inside one: the next read may start at the next."""
+    """Return whether a read must end at the end of a table version.
+
+    That is so for a read that shows versions, unless a time or offsets end it, because a later read may start with the
+    following version.
+    """
     is_open_ended = options.ending in (None, LATEST) or isinstance(options.ending, Version)
     return is_open_ended and (has_commit_columns or options.asks_for_commits)
 
 
 def with_whole_versions(scan: Scan, options: SourceOptions, has_commit_columns: bool) -> Scan:
     """Adapt a batch read of a change feed, so that it does not end inside a version that it shows."""
-    if isinstance(options.starting, Version):  # its offsets are known to be those of this topic
+    if isinstance(options.starting, Version):  # a version's offsets certainly belong to this topic
         scan = replace(scan, from_point=True)
     if not ends_with_version(options, has_commit_columns):
         if not (has_commit_columns or options.asks_for_commits):

@@ -38,6 +38,7 @@ class IdleWait:
         now = self._clock()
         pause = min(self._pause_s, (now - self._other_source_at) / _QUIET_SHARE)
         gap = now - self._polled_at
+        # A trigger or another source has already delayed this poll, so shorten or skip the pause.
         if gap > SPARK_PAUSE_S:
             if gap > SPARK_PAUSE_S + self._poll_cost_s * _POLL_SHARE:  # polls are already rare enough
                 return
@@ -73,6 +74,9 @@ class IdleWait:
         self._pause_s = 0.0
 
     def batch_started(self) -> None:
-        """Record a micro-batch. The one that directly follows this source's records may only advance a watermark."""
+        """Record that a micro-batch has started, and whether another source must have caused it.
+
+        The micro-batch directly after this source's records does not count, as it may only advance a watermark.
+        """
         if self._empty_polls > 1:
             self._other_source_at = self._clock()

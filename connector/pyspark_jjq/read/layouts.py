@@ -100,6 +100,7 @@ def of_ranges(
     parallelism = planning.FEW_TASKS if is_large else 2
 
     def pack_layout(slice_groups: Sequence[Sequence[Slice]], min_tasks: int = 1, max_rows: int | None = None) -> Layout:
+        """Pack the slices into tasks, and return their layout."""
         # The records may be much larger than assumed, so a small read is divided sooner than by its real size.
         task_slices = planning.plan_tasks(
             slice_groups,
@@ -114,7 +115,8 @@ def of_ranges(
     layout = pack_layout([_divisible_slices(options, bounds, unsplittable) for bounds in sized_ranges])
     if len(layout) >= (options.min_partitions or 0) and options.max_records_per_partition is None:
         return layout
-    if options.latest_by_key:  # no more tasks than the options ask for
+    # Count each record as one byte, so that the sizes add no tasks beyond those that the options ask for.
+    if options.latest_by_key:
         sized_ranges = [replace(bounds, bytes=bounds.end - bounds.start) for bounds in sized_ranges]
     count = max(len(layout), options.min_partitions or 1)
     return pack_layout([[bounds] for bounds in sized_ranges], count, options.max_records_per_partition)
@@ -135,7 +137,8 @@ def fill(
 ) -> Iterator[tuple[list[Slice], list[Part]]]:
     """Divide a plan among a layout's tasks, and yield the slices and scan tasks of each. A task may be empty.
 
-    Unless `exact`, one task looks up a partition's keys. The order of rows is the same.
+    With `exact`, every row must be read by the task that the layout gives it, so a lookup of keys may become a scan.
+    Otherwise, one task looks up all keys of a partition. The rows have the same order in both cases.
     """
     run_ranges = _run_ranges(layout)
     splits_a_partition = any(start for start, _ in run_ranges.values())
@@ -144,7 +147,7 @@ def fill(
     tables = {partition_of(table.pieces[0]): table for table in table_scans if table.pieces}
     all_logs = [*slice_groups, *(table.pieces for table in table_scans)]
     logs = {partition_of(log[0]): log for log in all_logs if log}
-    # Statistics may have ruled out a whole partition for the layout, but no longer do. The last task reads it.
+    # The layout may lack a partition that statistics ruled out earlier. The last task reads such partitions.
     extra_partitions = sorted(logs.keys() - map(partition_of, run_ranges))
     if extra_partitions:
         last_task = list(layout[-1]) if layout else []

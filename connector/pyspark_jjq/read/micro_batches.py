@@ -59,8 +59,10 @@ class MicroBatchPlanner:
         """Return the records between two offsets of the checkpoint."""
         if end.backlog is not None:
             backlog = start.backlog or replace(end.backlog, time=NULL_TIME)
-            return self._plan_times(start, StreamOffsets(backlog.until, end.since), backlog, end.backlog.time - 1)
-        if start.backlog is not None:  # the last range, and any later records if the stream has lost its limit
+            last_time = end.backlog.time - 1
+            return self._plan_times(start, StreamOffsets(backlog.until, end.since), backlog, last_time)
+        # This is the backlog's last range of time. If the stream no longer has a limit, later records follow it.
+        if start.backlog is not None:
             backlog_end = StreamOffsets(start.backlog.until)
             return self._plan_times(start, backlog_end, start.backlog, LAST_TIME) + self._plan_offsets(backlog_end, end)
         self._replay = None
@@ -78,7 +80,7 @@ class MicroBatchPlanner:
         return times_by_id
 
     def replay(self, start: StreamOffsets, backlog_end: StreamOffsets, backlog: Backlog) -> BacklogReplay:
-        """Return the plan of a backlog, which is made on first use."""
+        """Return the plan that divides a backlog into ranges of time. It is created on first use, and cached."""
         if self._replay is None or not self._replay.covers(backlog):
             topics = []
             for view, offset_ranges in self._topic_ranges(start, backlog_end):
@@ -118,6 +120,7 @@ class MicroBatchPlanner:
         return [PlannedRead(unpruned_ranges, slices, time_range=times)]
 
     def _plan_offsets(self, start: StreamOffsets, end: StreamOffsets) -> list[PlannedRead]:
+        """Plan the records between two offsets, for a micro-batch that is not divided by event time."""
         slices: list[list[Slice]] = []
         table_scans: list[Divided] = []
         unpruned_ranges: list[Slice] = []
@@ -140,7 +143,10 @@ class MicroBatchPlanner:
             self.policy.report_deleted(view.name)
 
     def _topic_ranges(self, start: StreamOffsets, end: StreamOffsets) -> Iterator[tuple[TopicView, PositionRanges]]:
-        """Yield the topics that have records between the offsets, and report those that are gone."""
+        """Yield each topic that has records between the offsets, with the range of each partition.
+
+        Renamed topics are found by their IDs. Topics that were deleted or replaced are reported to the loss policy.
+        """
         changed_topics = {
             name: topic
             for name, topic in end.topics.items()
@@ -171,7 +177,10 @@ class MicroBatchPlanner:
             start_positions = (
                 topic_start.partitions if topic_start is not None and topic_start.id == topic_end.id else {}
             )
-            if name not in end.since and start.backlog is None and self._checked_from.get(view.id) != start_positions:
+            needs_emptying_check = (
+                name not in end.since and start.backlog is None and self._checked_from.get(view.id) != start_positions
+            )
+            if needs_emptying_check:
                 report_if_emptied(self.options, view, start_positions, self.policy)
                 self._checked_from[view.id] = start_positions
             if name in end.since:
@@ -195,7 +204,7 @@ class MicroBatchPlanner:
         for p, planned_end in sorted(end_positions.items()):
             if p in missing_partitions:
                 continue
-            # Checkpoints from earlier versions have no `since` entry for new partitions.
+            # Checkpoints from earlier releases have no `since` entry for new partitions.
             default_start = StreamPosition(0, 0) if start_positions else earliest_positions[p]
             start = start_positions.get(p, default_start)
             end = self._clamp_end(view, view.offsets[p], planned_end)
@@ -211,7 +220,10 @@ class MicroBatchPlanner:
         return StreamPosition(bounds.end, bounds.lineage)
 
     def _plan_topic(self, view: TopicView, offset_ranges: PositionRanges) -> tuple[list[list[Slice]], list[Divided]]:
-        """Return the records that are read as they are, and the scans for latestByKey, change feeds and bases."""
+        """Plan one topic's ranges. Return the slices that are read directly, and the table scans.
+
+        Table scans serve latestByKey, the change feeds of keyed topics, and the rows of base snapshots.
+        """
         is_latest = self.options.latest_by_key
         # A range that starts at 0, or before the first record that is left, may need the rows of a base.
         early_ranges = [

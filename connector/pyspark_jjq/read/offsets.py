@@ -92,7 +92,7 @@ class StreamOffsets:
 
     @classmethod
     def from_json(cls, value: object) -> StreamOffsets:
-        """Parse checkpoint offsets. Raises InvalidArgument if they are malformed or from a later version."""
+        """Parse checkpoint offsets. Raises InvalidArgument if they are malformed or from a later release of jjq."""
         if not isinstance(value, dict):
             raise InvalidArgument(_invalid_offsets(value))
         version = value.get("v")
@@ -113,7 +113,7 @@ class StreamOffsets:
 def _rename_topics(topics: Mapping[str, TopicPositions], names: Mapping[str, str]) -> dict[str, TopicPositions]:
     """Return the positions under the current names of their topics.
 
-    Versions before 0.6 could list a topic under two names. The entry under its current name is then the right one.
+    Releases before 0.6 could list a topic under two names. The entry under its current name is then the right one.
     """
     unrenamed_topics = {name: topic for name, topic in topics.items() if names.get(topic.id, name) == name}
     unrenamed_ids = {topic.id for topic in unrenamed_topics.values()}

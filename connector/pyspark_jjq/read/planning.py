@@ -55,7 +55,8 @@ def divide_rows(limit: int, backlog: Mapping[Key, int], rotation: int) -> dict[K
         for key in rotated_keys[:limit]:
             shares[key] = 1
         return shares
-    # One each first, the rest by largest remainder, in integers: floats lose rows beyond 2**53.
+    # Give each partition one row, and divide the rest by the largest remainder method. Use integers, because floats
+    # lose precision beyond 2**53.
     spare_rows = limit - len(nonempty_keys)
     remaining_backlog = total_rows - len(nonempty_keys)
     remainders: dict[Key, int] = {}
@@ -101,9 +102,10 @@ def divide_bytes(limit: int, backlog: Mapping[Key, Sequence[tuple[int, int]]], r
 def equal_fractions(
     limit: int, backlog: Mapping[Key, int], runs: Mapping[Key, Sequence[tuple[int, int]]]
 ) -> dict[Key, list[tuple[int, int]]]:
-    """Cut the runs to the smallest equal fraction of each partition's backlog that exceeds `limit` bytes in total.
+    """Return the leading runs of each partition, which together just exceed `limit` bytes if the backlog does.
 
-    A partition's runs may end early, once they alone exceed the limit.
+    A run is a (rows, bytes) pair. Every partition contributes the same fraction of its `backlog` of rows. The given
+    runs need not cover a partition's whole backlog, once they alone exceed the limit.
     """
     largest_backlog = max(1, *backlog.values())
 
@@ -113,6 +115,7 @@ def equal_fractions(
     def size(step: int) -> int:
         return sum(_size_of(runs[key], rows) for key, rows in shares(step).items())
 
+    # Search for the smallest fraction, step / largest_backlog, whose rows exceed the limit.
     step = bisect.bisect_right(range(largest_backlog), limit, key=size)
     return {key: _leading_runs(runs[key], rows) for key, rows in shares(step).items()}
 
@@ -211,7 +214,10 @@ def plan_tasks(
 
 
 def _halve_largest(groups: list[tuple[AnyRange, ...]], min_tasks: int) -> list[tuple[AnyRange, ...]]:
-    """Split tasks until there are `min_tasks`. Sizes alone can give fewer, because a record cannot be split."""
+    """Halve the largest tasks until there are `min_tasks`, or until no task has more than one record.
+
+    A division by size alone can give too few tasks, because one large record cannot be split.
+    """
     while len(groups) < min_tasks:
         rows = [sum(chunk.end - chunk.start for chunk in task) for task in groups]
         sizes = {index: sum(chunk.bytes for chunk in task) for index, task in enumerate(groups) if rows[index] > 1}
@@ -235,8 +241,10 @@ def _divide_by_size(
     sized_groups = [(slices, sum(chunk.bytes for chunk in slices)) for slices in ranges if slices]
     total_bytes = sum(size for _, size in sized_groups)
     per_core = int(total_bytes * _IMBALANCE_FACTOR / parallelism)
+    # A wave is one task on every core. Use enough waves that no task reads more than the maximum.
     waves = max(1, math.ceil(per_core * read_share / TASK_BYTES_MAX))
-    usual_bytes = max(min(TASK_BYTES_MAX, max(min_bytes, per_core)), per_core // waves)
+    clamped_bytes = min(TASK_BYTES_MAX, max(min_bytes, per_core))
+    usual_bytes = max(clamped_bytes, per_core // waves)
     target_bytes = usual_bytes
     if min_tasks > 1:
         target_bytes = max(1, min(usual_bytes, ceil_div(total_bytes, min_tasks)))

@@ -166,11 +166,12 @@ class ProgressReporter:
         self._has_reported = True
         moved_topics = {}
         for topic, positions in offsets.topics.items():
-            if (
+            needs_no_move = (
                 positions.is_gone
                 or not self._selection.selects(topic)
                 or self._reported_positions.get(topic) == positions
-            ):
+            )
+            if needs_no_move:
                 continue
             if is_provisional and topic in self._provisional_topics:
                 continue
@@ -204,16 +205,17 @@ class ProgressReporter:
         return {subscriber: owner for owner in owners for subscriber in owner.subscribers}
 
     def _is_committed(self, owner: SubscriberOwner, topic: str, positions: TopicPositions) -> bool:
-        """Return whether the subscriber's writer has committed these positions, and warn if it is behind them."""
+        """Return whether the writer that owns a subscriber has committed up to `positions`. Warn if it is behind."""
         sources = [source for source in owner.sources if source.id == positions.id]
-        if not sources:  # the offsets before and after a correction cannot be compared
+        # If the writer read another topic of this name, as before a correction, the offsets cannot be compared.
+        if not sources:
             return all(source.name != topic for source in owner.sources)
         for source in sources:
             leading_partitions = {
                 p for p, position in positions.partitions.items() if position.offset > source.offsets.get(p, 0)
             }
             if self._selection.assignment:
-                leading_partitions &= source.offsets.keys()  # the others are newly assigned, and at their start
+                leading_partitions &= source.offsets.keys()  # other partitions are newly assigned, and still unread
             if not leading_partitions:
                 return True
         self._warn_once(
@@ -239,7 +241,7 @@ class ProgressReporter:
             dropped_topics = [topic for topic in checkpoint.topics if not self._selection.selects(topic)]
             names = [self._name, *(_qualified_name(self._name, topic) for topic in dropped_topics)]
         for name in names:
-            with contextlib.suppress(JjqError):  # usually, it does not exist
+            with contextlib.suppress(JjqError):  # usually, the subscriber does not exist
                 if open_store(self._path).subscriber(name).topic.name in checkpoint.topics:
                     self._warn_once(
                         "this query's topics have changed, and it no longer moves subscriber %r, for which retention "
@@ -271,7 +273,7 @@ class ProgressReporter:
     def _seek(
         self, subscriber: Subscriber, topic: Topic, positions: TopicPositions, bounds: Mapping[int, PartitionOffsets]
     ) -> None:
-        """Move a subscriber, except in the partitions where the query has yet to pass a loss."""
+        """Move a subscriber to `positions`, except in partitions where that would hide a loss of records."""
         cursors = subscriber.positions()
         self._warn_if_moved(subscriber, cursors, {p: extent.start for p, extent in bounds.items()})
         targets = {
@@ -288,7 +290,10 @@ class ProgressReporter:
     ) -> None:
         """Warn if something else moved the subscriber. Emptying the topic moves it to the start, which is expected."""
         seek_targets = self._last_seek.get(subscriber.topic.name, {})
-        if any(cursors.get(p, offset) not in (offset, start_offsets.get(p)) for p, offset in seek_targets.items()):
+        was_moved = any(
+            cursors.get(p, offset) not in (offset, start_offsets.get(p)) for p, offset in seek_targets.items()
+        )
+        if was_moved:
             self._warn_once(
                 "another query or client has moved subscriber %r, so its lag is unreliable; "
                 "give each query a subscriber of its own",

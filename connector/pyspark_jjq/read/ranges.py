@@ -68,6 +68,7 @@ def check_topics(boundary: Boundary, views: Mapping[str, TopicView], options: So
 def _check_names(
     option_values: Mapping[Any, object], store_values: Mapping[Any, object], description: str, *, end: bool
 ) -> None:
+    """Raise InvalidArgument unless an option names exactly the topics or partitions that the store has."""
     differences = {
         "missing": store_values.keys() - option_values.keys(),
         "unexpected": option_values.keys() - store_values.keys(),
@@ -215,7 +216,10 @@ def batch_ranges(
 
 
 def _is_empty(starting: Any, ending: Any) -> bool:
-    """Return whether boundaries, or their parts for one topic or partition, can never enclose a record."""
+    """Return whether the range between two boundaries is empty, whatever records the topics have.
+
+    Boundaries by topic or partition are compared recursively, so the arguments may also be mappings or numbers.
+    """
     if isinstance(starting, Instant) and isinstance(ending, Instant):
         return ending.at_us() <= starting.at_us()
     if isinstance(starting, OffsetsByTopic | TimesByTopic):
@@ -279,6 +283,7 @@ def plan(
 def _plan_surviving(
     topic: TopicView, partition: int, start: StreamPosition, end: StreamPosition, policy: LossPolicy
 ) -> list[Slice]:
+    """Return the slices of a range's records that still exist, and report lost records and reused offsets."""
     start_offset = start.offset
     end_offset = end.offset
     if start.lineage < end.lineage:

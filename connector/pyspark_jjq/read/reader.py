@@ -119,7 +119,7 @@ def fill_tasks(
     exact: bool = True,
     time_range: TimeRange | None = None,
 ) -> list[SlicePartition]:
-    """Divide a plan among a layout's tasks; see `layouts.fill`."""
+    """Divide a plan's slices and table scans as the layout says, and return Spark's tasks; see `layouts.fill`."""
     topics = topic_definitions(
         options, [*slices, *(table.pieces for table in table_scans if table.part.log is not None)]
     )
@@ -189,6 +189,7 @@ def _read_topic(
     scan_tasks = [scan_task for scan_task in task.scan_tasks if scan_task.topic_id == slices[0].topic_id]
     needs_store = bool(rows.commit_columns) or any(scan_task.needs_store for scan_task in scan_tasks)
     definition = task.topics.get(slices[0].topic_id)
+    # A task that has the topic's definition reads objects directly, and connects to the store only as a fallback.
     if definition is not None and not needs_store:
         store = DetachedTopic(definition, lambda *a, **k: open_store(options.path).read_slices(*a, **k))
         topic = cast(Topic, store)  # only the definition and `reader.matching` are needed
@@ -268,7 +269,7 @@ class BatchReader(DataSourceReader):
     large_table: str | None = None  # the large keyed table that the planned tasks scan
 
     def __init__(self, options: SourceOptions, rows: RowFormat, *, with_base: bool = False) -> None:
-        """Refuse the options of streams. `with_base` also reads the bases, which hold the rows from before the log."""
+        """Refuse options that are only for streams. With `with_base`, also read the rows of base snapshots."""
         if options.resume_writer is not None:
             raise InvalidArgument(
                 "resumeWriter is for streams; use readStream with .trigger(availableNow=True), or remove the option",
@@ -322,7 +323,8 @@ class BatchReader(DataSourceReader):
     ) -> list[InputPartition]:
         """Divide a plan into tasks.
 
-        Maintenance must not move a row to another task, so only the options and the offsets decide.
+        Without liveRead, the division depends only on the options and offsets, so that maintenance cannot move a row to
+        another task.
         """
         if options.live_read:
             layout = layouts.of_sizes(options, slices, table_scans, self._read_share)
@@ -334,7 +336,10 @@ class BatchReader(DataSourceReader):
         return [*tasks]
 
     def _plan(self, share: LivePartition | None = None) -> tuple[list[list[Slice]], list[Divided]]:
-        """Return each partition's records if they are read as they are, and otherwise its table scan."""
+        """Plan the read. Return the slices of the partitions that are read directly, and the scans of the others.
+
+        With `share`, plan only the partitions that this liveRead task owns.
+        """
         options = self.options
         policy = ranges.LossPolicy(self.options.fail_on_data_loss)
         views = self._views()
@@ -363,7 +368,8 @@ class BatchReader(DataSourceReader):
                     policy.report_loss(f"topic {view.name!r} was deleted", topic=view.name)
         finally:
             release_readers(views.values())
-        if options.selection.version is not None:  # records may have been removed during the planning
+        # Opening the version again raises an error if some of its records were removed during the planning.
+        if options.selection.version is not None:
             open_topics(options.path, options.selection)
         return slices, table_scans
 
@@ -403,7 +409,11 @@ class BatchReader(DataSourceReader):
     def _slices_in_range(
         self, topic: TopicView, start: TopicPositions, end: TopicPositions, policy: ranges.LossPolicy
     ) -> dict[int, list[Slice]]:
-        """Plan each partition. A range of time can have backdated rows after its end, and lack some before that."""
+        """Return each partition's slices between `start` and `end`, adjusted for backdated rows.
+
+        An overwrite can store old rows after newer records. A read by time therefore adds such rows from after `end`,
+        and omits those that are outside its range of time.
+        """
         time_ranges = backdated.batch_offset_ranges(self.options, topic, start, end, policy)
         end_positions = dict(end.partitions)
         for p, offset_ranges in time_ranges.items():

@@ -61,10 +61,11 @@ def record_in_task(topic: str) -> None:
     batch_id = task.getLocalProperty("streaming.sql.batchId")
     if query_id is None or batch_id is None:
         return
-    # An executor's Python workers take turns, so they keep the state in its directory, which Spark removes.
+    # Any of the executor's Python workers may run this task, so the first batch ID is kept in a file. Spark removes the
+    # file with the executor's directory.
     digest = hashlib.sha256(f"{query_id} {topic}".encode()).hexdigest()
     marker = os.path.join(pyspark.SparkFiles.getRootDirectory(), f".jjq-scan-{digest}")
-    with contextlib.suppress(OSError):  # also FileExistsError, after the warning
+    with contextlib.suppress(OSError):  # mkdir raises FileExistsError once the warning has been logged
         with open(marker, "a+", encoding="ascii") as file:
             file.seek(0)
             first_batch_id = file.readline().strip()

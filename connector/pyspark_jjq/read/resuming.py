@@ -44,6 +44,7 @@ class ResumingStreamReader(BaseStreamReader):
         return self._given_start
 
     def _first_start(self) -> Json:
+        """Return a new checkpoint's start: after the last commit of resumeWriter, or by the starting options."""
         try:
             token = self._find_resume_token()
         except JjqError as error:  # deferred, because a repeat of the first micro-batch does not need the start
@@ -89,6 +90,7 @@ class ResumingStreamReader(BaseStreamReader):
         return self._resume_token.added_to(end)
 
     def _with_job_options(self, offsets: Json) -> Json:
+        """Add the options resumeWriter and subscriber to checkpoint offsets, where the query's sink reads them."""
         options = self.options
         topics = offsets["topics"]
         assert isinstance(topics, dict)
@@ -126,7 +128,10 @@ class ResumingStreamReader(BaseStreamReader):
 
 
 def _recorded_start(given_start: Json, end: Json) -> Json:
-    """Return the start that the first micro-batch was planned with. The writer may have moved on before a repeat."""
+    """Return the start with which the first micro-batch was planned, as recorded in its `end`.
+
+    When Spark repeats that micro-batch, `given_start` may be later, because the writer may have committed since.
+    """
     planned_token = ResumeToken.of(end)
     if planned_token is not None and planned_token.start is not None:
         return planned_token.added_to(json.loads(planned_token.start))
@@ -140,7 +145,10 @@ def _recorded_start(given_start: Json, end: Json) -> Json:
 
 
 def _last_position(options: SourceOptions, writer: str) -> ResumeToken:
-    """Return where this source ended in the writer's last commit. Raises InvalidArgument unless that is exact."""
+    """Return a token with the offsets at which this source ended in the writer's last commit.
+
+    The token has no offsets if the writer has no commit. Raises InvalidArgument if the query cannot resume exactly.
+    """
     store = open_store(options.path)
     run_id = store.backend.last_run(writer)
     if run_id is None:
@@ -173,7 +181,11 @@ def _last_position(options: SourceOptions, writer: str) -> ResumeToken:
 
 
 def _offsets_of_source(options: SourceOptions, source_offsets: Sequence[str]) -> set[str]:
-    """Return the offsets that can be this source's. Spark does not tell a source which of the query's it is."""
+    """Return the entries of `source_offsets` that may belong to this source, judging by their topics.
+
+    There is one entry for each source of the query, but Spark does not tell a source its index. If no entry has a
+    selected topic, the entries without topics are returned.
+    """
     selection = options.selection
     current_names = {view.id: name for name, view in fetch_views(options.path, selection).items()}
     matching_offsets = set()

@@ -175,7 +175,7 @@ class _ReadableColumns(Mapping[str, StructField]):
 
 
 def _merge_fields(read_field: pa.Field, field: pa.Field, topic: str) -> pa.Field:
-    """Return a column that holds the values of both. Raises InvalidArgument if there is none."""
+    """Return a field whose type can hold the values of both fields. Raises InvalidArgument if there is none."""
     if read_field.type == field.type:
         return read_field
     merged_field = merge_schemas(pa.schema([read_field]), pa.schema([field])).field(0)
@@ -221,7 +221,9 @@ class RowFormat:
         is_schema_inferred: bool = False,
         is_pruned: bool = False,
     ) -> RowFormat:
-        """Validate `schema`, which may come from the user, against the topics and options. Raises InvalidArgument.
+        """Return the row format for `schema`, after checking it against the topics and options.
+
+        The schema may come from the user. Raises InvalidArgument if it does not fit.
 
         If a pattern matches no topic yet, the schema defines the columns that future topics must have. A pruned schema
         has the columns that a query uses of a catalog's table, so it may lack `_deleted`.
@@ -357,9 +359,10 @@ class RowFormat:
         return None if self.where is None else Filter(self.where, self.prunable_names(topic))
 
     def prunable_names(self, topic: Topic) -> dict[str, str]:
-        """`stored_names` without the columns whose statistics cannot rule out a match.
+        """Map the read's columns to their stored names, for the columns whose statistics can rule out a match.
 
-        A predicate is exact only for values of the read's types, so a column that was widened since must be read.
+        A predicate is exact only for the read's types, so a column that has been widened since is left out. So is
+        `_topic` if the topic has been renamed.
         """
         columns = select_field_paths(topic.schema or (), leaf_paths(self.arrow_schema))
         is_renamed = self.topic_names.get(topic.id, topic.name) != topic.name
@@ -391,7 +394,8 @@ def _check_schema(
 ) -> None:
     """Raise InvalidArgument unless each column of `schema` is available in a matching type.
 
-    A table keeps its types when the topic is widened, like a running stream, and is readable while values fit.
+    `table` says that the schema is a Spark table's. Such a table keeps its types when the topic's are widened, and
+    stays readable while the values fit. `inferred` says that the schema came from the topic at load().
     """
     for field in schema.fields:
         if field.name not in fields:

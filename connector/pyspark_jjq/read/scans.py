@@ -38,7 +38,10 @@ from pyspark_jjq.stores import TopicView, open_store, open_topics
 
 
 def await_ending(options: SourceOptions) -> None:
-    """Wait for the writes that belong to the table at the ending time. Call this before reading the partitions' ends."""
+    """Wait for the writes in flight that a read up to its ending time must include.
+
+    Resolving that time does the waiting. Call this before reading the partitions' end offsets.
+    """
     ending = options.ending
     if not isinstance(ending, Instant | TimesByTopic):
         return
@@ -75,7 +78,10 @@ def to_read_position(options: SourceOptions, boundary: Boundary, view: TopicView
 def include_base_snapshots(
     options: SourceOptions, view: TopicView, start: TopicPositions, boundary: Boundary, policy: ranges.LossPolicy
 ) -> TopicPositions:
-    """Move a stream's start to the beginning of the table, in the partitions where it asks for the earliest record."""
+    """Return a stream's start, moved back to include base snapshots where `boundary` asks for the earliest record.
+
+    For a change feed that starts at a time, this also checks that the changes since that time still exist.
+    """
     if options.change_feed and isinstance(boundary, Instant | TimesByTopic):
         with contextlib.suppress(TopicDeleted):
             log = SparkLog.of(options, view, policy)
@@ -122,6 +128,7 @@ class SparkLog(LogAccess):
         self._policy.report_loss(error.message_for("spark"), topic=self.topic.name, partition=error.partition)
 
     def slices(self, wanted: Sequence[tuple[TablePart, int, int]], /) -> list[list[Slice]]:
+        """Return the slices for each (table range, start, end) in `wanted`, and apply failOnDataLoss."""
         offset_ranges = {
             table_range.partition: (
                 StreamPosition(start, table_range.lineage or 0),
@@ -137,6 +144,7 @@ class SparkLog(LogAccess):
     def read(
         self, slices: Sequence[Slice], user_schema: pa.Schema, metadata: Sequence[str]
     ) -> Iterator[pa.RecordBatch]:
+        """Yield the slices' records. If failOnDataLoss allows, skip lost records and continue after them."""
         remaining_slices = list(slices)
         while remaining_slices:
             rows_read = 0

@@ -15,6 +15,7 @@ log = logging.getLogger("jjq.spark")
 
 
 def warn_of_skipped_records(options: SourceOptions, start: StreamOffsets) -> None:
+    """Warn of the existing records, including rows of base snapshots, that a new stream's start skips."""
     skipped_count = 0
     with contextlib.suppress(JjqError):  # the read reports it
         for name, view in fetch_views(options.path, options.selection).items():

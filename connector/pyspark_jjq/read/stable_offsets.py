@@ -21,9 +21,9 @@ def find_retained_topic(path: str, topic_id: str) -> Topic | None:
 
 
 def first_retained_successor(path: str, current_topic: Topic, old_id: str) -> Topic:
-    """Return the first retained successor with a topic's offsets.
+    """Return the oldest retained successor of topic `old_id` that keeps its offsets, or else the current topic.
 
-    Later ones may use offsets that the next micro-batch needs.
+    The oldest is chosen because later successors may use offsets that the next micro-batch needs.
     """
     earlier_ids = list(current_topic.row.earlier_ids)
     if old_id in earlier_ids:
@@ -45,7 +45,10 @@ def translate_positions(positions: TopicPositions, topic: Topic) -> tuple[TopicP
 
 
 def translate_end_positions(positions: TopicPositions, topic: Topic) -> TopicPositions:
-    """Like `translate_positions`, for a planned micro-batch's end. The next one may start at the exact positions."""
+    """Translate the end of a planned micro-batch to a successor that keeps the topic's offsets.
+
+    The next micro-batch may still start at the exact positions.
+    """
     partitions = {
         p: replace(position, offset=translate(topic.row, positions.id, p, position.offset).end)
         for p, position in positions.partitions.items()
@@ -56,7 +59,10 @@ def translate_end_positions(positions: TopicPositions, topic: Topic) -> TopicPos
 def translate_option_offsets(
     path: str, view: TopicView, option_offsets: Mapping[int, int], report: TopicPositions | None
 ) -> tuple[Mapping[int, int], TopicPositions | None]:
-    """Move an option's offsets, which may be from before corrections, and any progress report that they come from."""
+    """Translate the offsets of a starting or ending option to the current topic, which may have been corrected.
+
+    `report` is the progress report that the offsets came from, if any. It is translated and returned too.
+    """
     if all(offset < 0 for offset in option_offsets.values()):  # negative offsets mean earliest or latest
         return option_offsets, report
     topic = find_retained_topic(path, view.id)
@@ -102,7 +108,10 @@ def _plain_offsets(boundary: Boundary, name: str) -> dict[int, int]:
 def translate_offsets(
     offsets: StreamOffsets, name: str, old_id: str, topic: Topic, *, is_end: bool
 ) -> tuple[StreamOffsets, bool]:
-    """Apply `translate_positions` to all positions that the offsets of a name have in one topic."""
+    """Translate all positions that `offsets` has in topic `old_id` to its successor `topic`.
+
+    Also return whether every translation is exact. `is_end` says that the offsets end a planned micro-batch.
+    """
     exact_flags: list[bool] = []
 
     def move(topics: Mapping[str, TopicPositions]) -> Mapping[str, TopicPositions]:

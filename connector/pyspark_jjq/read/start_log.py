@@ -65,7 +65,10 @@ def _warn_of_removals(path: str, writer: str) -> None:
 
 
 def warn_if_unrecorded(path: str, writer: str) -> None:
-    """Warn if a finished micro-batch has left no offsets. Its sink is then not jjq's, or cannot see the option."""
+    """Warn if the writer has no source offsets, although the query has finished a micro-batch.
+
+    That happens if the query's sink is not jjq's, or cannot see the option resumeWriter.
+    """
     with contextlib.suppress(JjqError):
         record = RunId.parse(open_store(path).backend.last_run(writer)).query
         if record is None or not record.info.source_offsets:

@@ -50,7 +50,7 @@ class BaseStreamReader(DataSourceStreamReader):
     is_real_time = False  # that mode makes no commits, so its subscriber must be able to pass them
 
     def __init__(self, options: SourceOptions, rows: RowFormat, topics: Sequence[Topic]) -> None:
-        """`topics` are the existing topics, already checked against `rows`."""
+        """Set up a stream. `topics` are the selected topics that exist, already checked against `rows`."""
         if options.selection.version is not None:
             raise InvalidArgument("a version is for batch reads; use spark.read", option="versionAsOf")
         self.options = options
@@ -167,7 +167,8 @@ class BaseStreamReader(DataSourceStreamReader):
     ) -> StreamOffsets:
         """Poll the topics, and return the end of the micro-batch that begins at `start`.
 
-        With `before_time`, the micro-batch ends at that event time, which another source of the query has chosen.
+        `limited` applies the trigger's limits, and `waits` allows waiting for minOffsetsPerTrigger. With `before_time`,
+        the micro-batch ends at that event time, which another source of the query has chosen.
         """
         if self.options.ending is not None and self._target_offsets is None:
             raise InvalidArgument(
@@ -188,13 +189,14 @@ class BaseStreamReader(DataSourceStreamReader):
             return self._admit(
                 start, views, limited=limited and before_time is None, before_time=before_time, waits=waits
             )
+        # The stream is in the middle of a backlog that it reads in order of event time.
         [start] = self._corrections.in_retained_topics(start)
         assert start.backlog is not None
         backlog_end = StreamOffsets(start.backlog.until)
         self._check_backlog_selected(start, backlog_end)
         if before_time is not None and before_time <= start.backlog.time:
             return start
-        if limited and self._limits.has_maximum:  # also if the option was removed
+        if limited and self._limits.has_maximum:  # even if eventTimeOrder has been removed since
             return self._planner.replay(start, backlog_end, start.backlog).advance(start.backlog, before_time)
         return self._admit(backlog_end, views, limited=False)
 
@@ -208,7 +210,10 @@ class BaseStreamReader(DataSourceStreamReader):
             [self._target_offsets] = self._corrections.in_retained_topics(self._target_offsets, is_target=True)
 
     def _check_backlog_selected(self, start: StreamOffsets, backlog_end: StreamOffsets) -> None:
-        """Refuse to remove a partition that is read up to a time, because no offset could record its position."""
+        """Raise InvalidArgument if the source no longer selects a partition with an unfinished event-time backlog.
+
+        Such a partition has been read up to a time, so no offset could record its position.
+        """
         selection = self.options.selection
         for name, topic in backlog_end.topics.items():
             start_positions = start.topics[name].partitions
@@ -246,7 +251,11 @@ class BaseStreamReader(DataSourceStreamReader):
         *,
         waits: bool = True,
     ) -> StreamOffsets:
-        """Return the end of a micro-batch that starts after all records before `start`."""
+        """Choose how many unread records of each partition the next micro-batch takes, and return its end offsets.
+
+        All records before `start` must have been read. `limited` applies the trigger's limits, and `waits` allows
+        waiting for minOffsetsPerTrigger. With `before_time`, the micro-batch ends at that event time.
+        """
         views = self._corrections.unread_views(start, views, self._target_offsets)
         if self._polled_end_offsets is not None:
             self._polled_end_offsets = self._corrections.offsets_to_report(self._polled_end_offsets)
@@ -332,11 +341,15 @@ class BaseStreamReader(DataSourceStreamReader):
                 yield open_store(self.options.path).topic_by_id(view.id), sizes.plan_remaining(view, offset_ranges)
 
     def _check_selection(self, offsets: StreamOffsets) -> None:
-        """Require a selected topic in the checkpoint. Otherwise, reordered sources would silently start over."""
+        """Report a loss if the checkpoint has topics, but none that this source selects.
+
+        Without this check, a query whose sources were reordered would silently start over.
+        """
         if not offsets.topics or any(self.options.selection.selects(name) for name in offsets.topics):
             return
         views = with_retries(lambda: fetch_views(self.options.path, self.options.selection))
-        if {view.id for view in views.values()} & {topic.id for topic in offsets.topics.values()}:  # it was renamed
+        has_renamed_topic = {view.id for view in views.values()} & {topic.id for topic in offsets.topics.values()}
+        if has_renamed_topic:
             return
         names = sorted(offsets.topics)
         name_list = ", ".join(names[:5])
@@ -360,9 +373,8 @@ class BaseStreamReader(DataSourceStreamReader):
                     self._checked_ids.add(view.id)
                     if hides_deletes(self.rows, topic):
                         self._topics_with_hidden_deletes.append(name)
-        warn_of_hidden_deletes(
-            self._topics_with_hidden_deletes
-        )  # not on creation, which Spark repeats in other processes
+        # Warn here and not in __init__, because Spark also creates the reader in other processes.
+        warn_of_hidden_deletes(self._topics_with_hidden_deletes)
         self._topics_with_hidden_deletes = []
 
     def _deleted_topics(self, start: StreamOffsets, views: Mapping[str, TopicView]) -> dict[str, TopicPositions]:
@@ -403,11 +415,12 @@ class BaseStreamReader(DataSourceStreamReader):
         first_positions = ranges.edge_positions(view, end=False)
         saved_topic = start.topics.get(view.name)
         saved_topic = self._corrections.entry_positions.get(view.name, saved_topic)
-        if (
+        has_new_partitions = (
             saved_topic is None
             or saved_topic.id != view.id
             or first_positions.partitions.keys() - saved_topic.partitions.keys()
-        ):
+        )
+        if has_new_partitions:
             first_positions = scans.include_base_snapshots(self.options, view, first_positions, EARLIEST, self.policy)
         earliest_positions = first_positions.partitions
         if saved_topic is None:
@@ -434,7 +447,7 @@ class BaseStreamReader(DataSourceStreamReader):
     def _new_positions(
         self, start: StreamOffsets, view: TopicView, start_positions: Mapping[int, StreamPosition]
     ) -> TopicPositions:
-        """Return the starting positions that the checkpoint lacks."""
+        """Return the start positions that `start` does not record. The micro-batch's end stores them as `since`."""
         saved_topic = start.topics.get(view.name)
         saved_positions: Mapping[int, StreamPosition] = {}
         if saved_topic is not None and saved_topic.id == view.id and start != self._initial_offsets:
@@ -442,7 +455,8 @@ class BaseStreamReader(DataSourceStreamReader):
         if self._corrections.entry_positions.get(view.name, saved_topic) != saved_topic:
             saved_positions = {}  # the stream has passed over the new rows of a correction
         if self.options.change_feed and start.since.get(view.name) == saved_topic:
-            saved_positions = {}  # shows that nothing has been read, so that an earlier emptying is not a loss
+            # Repeating `since` shows that the feed has read nothing, so that an earlier emptying is not a loss.
+            saved_positions = {}
         return TopicPositions(view.id, {p: start_positions[p] for p in view.offsets if p not in saved_positions})
 
     def _resume_position(self, view: TopicView, bounds: PartitionOffsets, position: StreamPosition) -> StreamPosition:
@@ -471,6 +485,7 @@ class BaseStreamReader(DataSourceStreamReader):
         self._report_progress()
 
     def _report_progress(self) -> None:
+        """Move the subscribers of the option `subscriber` to the offsets at which a restart would resume."""
         offsets = self._checkpoint.offsets
         if self.options.subscriber is None or offsets is None:
             return
@@ -486,13 +501,17 @@ class BaseStreamReader(DataSourceStreamReader):
 
     @message_first()
     def partitions(self, start: dict[str, object], end: dict[str, object]) -> Sequence[InputPartition]:
+        """Return the tasks of the micro-batch between two checkpoint offsets.
+
+        On Spark 4.0 and 4.1, a run's first end is chosen without knowing the start. Such an end has the key INITIAL,
+        and is checked against the start here.
+        """
         if start == end:  # happens after a restart
             self._checkpoint.record_replay(StreamOffsets.from_json(start))
             return []
         end_offsets = StreamOffsets.from_json(end)
-        if end.get(INITIAL) and (
-            self._initial_offsets or self._initial_error
-        ):  # Spark asked for the start of a new query
+        starts_new_query = end.get(INITIAL) and (self._initial_offsets or self._initial_error)
+        if starts_new_query:
             start_offsets = StreamOffsets.from_json(end[INITIAL])
             self._begin_query(start_offsets)
             ids = {name: topic.id for name, topic in end_offsets.topics.items()}
@@ -520,7 +539,11 @@ class BaseStreamReader(DataSourceStreamReader):
         return replaced_tasks + with_retries(lambda: self._tasks.tasks(start_offsets, end_offsets, end))
 
     def _plan_replaced(self, start: StreamOffsets, end: StreamOffsets) -> tuple[StreamOffsets, list[InputPartition]]:
-        """Apply skipChangeCommits to an end that was chosen without the start. Also returns the start that remains."""
+        """With skipChangeCommits, plan the unread records of the topics that were replaced between the offsets.
+
+        Return the start in the end's own topics, and the tasks for the replaced topics. Only Spark 4.0 and 4.1 need
+        this, because they choose a run's first end without knowing the start.
+        """
         if not self.options.skip_change_commits:
             return start, []
         topics = dict(start.topics)
@@ -539,7 +562,10 @@ class BaseStreamReader(DataSourceStreamReader):
         return replace(start, topics=topics), tasks
 
     def _check_continuity(self, start: StreamOffsets, end: StreamOffsets) -> None:
-        """Report the losses that `_advance` would have found, for an end that was chosen without the start."""
+        """Report the topics and partitions that were deleted, recreated or truncated between `start` and `end`.
+
+        Only Spark 4.0 and 4.1 need this, because they choose a run's first end without knowing the start.
+        """
         self._check_selection(start)
         for name, topic_start in start.topics.items():
             if topic_start.is_gone or not self.options.selection.selects(name):

@@ -35,7 +35,7 @@ class StreamLosses(LossPolicy):
         self.report_loss(self._describe_rename(name, topic_id) or f"topic {name!r} was deleted", topic=name)
 
     def report_recreated(self, name: str, old_id: str, new_id: str) -> None:
-        """Report that another topic has the name. A query that continues reads all of that one."""
+        """Report that a new topic has replaced the query's topic. A query that continues reads all its records."""
         if self._skips_corrections:
             advice = (
                 "skipChangeCommits cannot continue, because the table's versions do not lead from this query's position"

@@ -50,22 +50,29 @@ class StreamTasks:
         self._cached_plan: _CachedPlan | None = None
 
     def to_checkpoint(self, start: StreamOffsets, end: StreamOffsets) -> dict[str, Any]:
-        """Return the checkpoint form of a micro-batch's end. A large one is planned now, and `tasks` reuses that plan."""
-        names = {topic.id: name for name, topic in end.topics.items()}  # a correction may change an ID before a repeat
+        """Return the JSON that Spark stores for a micro-batch's end.
+
+        A large micro-batch is planned now, and the JSON includes its task layout, so that a repeat has the same tasks.
+        The method `tasks` reuses that plan.
+        """
+        # Layouts refer to topics by name, because a correction may change a topic's ID before a repeat.
+        names = {topic.id: name for name, topic in end.topics.items()}
         start = start.with_topic_names(names)
         end_json = end.to_json()
         if start.backlog is not None and any(topic.id not in names for topic in start.backlog.until.values()):
             return end_json  # a topic was replaced, and only the caller of `tasks` can move the start to its successor
-        by_time = start.backlog is not None or end.backlog is not None  # its offsets say little about its records
-        if (
+        # The offsets of a range of event time say little about its size, so such a micro-batch is always planned.
+        by_time = start.backlog is not None or end.backlog is not None
+        is_probably_small = (
             not by_time
             and self._record_bytes is not None
             and _is_small(_count_records(start, end) * self._record_bytes)
-        ):
+        )
+        if is_probably_small:
             return end_json
         try:
             reads = self._plan_and_measure(start, end)
-        except JjqError:  # `tasks` reports it, unless it was transient
+        except JjqError:  # `tasks` reports the error, unless it was transient
             return end_json
         if not by_time and _is_small(_count_records(start, end) * (self._record_bytes or 0)):
             return end_json

@@ -44,7 +44,8 @@ def group(options: SourceOptions, table_scans: Sequence[Divided]) -> list[Sequen
         table.pieces for key, table in tables.items() if key not in unsplit_tables and key not in long_tails
     ]
     sized_tasks = plan_tasks(slice_groups, _open_bytes_of_segment, min_tasks=options.min_partitions or 1)
-    # Every task compares all keys of the tail, so tasks of a fixed size would take quadratic time in total.
+    # A tail is the records after a snapshot. Every task compares all keys of the tail, so tasks of a fixed size would
+    # take quadratic time in total. Their size therefore grows with the tail.
     for key, rows in long_tails.items():
         sized_tasks += [tuple(task) for task in _split_by_rows(tables[key].pieces, tables, max_rows=2 * rows)]
     max_rows = options.max_records_per_partition or math.inf
@@ -66,9 +67,8 @@ def _tail_rows(table: Divided) -> int:
 def _stays_whole(options: SourceOptions, scan_task: Part) -> bool:
     """Return whether one Spark task should read all of a scan task.
 
-    Without a snapshot, each task would read all later keys. A base can move past deletes only if it is not split.
-
-    Each task of a change feed would read all earlier keys.
+    Splitting repeats work: without a snapshot, each task would read all later keys, and each task of a change feed
+    would read all earlier keys. Also, only an unsplit read can cope with a base snapshot that moves past deletes.
     """
     if scan_task.current:
         return scan_task.log is not None
@@ -95,7 +95,7 @@ def _split_by_rows(task: Sequence[Slice], tables: ScansByPartition, max_rows: fl
 
 
 def _pack_partitions(options: SourceOptions, tables: ScansByPartition) -> Iterator[Sequence[Slice]]:
-    """Pack whole partitions, and split one only if an option asks for that."""
+    """Pack whole partitions into tasks. Split them only for minPartitions or maxRecordsPerPartition."""
 
     def stand_in_for(table: Divided) -> Slice:
         """Return a stand-in for a partition. It has all of its bytes in one record, so it cannot be split."""

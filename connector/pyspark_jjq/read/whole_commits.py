@@ -39,7 +39,11 @@ class WholeCommits:
     def adjust_backlog(
         self, views: Mapping[str, TopicView], start_positions: StartPositions, backlog: RowCounts
     ) -> dict[TopicPartition, int]:
-        """If the feed shows versions, extend a backlog to the end of its last version, or end one at the ending time."""
+        """Return the backlog's row counts, adjusted so that a feed that shows versions does not end inside a version.
+
+        The backlog is extended to the end of its last version. If the feed has an ending time, the backlog stays the
+        same, and the store is told to end a version there.
+        """
         adjusted_backlog = dict(backlog)
         if not (self._needs_versions or self._ends_version):
             return adjusted_backlog
@@ -62,7 +66,11 @@ class WholeCommits:
         divide: Callable[[RowCounts], RowCounts],
         fits: Callable[[RowCounts], bool],
     ) -> RowCounts:
-        """Return the rows of the next micro-batch. `divide` applies the limits without regard to commits."""
+        """Return each partition's row count for the next micro-batch. A change feed takes whole commits if it can.
+
+        `divide` applies the limits without regard to commits, and `fits` tests whether row counts are within the
+        limits. Topics take turns to go first.
+        """
         shares = divide(backlog)
         if not self._is_active or shares == backlog:
             return shares
@@ -98,7 +106,10 @@ class WholeCommits:
         cut_rows: RowCounts,
         fits: Callable[[RowCounts], bool],
     ) -> RowCounts:
-        """Move each cut in `cut_rows` to the end of a push, unless that push exceeds the limit by itself."""
+        """Adjust the row counts in `cut_rows` so that each partition ends between two pushes.
+
+        `rows` has the counts before the limit cut them. A push is split only if it exceeds the limit by itself.
+        """
         cuts = {
             key: start_positions[key].offset + cut_rows[key] for key, count in rows.items() if 0 < cut_rows[key] < count
         }
@@ -120,7 +131,7 @@ class WholeCommits:
                 elif fits({key: rows_with_push}):
                     rounded_rows[key] = rows_with_push
                     oversized_keys.append(key)
-        # A partition whose next push exceeds its share goes first, in turn, or it would never be read.
+        # Partitions whose next push exceeds their share take turns to go first, or they would never be read.
         other_keys = [key for key in rounded_rows if key not in oversized_keys]
         admitted_rows = dict.fromkeys(cut_rows, 0)
         for key in rotate_keys(oversized_keys, self._rotation) + other_keys:
@@ -137,7 +148,7 @@ def _topics_with_rows(backlog: RowCounts) -> list[str]:
 def _rows_per_commit(
     topic: Topic, name: str, start_offsets: Mapping[int, int], backlog: RowCounts
 ) -> Iterator[tuple[dict[TopicPartition, int], bool]]:
-    """Yield the rows of the backlog up to each of its commits, and whether that one consists of separate pushes."""
+    """For each version in the backlog, yield the row counts up to its end, and whether it consists of pushes."""
     all_rows = {(name, p): backlog[name, p] for p in start_offsets}
     for version in versions_after(topic, start_offsets):
         rows = {(name, p): min(max(0, version.end(p) - start), all_rows[name, p]) for p, start in start_offsets.items()}
@@ -151,7 +162,9 @@ def _rows_per_commit(
 def _find_pushes(
     topic: Topic, bounds: Mapping[int, tuple[int, int, int]], max_distance: int
 ) -> dict[int, tuple[int, int]]:
-    """Return the range of the push at each cut, given `(start, cut, end)`. The records of a push share a timestamp.
+    """Return the offset range of the push that contains each partition's cut. `bounds` has (start, cut, end).
+
+    The records of a push share a timestamp, so this reads timestamps in a growing window around the cut.
 
     A push that reaches more than `max_distance` records from its cut counts as reaching the start or the end.
     """

@@ -64,7 +64,8 @@ class RealTimeSink:
         try:
             with plan.aborting(store, files):
                 plan.commit(store, files, admitted=staging.summaries)
-        except InvalidArgument:  # a repeated task collides with its own rows
+        except InvalidArgument:
+            # A repeated task collides with the rows that it wrote before, so try again without those rows.
             new_rows = _without_stored(staging.topic(str(self._options.topic)), self._target.target_schema, batch)
             if len(new_rows) == len(batch):
                 raise
@@ -77,5 +78,6 @@ def _without_stored(topic: Topic, target_schema: pa.Schema, batch: pa.RecordBatc
     schema = pa.schema(field for field in target_schema if field.name != DELETED)
     column_indices = [i for i, name in enumerate(match_names(batch.schema.names, schema.names)) if name in schema.names]
     rows = conform(pa.Table.from_batches([batch.select(column_indices)]), schema)
-    stored_rows = set(map(repr, conform(topic.get_many(rows.select(topic.key)), schema).to_pylist()))  # NaN equals NaN
+    # Rows are compared by their repr, so that NaN equals NaN.
+    stored_rows = set(map(repr, conform(topic.get_many(rows.select(topic.key)), schema).to_pylist()))
     return batch.filter([repr(row) not in stored_rows for row in rows.to_pylist()])

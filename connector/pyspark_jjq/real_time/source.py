@@ -42,7 +42,7 @@ class RealTimeSource(BaseStreamReader):
     """Created on the driver, and pickled for the children. Spark gets the columns in `sent_rows`."""
 
     def __init__(self, options: SourceOptions, rows: RowFormat, topic: Topic, sent_rows: RowFormat) -> None:
-        """`sent_rows` has some of the columns of `rows`, and must include the partition and the offset."""
+        """Set up the source. `sent_rows` has the columns of `rows` that Spark gets, including partition and offset."""
         super().__init__(options, rows, [topic])
         self._sent_rows = sent_rows
         self._topic_name = topic.name
@@ -51,7 +51,11 @@ class RealTimeSource(BaseStreamReader):
         self._new_columns = NewColumns(options, rows, [topic])
 
     def begin(self, index: int, count: int, start: dict[str, Any], latest: dict[str, Any]) -> None:
-        """Start task `index` of `count`. `latest` is where a micro-batch would end, and has the topic to tail."""
+        """Begin a batch as task `index` of `count`, at the offsets `start`.
+
+        `latest` has the offsets at which a micro-batch would end now. They identify the topic to tail, and give the
+        start of any partition that `start` lacks.
+        """
         if self._driver_path is not None:
             self._driver_path.check_visible(self.options.path)
         start_offsets = StreamOffsets.from_json(start)
@@ -73,9 +77,8 @@ class RealTimeSource(BaseStreamReader):
         self._sent_batch: pa.RecordBatch | None = None  # its rows that passed `where`, until Spark has taken them all
         self._log: SparkLog | None = None
         self._needs_sweep = True
-        self._is_new = (
-            self._topic_name in latest_offsets.since
-        )  # nothing was read, so an earlier emptying does not matter
+        # If the query has read nothing of the topic yet, an earlier emptying does not matter.
+        self._is_new = self._topic_name in latest_offsets.since
         topic = latest_offsets.topics.get(self._topic_name)
         self._topic_id = None if topic is None or topic.is_gone else topic.id
         if topic is not None and not topic.is_gone:
@@ -94,7 +97,10 @@ class RealTimeSource(BaseStreamReader):
         return partition % self._task_count == self._task_index
 
     def next_message(self, seconds: float) -> Any:
-        """Return an Arrow message, or no bytes after `seconds`. None ends the batch, because the topic has changed."""
+        """Return the next rows as an Arrow message, or empty bytes if no rows arrive within `seconds`.
+
+        Return None to end the batch, if the topic has been created, deleted or replaced.
+        """
         self._has_read = True
         self._sent_batch = None
         deadline = time.monotonic() + seconds
@@ -117,16 +123,19 @@ class RealTimeSource(BaseStreamReader):
                 self._needs_sweep = True
                 continue
             view = with_retries(lambda: self._poll(remaining_s))
-            if (view and view.id) != self._topic_id:
+            current_topic_id = view and view.id
+            if current_topic_id != self._topic_id:
                 self._report_change(view)
                 return None
             if view is not None:
                 self._sweep = self._read_sweep(view)
 
     def finish(self, taken_rows: int) -> dict[str, Any]:
-        """Return the topic's positions, given how many rows of the last message Spark has taken (at least one).
+        """End a batch, and return the position that it has reached in each partition.
 
-        The driver raises any "error". If the task did, Spark would retry it after the batch's end, with success.
+        `taken_rows`, at least 1, counts the rows of the last message that Spark has taken. A failure is returned as
+        "error" for the driver to raise. If the task raised it, Spark would retry the task after the batch's end, and
+        that retry would succeed.
         """
         self._batch_count += 1
         if not self._has_read and self._batch_count > 1:  # the first batch includes the start of Python
@@ -145,6 +154,7 @@ class RealTimeSource(BaseStreamReader):
                     "error": f"a stream must read the base of topic {self._topic_name!r} in one batch, but the batch ended "
                     "first; catch up with .trigger(availableNow=True), and then start real-time mode"
                 }
+            # Partitions are read in order, so those before the last row's are complete, and later ones are unread.
             for p, end in self._sweep_end_positions.items():
                 positions[p] = end if p != partition else StreamPosition(offset + 1, end.lineage)
                 if p == partition:
@@ -153,6 +163,7 @@ class RealTimeSource(BaseStreamReader):
         return {"partitions": {p: (position.offset, position.lineage) for p, position in positions.items()}}
 
     def _tail(self, topic: Topic, seconds: float) -> Iterator[pa.RecordBatch]:
+        """Yield records as they arrive, waiting up to `seconds`, and track the positions that they reach."""
         positions = {p: (position.offset, position.lineage) for p, position in self._positions.items()}
         store = polled_store(self.options.path)
         converter = self._converter
@@ -165,7 +176,7 @@ class RealTimeSource(BaseStreamReader):
             yield batch
 
     def _poll(self, seconds: float) -> TopicView | None:
-        """Wait for records, and return the state of the topic that has the name."""
+        """Wait up to `seconds` for records. Return the view of the topic that now has the source's name, if any."""
         if self._topic_id is None or not self._positions:
             time.sleep(seconds)
         elif not self._needs_sweep:
@@ -191,7 +202,10 @@ class RealTimeSource(BaseStreamReader):
             self.policy.report_deleted(self._topic_name)
 
     def _plan_sweep(self, view: TopicView) -> dict[int, tuple[StreamPosition, StreamPosition]]:
-        """Return the ranges of a sweep. The longest backlog comes first, because a batch may end during the sweep."""
+        """Return the offset ranges for a sweep, which is one pass over this task's partitions.
+
+        The partition with the longest backlog comes first, because Spark may end the batch during the sweep.
+        """
         owned_offsets = [offsets for p, offsets in view.offsets.items() if self._owns_partition(p)]
         for offsets in owned_offsets:
             self._positions[offsets.partition] = self._resume_position(
@@ -212,6 +226,7 @@ class RealTimeSource(BaseStreamReader):
         return sweep_ranges
 
     def _read_sweep(self, view: TopicView) -> Iterator[pa.RecordBatch]:
+        """Yield the records of one pass over this task's partitions, starting with those that need base snapshots."""
         if self._log is None:
             self._log = SparkLog.of(self.options, view, self.policy)
             self._converter = Converter(self._sent_rows, self._log.topic)

@@ -163,7 +163,7 @@ class Topics:
         checkpoint.forget_commit(last_batch)
 
     def _repeat_earlier_batch(self, writer: DataStreamWriter, name: str, batch: int) -> None:
-        """Run one micro-batch again, while both Spark and this store's writers take it for the last one."""
+        """Run an earlier micro-batch again, with the checkpoint and the store's writers rewound to that batch."""
         from pyspark.errors import StreamingQueryException
 
         from jjq.integration import rewound_writers

@@ -35,7 +35,7 @@ class Checkpoint:
 
     @contextlib.contextmanager
     def interrupted_in(self, batch: int) -> Iterator[None]:
-        """Make a micro-batch the unfinished last one during the block."""
+        """During the block, make the checkpoint look as if the query had stopped in the middle of `batch`."""
         later_files = [file for number, file in self._log_files("offsets").items() if number > batch]
         later_files += [file for number, file in self._log_files("commits").items() if number >= batch]
         contents = {file: file.read_bytes() for file in later_files}
@@ -45,7 +45,7 @@ class Checkpoint:
             yield
         finally:
             for file, content in contents.items():
-                if not file.exists():  # a new commit names the state that was written again
+                if not file.exists():  # keep a rewritten commit file, which refers to the rewritten state
                     file.write_bytes(content)
 
     def _log_files(self, log: str) -> dict[int, Path]:

@@ -16,7 +16,10 @@ from pyspark_jjq.schemas import spark_field, topic_schema
 
 
 def prepare(spark: SparkSession, data: Any, schema: Any, *, is_new: bool) -> tuple[list[Any], pa.Schema | None]:
-    """Return the records, and the columns that the topic must have, if any. A new topic's columns may be inferred."""
+    """Convert test data to records. Also return the schema that the topic must have, or None if any will do.
+
+    If the topic `is_new` and no schema is given, the schema is inferred, unless the records are bytes or text.
+    """
     if isinstance(schema, str):
         schema = DataType.fromDDL(schema)
     if isinstance(data, Iterator | Sequence | set):
@@ -33,7 +36,7 @@ def prepare(spark: SparkSession, data: Any, schema: Any, *, is_new: bool) -> tup
 
 
 def push(spark: SparkSession, topic: Topic, records: list[Any], **push_options: Any) -> None:
-    """Push records. Spark converts those that jjq refuses, such as tuples and naive times."""
+    """Push records. If jjq refuses them, as it does tuples and naive times, let Spark convert them and retry."""
     try:
         topic.push_many(records, **push_options)
     except (SchemaMismatch, InvalidArgument) as refusal:

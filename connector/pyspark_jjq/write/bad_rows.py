@@ -28,7 +28,7 @@ class BadRow(NamedTuple):
 def stage_rows(
     target: Destination, staging: Staging, batch: pa.RecordBatch, task: int, dead_letter_source: DeadLetterSource
 ) -> None:
-    """Stage a non-empty batch. With deadLetter, its bad rows go there, and otherwise the first one fails the write."""
+    """Stage a non-empty batch. Rows that cannot be stored go to the deadLetter topic, or else fail the write."""
     if target.options.dead_letter is not None:
         batch = _without_bad_rows(target, staging, batch, dead_letter_source)
         if not len(batch):
@@ -45,7 +45,10 @@ def stage_rows(
 def _without_bad_rows(
     target: Destination, staging: Staging, batch: pa.RecordBatch, dead_letter_source: DeadLetterSource
 ) -> pa.RecordBatch:
-    """Stage the bad rows as dead letters, and return the others. A refused write could end a stage, so this comes first."""
+    """Stage the rows that cannot be stored as dead letters, and return the other rows.
+
+    Call this before writing the batch, because a refused write could end the stage.
+    """
     reasons = {}
     for bad_row in _find_bad_rows(target, staging, batch):
         reasons[bad_row.position] = _refusal_reason(bad_row.error, batch.slice(bad_row.position, 1))
@@ -56,7 +59,10 @@ def _without_bad_rows(
 
 
 def _find_bad_rows(target: Destination, staging: Staging, batch: pa.RecordBatch) -> Iterator[BadRow]:
-    """Yield the bad rows in order. There are none if the fault is in the columns or the topic, and not in the values."""
+    """Yield the rows that the topic refuses, in order, by checking ever smaller ranges of the batch.
+
+    Nothing is yielded if even an empty batch is refused, because the columns or the topic are then at fault.
+    """
     stage = CheckingStage(staging.store, topics=staging.topics)
 
     def find_error(start: int, end: int) -> JjqError | None:
@@ -70,6 +76,7 @@ def _find_bad_rows(target: Destination, staging: Staging, batch: pa.RecordBatch)
         return None
 
     def search_rows(start: int, end: int, error: JjqError) -> Iterator[BadRow]:
+        """Yield the bad rows in a range that has failed with `error`."""
         count = end - start
         if count == 1:
             yield BadRow(start, error)
@@ -97,7 +104,10 @@ def _refusal_reason(error: JjqError, row: pa.RecordBatch) -> str:
 
 
 def _explain_error(target: Destination, staging: Staging, batch: pa.RecordBatch, error: JjqError) -> JjqError | None:
-    """Return an error that names the topic, and no position in an Arrow batch. None if it is not about a row."""
+    """Reword an error about a row for a Spark user, or return None if the error is not about a row.
+
+    The new error names the topic, and omits the row's index in the Arrow batch, which the user never sees.
+    """
     bad_row = None
     if takes_dead_letters(target):
         bad_row = next(_find_bad_rows(target, staging, batch), None)

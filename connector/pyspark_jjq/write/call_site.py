@@ -29,12 +29,16 @@ class _CallSite(NamedTuple):
 
 
 def name_of_call(frame: DataFrame) -> str | None:
-    """Return a stable name for the current write, or None if Spark called it directly, as it is then the only one."""
+    """Return a name for the user's call that makes the current write. The name stays the same after a restart.
+
+    Return None if Spark calls the write function directly, because the micro-batch then has only one write.
+    """
     calls, is_thread = _user_calls()
     if not calls:
         return None
     fingerprint: list[object] = [(call.words, call.earlier_twins) for call in calls]
-    if is_thread or any(call.is_in_loop for call in calls):  # one call then makes several writes
+    # One call may make several writes here, so tell them apart by their DataFrames' filters and joins.
+    if is_thread or any(call.is_in_loop for call in calls):
         fingerprint += [_UNSTABLE_TEXT.sub("", condition) for condition in _CONDITION.findall(_plan_text(frame))]
     digest = hashlib.sha256(repr(fingerprint).encode()).hexdigest()[:16]
     identifiers = [" ".join(filter(str.isidentifier, call.words)) for call in calls]
@@ -43,7 +47,10 @@ def name_of_call(frame: DataFrame) -> str | None:
 
 
 def _user_calls() -> tuple[list[_CallSite], bool]:
-    """The calls between Spark's callback and this package, innermost first, and whether a thread started them."""
+    """Return the user's calls on the stack between Spark's callback and this package, innermost first.
+
+    Also return whether they run in a thread that PySpark's thread wrapper has started.
+    """
     calls_inside_spark = 0
     is_thread = False
     frame = inspect.currentframe()
@@ -61,7 +68,7 @@ def _user_calls() -> tuple[list[_CallSite], bool]:
 
 @functools.lru_cache(maxsize=256)
 def _call_at(code: CodeType, offset: int) -> _CallSite:
-    """Describe the call at a bytecode offset.
+    """Describe the call at a bytecode offset: its words, how many equal calls precede it, and if it is in a loop.
 
     This uses bytecode, because the source may be missing, as on Spark Connect, or replaced while the job runs.
     """

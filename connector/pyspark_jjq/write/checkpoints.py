@@ -62,7 +62,7 @@ def location_digest(checkpoint: str) -> str:
 
 
 def read_local(checkpoint: str | None, query_id: str, batch: int) -> LoggedBatch | None:
-    """Read a micro-batch's entry, if the checkpoint is a directory on this machine."""
+    """Read a micro-batch's entry in the offset log. Return None unless the query's checkpoint is on this machine."""
     if not checkpoint:
         return None
     try:
@@ -83,7 +83,10 @@ def default_checkpoint(task: TaskContext) -> str:
 
 
 def read_in_session(session: Any, query_id: str, batch: int) -> LoggedBatch:
-    """Read the entry of a running query's micro-batch, on any file system. It needs Spark's internals, so it may fail."""
+    """Read the offset log's entry for a running query's micro-batch, on any file system.
+
+    This relies on Spark's internals, and returns an empty LoggedBatch if they fail.
+    """
     from py4j.protocol import Py4JError
 
     try:

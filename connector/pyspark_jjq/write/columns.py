@@ -108,7 +108,7 @@ def check_key(options: SinkOptions, frame_schema: pa.Schema) -> None:
 
 
 def check_declared_key(options: SinkOptions, key: Sequence[str], names: Sequence[str]) -> None:
-    """Check a write of the columns `names` to a topic with this key, which is empty unless the topic is keyed."""
+    """Check the options and the written columns `names` against the topic's key, which is empty if it has none."""
     declaration = f"the key {', '.join(key)}" if key else "no declared key"
     subject = f"topic {options.topic!r} has {declaration}"
     if options.key is not None and match_names(options.key, key) != list(key):

@@ -59,7 +59,10 @@ class _DeadLetter(NamedTuple):
 
 
 def takes_dead_letters(target: Destination) -> bool:
-    """Return whether the write only adds rows. In any other, leaving a row out would delete or keep a stored one."""
+    """Return whether the write only adds rows, and so can set rows aside as dead letters.
+
+    In any other write, leaving a row out would wrongly delete or keep a stored row.
+    """
     plan = target.plan
     if isinstance(plan, ChangeRows):
         return plan.read_at is None and plan.replaces is None
@@ -88,7 +91,10 @@ def find_dead_letter_topic(store: Store, name: str) -> Topic | None:
 
 
 def _dead_letter_topic(store: Store, name: str) -> Topic:
-    """Return the topic, and create it on first use. It takes records of any size, as their size may be their fault."""
+    """Return the dead-letter topic, and create it if it is missing.
+
+    A new topic accepts the largest possible records, because a row may have been refused for its size.
+    """
     while (topic := find_dead_letter_topic(store, name)) is None:
         try:
             with contextlib.suppress(TopicExists):
@@ -159,12 +165,17 @@ class _DeadLetterWriter:
             self._build_dead_letter(rows.slice(index, 1), headers) for index, headers in enumerate(added_headers)
         ]
         groups = [dead_letters]
-        if any(record.size > self._max_bytes for record in dead_letters):  # it was checked alone, and may barely fit
+        # A dead letter near the size limit was checked alone, and may fit only in a batch of its own.
+        if any(record.size > self._max_bytes for record in dead_letters):
             groups = [[record] for record in dead_letters]
         for group in groups:
             self._staging.stage.write(self._topic, _to_table(group), partition=0)
 
     def _build_dead_letter(self, row: pa.RecordBatch, added_headers: Headers) -> _DeadLetter:
+        """Return the dead letter for a row: its own value, key and headers if it has those, or else the row as JSON.
+
+        A dead letter that is too large is truncated, and its full value is staged as a large object.
+        """
         values = {name: _only_value(row[name]) for name in row.schema.names}
         time = None
         if self._topic.config.timestamps == "producer" and self._target.time_column is not None:
@@ -201,6 +212,7 @@ class _DeadLetterWriter:
         return True
 
     def _truncate(self, dead_letter: _DeadLetter) -> _DeadLetter:
+        """Cut a dead letter's value to fit, and add headers with the full value's length and object reference."""
         value = dead_letter.value or b""
         reference = f"sha256:{hashlib.sha256(value).hexdigest()}"
         headers = [

@@ -57,12 +57,11 @@ CHANGE_COLUMNS = ("_headers", "jjq.inserted")
 def resolve_destination(
     options: SinkOptions, schema: StructType, *, streaming: bool, overwrite: bool = False
 ) -> Destination:
-    """Validate a write before any task runs.
+    """Validate a write before any task runs, and return its destination.
 
-    A stream calls this for every micro-batch, so the topic may have gained partitions. Its tasks or its commit create
-    the topic, because only they know whether the micro-batch is the first.
-
-    Raises InvalidArgument or SchemaMismatch if the columns do not fit, or TopicNotFound.
+    A stream calls this for every micro-batch, so the topic may have gained partitions. A missing topic is not created
+    here, because only a stream's tasks and commit know whether the micro-batch is the first. Raises InvalidArgument or
+    SchemaMismatch if the columns do not fit, or TopicNotFound.
     """
     names = schema.fieldNames()
     if not names:
@@ -93,7 +92,10 @@ def _drop_columns(schema: StructType, *names: str | None) -> StructType:
 
 
 def _with_deleted(options: SinkOptions, schema: StructType, stored_names: Collection[str] = ()) -> StructType:
-    """The columns to write, with `_deleted` for the deleteColumn. That one stays only if the topic has it too."""
+    """Return the columns to write, with `_deleted` added if the option deleteColumn is set.
+
+    The column that the option names is dropped, unless it is among the topic's `stored_names`.
+    """
     name = options.delete_column
     if name is None:
         return schema
@@ -453,6 +455,7 @@ class SchemaDestination(Destination):
         return [batch.column(name) for name in match_names(self._key_columns(), batch.schema.names)]
 
     def write(self, staging: Staging, batch: pa.RecordBatch, task: int) -> None:
+        """Convert a batch to the topic's schema, let the write plan check it, and stage it."""
         assert self.options.topic is not None
         topic = staging.topic(self.options.topic)
         if self.options.delete_column is not None:
@@ -484,6 +487,7 @@ class KafkaDestination(Destination):
         return [batch.column(name) for name in ("partition", "key") if name in self._names]
 
     def write(self, staging: Staging, batch: pa.RecordBatch, task: int) -> None:
+        """Stage a batch for the topic of the options, or else each row for the topic that it names."""
         if self.options.topic is not None:
             if "key" in self._names:
                 self.plan.admit(pa.table({"key": batch["key"]}), ["key"])
@@ -514,6 +518,7 @@ class KafkaDestination(Destination):
         return topic
 
     def _write_topic(self, topic: Topic, stage: Stage, batch: pa.RecordBatch, task: int) -> None:
+        """Stage rows with Kafka's columns for one topic, in the partitions that they name, if any."""
         names = self._names
         partition_groups = _group_by_column(batch, "partition") if "partition" in names else [(None, batch)]
         for partition, rows in partition_groups:

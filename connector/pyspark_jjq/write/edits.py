@@ -38,6 +38,7 @@ class EditDestination(Destination):
         operation: str,
         selected_by: Sequence[str] = (),
     ) -> EditDestination:
+        """Begin the edit plan, and return its destination. `schema` has the table's columns and then EDIT_COLUMNS."""
         table_columns = StructType(schema.fields[: -len(EDIT_COLUMNS)])
         insert_target = resolve_destination(options, table_columns, streaming=False)
         metadata = []
@@ -58,6 +59,7 @@ class EditDestination(Destination):
         return [batch["_partition"]]
 
     def write(self, staging: Staging, batch: pa.RecordBatch, task: int) -> None:
+        """Stage the rows without an `_offset` as inserts, and the other rows as edits of stored records."""
         if batch["_offset"].null_count:
             self.insert_target.write(staging, batch.filter(batch["_offset"].is_null()), task)
             batch = batch.filter(batch["_offset"].is_valid())
@@ -65,14 +67,17 @@ class EditDestination(Destination):
             if self.target_schema is None:
                 _check_constants(staging.topic(self.plan.read_at.topic), batch)
                 values = batch.select(["value", *_KAFKA_METADATA])
-            else:  # an error names the table's own column
+            else:  # convert the values here, so that an error names the table's column and not the scratch topic's
                 (values,) = conform(pa.table(batch.select(self.schema.names)), self.target_schema).to_batches()
             columns = [*batch.columns[-len(EDIT_COLUMNS) :], *values.columns]
             staging.summaries.append(self.plan.stage_edits(staging.stage, staging.topic, columns))
 
 
 def _check_constants(topic: Topic, edits: pa.RecordBatch) -> None:
-    """Refuse an update of the columns that describe the topic. Records do not store them, so the commit cannot check."""
+    """Refuse an update that changes the column `topic` or `timestampType`.
+
+    These columns describe the topic and are not stored in records, so the commit cannot check them.
+    """
     is_update = pc.invert(edits[EDIT_COLUMNS[-1].name])
     for name, value in (("topic", topic.name), ("timestampType", TIMESTAMP_TYPES[topic.config.timestamps])):
         written_values = set(edits[name].filter(is_update).unique().to_pylist())

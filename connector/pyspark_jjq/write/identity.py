@@ -75,7 +75,10 @@ class ConnectCaller:
         self._caller_run: QueryRun | None = None
 
     def find_run(self, query_name: str | None) -> QueryRun:
-        """Return the calling query's run. That query waits for the function, so others are ruled out as they move on."""
+        """Return the run of the query that is calling the foreachBatch function.
+
+        That query is blocked until the function returns, so any query that makes progress is ruled out.
+        """
         if self._caller_run is None:
             new_queries = [
                 query for query in self._session.streams.active if str(query.runId) not in self._earlier_run_ids
@@ -86,7 +89,11 @@ class ConnectCaller:
 
 
 def _find_blocked_query(queries: list[StreamingQuery]) -> StreamingQuery:
-    """Return the only query that stays in its current trigger. The query that was started last never has to wait."""
+    """Wait until only one of the queries is still in its current trigger, and return that query.
+
+    This is the query that is blocked in its foreachBatch function. The query that was started last never waits here,
+    because it is its function's only candidate.
+    """
     deadline = time.monotonic() + WAIT_S
     candidates = [(query, _last_trigger(query)) for query in queries]
     while True:

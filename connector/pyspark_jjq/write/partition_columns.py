@@ -89,7 +89,7 @@ def property_text(columns: Iterable[PartitionColumn]) -> str:
 
 
 def undeclared_columns(options: SinkOptions, schema: pa.Schema | None, topic: Topic | None) -> str:
-    """Check the partition columns that a write names. Return them as text, unless the topic already declares them."""
+    """Check the partition columns that a write names, and return them as text, or "" if the topic has them."""
     columns = resolve_columns(options.partitioned_by, schema)
     if columns and topic is not None:
         declared_columns = partition_columns(topic)
@@ -115,7 +115,7 @@ def set_property(store: Store, topic_name: str, property_name: str, text: str) -
 
 
 def declare_columns(store: Store, name: str, text: str) -> None:
-    """Store the partition columns that a write has named. A failure only warns, because its rows are committed."""
+    """Store a write's partition columns in its topic. A failure only warns, as the rows are already committed."""
     try:
         set_property(store, name, PARTITIONED_BY, text)
     except JjqError as error:

@@ -118,6 +118,7 @@ def plan_batch(options: SinkOptions, schema: StructType, overwrite: bool, statem
     target = resolve_destination(options, schema, streaming=False)
     if statement.read_at is None:
         return target
+    # A write with a read point to a table without a key is a MERGE that only inserts.
     if not target.key:
         if not open_store(options.path).backend.features().loads:
             return target
@@ -189,14 +190,15 @@ def _plan_overwrite(options: SinkOptions, schema: StructType, statement: Stateme
     except (TopicInUse, Forbidden):
         if where is None or old_topic.key:
             raise
-    # The matching rows may be this batch's own, from a commit that only appended. Only a commit recognises a repeat.
+    # The topic cannot be swapped. But this may be a repeated batch, whose first commit appended the matching rows. Only
+    # a commit recognises a repeat, so leave the choice of plan to the commit.
     return with_plan(target, Overwrite.of(old_topic, provenance, where))
 
 
 def _dynamic_columns(
     old_topic: Topic, target: Destination, where: Predicate | None, statement: Statement
 ) -> list[PartitionColumn]:
-    """The columns whose written values select the replaced rows, if the overwrite is dynamic."""
+    """Return the partition columns by which a dynamic overwrite replaces rows. Other overwrites have none."""
     options = target.options
     by_option = is_dynamic(options.partition_overwrite_mode)
     if by_option and where is not None and (options.partitioned_by or is_partitioned(old_topic)):

@@ -57,7 +57,11 @@ def written_topic(topic: Topic) -> WrittenTopic:
 def describe_micro_batch(
     names: QueryInfo, logged_batch: LoggedBatch, options: SinkOptions, batch: int, *, is_sink: bool
 ) -> QueryRecord:
-    """Return a micro-batch's record, without its output. Raises InvalidArgument if resumeWriter would not be exact."""
+    """Return the description of a micro-batch's query that its commit stores, still without the written topics.
+
+    If resumeWriter could not resume this query exactly once, the first micro-batch raises InvalidArgument, and later
+    micro-batches warn. `is_sink` is false for a write in foreachBatch.
+    """
     info = replace(names, source_offsets=tuple(position_in(line) for line in logged_batch.offsets))
     record = QueryRecord(info, is_sink, logged_batch.location, logged_batch.has_state)
     resume_tokens = [token for token in map(resume_token_in, logged_batch.offsets) if token is not None]
@@ -103,7 +107,7 @@ def _has_ambiguous_sources(info: QueryInfo) -> bool:
 
 
 def _find_resume_obstacle(jobs: list[JobOptions], record: QueryRecord, options: SinkOptions, batch: int) -> str | None:
-    """Return why a new checkpoint of this query would not write each row once, and what to do instead."""
+    """Return why resumeWriter could not resume this query exactly once, with advice, or None if it could."""
     if record.has_state:
         return (
             "cannot restore the state of an aggregation, join or deduplication, which only the checkpoint holds; remove "
@@ -133,9 +137,10 @@ def _warn_cannot_resume(obstacle: str) -> None:
 
 
 def record_progress(store: Store, query_id: str, batch: int, record: QueryRecord, topic_names: set[str]) -> None:
-    """List a query that has written to these topics in foreachBatch without a writer, as a MERGE does.
+    """Record a query's progress for `jjq job list`, after a write in foreachBatch without a writer, such as a MERGE.
 
-    This is an empty commit of its own, because such a write must not be deduplicated: a function may make several.
+    The progress goes in a separate, empty commit. Giving the write itself a writer would deduplicate it, although a
+    foreachBatch function may make several such writes in one micro-batch.
     """
     for name in sorted(topic_names):
         try:
@@ -145,7 +150,7 @@ def record_progress(store: Store, query_id: str, batch: int, record: QueryRecord
             store.commit([], numbered_writer(query_id, name, 0), batch, query_id=query_id, run_id=str(run))
         except WriterConflict:  # a copy of the checkpoint has come further
             continue
-        except JjqError as error:  # the rows are committed, and Spark would write them again
+        except JjqError as error:  # raising would make Spark write the committed rows again
             log.warning("the progress of query %s was not recorded: %s", query_id, error)
 
 
@@ -174,7 +179,10 @@ def _check_dead_letters_unread(info: QueryInfo, options: SinkOptions) -> None:
 def with_output(
     record: QueryRecord, options: SinkOptions, topics: Mapping[str, WrittenTopic], files: list[StagedFile]
 ) -> QueryRecord:
-    """Add the dead letters, and the topics that rows have named. `topics` has those of the files by name."""
+    """Return the query's record with its dead-letter count and, if rows name their topics, with those topics.
+
+    `topics` has the topics of the staged `files`, by name.
+    """
     info = record.info
     _check_dead_letters_unread(info, options)
     if options.topic is None:

@@ -35,7 +35,10 @@ def protect_real_time_target(store: Store, topic: Topic) -> None:
 
 
 def check_no_format_stream(store: Store, topic: Topic) -> None:
-    """Raise InvalidArgument if such a stream fills the topic, because its author may believe that it is partitioned."""
+    """Raise InvalidArgument if a `format("jjq")` stream writes to the topic that a dynamic overwrite would replace.
+
+    Spark drops the partitionBy of such a stream, so its author may wrongly believe that the topic is partitioned.
+    """
     if _is_real_time_target(topic) or _has_format_writer(store, topic):
         raise InvalidArgument(
             f"this dynamic overwrite would replace all rows of table {topic.name!r}, which has no partition columns: a "
@@ -81,11 +84,12 @@ def _query_writers(store: Store, topic: Topic) -> set[str]:
 
 
 def _may_be_format_sink(store: Store, writer_id: str) -> bool:
+    """Return whether a writer may be the sink of a `writeStream.format("jjq")` query."""
     if _FOREACH_BATCH_WRITER.fullmatch(writer_id):
         return False
     try:
         record = RunId.parse(store.backend.last_run(writer_id)).query
-    except Forbidden:  # the caller may not read the query's sources, so keep the rows in case it is one
+    except Forbidden:  # the caller may not read the query's sources, so assume a sink, to protect the rows
         return True
     if record is None:  # the writer was reset, is no query, or last committed before 0.13.0
         return _SINK_WRITER.fullmatch(writer_id) is not None

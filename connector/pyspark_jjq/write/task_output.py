@@ -66,7 +66,10 @@ def write_task(
     store: Callable[[], Store],
     dead_letter_source: DeadLetterSource,
 ) -> TaskOutput:
-    """Return a task's files or its serialised rows. Only files need the store. On error, no files remain."""
+    """Return a task's rows in its commit message if they are few, and otherwise stage them as files.
+
+    `store` opens the store, and is called only to stage files. After an error, no files remain.
+    """
     unread_batches = (batch for batch in batches if batch.num_rows)
     buffered_batches = []
     free_bytes = message_allowance(task)
@@ -106,7 +109,10 @@ def stage_messages(
     dead_letter_source: DeadLetterSource,
     output: WriteOutput,
 ) -> None:
-    """Add the files of all tasks to `output` in task order, so that a replay gives the same records the same offsets."""
+    """Stage the rows that tasks have sent in their messages, and add those files and the tasks' own to `output`.
+
+    The files are in task order, so that a replay gives the same records the same offsets.
+    """
     inline_bytes = DATABASE_BYTES
     for message in messages:
         output.summaries.extend(message.summaries)
@@ -126,7 +132,10 @@ def stage_messages(
 
 
 def _merge_batches(target: Destination, messages: Iterable[TaskOutput]) -> Iterator[tuple[int, pa.RecordBatch]]:
-    """Join neighbouring batches, except where the task's number chooses the partition."""
+    """Concatenate the messages' batches, and yield each result with the task number that routes its rows.
+
+    A row without a key goes to its task's partition, so batches with such rows keep their task's number.
+    """
 
     def routing_task(output: tuple[int, pa.RecordBatch]) -> int:
         task, batch = output

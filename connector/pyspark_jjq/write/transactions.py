@@ -34,7 +34,10 @@ def batch_owner(options: SinkOptions, setting: Callable[[str], str | None]) -> S
 
 
 def _table_writer(app: str, topic: str | None) -> str:
-    """Return the writer name that counts an application's batches for one table, or else the application's name."""
+    """Return the writer name under which the batches of txnAppId `app` are counted for one topic.
+
+    If the topic's name cannot be part of a writer name, the application's name alone is returned.
+    """
     try:
         check_name(app, "writer")
     except InvalidArgument:  # Delta Lake takes any text

@@ -100,9 +100,10 @@ def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: 
         has_null_rows = has_null_rows or target.has_null_rows(rows)
         return rows
 
-    target.check_visible()  # even without files, or a misconfigured query would run until its first large batch
+    # Check even if this task stages no files, or a misconfigured query would run until its first large batch.
+    target.check_visible()
     output = write_task(target, map(inspect_rows, batches), context.partitionId(), owner, store, dead_letter_source)
-    freeze_gc()  # a small task has not opened the store
+    freeze_gc()  # opening a store does this too, but a small task opens none
     run_id = None
     names = QueryInfo()
     if query_id is not None:
@@ -141,7 +142,7 @@ def store_for_stream(target: Destination, batch: int, writer: str | None = None,
 
 
 def _store_with_topic(target: Destination, batch: int) -> Store:
-    """Return the store of a stream that has written before. If it or the topic is gone, raise with advice."""
+    """Return the store of a stream that has written before. Raise with advice if the store or topic is gone."""
     try:
         store = open_store(target.options.path)
         if target.is_new and target.options.topic is not None:
@@ -211,7 +212,7 @@ def commit_messages(
     is_later_micro_batch = record is not None and bool(dead_letter_source.batch)
     try:
         if target.options.dead_letter is not None and not is_later_micro_batch:
-            find_dead_letter_topic(store, target.options.dead_letter)  # refuses an unfit one before it is needed
+            find_dead_letter_topic(store, target.options.dead_letter)  # refuses an unsuitable topic before it is needed
         stage_messages(target, store, task_outputs, owner, dead_letter_source, output)
         if batch is not None and record is not None:
             record = with_output(record, target.options, output.topics, files)
@@ -261,7 +262,10 @@ def _logged_batch(
     query_id: str,
     batch: int,
 ) -> LoggedBatch:
-    """Return a micro-batch's entry in the checkpoint. It is `known_batch` if the adapter or `write_batches` has read it."""
+    """Return a micro-batch's entry in the checkpoint's offset log.
+
+    `known_batch` has the entry if the adapter or `write_batches` has read it. Otherwise, a local checkpoint is read.
+    """
     if known_batch.offsets:
         return known_batch
     checkpoint = options.checkpoint or _first_output(messages).checkpoint
@@ -273,12 +277,12 @@ def _first_output(messages: Sequence[WriterCommitMessage | None]) -> TaskOutput:
 
 
 def _with_target(record: QueryRecord, target: Destination) -> QueryRecord:
-    """Add the topic that the options name, which is the target even of a micro-batch without rows."""
+    """Return the query's record with the option `topic` as its target, even if the micro-batch has no rows."""
     name = target.options.topic
     if name is None:
         return record
     topic = WrittenTopic(name, target.topic_id, target.table_id)
-    if not topic.origin:  # this write has created it
+    if not topic.origin:  # this write has created the topic
         topic = written_topic(with_retries(lambda: open_store(target.options.path).topic(name)))
     topic = replace(topic, name=visible_name(name))
     return replace(record, info=replace(record.info, targets=(topic,)))
@@ -306,6 +310,7 @@ class BatchWriter(DataSourceArrowWriter):
         overwrite: bool,
         statement: Statement | None = None,
     ) -> None:
+        """Validate and plan the write, and create a missing topic unless the write is an overwrite."""
         # `write_batches` names the run, which the tasks of Spark Connect do not know.
         self.run: QueryRun | None = None
         if RUN_OPTION in raw_options:
@@ -324,6 +329,7 @@ class BatchWriter(DataSourceArrowWriter):
         self.target = target
         if target.is_new and not overwrite:
             if self.run is not None and _has_committed(options.path, options.writer_id, self.run.query_id):
+                # This raises if the query's earlier output is gone, which a new topic would hide.
                 _store_with_topic(target, options.batch_id or 0)
             target.create()
         shown_options = replace(target.options, topic=options.topic)  # warnings name the topic, and not its draft
@@ -335,6 +341,7 @@ class BatchWriter(DataSourceArrowWriter):
 
     @message_first()
     def commit(self, messages: list[WriterCommitMessage | None]) -> None:
+        """Commit the tasks' output. Inside foreachBatch, also record the query's progress."""
         store = open_store(self.options.path)
         batch, record = self._identify_batch(messages)
         progress = self._describe_progress(messages) if record is None else None
@@ -358,7 +365,10 @@ class BatchWriter(DataSourceArrowWriter):
     def _identify_batch(
         self, messages: Sequence[WriterCommitMessage | None]
     ) -> tuple[WriterBatch | None, QueryRecord | None]:
-        """Identify the write if it has a writer, and describe its query if it is part of a micro-batch."""
+        """Return the writer and batch number that deduplicate this write, and the record of its streaming query.
+
+        Both are None if the write has no writer. The record is also None unless the write belongs to a micro-batch.
+        """
         owner = _first_output(messages).owner or batch_owner(self.options, setting=lambda _: None)
         if owner is None:
             return None, None
@@ -370,7 +380,8 @@ class BatchWriter(DataSourceArrowWriter):
             message.micro_batch == batch for message in messages if isinstance(message, TaskOutput)
         )
         if query and is_micro_batch:
-            # A repeat can have other rows, if a lookup table has changed. Only the run tells it from a second write.
+            # A repeated micro-batch can have other rows, as when a lookup table has changed. Allow that only with a run
+            # ID, which is needed to tell a repeat from a second write in the same micro-batch.
             may_differ = run is not None
             logged_batch = _logged_batch(self.logged_batch, self.options, messages, query, batch)
             record = describe_micro_batch(
@@ -411,10 +422,10 @@ class StreamWriter(DataSourceStreamArrowWriter):
             raise InvalidArgument("batchId is for batch writes: in a stream Spark numbers the batches; remove it")
         self.target = resolve_destination(options, schema, streaming=True, overwrite=overwrite)
         if overwrite and self.target.key:
-            if not isinstance(self.target.plan, Append):  # see `plan_append`
+            if not isinstance(self.target.plan, Append):  # only an append-only topic has another plan
                 check_may_change(open_store(options.path).topic_by_id(self.target.topic_id))
             self.target = with_plan(self.target, ChangeRows(None, ALL_ROWS, topic=str(options.topic)))
-        elif overwrite and is_table:  # Spark plans the commit again, so the tasks cannot know a draft
+        elif overwrite and is_table:  # the commit is planned separately, so it cannot share a draft with the tasks
             topic = open_store(options.path).topic_by_id(self.target.topic_id)
             self.target = with_plan(self.target, Overwrite.of(topic, Provenance()))
             self.is_first = False  # each result has all rows, so a recreated table lacks none
@@ -425,6 +436,7 @@ class StreamWriter(DataSourceStreamArrowWriter):
 
     @message_first()
     def commit(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:
+        """Commit a micro-batch with its source offsets. The store skips a micro-batch that was committed before."""
         self.target.warn()  # not in __init__, which Spark runs in several processes
         # Spark gives the query ID only to tasks. There is always at least one.
         query_id, _ = query_of(messages)

@@ -57,7 +57,7 @@ class TimeBlock:
         )
 
     def split(self, times: Times, rows: int) -> Iterator[TimeBlock]:
-        """Yield blocks of `rows` records, with the exact limits of their times."""
+        """Split this block, whose records have `times`, into blocks of `rows` records with exact time limits."""
         for index in range(0, len(times), rows):
             block_times = times[index : index + rows]
             start = self.records.start + index
@@ -80,17 +80,20 @@ class TopicTimes:
         return self._cover_slices(partitions, batches=True)
 
     def file_blocks(self, partitions: Sequence[Sequence[Slice]]) -> list[TimeBlock]:
-        """Like `batch_blocks`, but with one block for each file with only known times. The catalog has most of them."""
+        """Cover each partition's slices with one block for each file, mostly from the catalog's statistics.
+
+        A file with null or unknown times gets one block for each batch instead.
+        """
         file_blocks = self._cover_slices(partitions, batches=False)
         batch_blocks = self.split_into_batches([block for block in file_blocks if block.is_unknown or block.nulls])
         return [child for block in file_blocks for child in batch_blocks.get(block, [block])]
 
     def split_into_batches(self, files: Sequence[TimeBlock]) -> dict[TimeBlock, list[TimeBlock]]:
-        """Divide ordered blocks by the statistics in their files' footers."""
+        """Map each file's block to the blocks of its batches, from its footer. `files` must be in offset order."""
         partitions = itertools.groupby((file.records for file in files), lambda chunk: chunk.partition)
         try:
             batch_blocks = iter(self.batch_blocks([list(slices) for _, slices in partitions]))
-        except TopicDeleted:  # the next micro-batch reports that
+        except TopicDeleted:  # the next micro-batch reports the deletion
             return {file: [replace(file, is_file=False)] for file in files}
         blocks_by_file: dict[TimeBlock, list[TimeBlock]] = {}
         for file in files:
@@ -136,7 +139,10 @@ class TopicTimes:
         return time_of(bounds.low), time_of(bounds.high), bounds.nulls
 
     def read(self, blocks: Sequence[TimeBlock]) -> Iterator[tuple[TimeBlock, Times | None]]:
-        """Yield each block with its times, or with None if records are gone. Their micro-batch reports that."""
+        """Read the blocks, and yield each with its records' times.
+
+        A block with lost records is yielded with None. The micro-batch that reads the block reports the loss.
+        """
         done_count = 0
         while next_blocks := blocks[done_count : done_count + _READ_TOGETHER]:
             end = done_count + len(next_blocks)

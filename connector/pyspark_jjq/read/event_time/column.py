@@ -24,8 +24,8 @@ WITHOUT_LIMIT = "read the backlog in one micro-batch, without maxOffsetsPerTrigg
 def why_unordered(topic: Topic, name: str, options: SourceOptions) -> str | None:
     """Return why the topic cannot be read in the order of this column, or None if it can.
 
-    Records with the same time keep their order. The order of `sequence_by` therefore keeps the winner of a tie, and
-    that of a key column keeps the order of each key.
+    A keyed topic must end up with the same rows. Records with equal times keep their order, so sorting by `sequence_by`
+    keeps the winner of a tie, and sorting by a key column keeps the order of each key's records.
     """
     column = find_column(topic, name)
     if options.latest_by_key:

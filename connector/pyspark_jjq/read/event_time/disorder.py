@@ -64,7 +64,8 @@ class DisorderWatch:
                 if gap_us > _HOUR_US:
                     self._warn_of_gap(column, gap_us)
                     return
-        if self.has_watermark:  # its time may be computed, or inside a raw value
+        # The watermark's time may be computed or inside a raw value, where the survey cannot see it.
+        if self.has_watermark:
             self._warn_of_watermark()
 
     def _warn_of_gap(self, column: str, gap_us: int) -> None:
@@ -137,7 +138,7 @@ def _read_and_unread_times(
         records = block.records
         end_offset = end_offsets.get((records.topic_id, records.partition), records.end)
         is_partly_read = records.start < end_offset < records.end
-        if is_partly_read:  # assume the harmless case
+        if is_partly_read:  # assume that the block's oldest records were read, to avoid a false warning
             read_times.append(block.min_time)
             unread_times.append(block.max_time)
         elif end_offset > records.start:

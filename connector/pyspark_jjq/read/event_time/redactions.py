@@ -20,7 +20,8 @@ def report_erased_times(
 ) -> None:
     """Report a loss if a redaction since the backlog was fixed has left null times among the unread records.
 
-    `unread_ranges` has partitions, starts and ends. `topic` must have been opened after they were planned or read.
+    `unread_ranges` has (partition, start, end) tuples. `topic` must have been opened after those ranges were planned or
+    read, so that it knows of the redaction.
     """
     column = find_column(topic, times.column)
     last_known_redaction = times.redaction_times.get(topic.id, 0)

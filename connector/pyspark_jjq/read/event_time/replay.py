@@ -65,7 +65,10 @@ class BacklogReplay:
         return replace(own_backlog, time=backlog.time) == backlog and own_backlog.time <= backlog.time
 
     def advance(self, backlog: Backlog, before_time: int | None = None) -> StreamOffsets:
-        """Return the offsets after the range that starts at the backlog's time. `before_time` sets its end."""
+        """Return the end offsets of the next micro-batch, whose range of time starts at `backlog.time`.
+
+        The range ends at `before_time` if that is given, and otherwise where it reaches the stream's limit.
+        """
         self._backlog = backlog
         self._blocks = [block for block in self._blocks if block.max_time >= backlog.time]
         time = self._range_end(backlog.time) if before_time is None else before_time
@@ -123,7 +126,8 @@ class BacklogReplay:
     def _estimate_end(self, first_time: int) -> _Estimate | None:
         """Estimate the end of the range that starts at `first_time`. Returns None if all remaining rows fit."""
         unsampled_blocks = [block for block in self._blocks if not block.is_sampled]
-        # Pairs of a time and the size of its rows.
+        # Each point is a time, and the fraction of the stream's limit that its rows use. Until a block is sampled, its
+        # rows are assumed to have its highest time.
         points = [
             (NULL_TIME, min(block.nulls, block.rows) * self._row_size(block))
             for block in unsampled_blocks

@@ -36,6 +36,7 @@ def translate(spark_filter: spark.Filter, fields: Fields) -> Predicate | None:
 
 
 def _translate_filter(spark_filter: Any, negated: bool, fields: Fields) -> Predicate | None:
+    """Return the predicate for a Spark filter or its negation, or None for an unsupported kind of filter."""
     kind = type(spark_filter)
     if kind is spark.Not:
         return _translate_filter(spark_filter.child, not negated, fields)

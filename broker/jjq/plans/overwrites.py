@@ -242,10 +242,10 @@ class Overwrite(WritePlan):
             return commit_files(store, files, batch, replace(point, removed=removed_count))
 
         _check_not_redacted(topic, self.read_at, self.rows)
-        may_repeat = files and self.rows.may_read_later and has_later_match(topic, self.read_at, self.replaces)
+        may_duplicate_rows = files and self.rows.may_read_later and has_later_match(topic, self.read_at, self.replaces)
         commit = commit_overwrite(store, topic, self.read_at, self.replaces, commit_at)
         # Only warn. A conflict would fail every overwrite with lazily read rows while a producer is appending.
-        if may_repeat and not commit.duplicate:
+        if may_duplicate_rows and not commit.duplicate:
             _log.warning(
                 "topic %r gained matching records during an overwrite, and they stay; if the new rows were read from "
                 "that topic, they may repeat those records",

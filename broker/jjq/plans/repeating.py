@@ -112,12 +112,12 @@ def _next_point(
     with contextlib.suppress(TopicNotFound, TopicDeleted):
         old_topic = store.topic_by_id(point.topic_id)
         topic, current_point = current_topic_and_point(old_topic)
-        is_same = (old_topic.partitions, old_topic.schema_version, old_topic.config) == (
+        has_same_definition = (old_topic.partitions, old_topic.schema_version, old_topic.config) == (
             topic.partitions,
             topic.schema_version,
             topic.config,
         )
-        if is_same and current_point != point:
+        if has_same_definition and current_point != point:
             return rebase(topic.pinned(), [point], where, current_point, accepts_appends=accepts_appends)
     return None
 

@@ -61,7 +61,7 @@ def find_early_rows(records: RecordScan, task: Divided, where: Filter, new_rows:
         return EarlyRows([], [], [])
     first_offsets: list[int] = []
     later_offsets: list[int] = []
-    count = 0
+    early_count = 0
     candidates = records._replace(tasks=[replace(task, pieces=slices)])
     for batch in candidates.read(["_timestamp", "_offset", *where.stored_names.values()]):
         timestamps = batch["_timestamp"].cast(pa.int64())
@@ -73,10 +73,10 @@ def find_early_rows(records: RecordScan, task: Divided, where: Filter, new_rows:
         later_offsets += [offsets[bisect.bisect_right(running_max, time)] for time in passed_times]
         remaining_times = timestamps.filter(pc.invert(match_mask(where, batch)))
         if len(remaining_times):
-            count = max(count, bisect.bisect_left(times, pc.max(remaining_times).as_py()))
-        if count == len(times):
+            early_count = max(early_count, bisect.bisect_left(times, pc.max(remaining_times).as_py()))
+        if early_count == len(times):
             break
-    return EarlyRows(times[:count], first_offsets[:count], later_offsets[:count])
+    return EarlyRows(times[:early_count], first_offsets[:early_count], later_offsets[:early_count])
 
 
 def find_removed(records: RecordScan, where: Filter) -> dict[int, RemovedRecords]:

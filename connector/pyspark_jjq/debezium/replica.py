@@ -90,8 +90,10 @@ class Replica:
         Batches are numbered from 0 without gaps. Raises JjqError, and writes nothing, if an event cannot be applied.
         """
         topic = self._find_output()
-        source = "" if self._skip_lost else _batch_digest(records)  # a repeat may lack records that have expired since
-        run = RunId(uuid.uuid4().hex, is_micro_batch=True, source=source)
+        input_digest = (
+            "" if self._skip_lost else _batch_digest(records)
+        )  # a repeat may lack records that have expired since
+        run = RunId(uuid.uuid4().hex, is_micro_batch=True, source=input_digest)
         if self._is_committed(topic, query_id, batch_id, _run_id(run, query, topic)):
             return
         warnings = Notes(self._store, self._output)

@@ -63,9 +63,9 @@ class TaskCalls:
         has_replied = False
         for batch in filter(len, message.load(0).read(message.load(1))):
             message_count = max(1, batch.nbytes // _MESSAGE_BYTES)
-            step = min(_MESSAGE_ROWS, -(-len(batch) // message_count))
-            for start in range(0, len(batch), step):
-                rows = batch.slice(start, step)
+            message_rows = min(_MESSAGE_ROWS, -(-len(batch) // message_count))
+            for start in range(0, len(batch), message_rows):
+                rows = batch.slice(start, message_rows)
                 payload = rows.serialize() if message.value["columnar"] else _encode_ipc_stream(rows)
                 if has_replied and self._link.receive().value["operation"] == "stop":
                     return

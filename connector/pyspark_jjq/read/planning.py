@@ -240,11 +240,11 @@ def _divide_by_size(
     """Cut large partitions and pack small ones into even tasks, of which `parallelism` are expected to run at once."""
     sized_groups = [(slices, sum(chunk.bytes for chunk in slices)) for slices in ranges if slices]
     total_bytes = sum(size for _, size in sized_groups)
-    per_core = int(total_bytes * _IMBALANCE_FACTOR / parallelism)
+    bytes_per_core = int(total_bytes * _IMBALANCE_FACTOR / parallelism)
     # A wave is one task on every core. Use enough waves that no task reads more than the maximum.
-    waves = max(1, math.ceil(per_core * read_share / TASK_BYTES_MAX))
-    clamped_bytes = min(TASK_BYTES_MAX, max(min_bytes, per_core))
-    usual_bytes = max(clamped_bytes, per_core // waves)
+    waves = max(1, math.ceil(bytes_per_core * read_share / TASK_BYTES_MAX))
+    clamped_bytes = min(TASK_BYTES_MAX, max(min_bytes, bytes_per_core))
+    usual_bytes = max(clamped_bytes, bytes_per_core // waves)
     target_bytes = usual_bytes
     if min_tasks > 1:
         target_bytes = max(1, min(usual_bytes, ceil_div(total_bytes, min_tasks)))

@@ -418,8 +418,8 @@ class BatchReader(DataSourceReader):
         end_positions = dict(end.partitions)
         for p, offset_ranges in time_ranges.items():
             if offset_ranges:
-                _, last_offset = offset_ranges[-1]
-                end_positions[p] = replace(end_positions[p], offset=last_offset)
+                _, end_offset = offset_ranges[-1]
+                end_positions[p] = replace(end_positions[p], offset=end_offset)
         slices_by_partition = self._plan_slices(topic, start, replace(end, partitions=end_positions), policy)
         return slices_by_partition | {
             p: intersect(slices_by_partition.get(p, ()), offset_ranges) for p, offset_ranges in time_ranges.items()

@@ -243,8 +243,10 @@ class RowFormat:
                 )
         fields: Mapping[str, StructField] = _ReadableColumns(topics, options.change_feed)
         if topics:
-            kafka = topics[0].schema is None
-            if kafka and is_pruned:  # the target of an UPDATE also has metadata columns, which identify its rows
+            has_kafka_columns = topics[0].schema is None
+            if (
+                has_kafka_columns and is_pruned
+            ):  # the target of an UPDATE also has metadata columns, which identify its rows
                 fields = {
                     **fields,
                     **{name: StructField(name, kind) for name, kind in METADATA_TYPES.items()},
@@ -257,17 +259,17 @@ class RowFormat:
                 inferred=is_schema_inferred,
             )
         else:
-            kafka = all(
+            has_kafka_columns = all(
                 field.name in fields and field.dataType == fields[field.name].dataType for field in schema.fields
             )
-            if not kafka:
+            if not has_kafka_columns:
                 fields = {name: StructField(name, kind) for name, kind in METADATA_TYPES.items()}
         implied_names: list[str] = []  # the columns that the read has even if no option names them
         if any(topic.key for topic in topics) and _has_deletes(options):
             implied_names += [name for name in names if name.lower() == DELETED]
         if options.change_feed and CHANGE_TYPE in names:
             implied_names.append(CHANGE_TYPE)
-        headers = "headers" if kafka else "_headers"
+        headers = "headers" if has_kafka_columns else "_headers"
         _check_options(names, options, headers, implied_names)
         fields = ChainMap({field.name: field for field in schema}, fields)  # type: ignore[arg-type]
         where = _parse_filter(options, fields)
@@ -285,7 +287,7 @@ class RowFormat:
             schema=schema,
             arrow_schema=arrow_schema,
             where=where,
-            has_kafka_columns=kafka,
+            has_kafka_columns=has_kafka_columns,
             omits_deletes=not _has_deletes(options),
             is_schema_inferred=is_schema_inferred,
             change_feed=options.change_feed,

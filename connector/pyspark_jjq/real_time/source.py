@@ -232,7 +232,7 @@ class RealTimeSource(BaseStreamReader):
             self._converter = Converter(self._sent_rows, self._log.topic)
         if not (sweep_ranges := self._plan_sweep(view)):
             return
-        source = self._log
+        topic_log = self._log
         metadata = self._converter.metadata
         if not self._is_new:
             report_if_emptied(self.options, view, self._positions, self.policy)
@@ -243,7 +243,7 @@ class RealTimeSource(BaseStreamReader):
             if start.offset < (view.offsets[p].start or 1)
         ]
         base_scans = (
-            retry_for_new_bases(source.topic, lambda: plan_first_batch(source, early_ranges, current=False))
+            retry_for_new_bases(topic_log.topic, lambda: plan_first_batch(topic_log, early_ranges, current=False))
             if early_ranges
             else []
         )
@@ -257,8 +257,8 @@ class RealTimeSource(BaseStreamReader):
         slices = [log_slice for group in slice_groups for log_slice in group]
         self._new_columns.check([*slices, *(log_slice for scan in base_scans for log_slice in scan.log or ())])
         if base_scans:
-            source.topic.refresh()  # a base may have a widened column
-        columns = source.topic.select(self._converter.columns)
+            topic_log.topic.refresh()  # a base may have a widened column
+        columns = topic_log.topic.select(self._converter.columns)
         for scan in base_scans:
-            yield from filter(len, read_parts(source, [scan], columns, metadata, SEALED_BATCH_BYTES))
-        yield from filter(len, source.read(slices, columns, metadata))
+            yield from filter(len, read_parts(topic_log, [scan], columns, metadata, SEALED_BATCH_BYTES))
+        yield from filter(len, topic_log.read(slices, columns, metadata))

@@ -374,22 +374,22 @@ class BatchWriter(DataSourceArrowWriter):
             return None, None
         writer, batch = owner
         record = None
-        query, run = self.run or query_of(messages)
+        query_id, run_id = self.run or query_of(messages)
         may_differ = self.run is not None
         is_micro_batch = self.run is not None or any(
             message.micro_batch == batch for message in messages if isinstance(message, TaskOutput)
         )
-        if query and is_micro_batch:
+        if query_id and is_micro_batch:
             # A repeated micro-batch can have other rows, as when a lookup table has changed. Allow that only with a run
             # ID, which is needed to tell a repeat from a second write in the same micro-batch.
-            may_differ = run is not None
-            logged_batch = _logged_batch(self.logged_batch, self.options, messages, query, batch)
+            may_differ = run_id is not None
+            logged_batch = _logged_batch(self.logged_batch, self.options, messages, query_id, batch)
             record = describe_micro_batch(
                 _first_output(messages).query_info, logged_batch, self.options, batch, is_sink=False
             )
             record = _with_target(record, self.target)
-            run = _micro_batch_id(RunId.parse(run or uuid.uuid4().hex), self.target, record, logged_batch)
-        return WriterBatch(writer, batch, query, run, rows_may_differ=may_differ, retry=with_retries), record
+            run_id = _micro_batch_id(RunId.parse(run_id or uuid.uuid4().hex), self.target, record, logged_batch)
+        return WriterBatch(writer, batch, query_id, run_id, rows_may_differ=may_differ, retry=with_retries), record
 
     def abort(self, messages: list[WriterCommitMessage | None]) -> None:
         abort_messages(self.target, messages)

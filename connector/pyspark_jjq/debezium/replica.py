@@ -90,9 +90,8 @@ class Replica:
         Batches are numbered from 0 without gaps. Raises JjqError, and writes nothing, if an event cannot be applied.
         """
         topic = self._find_output()
-        input_digest = (
-            "" if self._skip_lost else _batch_digest(records)
-        )  # a repeat may lack records that have expired since
+        # With skip_lost, a repeated micro-batch may lack records that have expired, so its input is not compared.
+        input_digest = "" if self._skip_lost else _batch_digest(records)
         run = RunId(uuid.uuid4().hex, is_micro_batch=True, source=input_digest)
         if self._is_committed(topic, query_id, batch_id, _run_id(run, query, topic)):
             return

@@ -244,9 +244,8 @@ class RowFormat:
         fields: Mapping[str, StructField] = _ReadableColumns(topics, options.change_feed)
         if topics:
             has_kafka_columns = topics[0].schema is None
-            if (
-                has_kafka_columns and is_pruned
-            ):  # the target of an UPDATE also has metadata columns, which identify its rows
+            if has_kafka_columns and is_pruned:
+                # The target of an UPDATE also has metadata columns, which identify its rows.
                 fields = {
                     **fields,
                     **{name: StructField(name, kind) for name, kind in METADATA_TYPES.items()},

@@ -17,6 +17,7 @@ def aliased_type(kind: Any) -> Any:
     if type(alias).__name__ != "TypeAliasType" or hasattr(kind, "__metadata__"):  # typing_extensions has its own class
         return None
     value = alias.__value__
+    # For a generic alias, substitute the given type arguments for its type parameters.
     arguments = dict(zip(alias.__type_params__, typing.get_args(kind), strict=False))
     if arguments and (parameters := getattr(value, "__parameters__", ())):
         return value[tuple(arguments.get(parameter, Any) for parameter in parameters)]

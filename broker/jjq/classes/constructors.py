@@ -47,13 +47,20 @@ def _warn_of_guess(kind: type, names: Collection[str], guess: str) -> None:
 
 
 def construct(kind: Any, copy_values: Callable[[], FieldValues]) -> Any:
-    """Creates a dataclass or pydantic model. `copy_values` returns a new copy each time, as validators may modify it."""
+    """Creates a dataclass or pydantic model from stored fields, so that its validators do not convert them twice.
+
+    The stored values are tried first. Each field that a validator changes or refuses is then tried in serialised form,
+    in pydantic's "python" mode and then its "json" mode, and finally the whole object is tried as JSON. A remaining
+    change is accepted only if it is a normalisation. `copy_values` returns a new copy of the fields each time, because
+    validators may modify them.
+    """
     field_values = copy_values()
     if PUSHED_AS.get() == "dict":
         return _instantiate(kind, field_values)
     names = pydantic_fields(kind) if hasattr(kind, "__pydantic_validator__") else field_values
     stored_values = {name: snapshot(value) for name, value in field_values.items() if name in names}
     instance, wrong_fields = _try_instantiate(kind, field_values, stored_values, ())
+    # The text of a `Json` field may be unparsed JSON or an already parsed string. Warn if both readings are valid.
     for name in _json_fields(kind) if instance is not None and PUSHED_AS.get() is None else ():
         is_accepted = name in stored_values and name not in wrong_fields
         if is_accepted and _snapshot_field(instance, name) != stored_values[name]:
@@ -106,20 +113,29 @@ def _json_fields(kind: Any) -> list[str]:
 def _try_instantiate(
     kind: Any, inputs: FieldValues, stored_values: FieldValues, serialized_fields: Collection[str]
 ) -> tuple[Any, set[str]]:
-    """Returns the instance or None, and the fields that were changed or refused."""
+    """Returns an instance built from `inputs`, or None, and the fields that its validators changed or refused.
+
+    The fields in `serialized_fields` must come out exactly equal to their stored values.
+    """
     try:
         instance = _instantiate(kind, inputs)
     except VALIDATION_ERRORS as error:
+        # If the error names no stored field, all fields count as refused.
         return None, _refused_fields(kind, error) & stored_values.keys() or set(stored_values)
     changed_fields = {
         name for name, value in stored_values.items() if _is_changed(value, _snapshot_field(instance, name))
     }
+    # The snapshots are wrapped in lists so that a NaN compares equal to itself.
     unequal_fields = {name for name in serialized_fields if [_snapshot_field(instance, name)] != [stored_values[name]]}
     return instance, changed_fields | unequal_fields
 
 
 def _accept_normalization(kind: Any, build_inputs: Callable[[], FieldValues], stored_values: FieldValues) -> Any:
-    """Accepts changes that a second validation does not repeat, such as stripping spaces from a pushed dict's text."""
+    """Returns an instance whose validators only normalise the stored values, or raises AmbiguousValue.
+
+    A change is a normalisation if a second validation does not repeat it, as with stripping spaces from the text of a
+    pushed dict.
+    """
     instance = _instantiate(kind, build_inputs())
     changed_values = {
         name: new_value
@@ -130,7 +146,8 @@ def _accept_normalization(kind: Any, build_inputs: Callable[[], FieldValues], st
     if PUSHED_AS.get() != "object":
         with contextlib.suppress(*VALIDATION_ERRORS):
             wrong_fields = _find_repeated_changes(kind, build_inputs(), instance, changed_values)
-        # Repeated division ends at 0 or -1, which then looks normalised. A larger number shows the difference.
+        # A validator that divides stops changing a number at 0 or -1, which looks like a normalisation. Test such a
+        # field again with a much larger number.
         suspects = [
             name for name, value in changed_values.items() if type_family(type(value)) is Number and value in (0, -1)
         ]
@@ -186,7 +203,8 @@ def type_family(kind: type) -> type:
 def _is_changed(old_value: Any, new_value: Any) -> bool:
     """Returns whether two snapshots differ.
 
-    A new value of another type usually does not count, because it was only parsed, as a dict's text is to a date.
+    A change of type usually means that the value was only parsed, as from text to a date, and does not count. It counts
+    if the new value is None, or if the old value was text in a pushed object.
     """
     if old_value is new_value:
         return False
@@ -217,7 +235,10 @@ def _build_unvalidated(kind: Any, values: FieldValues) -> Any:
 
 
 def _serialize_fields(kind: Any, values: FieldValues, modes: Mapping[str, str]) -> FieldValues:
-    """Replaces fields with the output of their serializers, unless those fail or exclude them."""
+    """Returns `values` with each field in `modes` serialised in its pydantic mode, "python" or "json".
+
+    A field keeps its value if its serializer fails or excludes it.
+    """
     serialized_values = {}
     is_root = getattr(kind, "__pydantic_root_model__", False)
     for name, mode in modes.items():
@@ -244,6 +265,7 @@ def alias_paths(info: Any) -> list[Sequence[Any]]:
 
 
 def _instantiate(kind: Any, values: FieldValues) -> Any:
+    """Creates an instance of `kind`, running its validators. Fields with `init=False` are assigned afterwards."""
     if getattr(kind, "__pydantic_root_model__", False):
         return kind(*values.values())
     fields = dataclasses.fields(kind) if hasattr(kind, "__dataclass_fields__") else ()
@@ -257,23 +279,27 @@ def _instantiate(kind: Any, values: FieldValues) -> Any:
 
 
 def _validate_model(kind: Any, values: FieldValues) -> Any:
+    """Creates a pydantic instance from values that are keyed by field name, even if the class expects aliases."""
     has_init = getattr(kind, "__pydantic_custom_init__", False)
     validator = kind.__pydantic_validator__
     if not has_init and tuple(map(int, sys.modules["pydantic"].VERSION.split(".")[:2])) >= (2, 11):
         return validator.validate_python(values, by_alias=False, by_name=True)
-    # An __init__ starts a validation of its own, without by_name.
+    # pydantic before 2.11 lacks `by_name`, and a custom __init__ validates without it. Pass each value under its first
+    # alias instead, which may be a nested path.
     fields = pydantic_fields(kind)
     parameters = inspect.signature(kind.__init__).parameters if has_init else {}
     aliased_fields = fields.keys() - parameters if pydantic_config(kind).get("validate_by_alias", True) else set()
     inputs: dict[Any, Any] = {}
     for name, value in values.items():
-        *parents, leaf = ((name in aliased_fields and alias_paths(fields[name])) or [[name]])[0]
+        input_paths = (name in aliased_fields and alias_paths(fields[name])) or [[name]]
+        *parents, leaf = input_paths[0]
         target = inputs
         for step in parents:
             target = target.setdefault(step, {})
         target[leaf] = value
     instance = validator.validate_python(inputs)
-    for name in values.keys() & fields.keys() - instance.model_fields_set if has_init else ():
+    unset_fields = values.keys() & fields.keys() - instance.model_fields_set if has_init else ()
+    for name in unset_fields:
         if getattr(instance, name) != values[name]:
             raise AmbiguousValue(f"{kind.__name__}.__init__ drops {name!r}; pass it on, under its alias if it has one")
     return instance

@@ -47,7 +47,7 @@ class _UnparsedValue(ValueError):
 
 
 def to_instance(kind: Any, value: Any, subject: str, pushed_as: str | None = None) -> Any:
-    """Converts a record's value. `subject` names the record in errors."""
+    """Converts a record's value to an instance of the class `kind`. `subject` names the record in errors."""
     if not isinstance(kind, type) or _fields(kind) is None:
         raise InvalidArgument(f"expected a dataclass, pydantic model, NamedTuple or TypedDict, not {short_repr(kind)}")
     if pushed_as not in (None, "object", "dict"):
@@ -67,6 +67,7 @@ def to_instance(kind: Any, value: Any, subject: str, pushed_as: str | None = Non
 
 @functools.lru_cache(256)
 def _fields(kind: Any) -> Mapping[str, _Field] | None:
+    """Returns the fields of a pydantic model, dataclass, TypedDict or NamedTuple, or None for any other class."""
     if hasattr(kind, "__pydantic_validator__"):
         return {name: _pydantic_field(info) for name, info in pydantic_fields(kind).items()}
     if not (dataclasses.is_dataclass(kind) or typing.is_typeddict(kind) or hasattr(kind, "_field_defaults")):
@@ -81,6 +82,7 @@ def _fields(kind: Any) -> Mapping[str, _Field] | None:
         return {name: _Field(hint, name in kind.__optional_keys__) for name, hint in hints.items()}
     if not dataclasses.is_dataclass(kind):
         return {name: _Field(hints.get(name, Any), name in kind._field_defaults) for name in kind._fields}
+    # A field is required if it has neither a default nor a default factory, and __init__ takes it.
     no_default = (dataclasses.MISSING, dataclasses.MISSING, True)
     return {
         field.name: _Field(hints[field.name], (field.default, field.default_factory, field.init) != no_default)
@@ -116,7 +118,8 @@ def _discriminator(metadata: Any) -> Any:
 def _convert_value(kind: Any, value: Any, exact: bool = False) -> Any:
     """Converts a stored value to the annotated type `kind`.
 
-    With `exact`, which tells the members of a union apart, also refuses values that `kind` could not have stored.
+    With `exact`, it also refuses a value that could not have come from an instance of `kind`. This tells the members of
+    a union apart.
     """
     if value is None:
         if exact and not _allows_none(kind):
@@ -127,7 +130,7 @@ def _convert_value(kind: Any, value: Any, exact: bool = False) -> Any:
     if type(value) is kind and kind in _SCALARS:
         return value
     if kind is Any or kind is object or kind is getattr(sys.modules.get("pydantic.types"), "JsonValue", Any):
-        # Arrow gives tuples only for the entries of a map.
+        # The annotation allows any type, so use the value's own. Arrow gives tuples only for the entries of a map.
         is_map = isinstance(value, dict) or (isinstance(value, list) and value and isinstance(value[0], tuple))
         kind = dict if is_map else type(value)
     origin = typing.get_origin(kind) or kind
@@ -181,6 +184,10 @@ def _tagged_member(kind: Any, metadata: Sequence[Any], value: Any) -> Any:
 
 
 def _convert_union(members: Sequence[Any], value: Any, exact: bool) -> Any:
+    """Converts a value to the first member of a union that fits, and checks that no other gives a different result.
+
+    Exact conversions are tried first. Unless `exact` is set, lenient ones follow.
+    """
     errors: list[Exception] = []
     for is_exact in [True] if exact else [True, False]:
         candidates = []
@@ -199,7 +206,11 @@ def _convert_union(members: Sequence[Any], value: Any, exact: bool) -> Any:
 
 
 def _check_unambiguous(value: Any, first_value: Any, other_value: Any) -> None:
-    """Refuses different results of a union's members, but only warns of two forms of one value."""
+    """Raises AmbiguousValue if two members of a union convert `value` to different results.
+
+    Two forms of the same text or sequence, such as a list and a tuple, cause only a warning, unless the caller has said
+    that an object was pushed. A pushed dict is never ambiguous.
+    """
     if PUSHED_AS.get() == "dict" or snapshot([first_value]) == snapshot([other_value]):
         return
     kinds = type(first_value), type(other_value)
@@ -215,6 +226,7 @@ def _check_unambiguous(value: Any, first_value: Any, other_value: Any) -> None:
 
 
 def _convert_collection(origin: type, arguments: Sequence[Any], value: Any, exact: bool) -> Any:
+    """Converts a stored list, map or struct to the collection class `origin`, with the item types in `arguments`."""
     if issubclass(origin, Mapping):
         key_type, item_type = arguments if len(arguments) == 2 else (Any, Any)
         pairs = value.items() if isinstance(value, dict) else value
@@ -243,7 +255,11 @@ def _allows_none(kind: Any) -> bool:
 
 
 def _field_values(kind: Any, fields: Mapping[str, _Field], row: FieldValues, exact: bool) -> FieldValues:
-    """The arguments for a class, by field name."""
+    """Converts a row to the constructor arguments of `kind`, by field name.
+
+    Each field takes the first non-null value among the columns that match its name or aliases. A null gives way to the
+    field's default, unless the field allows None. Only pydantic classes get the remaining columns.
+    """
     extra_values = {name: value for name, value in row.items() if name not in fields}
     extra_spellings = {name.lower(): name for name in extra_values}
     arguments = {}
@@ -252,6 +268,7 @@ def _field_values(kind: Any, fields: Mapping[str, _Field], row: FieldValues, exa
         candidates: list[Any] = []
         for top_name, *nested_path in ([name], *field.aliases):
             column = top_name if top_name in row else extra_spellings.get(top_name.lower())
+            # An alias may use another field's column only if this field has no candidate yet.
             if column is not None and not (candidates and column in fields):
                 extra_values.pop(column, None)
                 candidates.append(_value_at_path(row[column], nested_path))

@@ -64,7 +64,8 @@ def main(argv: Sequence[str] | None = None) -> int:
             report(error.code, message, retryable=False, details=details)
         else:
             report(error.code, message)
-        return USAGE if isinstance(error, errors.InvalidArgument) and not isinstance(error, _BAD_DATA) else ERROR
+        is_usage_error = isinstance(error, errors.InvalidArgument) and not isinstance(error, _BAD_DATA)
+        return USAGE if is_usage_error else ERROR
     except OSError as error:
         # The store raises JjqError, so this concerns the output or a file named on the command line.
         try:

@@ -105,6 +105,7 @@ def _compare_rates(
 def _measure_publish(
     store: Store, create_topic: Callable[..., Topic], bare_file: _BareFile, value: bytes, seconds: float
 ) -> Iterator[Figure]:
+    """Yield the rates of single, batched and producer pushes, each compared with synced writes to a plain file."""
     peer = "write + fdatasync of the same bytes"
     push_topic = create_topic(sync="always")
     figures = _compare_rates(lambda: push_topic.push(value), lambda: bare_file.append(value), 1, seconds)
@@ -155,7 +156,9 @@ def _measure_wakeup(store: Store, topic: Topic, value: bytes) -> Figure:
 
 
 def _measure_resume(store: Store, topic: Topic, value: bytes, seconds: float) -> Iterator[Figure]:
-    rows = min(1_000_000, max(10_000, (64 << 20) // max(1, len(value))))
+    """Yield the rates at which a backlog is read from its start, as Python records and as Arrow."""
+    rows_in_64_mib = (64 << 20) // max(1, len(value))
+    rows = min(1_000_000, max(10_000, rows_in_64_mib))
     topic.push_table(pa.table({"value": pa.array([value] * rows, pa.binary())}))
     with store.create_subscriber(topic.name) as subscriber:
 

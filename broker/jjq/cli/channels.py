@@ -74,6 +74,7 @@ def create(cli: Invocation, topic: str, name: str, start: Any, exist_ok: bool, *
 
 
 def _check_settings(channel: jjq.Channel, options: dict[str, Any]) -> None:
+    """Raise InvalidArgument if an existing channel's settings differ from the given options."""
     for name, requested_value in options.items():
         current_value = getattr(channel, name)
         if name == "ack_timeout":

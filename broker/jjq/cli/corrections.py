@@ -112,7 +112,7 @@ def overwrite(
             raise UsageError("the input has no rows, so nothing was changed; `jjq topic delete-rows` only deletes")
         stored_records = RecordScan(handle, correction.point._end_positions(), bool(handle.key))
         round_trip.check(lambda names: stored_records.read_matching(row_filter, names))
-        # The JSON reader fills in missing fields.
+        # The JSON reader fills missing fields with nulls, so a forgotten column would otherwise go unnoticed.
         if blank_columns and any(source.file_format == "json" for source in sources):
             output.warn(
                 f"the input has no value for {', '.join(map(short_repr, sorted(blank_columns)))}, so the new rows get nulls; "
@@ -124,7 +124,8 @@ def overwrite(
         open_sources(files, reading, notifier(as_json=cli.json)) as sources,
     ):
         row_filter = EVERY_ROW if where is None else correction.parse(where, for_new_rows=True)
-        handle = correction.topic.pinned()  # a load of other rows may replace it
+        # Pin the topic, because a concurrent overwrite of other rows may replace it.
+        handle = correction.topic.pinned()
         if not yes:
             count = _count_matches(cli, correction, row_filter)
             only_appends = bool(handle.key) or (where is not None and not count)

@@ -126,6 +126,10 @@ def check(
 def _run(
     location: str, store: Store, topic: Topic, report: CheckReport, seconds: float, rng: random.Random | None
 ) -> None:
+    """Run the workers for `seconds`, let the consumers catch up, and add the results to `report`.
+
+    `rng` chooses which worker to kill and when. If it is None, no worker is killed.
+    """
     producers = [_Producer(location, topic.name, partition) for partition in range(report.producers)]
     consumers = []
     for number in range(report.consumers):
@@ -212,6 +216,7 @@ class _Worker(abc.ABC):
         """Handle one report."""
 
     def _run(self) -> None:
+        """Run the worker's process and handle its reports. Restart it after each kill, until it is stopped or fails."""
         while True:
             with self._mutex:
                 if self._stopping:
@@ -230,6 +235,7 @@ class _Worker(abc.ABC):
                     self.running = True
                 stderr = process.stderr.read().decode(errors="replace").strip()
             self.running = False
+            # A killed process has a negative return code. Workers never exit by themselves.
             if process.returncode >= 0:
                 self._errors.append(f"{self.name} exited unexpectedly: {stderr[-2000:] or process.returncode}")
                 self.failed = True
@@ -309,7 +315,11 @@ def work() -> None:
 
 
 def _push_forever(store: Store, task: Mapping[str, Any]) -> Iterator[int | None]:
-    """Push forever, yielding the number of acknowledged records."""
+    """Push forever, yielding the number of acknowledged records.
+
+    An odd partition uses an exactly-once writer, and resumes at its first unacknowledged batch. An even partition uses
+    plain pushes, and resumes at the end of the log.
+    """
     topic = store.topic(task["topic"])
     partition = task["partition"]
     if partition % 2:

@@ -49,8 +49,9 @@ def export_delta(cli: Invocation, topic: str, location: str, *, follow: bool, **
 
     `options` are those of `Store.follow_delta`. With `follow`, SIGTERM is the normal way to stop.
     """
+    normal_stops = [Terminated] * follow
     with (
-        contextlib.suppress(*[Terminated] * follow),
+        contextlib.suppress(*normal_stops),
         interrupt_on_sigterm(),
         warnings_to(notifier(as_json=cli.json)),
         cli.open(wait_s=None if follow else 0) as store,

@@ -273,7 +273,8 @@ class _CsvEncoder:
 
         columns = [self._encode_column(column) for column in batch.columns]
         if len(columns) == 1 and columns[0].null_count:
-            # Most readers skip a blank line, but in a text column only that can tell null from empty text.
+            # With one column, a null gives a blank line, which most readers skip, so write empty text instead. With
+            # --raw, a text column keeps the blank lines, because nothing else tells a null from empty text.
             is_text = batch.schema.types[0] in (pa.string(), pa.binary())
             if not (is_text and self._raw):
                 self.emptied_nulls += columns[0].null_count if is_text else 0
@@ -284,6 +285,9 @@ class _CsvEncoder:
         return bytes(buffer.getvalue())
 
     def _encode_column(self, column: pa.Array) -> pa.Array:
+        """Convert a column to a type that CSV can hold. Without --raw, text that looks like a formula gets a leading
+        '.
+        """
         column_type = column.type
         if pa.types.is_duration(column_type):
             return column.cast(pa.int64())

@@ -110,6 +110,7 @@ def warnings_to(notify: Notify) -> Iterator[None]:
 def open_sources(
     paths: Sequence[Path | str], reading: loading.ReadOptions, notify: Notify
 ) -> Iterator[list[InputSource]]:
+    """Yield an open source for each input file in `paths`, which may name files, directories or Delta tables."""
     if reading.no_header and reading.header_line:
         raise UsageError("--no-header and --header-line cannot be used together; use --skip-rows")
     if reading.keep_empty_rows and reading.skip_empty_rows:

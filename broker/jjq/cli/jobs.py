@@ -103,7 +103,8 @@ def job(cli: Invocation, path: bool, name: str, arguments: Sequence[str]) -> int
     user_arguments = os.environ.get("PYSPARK_SUBMIT_ARGS", "").strip().removesuffix("pyspark-shell")
     variables = {"PYSPARK_SUBMIT_ARGS": f"{defaults} {user_arguments} pyspark-shell"}
     if not any(argument.partition("=")[0] in ("--store", "--help", "-h") for argument in arguments):
-        variables["JJQ_STORE"] = str(cli.store_path())  # an argument would expose a password
+        # Pass the store in the environment, because a command line would expose the password in its URL.
+        variables["JJQ_STORE"] = str(cli.store_path())
     return _exec_python(cli, [str(_script_path(name)), *arguments], **variables)
 
 

@@ -142,7 +142,10 @@ def maintain(cli: Invocation, grace: int | None, follow: bool, metrics_port: int
 
 
 def _maintain_fully(store: Store, progress: Progress | None, grace_us: int) -> MaintenanceReport:
-    """Run maintenance, and repeat it while work is left to another process, which would not apply this grace period."""
+    """Run maintenance with a grace period, and repeat it while another process is busy with part of the work.
+
+    That process would not apply this grace period. The returned report has the summed counters of all runs.
+    """
     report = store.maintain(progress, grace_us=grace_us)
     deadline = time.monotonic() + _BUSY_WAIT_S
     while report.busy and not report.errors and time.monotonic() < deadline:

@@ -122,6 +122,7 @@ def _split_arguments(context: click.Context, args: list[str]) -> tuple[list[str]
             positionals += [word] if context.allow_interspersed_args else [word, *words]
         elif word[:2] in value_options and word[2:3] == "=":
             options += [word[:2], word[3:]]
+        # This matches an option that takes a value, also at the end of combined short flags such as `-fn`.
         elif "-" + word[1:].lstrip(short_flags) in value_options:
             value = next(words, None)
             if value is None or is_option(value):
@@ -148,6 +149,7 @@ class Command(click.Command):
         options, ctx.obj.positionals = _split_arguments(ctx, args)
         if extra_words := super().parse_args(ctx, [*options, "--", *ctx.obj.positionals]):
             hint = location_hint(*ctx.obj.positionals) or f"; usage: {synopsis(ctx)}"
+            # An unquoted time such as `--start -10 minutes` leaves its unit as an extra word.
             previous_word = args[args.index(extra_words[0]) - 1].rpartition("=")[2]
             if is_time_unit(extra_words[0]) and previous_word[-1:].isdigit():
                 hint = f"; quote a time that contains a space: '{previous_word} {extra_words[0]}'"

@@ -112,7 +112,8 @@ def push(
         raise UsageError("--delete needs an existing topic; omit --create")
     notify = notifier(as_json=cli.json)
     with interrupt_on_sigterm(), cli.open(create=create, maintenance=True) as store:
-        target = _find_topic(store, topic, files, create=create)  # before the files, in case the two were swapped
+        # Look up the topic before opening the files, to give a useful error if the two arguments were swapped.
+        target = _find_topic(store, topic, files, create=create)
         with open_sources(files, reading, notify) as sources:
             conventions = Conventions(sources)
             creation: dict[str, Any] = {"created": target is None} if create else {}
@@ -133,7 +134,8 @@ def push(
             for source in sources:
                 source.options = replace(reading, max_record_bytes=target.config.max_record_bytes)
                 if create and target.schema is not None:
-                    source.detect_format()  # as in the run that created the topic
+                    # Detect the format as the run that created the topic did, so that a repeat reads the same way.
+                    source.detect_format()
             # The bar would overwrite input that is being typed.
             is_interactive = os.isatty(0) and any(source.input_file.path is None for source in sources)
             with progress_bar(f"push {target.name}", quiet=cli.json or is_interactive) as report:
@@ -164,6 +166,10 @@ def _create_topic(
     notify: Notify,
     metadata: dict[str, Any],
 ) -> jjq.Topic:
+    """Create the topic for `--create`, with a schema that is inferred from the input and `columns`.
+
+    `metadata` has the command's options, of which `key` and `timestamp` must name columns of that schema.
+    """
     sources = conventions.sources
     timestamps = "broker" if metadata["timestamp"] is None else "producer"
     if sources[0].options.from_export:
@@ -186,6 +192,7 @@ def _find_topic(store: jjq.Store, name: str, files: Sequence[Path | str], *, cre
     try:
         return store.topic(name)
     except (jjq.InvalidName, jjq.TopicNotFound) as error:
+        # The topic and a file were probably swapped if the topic's name is a file, and the files are missing.
         are_swapped = os.path.isfile(name) and not (
             files and all(str(file) == "-" or os.path.exists(file) for file in files)
         )
@@ -263,7 +270,7 @@ class TopicLoad:
             self.finished_bytes += source.consumed_bytes
 
     def _replacing_key(self, table: pa.Table, key: str | None) -> list[str]:
-        """Return the key's columns if a later row replaces an earlier one with the same key."""
+        """Return the key columns by which a later row replaces an earlier one, or none if row order does not matter."""
         config = self.topic.config
         if self.delete or config.sequence_by:
             return []
@@ -295,12 +302,16 @@ class TopicLoad:
         key = self.topic.key
         if not key:
             return schema
-        # This format is never guessed, because a CSV header would be taken for a key.
+        # Lines are read as keys only with an explicit --format lines. A guess could take a CSV header for a key.
         if self.delete and source.options.file_format == "lines":
             return self.topic.select(key)
         return without_deleted(schema) if source.options.no_header or source.detect_format() == "lines" else schema
 
     def _to_deletes(self, table: pa.Table, key: str | None) -> tuple[pa.Table, str | None]:
+        """Turn rows into deletes of their keys, and return them with the name of their key column.
+
+        A keyed topic's rows get `_deleted`. Without a schema, each record gets a null value.
+        """
         if self.topic.key:
             return table.select(without_deleted(table.schema).names).append_column(
                 DELETED, pa.repeat(True, len(table))
@@ -345,7 +356,8 @@ class TopicLoad:
             )
             raise
         except JjqError as error:
-            error.details.pop("unwritten", None)  # indexes into one batch, not into the input
+            # Drop `unwritten`, whose indexes refer to one batch and would mislead about the whole input.
+            error.details.pop("unwritten", None)
             error.details["files"] = self.files
             if not error.outcome:
                 error.message += self._progress_by_file() if self.records else "; nothing was written"

@@ -38,7 +38,8 @@ def pop(cli: Invocation, subscriber: str, count: int, timeout: float | None, lay
     with cli.open(wait_s=timeout) as store, store.subscriber(subscriber) as handle:
         records = itertools.islice(iter(lambda: handle.pop(timeout=timeout), None), min(count, sys.maxsize))
         for record in records:
-            # Flush after each record only if the next pop can block.
+            # With --timeout 0, print all remaining records in one call. Otherwise flush each record, because the next
+            # pop can block.
             print_records(itertools.chain([record], records) if timeout == 0 else [record])
             code = OK
     return code

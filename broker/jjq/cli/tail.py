@@ -150,7 +150,7 @@ def _read_chunks(query: _TailQuery, store: jjq.Store, topic: jjq.Topic) -> Itera
 
 
 def _last_offsets(offset_ranges: list[OffsetInterval], count: int) -> list[OffsetInterval]:
-    """Return the last `count` offsets of ordered ranges."""
+    """Return the ranges that cover the last `count` offsets of the ordered `offset_ranges`."""
     last_ranges: list[OffsetInterval] = []
     for start, end in reversed(offset_ranges):
         first_offset = max(start, end - count)
@@ -170,6 +170,7 @@ def _read_range(
     end: int,
     on_data_loss: str,
 ) -> Iterator[Record]:
+    """Yield a partition's records in `[start, end)`. Unless loss is skipped, it is raised after the earlier records."""
     read = functools.partial(store.read_slices, columns=topic._with_deleted(columns), metadata=METADATA)
     loss_error = None
     if on_data_loss == "error":

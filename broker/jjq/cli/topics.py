@@ -297,7 +297,8 @@ def empty(cli: Invocation, topic: str, yes: bool) -> None:
 def trim(cli: Invocation, topic: str, before: Any, yes: bool) -> None:
     with cli.open() as store:
         handle = store.topic(topic)
-        offsets = handle.resolve(before)  # once, so that records written during the question are kept
+        # Resolve the position only once, so that records written during the confirmation prompt are kept.
+        offsets = handle.resolve(before)
         records = sum(max(offsets.get(bounds.partition, 0) - bounds.start, 0) for bounds in handle.offsets())
         confirm(yes, f"This discards {output.count(records, 'record')} of topic {handle.name}.")
         start_offsets = handle.trim(offsets)
@@ -322,6 +323,7 @@ def delete(cli: Invocation, topic: str, yes: bool) -> None:
     """Delete a topic with its records, subscribers and channels."""
     with cli.open() as store:
         handle = store.topic(topic)
+        # The count is None if the topic is damaged, which must not prevent its deletion.
         records = next(iter(describe_existing([handle], lambda target: target.describe()["records"], [])), None)
         consumers = _list_consumers(store, topic)
         contents = (
@@ -478,7 +480,8 @@ def _format_retention(config: dict[str, Any]) -> str:
         limits.append(f"{output.count(config['retention_segments'], 'segment')} per partition")
     waits = config["retention_waits"]
     wait_clause = f", and until read by {'all' if waits is True else ', '.join(waits)}" if waits and limits else ""
-    return " or ".join(limits) + wait_clause or "forever"
+    description = " or ".join(limits) + wait_clause
+    return description or "forever"
 
 
 def _local_retention(config: dict[str, Any]) -> dict[str, str]:

@@ -34,6 +34,7 @@ def synopsis(context: click.Context) -> str:
 
 
 def _option_hint(context: click.Context, typed_name: str) -> str:
+    """Return a suggestion to append to the error about an unknown option, or an empty string."""
     names = [name for param in context.command.get_params(context) for name in (*param.opts, *param.secondary_opts)]
     matches = find_likely_names(typed_name, names)
     if matches and not matches[0].startswith("-"):
@@ -53,7 +54,7 @@ def command_hint(group: click.Group, typed_name: str) -> str:
     nested_commands = []
     for name, command in group.commands.items():
         nested_commands += [(name, verb) for verb in getattr(command, "commands", ())]
-    # A similar command in this group gives way only to an exact match in a nested one.
+    # If this group has a similar command, suggest a nested command only for an exact match.
     verbs = [typed_name] if hint else find_likely_names(typed_name, [verb for _, verb in nested_commands])
     matches = [f"{name} {verb}" for name, verb in nested_commands if verb in verbs]
     if matches:

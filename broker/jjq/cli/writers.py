@@ -140,7 +140,9 @@ def reset(cli: Invocation, writer: str, yes: bool) -> None:
 
 
 def _find_id(name: str, writers: Sequence[WriterInfo], jobs: Sequence[JobStats]) -> str:
-    """Return the ID of the only writer or job with this ID or name. A listed job goes before a retired one."""
+    """Return the ID of the only writer or job with this ID or name. Retired jobs count only if no listed job
+    matches.
+    """
     ids = {writer.id for writer in writers} | {job["id"] for job in jobs}
     if name in ids:
         return name

@@ -69,7 +69,7 @@ class Address:
 
 
 def broker_error_of(error: Exception) -> JjqError | None:
-    """The error that the broker sent, or None for a connection failure."""
+    """Returns the jjq error that the broker sent inside a Flight error, or None for a connection failure."""
     reply = getattr(error, "extra_info", None)
     if reply:
         try:
@@ -122,7 +122,7 @@ def setting_hint(error: Exception, address: Address) -> str:
 def probe_tls(error: Exception, address: Address) -> str:
     """Returns advice if the server expects TLS, or else an empty string.
 
-    Only a handshake can tell, because such a server closes plain connections silently.
+    This tries a TLS handshake, because a TLS server closes plain connections without giving a reason.
     """
     if address.tls or "refused" in str(error):
         return ""
@@ -151,6 +151,7 @@ def client_options(
     cert: str | os.PathLike[str] | None,
     key: str | os.PathLike[str] | None,
 ) -> dict[str, Any]:
+    """Returns the arguments of a Flight client: gRPC settings, and the contents of the given PEM files."""
     options: dict[str, Any] = {
         "generic_options": [
             # Do not share a broken connection with the next client.
@@ -164,7 +165,8 @@ def client_options(
             ("grpc.min_reconnect_backoff_ms", 5_000),  # the connect timeout; 20 s by default
         ]
     }
-    if (ca is not None or cert is not None or key is not None) and not address.tls:
+    has_tls_files = ca is not None or cert is not None or key is not None
+    if has_tls_files and not address.tls:
         raise InvalidArgument(f"certificates require a TLS address: jjq+tls://{address.host}:{address.port}")
     if (cert is None) != (key is None):
         raise InvalidArgument("tls_cert and tls_key must be given together")

@@ -129,6 +129,7 @@ class Client(Backend):
         return self._topic(self._name_action("draft_topic", name=name, mode=mode, **args))
 
     def swap_topic(self, name: str, expected: TopicOffsets | None, batch: CommitRequest) -> Topic:
+        """Gives the draft `name` its visible name. `batch` has the writer and staged files to commit with the swap."""
         args: dict[str, Any] = dict(zip(("writer_id", "batch_id", "query_id"), batch.writer or (), strict=False))
         if batch.writer is not None:
             args["writer_id"] = self._session.writer_name(batch.writer[0])
@@ -151,6 +152,7 @@ class Client(Backend):
         contents: Sequence[StagedFile | Slice],
         source_end_offsets: Mapping[str, int] | None = None,
     ) -> None:
+        """Commits staged files, and slices of the source topic, to a draft."""
         packed_contents = [
             [content.partition, content.start, content.end, content.lineage]
             if isinstance(content, Slice)
@@ -175,7 +177,7 @@ class Client(Backend):
         return self._session.max_value_bytes
 
     def redact(self, name: str, where: str, columns: list[str] | None, only_count: bool) -> Iterator[RedactionStep]:
-        """Runs the steps on the broker. If the broker restarts, the redaction starts again and still finishes."""
+        """Yields the steps of a redaction that the broker runs. After a broker restart, the redaction starts again."""
         require(self.features().redacts, "redact")
         handle = next(self._session.handle_numbers)
         step = RedactionStep()
@@ -235,6 +237,7 @@ class Client(Backend):
         columns: Sequence[str] | None,
         new_partitions: bool,
     ) -> Iterator[list[Record]]:
+        """Yields lists of a topic's records from `start_positions`, and waits for new records indefinitely."""
         handle = next(self._session.handle_numbers)
         positions = [[partition, *position] for partition, position in start_positions.items()]
         column_names = None if columns is None else list(columns)

@@ -74,7 +74,9 @@ class BrokerLink(flight.FlightClient):  # type: ignore[misc] # pyarrow has no ty
         """Opens another connection to the broker that has this link's session. Returns this link if that fails."""
         if time.monotonic() >= self._no_spare_until:
             with contextlib.suppress(flight.FlightError, pa.ArrowException, OSError):
-                broker, is_bound, _ = self.session.partition(":")  # only in a cluster
+                # Only in a cluster does a session ID have the form "broker:random".
+                broker, is_bound, _ = self.session.partition(":")
+                # A load balancer may connect to another broker, so try several times.
                 for spare in (BrokerLink(self.address, self._options) for _ in range(_SPARE_ATTEMPTS)):
                     if not is_bound or spare.action("hello", {"args": {}}, options)["broker"] == broker:
                         self._spares.append(spare)
@@ -115,7 +117,10 @@ class KnownBrokers:
         self.update_cluster(address, hello)
 
     def update_cluster(self, source: Address, reply: dict[str, Any]) -> bool:
-        """Takes the broker list from a reply. Returns False if it is empty, as its sender has lost the database."""
+        """Updates the known brokers from a reply of the broker at `source`.
+
+        Returns False if the reply's list of brokers is empty, which means that its sender has lost the database.
+        """
         addresses = {}
         for url in reply.get("cluster", ()):
             with contextlib.suppress(InvalidArgument):
@@ -129,9 +134,10 @@ class KnownBrokers:
         return reply.get("cluster") != []
 
     def connect(self, options: flight.FlightCallOptions) -> tuple[BrokerLink, str | None]:
-        """Returns a link, and the broker's ID if it was asked. Raises a Flight error if no broker is usable.
+        """Returns a link to a usable broker and that broker's ID. Raises a Flight error if no broker is usable.
 
-        The current broker comes first, because it may still have the session. The others share the load at random.
+        The ID is None on the first connection and outside a cluster. The current broker is tried first, because it may
+        still have the session. The other brokers are tried in random order, to share the load.
         """
         if self._current_address is not None and not self.clustered:
             return self.create_link(self._current_address), None
@@ -143,7 +149,8 @@ class KnownBrokers:
             try:
                 hello = link.action("hello", {"args": {}}, options)
             except (flight.FlightError, pa.ArrowException, OSError) as error:
-                failure = failure if broker_error_of(failure) else error  # a refused token says more than a dead broker
+                # Keep an error that a broker sent, such as a refused token, in preference to a connection failure.
+                failure = failure if broker_error_of(failure) else error
                 continue
             if self._store_id is None and self.update_cluster(address, hello):
                 return link, None

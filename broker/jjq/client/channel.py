@@ -66,7 +66,9 @@ class RemoteChannel(RemoteHandle, Channel):
     async def _areceive(self, max_records: int, seconds: float | None, max_bytes: int) -> list[Delivery]:
         """Waits for deliveries without blocking the event loop.
 
-        Records that a blocked loop does not collect are released before they time out, and the call asks again.
+        A thread fetches the records. If the event loop is too busy to collect them, they are reclaimed (released to the
+        channel) before they time out, and this call asks again. A miss is a reclaim during which no other coroutine
+        collected records of the channel. After `_MAX_MISSES` misses in a row, the call keeps its records.
         """
         misses = 0
         waits = self._session.connection.waits(seconds, in_thread=True)
@@ -80,16 +82,22 @@ class RemoteChannel(RemoteHandle, Channel):
                 self._collections.count += 1
                 return deliveries
             is_reclaimed = self._reclaims != reclaims
-            misses = misses + 1 if is_reclaimed and self._collections.count == collections else 0
+            is_miss = is_reclaimed and self._collections.count == collections
+            misses = misses + 1 if is_miss else 0
             wait = next(waits, 0.0 if is_reclaimed else None)
         return []
 
     async def _await_fetch(
         self, max_records: int, wait: float, max_bytes: int, *, keeps_uncollected: bool
     ) -> list[Delivery]:
+        """Runs one receive request in a thread, and returns its deliveries.
+
+        Unless `keeps_uncollected` is set, deliveries that this coroutine does not collect in time are released.
+        """
         fetch = functools.partial(self._fetch, max_records, max_bytes=max_bytes)
         collected = threading.Event()
         deadline = time.monotonic() + wait
+        # A running request whose event is set was cancelled. Limit such requests, because each occupies threads.
         while wait and sum(request.is_set() for request in self._requests.copy()) >= _MAX_CANCELLED:
             await asyncio.sleep(min(wait, 0.02))
             wait = max(0.0, deadline - time.monotonic())
@@ -97,7 +105,8 @@ class RemoteChannel(RemoteHandle, Channel):
         def request() -> None:
             self._requests.add(collected)
             try:
-                with self._reclaim_lock:  # or this request could miss the released records
+                # Wait for a running reclaim to finish, so that this request can receive the released records.
+                with self._reclaim_lock:
                     pass
                 fetch(wait)
             finally:
@@ -139,7 +148,7 @@ class RemoteChannel(RemoteHandle, Channel):
             self._busy_threads.discard(threading.get_ident())
 
     def _fetch(self, max_records: int, wait: float, max_bytes: int) -> None:
-        """Fills an empty buffer, first with the replies that earlier calls missed."""
+        """Receives deliveries into the prefetch buffer if it is empty. Replies that earlier calls lost come first."""
         limit = {} if max_bytes == TAKE_BYTES else {"max_bytes": max_bytes}  # older brokers reject the argument
         with self._marking_thread_busy():
             if self._closing:
@@ -153,7 +162,8 @@ class RemoteChannel(RemoteHandle, Channel):
             try:
                 self._take("receive", wait, self._buffer_reply, max_records=max_records, **limit, **isolation)
             except InvalidArgument:
-                if not isolation or self._session.current_features().releases:  # else an older broker has taken over
+                # Ignore the error only if an older broker, which rejects `suspect_beside`, has taken over.
+                if not isolation or self._session.current_features().releases:
                     raise
 
     def _interrupt(self) -> None:
@@ -179,7 +189,10 @@ class RemoteChannel(RemoteHandle, Channel):
             super().close()
 
     def _end_receives(self) -> None:
-        """Releases the deliveries that are still on their way, because the broker's `close` would count an attempt."""
+        """Interrupts other threads' receives, and releases the deliveries that no caller has seen.
+
+        Closing the handle on the broker would otherwise count an attempt for each of those deliveries.
+        """
         deadline = time.monotonic() + _CLOSING_S
         pause = 0.002
         self._session.check_open()
@@ -191,6 +204,7 @@ class RemoteChannel(RemoteHandle, Channel):
         self._return_ahead()
 
     def _buffer_reply(self, reply: dict[str, Any]) -> None:
+        """Adds the deliveries in the reply of a receive to the prefetch buffer."""
         self._consumer_id = str(self._handle)
         records = wire.unpack_records(reply["records"])
         if (timeout_us := reply.get("ack_timeout_us")) not in (None, self.row.ack_timeout_us):
@@ -204,6 +218,9 @@ class RemoteChannel(RemoteHandle, Channel):
             self._prefetched_deliveries.extend(deliveries)
 
     def _settle(self, deliveries: list[Delivery], outcome: str, **options: Any) -> None:
+        """Sends an outcome for the deliveries to the broker, and records on each whether it was settled or had
+        expired.
+        """
         if outcome in ("released", "rejected"):
             require(self._session.current_features().releases, "release or reject a delivery")
         if outcome == "released" and all(delivery._is_started for delivery in deliveries):
@@ -218,6 +235,7 @@ class RemoteChannel(RemoteHandle, Channel):
                 )
             )
             for delivery in received_deliveries:
+                # A touched delivery stays unsettled.
                 delivery._settled = (
                     "expired" if delivery._lease in expired_leases else None if outcome == "touched" else outcome
                 )

@@ -80,7 +80,11 @@ class _RequestNumber:
         )
 
     def retry_fields(self, client: BrokerLink, repeated: bool) -> dict[str, Any]:
-        """The retry fields of one attempt. An empty `broker` says that earlier attempts went to another session."""
+        """Returns the fields by which the broker recognises a retry of this request.
+
+        `repeated` means that an earlier attempt may have run. The field `broker` names the broker of that attempt, and
+        is empty if the attempt went to another session.
+        """
         if self._first_attempt is None or not repeated:
             self._first_attempt = client.session, self._connection.broker
         session, broker = self._first_attempt
@@ -172,7 +176,7 @@ class Connection:
         return self.call_with_retries(lambda client, _: client.action(name, {"args": args}, self.options(answer_s)))
 
     def ask_on_stream(self, name: str, /, *, answer_s: float = ANSWER_S, **args: Any) -> Any:
-        """Like `ask`, for a frequent action. It uses a consumer's stream if the broker offers one."""
+        """Runs a frequent read-only action, on a consumer's stream if the broker offers one."""
 
         def send(client: BrokerLink, _: bool) -> Any:
             reply = self._streams.send(client, name, {"args": args}, answer_s)
@@ -195,8 +199,8 @@ class Connection:
     ) -> Any:
         """Runs an action that the broker deduplicates within this session. It may wait `wait_s` seconds for records.
 
-        A restarted broker cannot deduplicate a resent action. It runs it again or, with `once`, raises
-        BrokerUnavailable. `envelope` has fields that an older broker may ignore.
+        A restarted broker cannot deduplicate a resent action, and runs it again. With `once`, BrokerUnavailable is
+        raised instead. `envelope` has extra request fields, which an older broker may ignore.
         """
         with self.next_request_number() as number:
             body = {"args": args, "once": once, **(envelope or {})}
@@ -210,9 +214,10 @@ class Connection:
         store_reply: Callable[[Any], object],
         lost_replies: list[LostReply],
     ) -> None:
-        """Like `act`, for an action that removes something from the broker. Its reply is passed to `store_reply`.
+        """Runs a deduplicated action that consumes records on the broker, and passes its reply to `store_reply`.
 
-        If the call fails before that, the request joins `lost_replies`, and the next call fetches its reply instead.
+        If the call fails before the reply is stored, the request joins `lost_replies`. The next call then fetches that
+        reply instead of consuming more.
         """
         with self.next_request_number() as number:
             with self._mutex:
@@ -221,8 +226,9 @@ class Connection:
                 answer_s = wait_s + _MARGIN_S if wait_s else ANSWER_S
                 store_reply(self._send(name, {"args": args}, number, request.number, answer_s))
             except BaseException as error:
-                # An older broker drops the reply, and then rejects its number as invalid.
-                if not (isinstance(error, JjqError) and (error._settled or isinstance(error, InvalidArgument))):
+                # An older broker drops a lost reply, and then answers its request number with InvalidArgument.
+                is_final_error = isinstance(error, JjqError) and (error._settled or isinstance(error, InvalidArgument))
+                if not is_final_error:
                     with self._mutex:
                         self._lost_replies[request.number] = request
                         lost_replies.append(request)
@@ -231,6 +237,7 @@ class Connection:
                 self._lost_replies.pop(request.number, None)
 
     def _send(self, name: str, body: dict[str, Any], number: _RequestNumber, request: int, answer_s: float) -> Any:
+        """Sends an action with retries, and returns its reply. `request` is `number.id`, or a lost reply's number."""
         if len(waiting_numbers := list(self._unanswered_numbers)) <= _MAX_WAITING_NUMBERS:
             body["waiting"] = waiting_numbers  # lets the broker drop other saved replies during a long wait
 
@@ -307,6 +314,7 @@ class Connection:
                 return answer
             except (flight.FlightError, pa.ArrowException, OSError) as error:
                 broker_error = broker_error_of(error)
+                # If the client has failed over and retired this attempt's session, the request is resent.
                 is_retired = (
                     isinstance(broker_error, StoreClosed) and client is not None and client.session != self.session
                 )
@@ -364,7 +372,7 @@ class Connection:
             self._closed.wait(pause)
 
     def _check_open_after(self, *, sent: bool) -> None:
-        """Like `check_open`. With `sent`, a write is still unanswered, so the error reports an unknown outcome."""
+        """Raises if the connection is closed. With `sent`, a write is unanswered, so its outcome is unknown."""
         try:
             self.check_open()
         except StoreClosed as error:
@@ -378,6 +386,7 @@ class Connection:
         return self.brokers.clustered and isinstance(error, StoreError) and is_temporary
 
     def _get_link(self) -> BrokerLink:
+        """Returns the current link, connecting first if there is none. Only one thread connects at a time."""
         self.check_open()
         if (client := self._link) is not None:
             return client
@@ -405,15 +414,20 @@ class Connection:
         return self.call_with_retries(hello)
 
     def _switch_to(self, client: BrokerLink, broker: str | None) -> BrokerLink:
-        """Switches to a client. Each change of broker starts a session, because an earlier one has stale positions."""
+        """Makes `client` the current link, and returns it.
+
+        Each change of broker starts a new session, because an earlier session on that broker has stale positions.
+        """
         if self.brokers.clustered and broker is not None and not self.session.startswith(broker):
-            if ":" in self.session:
+            had_cluster_session = ":" in self.session
+            if had_cluster_session:
                 log.info("failing over from %s to %s", self.address, client.address)
                 self.failed_over_at = time.monotonic()
                 self._old_sessions = [*self._old_sessions[-7:], self.session]
             self.session = f"{broker}:{os.urandom(12).hex()}"
         client.session, self.address, self.broker = self.session, client.address, broker or self.broker
-        if self._old_sessions:  # their brokers may still run, and hold this client's subscribers and deliveries
+        # The previous brokers may still run, and hold this client's subscribers and deliveries.
+        if self._old_sessions:
             self._send_once(client, "retire_sessions", {"sessions": self._old_sessions})
         self._link = client
         return client
@@ -456,6 +470,7 @@ class Connection:
         ).start()
 
     def ping(self) -> None:
+        """Runs the idle callbacks and pings the broker. Drops the link if the broker or its database is unreachable."""
         for callback in self.idle_callbacks:
             callback()
         client = None
@@ -561,6 +576,7 @@ register_at_fork(after_in_child=_after_fork_in_child)
 
 
 def _keep_alive(reference: weakref.ref[Connection], closed: threading.Event) -> None:
+    """Runs the heartbeat thread until the connection is closed or garbage-collected."""
     due_at = time.monotonic() + _PING_S
     while not closed.wait(0.5):
         connection = reference()

@@ -63,11 +63,12 @@ class _ConsumerStream:
             return _REFUSED
 
     def expire(self) -> None:
-        """Closes the stream if it is idle, or fails its request if that is overdue."""
+        """Closes the stream if it is idle. If the stream is busy with an overdue request, cancels that request."""
         try:
             self._idle_streams.remove(self)
         except ValueError:
-            if time.monotonic() >= self.due_at + _IDLE_S:  # otherwise, a request may just have taken the idle stream
+            # Allow a margin, because a request may just have taken the idle stream without updating `due_at` yet.
+            if time.monotonic() >= self.due_at + _IDLE_S:
                 self.has_timed_out = True
                 for _, reader in self._call:
                     reader.cancel()
@@ -95,7 +96,10 @@ class ConsumerStreams:
         self.is_offered = False  # by the broker's last reply to `hello` or `ping`
 
     def send(self, link: BrokerLink, name: str, body: object, answer_s: float) -> bytes | None:
-        """Returns the reply, or None if the broker has declined the request. Raises the errors of a Flight action."""
+        """Sends a request on a stream and returns the encoded reply, or None if the broker has declined the request.
+
+        Failures raise the same Flight errors as an ordinary action.
+        """
         if not self.is_offered:
             return None
         message = b"%b\n%b" % (name.encode(), wire.encode(body))
@@ -105,7 +109,8 @@ class ConsumerStreams:
             reply = stream.exchange(message, self._headers)
         except _FAILURES as error:
             if "DoExchange" not in str(error) and not isinstance(error, pa.ArrowNotImplementedError):
-                raise  # otherwise, an older broker has taken over
+                raise
+            # An older broker, which has no streams, has taken over. The request counts as refused.
         finally:
             self._release(stream, is_intact=reply not in (_REFUSED, wire.STOPPING))
         match reply[:1]:

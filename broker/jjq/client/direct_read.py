@@ -95,6 +95,7 @@ class DirectReader:
             return file
         url = log_slice.cold_url if segment.key and self._bucket_is_usable() else None
         if self.files is not None:
+            # If the local file cannot be read and there is an archived copy, use the copy.
             with contextlib.suppress(*_READ_ERRORS if url else ()):
                 return self.files.open(log_slice, segment)
         if url is None:
@@ -102,7 +103,7 @@ class DirectReader:
         return ColdReader(ObjectStore(check_url(url)), segment)
 
     def matching_slices(self, slices: Sequence[Slice], probe: Probe) -> list[Slice]:
-        """Drops the batches without a match, in the files that are readable from here."""
+        """Narrows slices to the batches that match `probe`. Only files that are readable from here are probed."""
         matches = list(slices)
         open_files = dict[Segment, SealedReader]()
         if self.applies_to(slices):
@@ -142,6 +143,7 @@ class DirectReader:
 
     @contextlib.contextmanager
     def _falling_back(self) -> Iterator[None]:
+        """Logs and suppresses the errors of a direct read, so that the caller can read through the store instead."""
         try:
             yield
         except ObjectStoreUnavailable as error:

@@ -18,9 +18,10 @@ def has_greenlets() -> bool:
 
 
 def call_blocking(call: Callable[..., Result], *arguments: Any, cleanup: Callable[[], object] = lambda: None) -> Result:
-    """Makes the call, in a native thread if threads are greenlets. It must not use any lock or event of Python.
+    """Returns `call(*arguments)`. Under gevent, the call runs in a native thread so that other greenlets continue.
 
-    After any exception, `cleanup` runs under the same rule once the call has ended. A greenlet does not wait for that.
+    After any exception, `cleanup` runs once the call has ended; an interrupted greenlet does not wait for the cleanup.
+    Neither `call` nor `cleanup` may use a Python lock or event.
     """
     if not has_greenlets():
         try:

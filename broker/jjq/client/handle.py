@@ -59,10 +59,11 @@ class RemoteHandle(Handle):
             raise
 
     async def _wait_once(self, prefetch: Callable[[float], object], wait: float) -> bool:
-        """Runs one request, which waits `wait` seconds, in a thread. `prefetch` buffers its result for the next caller.
+        """Awaits `prefetch(wait)` in a thread. `prefetch` sends one request and buffers its result for the next caller.
 
-        The request of a cancelled coroutine is reused, because it may take the record that a new one would wait for.
-        The result is then False, and an empty buffer does not show that there are no records.
+        If a cancelled coroutine's request is still running, that request is awaited instead, because it may take the
+        record that a new request would wait for. Returns False in that case, in which an empty buffer does not prove
+        that there are no records.
         """
         reused_request = self._cancelled_request()
         future = reused_request or self._session.executor.submit(prefetch, wait)

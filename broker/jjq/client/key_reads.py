@@ -16,7 +16,7 @@ _ANSWER_S = 300.0  # the broker may have to read a long tail first
 
 
 def read_keys(session: ClientSession, request: KeyRead) -> list[pa.RecordBatch] | None:
-    """See `TopicLog.read_keys`."""
+    """Returns the current rows of the requested keys, or None if the caller must fall back to a table read."""
     if not session.features.lookups:
         return None
     schema = output_schema(request.user_schema, request.metadata)

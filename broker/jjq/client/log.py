@@ -126,6 +126,7 @@ class AppendStreams:
                 [batch, *(rows if rows.schema == schema else rows.cast(schema) for rows in other_batches)]
             )
         else:
+            # A single request is sent in the simpler form, with one partition and one search offset instead of lists.
             batch, metadata["partition"], metadata["since"] = (
                 compact_slice(batch),
                 metadata.pop("parts")[0][0],
@@ -139,6 +140,7 @@ class AppendStreams:
         self, topic_id: str, requests: Sequence[tuple[int, Append]], reply: dict[str, Any]
     ) -> JjqError | MorePartitions | None:
         """Copies the results in a reply to a topic's requests. Returns the reply's error, if it has one."""
+        # `_send` has already raised every error of the whole reply, except that the topic has gained partitions.
         if "error" in reply:
             return MorePartitions()
         failure = wire.unpack_error(reply["failure"]) if "failure" in reply else None
@@ -160,14 +162,18 @@ class AppendStreams:
             return self._connection.call_with_retries(act, read_only=False)
 
     def append_value(self, key: StreamKey, partition: int, request: Append) -> None:
-        """`append_batch` for one plain value. The first attempt uses the compact encoding."""
+        """Appends one plain value, and sets the request's offset and timestamp.
+
+        The first attempt uses a compact encoding. A retry is sent as an Arrow batch, with the retry fields.
+        """
         search_offset = self.min_end_offset(key[0], partition)
         partition_count = request.partition_count
         with self._connection.next_request_number() as number:
 
             def act(client: BrokerLink, repeated: bool) -> dict[str, Any]:
                 fields = number.retry_fields(client, repeated)
-                if not repeated and "lost" not in fields:  # the compact encoding has no room for it
+                # The compact encoding has no field for the numbers of lost replies.
+                if not repeated and "lost" not in fields:
                     message = wire.OneValue(
                         partition, partition_count, number.id, number.done, request.values[0], *keys_of(request)
                     )
@@ -183,6 +189,10 @@ class AppendStreams:
     def _send(
         self, client: BrokerLink, key: StreamKey, batch: pa.RecordBatch | None, metadata: bytes
     ) -> dict[str, Any]:
+        """Sends one append on an idle or new stream, and returns the reply.
+
+        `key` is the topic's ID, its schema version and, if the broker checks names, its name.
+        """
         stream = self._take_stream(client, key)
         if stream is None:
             command: dict[str, Any] = {"rows": True} if key is _ROWS_STREAM_KEY else {"append": key[0]}
@@ -194,7 +204,8 @@ class AppendStreams:
         self._return_stream(stream)
         error = reply.get("error")
         if error is not None and error["code"] != wire.MORE_PARTITIONS:
-            # Raised like the broker's other errors: `call_with_retries` knows whether an earlier reply was lost.
+            # Raise a Flight error, so that `call_with_retries` handles it. Only that method knows whether an earlier
+            # attempt's reply was lost.
             raise flight.FlightServerError(error["code"], extra_info=wire.encode(error))
         return reply
 

@@ -31,6 +31,7 @@ def push(session: ClientSession, source: objects.ObjectSource, metadata: dict[st
 def upload(session: ClientSession, source: objects.ObjectSource, metadata: dict[str, Any]) -> Any:
     """Sends an object, and returns the broker's reply."""
     connection = session.connection
+    # Each message needs one byte for its prefix.
     chunk_bytes = max(1, min(objects.CHUNK_BYTES, session.append_bytes - 1))
     with objects.open_source(source) as stream, connection.next_request_number() as number:
         seekable = stream.seekable()

@@ -51,6 +51,9 @@ class RemotePipes:
         self._connection.act("delete_pipe", once=True, name=name)
 
     def run(self, names: list[str] | None, follow: bool) -> None:
+        """Waits until the broker's running pipes have reached the current ends of their sources and finished
+        rebuilding.
+        """
         if follow:
             raise InvalidArgument("a broker runs its pipes continuously, so there is nothing to follow")
         sources_by_pipe = {pipe.name: pipe.source for pipe in self.all() if names is None or pipe.name in names}

@@ -57,6 +57,7 @@ class RemotePubSub(RemoteHandle, PubSub):
         return None if self._fetching_threads else self._request(0.0)
 
     def _request(self, wait: float) -> Message | None:
+        """Fetches the next message into the buffer, and returns it or None. Lost replies are fetched first."""
         message: Message | None = None
 
         def buffer_reply(reply: dict[str, Any]) -> None:

@@ -55,9 +55,10 @@ def send_rows(session: ClientSession, writes: Iterable[TopicAppend], resend: Res
 
 
 def _exchange(session: ClientSession, entries: dict[TopicAppend, dict[str, Any]], resend: Resend) -> bool:
-    """Sends the entries and sets their writes' results.
+    """Sends the entries in one message, and sets the results of their writes.
 
-    Returns False if the broker no longer takes rows, and nothing was written.
+    If an older broker that rejects rows has taken over and nothing was written, returns False. If an earlier attempt
+    may have been written, each write is passed to `resend` instead.
     """
     try:
         replies = session.streams.append_rows(list(entries.values()))
@@ -125,7 +126,10 @@ def _convert_value(convert: Convert | None, value: Any) -> Any:
 
 
 def _converter(kind: pa.DataType) -> Convert | None:
-    """The function that turns a checked value back into one that a push takes, wrapped as by `wire.wrap_value`."""
+    """Returns a function that converts a validated value of type `kind` back to a pushable one, or None if unneeded.
+
+    The results use the tags of `wire.wrap_value`: "$m" for a mapping and "$u" for a tuple.
+    """
     if pa.types.is_struct(kind):
         names = kind.names
         field_converters = [_converter(field.type) for field in kind]

@@ -27,8 +27,9 @@ class ClientSession:
         sent_at = now_us()
         hello = connection.greet()
         broker_us = hello.get("now_us", sent_at)  # older brokers do not say
-        # The offset is zero if the clocks may be equal.
-        self.clock_offset_us: int = broker_us - min(max(broker_us, sent_at), now_us())
+        # The broker read its clock between `sent_at` and now. A reading in that interval gives an offset of zero.
+        nearest_local_us = min(max(broker_us, sent_at), now_us())
+        self.clock_offset_us: int = broker_us - nearest_local_us
         if hello["protocol"] != wire.PROTOCOL:
             raise InvalidArgument(
                 f"the broker at {self.location} (jjq {hello['version']}) uses protocol {hello['protocol']}, not "

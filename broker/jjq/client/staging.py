@@ -115,11 +115,13 @@ class RemoteStage(Stage):
         backoff = Backoff(0.05, 2.0, jitter=True)
         while True:
             try:
+                # The deadline is set by the first failure, so only a retry replays the journal.
                 if deadline:
                     self._replay()
                 return step()
             except JjqError as error:
-                is_unreachable = isinstance(error, BrokerUnavailable) and not error._settled  # and already retried
+                # The connection has already retried an unreachable broker, so that failure is final.
+                is_unreachable = isinstance(error, BrokerUnavailable) and not error._settled
                 is_lost = connection.is_outage(error) or (error.outcome == "unknown" and not is_unreachable)
                 deadline = deadline or time.monotonic() + connection.retry_s
                 if self._journal is None or not is_lost or time.monotonic() >= deadline:
@@ -161,7 +163,8 @@ def commit(session: ClientSession, request: CommitRequest) -> Commit:
         condition["change"] = list(request.change)
     reply = session.connection.act(
         "commit",
-        once=writer_id is None and not session.connection.brokers.clustered,  # a cluster keeps receipts
+        # A commit is safe to resend if it has a writer ID, or goes to a cluster, which keeps receipts.
+        once=writer_id is None and not session.connection.brokers.clustered,
         staged=[file.to_json() for file in request.staged],
         writer_id=writer_id and session.writer_name(writer_id),
         batch_id=batch_id,
@@ -186,7 +189,10 @@ def _materialize_views(table: pa.Table) -> pa.Table:
 
 
 def _split_batch(batch: pa.RecordBatch, max_bytes: int) -> Iterator[pa.RecordBatch]:
-    """Splits a batch into slices of at most `max_bytes`, unless a large row or dictionary makes that pointless."""
+    """Splits a batch into slices of at most `max_bytes` by halving it repeatedly.
+
+    A slice stays larger if it has one row, or if halving saves little because both halves carry a large dictionary.
+    """
     half = batch.num_rows // 2
     halves = batch.slice(0, half), batch.slice(half)
     if (

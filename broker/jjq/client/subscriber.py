@@ -43,10 +43,11 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
         self._is_ahead = False
 
     def _counterpart_args(self) -> dict[str, Any]:
+        # Read these before the positions, so that a concurrent update cannot pair them with older positions.
         envelope = {
             "seeks": self._seek_count,
             "is_ahead": self._is_ahead,
-        }  # read first: the positions must not be older
+        }
         positions = [[partition, *position] for partition, position in self._fetched_positions.items()]
         return {
             "subscriber": [self.row.name, self.row.id, self.row.topic_id],
@@ -55,7 +56,11 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
         }
 
     def _act(self, name: str, wait_s: float = 0.0, **args: Any) -> Any:
-        """After a failover, waits until the previous broker's lock on the subscriber is released or expires."""
+        """Runs an action on the broker's handle.
+
+        After a failover, the previous broker may still hold this client's lock on the subscriber. The action is then
+        retried until that lock is released or expires.
+        """
         connection = self._session.connection
         started_at = time.monotonic()
         self._check_open()
@@ -80,7 +85,8 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
                 self._buffered_records = deque(
                     candidate for candidate in self._buffered_records if self._is_unpopped_locked(candidate)
                 )
-                if (position := self._fetched_positions.get(record.partition)) is not None:  # for a new broker handle
+                # Advance the fetched (offset, lineage) too, because a new broker handle would start there.
+                if (position := self._fetched_positions.get(record.partition)) is not None:
                     self._fetched_positions[record.partition] = (max(position[0], record.offset + 1), position[1])
         return record
 
@@ -127,14 +133,18 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
                 for _ in records:
                     self._take_locked()
             except BaseException:  # after an interrupt the caller gets nothing, so rewind
-                self._buffered_records.extendleft(
-                    reversed(records[: len(records) + remaining_count - len(self._buffered_records)])
-                )
+                taken_count = len(records) + remaining_count - len(self._buffered_records)
+                self._buffered_records.extendleft(reversed(records[:taken_count]))
                 self._returned_positions = saved_positions
                 raise
             return records
 
     def _take_lock(self) -> None:
+        """Prepares for polling. After fencing, discards the buffer and positions, so that polling resumes at the
+        cursor.
+
+        The broker takes the subscriber's lock itself, with the next poll.
+        """
         with self._mutex:
             self._check_open()
             if self._fenced:
@@ -171,7 +181,9 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
         return all(lag.end == self._fetched_positions.get(lag.partition, (lag.position,))[0] for lag in self.lag())
 
     def _fetch_once(self, max_records: int, wait: float, max_bytes: int = TAKE_BYTES) -> bool:
-        if self._fetch_lock.locked():  # by a cancelled fetch, which ends as soon as there is a record
+        """Tries once to fill an empty buffer, by live delivery or a poll. Returns whether there are records to take."""
+        # A cancelled fetch may still hold the lock. That fetch ends as soon as there is a record.
+        if self._fetch_lock.locked():
             deadline = time.monotonic() + wait
             if self._fetch_lock.acquire(timeout=wait):
                 self._fetch_lock.release()
@@ -209,6 +221,8 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
                     records = deque(filter(self._is_unpopped_locked, wire.unpack_records(reply["records"])))
                     seeks = reply.get("seeks")
                     live_epoch = reply.get("live")
+                    # Without records, the caller has caught up with the new positions. Otherwise the returned positions
+                    # stay, unless a seek has invalidated them.
                     returned_positions = (
                         dict(positions)
                         if not records
@@ -227,7 +241,10 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
             return bool(self._buffered_records)
 
     def _fetch_live(self, handle: int, max_records: int, wait: float, max_bytes: int) -> bool:
-        """Returns False if live delivery has ended. The broker keeps no position for it, so a failure loses nothing."""
+        """Waits for live records and buffers them. Returns False if live delivery has ended, so that the caller polls.
+
+        The broker keeps no position for live delivery, so a failed request loses no records.
+        """
         positions = [position for _, position in sorted(self._fetched_positions.items())]
         reply = self._session.connection.grant_credit(
             [handle, self._live_epoch, max_records, max_bytes, wait, positions], wait
@@ -247,6 +264,7 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
             return True
 
     def _take_locked(self) -> Record:
+        """Removes and returns the first buffered record, and advances the returned (offset, lineage) past it."""
         record = self._buffered_records.popleft()
         if self._buffered_records:
             self._returned_positions[record.partition] = (
@@ -276,6 +294,7 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
             is_current = bool(self._buffered_records) or await self._wait_once(fetch, wait)
             if records := await with_lock(self._mutex, take):
                 return records
+        # If the last wait reused a cancelled coroutine's request, there may still be records, so fetch once more.
         if not is_current:
             await in_thread(functools.partial(fetch, 0.0))
         return await with_lock(self._mutex, take)
@@ -295,13 +314,15 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
             try:
                 reply = self._act("seek", start=packed)
             except BaseException as error:
-                self._fenced |= not isinstance(error, JjqError) or error.outcome is not None
+                may_have_moved = not isinstance(error, JjqError) or error.outcome is not None
+                self._fenced |= may_have_moved
                 raise
             with self._mutex:
                 self._live_epoch = None
                 self._is_ahead = False
                 if self._seek_count is not None:
-                    self._seek_count += 1  # too low after another handle's seek, which the broker then notices
+                    # If another handle has also moved the cursor, this count is too low, and the broker notices that.
+                    self._seek_count += 1
                 new_positions = {partition: (offset, lineage) for partition, offset, lineage in reply}
                 if is_fetching:
                     # A concurrent poll leaves the broker's handle at an unknown position, so switch to a new one.

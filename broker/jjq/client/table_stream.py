@@ -33,13 +33,15 @@ def read_table(connection: Connection, topic_id: str, request: TableRead) -> Ite
 
 
 def _split_by_key_bytes(tasks: Sequence[TablePart]) -> Iterator[list[TablePart]]:
+    """Yields groups of scan tasks whose keys fit one ticket. A task with too many keys is split."""
     group = list[TablePart]()
     free_bytes = KEYS_BYTES
     for task in tasks:
         keys: list[bytes] = []
         for key in task.keys or ():
             keys.append(key)
-            if (free_bytes := free_bytes - len(key) - 24) <= 0:  # with its reference in the ticket
+            # Each key also takes about 24 bytes for its reference in the ticket.
+            if (free_bytes := free_bytes - len(key) - 24) <= 0:
                 yield [*group, task._replace(keys=tuple(keys))]
                 group = []
                 keys = []
@@ -74,11 +76,13 @@ class _TicketRead:
         self._stream, self._client = self._connection.call_with_retries(begin)
 
     def batches(self) -> Iterator[pa.RecordBatch]:
+        """Yields the ticket's rows. After a lost connection, a scan resumes after the last row that it yielded."""
         schema_of = feed_schema if self._request.changes else output_schema
         schema = schema_of(self._request.user, self._request.metadata)
         tasks = self._request.parts
         is_lookup = any(task.keys is not None for task in tasks)
-        buffered_batches: list[pa.RecordBatch] = []  # a lookup starts again, since the table may have changed
+        # A key lookup restarts instead, since the table may have changed. Its rows are buffered until it ends.
+        buffered_batches: list[pa.RecordBatch] = []
         while True:
             try:
                 batch = next_batch(self._stream)

@@ -152,6 +152,7 @@ class RemoteTopicLog(TopicLog):
         self._session.streams.append_batch(self._id, self._checked_name, requests, partition_count, retry=retry)
 
     def append_all(self, requests: Sequence[tuple[int, Append]], partition_count: int) -> None:
+        """Appends (partition, request) pairs, with as few messages as the broker allows."""
         if len(requests) < 2 or not (self._session.appends_multi_partition or self._session.features.resumes_parts):
             super().append_all(requests, partition_count)
             return
@@ -170,9 +171,12 @@ class RemoteTopicLog(TopicLog):
                     for _, request in group:
                         request.error = error
                 raise
-            partition_count = 0  # a push that has started precedes any new partitions
+            # Only the first message checks the partition count. Partitions that are added later do not affect this
+            # push.
+            partition_count = 0
 
     def _append_to_partitions(self, requests: Sequence[tuple[int, Append]], partition_count: int) -> None:
+        """Appends to several partitions in one batch, or one at a time if an older broker has taken over."""
         session = self._session
         try:
             session.streams.append_batch(
@@ -189,7 +193,10 @@ class RemoteTopicLog(TopicLog):
             super().append_all(requests, partition_count)
 
     def _undo_rounding(self, requests: Sequence[Append]) -> None:
-        """Converts rows to a newer schema whose floats may be wider, since the broker could not undo their rounding."""
+        """Converts requests with float32 columns to the topic's newer schema, if there is one.
+
+        Those columns may have been widened. Sending the old type would round the values, which the broker cannot undo.
+        """
         rounded_requests = [
             request for request in requests if request.row_format is not None and request.row_format.has_float32
         ]
@@ -297,6 +304,7 @@ class RemoteTopicLog(TopicLog):
         self._session.connection.act("set_following", topic_id=self._id, subscriber=subscriber, follows=follows)
 
     def read_range(self, start: Any, end: Any, **selection: Any) -> tuple[dict[int, int], pa.RecordBatchReader]:
+        """Returns the first offset to be read in each partition, and a reader of the records from `start` to `end`."""
         command = {"topic_id": self._id, "start": wire.pack_start(start), "end": wire.pack_start(end), **selection}
         connection = self._session.connection
         descriptor = flight.FlightDescriptor.for_command(wire.encode(command))
@@ -305,6 +313,7 @@ class RemoteTopicLog(TopicLog):
         )
         schema = info.schema
         ticket = Ticket.unpack(info.endpoints[0].ticket.ticket)
+        # The order is reversed so that each partition keeps the start of its first range.
         start_offsets = {offsets.partition: offsets.start for offsets in reversed(ticket.ranges)}
         return start_offsets, pa.RecordBatchReader.from_batches(schema, read_ticket(connection, ticket, schema))
 
@@ -435,6 +444,7 @@ class RemoteReader:
         )
 
     def where(self, slices: Sequence[Slice], tests: Sequence[ColumnTest]) -> list[Slice]:
+        """Returns the slices without the offset ranges whose min/max statistics rule out a row that passes `tests`."""
         columns = sorted({test.column for test in tests})
         if not slices or not columns:
             return list(slices)
@@ -459,7 +469,10 @@ class RemoteReader:
     def _classify_ranges(
         self, slices: Sequence[Slice], tests: Sequence[ColumnTest], columns: Sequence[str], *, batches: bool
     ) -> tuple[_OffsetRanges, _OffsetRanges]:
-        """The ranges in which no row passes the tests, and those in which only some rows may."""
+        """Returns the ranges in which no row passes the tests, and the ranges that the statistics cannot decide.
+
+        With `batches`, the statistics are per batch instead of per file.
+        """
         ranges_by_verdict: dict[bool | None, _OffsetRanges] = {False: {}, None: {}, True: {}}
         for index in range(0, len(slices), _PRUNED_AT_ONCE):
             for partition, start, end, bounds in self.bounds(
@@ -499,6 +512,7 @@ def _slices_inside(whole_slice: Slice, offset_ranges: Sequence[tuple[int, int]])
 def _slices_outside(whole_slice: Slice, holes: Sequence[tuple[int, int]]) -> Iterator[Slice]:
     """Yields the subslices that lie outside the ordered ranges `holes`."""
     offset = whole_slice.start
+    # An empty hole at the end makes the loop yield the rows after the last real hole.
     for hole_start, hole_end in [
         *offset_ranges_of(_slices_inside(whole_slice, holes)),
         (whole_slice.end, whole_slice.end),

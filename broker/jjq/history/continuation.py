@@ -96,9 +96,11 @@ class Continuation(NamedTuple):
         return cls(0, [], "", 0, start_offsets, zeros, zeros, zeros, lowest=zeros).with_series_totals(None)
 
     def distance(self, topic_id: str) -> int | None:
-        """The number of corrections from a topic to this one, or None unless this one continues it.
+        """Returns the number of corrections from the topic `topic_id` to this one, or None unless this one continues
+        it.
 
-        It needs only the ID, so the topic may have been erased. IDs without a tag are known only from `earlier`.
+        Only the ID is needed, so that topic may have been erased. Recent IDs are listed in `earlier`. Older ones are
+        recognised by the series tag and number that `successor_id` puts into an ID.
         """
         if topic_id in self.earlier:
             return len(self.earlier) - self.earlier.index(topic_id)
@@ -107,7 +109,7 @@ class Continuation(NamedTuple):
             if topic_id == self.first_id:
                 return number
             if topic_id[_TAG] == self.last_id[_TAG]:
-                # A later number that is not in `earlier` belongs to a draft that lost.
+                # An ID with a recent number that is not in `earlier` belongs to a draft that was never swapped in.
                 return steps if (steps := number - _series_number(topic_id)) > len(self.earlier) else None
         return self.kept if self.kept and topic_id == self.numbered_by else None
 
@@ -136,7 +138,11 @@ class Continuation(NamedTuple):
         offset: int,
         old: Continuation | Literal["unknown"] | None = "unknown",
     ) -> TranslatedPosition:
-        """Implements `translate` in `access/offset_translation.py`. `old` is the earlier topic's own continuation."""
+        """Translates a position in the earlier topic `topic_id` to this topic's offsets.
+
+        `old` is the earlier topic's own continuation: None if it had none, or "unknown" if only its ID is known. This
+        implements `translate` in `access/offset_translation.py`.
+        """
         is_previous = topic_id in self.earlier[-1:]
         floor = _get_or_zero(self.floors, partition)
         if topic_id is None or self.keeps_offsets_of(topic_id) or partition >= len(self.floors):
@@ -146,10 +152,13 @@ class Continuation(NamedTuple):
             return TranslatedPosition(
                 new_offset, is_exact, is_past, new_offset if is_exact else max(new_offset, highest_floor)
             )
+        # The last correction renumbered the records. Positions before or after all its removals shift exactly.
         if is_previous and not self.first_removed[partition] < offset < floor:
             new_offset = offset - (self.shifts if offset >= floor else self.early_shifts)[partition]
             return TranslatedPosition(new_offset, True, offset >= floor, new_offset)
+        # Otherwise use the totals of the whole series, which are exact only after its last removed record.
         floor = self.series_floors[partition]
+        # Without the earlier topic's totals, only a read from offset 0 is sure to skip nothing.
         if isinstance(old, str):
             return TranslatedPosition(0, False, False, max(offset + _get_or_zero(self.inserted, partition), floor))
         new_offset = offset + _get_or_zero(old.total_shifts if old else (), partition) - self.total_shifts[partition]
@@ -159,12 +168,14 @@ class Continuation(NamedTuple):
         return TranslatedPosition(new_offset - inserted_rows, False, False, floor)
 
     def _translate_stable_offset(self, topic_id: str | None, partition: int, offset: int) -> tuple[int, bool]:
-        """Returns the new offset of a position in a topic with stable offsets, and whether it is exact.
+        """Returns the new offset of a position in a topic with stable offsets, and whether that offset is exact.
 
-        The offset is below the start only if retention or a trim has passed it.
+        In such a topic, a correction moves the records before its removals up, and leaves the later ones in place. The
+        result is below the topic's start only if retention or a trim has passed the position.
         """
         if not self.kept or offset >= _get_or_zero(self.highest_floors, partition):
-            # A rename or revert forgets the corrections, but a move to the start can skip nothing.
+            # A rename or revert discards the record of corrections. A position between `lowest` and the start has still
+            # lost no record, so it can move to the start.
             if partition < len(self.lowest) and self.lowest[partition] <= offset < self.starts[partition]:
                 return self.starts[partition], offset == self.lowest[partition]
             return offset, True
@@ -177,12 +188,14 @@ class Continuation(NamedTuple):
         if steps is not None and steps <= len(history):
             is_exact = True
             removals = (removal for step in history[-steps:] for removal in step if removal[0] == partition)
+            # Replay each correction. A position before its removals moves up, and one among them becomes inexact.
             for _, first_removed, floor, count in removals:
                 is_exact &= not first_removed < new_offset < floor
                 new_offset += count if new_offset <= first_removed else 0
         if offset < lowest_offset:
             return new_offset, is_exact or new_offset < start
-        return max(new_offset, start), is_exact or offset == lowest_offset or (topic_id is None and offset == start)
+        was_at_start = offset == lowest_offset or (topic_id is None and offset == start)
+        return max(new_offset, start), is_exact or was_at_start
 
     def lowest_intact_offset(self, partition: int) -> int:
         """Returns the lowest position that has lost no record. Without `lowest`, that is the previous topic's start."""

@@ -51,7 +51,10 @@ class QueryInfo:
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> QueryInfo:
-        """Reverse `asdict`, and ignore the fields of later versions. Raises LookupError or TypeError."""
+        """Build an instance from the output of `asdict`. Raises LookupError or TypeError if that is malformed.
+
+        Fields that later releases add are ignored.
+        """
         dead_letter = None
         if values["dead_letter"] is not None:
             dead_letter = _parse_written_topic(values["dead_letter"])
@@ -94,7 +97,7 @@ class QueryRecord:
 
     @classmethod
     def from_text(cls, text: str) -> QueryRecord | None:
-        """Return None for any other text, because a run ID is the client's own choice."""
+        """Parse the output of `to_text`. Return None for any other text, since clients may put anything in a run ID."""
         try:
             values = json.loads(text)
             return cls(

@@ -32,9 +32,10 @@ class RevertedTopic(NamedTuple):
     def positions_in_copy(
         self, positions: Sequence[tuple[int, int]], removed: int | None
     ) -> list[tuple[int, int]] | None:
-        """Converts the end offsets and lineages of a state, or returns None if the copy may lack some of its records.
+        """Converts a past state's (end offset, lineage) in each partition to positions in the revert's copy.
 
-        `removed` is the sum of that state's first offsets, if it matters.
+        Returns None if the copy may lack some of that state's records. `removed` is the sum of the state's first
+        offsets, or None to skip the check for records that were removed from the start since.
         """
         if len(positions) > len(self.starts) or (removed is not None and removed < self.removed):
             return None
@@ -47,9 +48,9 @@ class RevertedTopic(NamedTuple):
         return copy_positions
 
     def for_next_copy(self, copy: RevertedTopic) -> RevertedTopic | None:
-        """Maps this topic's offsets into the next copy, after another revert has copied its `copy`.
+        """Returns this topic's mapping to a second copy, which another revert has made from the first copy.
 
-        Returns None if `copy` has other partitions or lineages now.
+        `copy` describes the first copy at that revert. Returns None if its partitions or lineages had changed by then.
         """
         if list(copy.lineages) != list(self.copy_lineages):
             return None

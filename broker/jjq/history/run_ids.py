@@ -29,6 +29,7 @@ class RunId(NamedTuple):
 
     @classmethod
     def parse(cls, text: str | None) -> RunId:
+        """Splits a run ID into its fields. The run is followed by optional query, first, batch and call markers."""
         run_and_batch, _, call = (text or "").partition(_CALL)
         run, batch_marker, batch = run_and_batch.partition(_MICRO_BATCH)
         topic_id, _, source = batch.partition("/")

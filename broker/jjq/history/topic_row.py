@@ -60,7 +60,7 @@ class TopicRow:
             return False
         if continuation.distance(old_id) is not None:
             return True
-        # Release 0.10.0 keeps only the latest IDs of a series.
+        # Release 0.10.0 stored only the latest IDs of a series, so recognise older topics by their name and time.
         if isinstance(old, str) or (old.name, old.table_id) != (self.name, self.table_id):
             return False
         return continuation.since <= old.named_at < self.named_at

@@ -43,12 +43,14 @@ class Undo(NamedTuple):
 
 
 def find_undo(states: Sequence[TableState], checked_version: int) -> Undo | None:
-    """Return the version after `checked_version` since which the writer's rows may be missing or repeated.
+    """Return the rollback after `checked_version` that may have removed or repeated the writer's rows, or None.
 
-    `states` are oldest first.
+    `states` are the target's versions, oldest first. A state is *complete* if it includes all the writer's commits. A
+    later rollback to a complete state cancels an earlier harmful one.
     """
     undo = None
-    first_complete = None  # the result of the writer's last write, or of a later rollback that it has seen
+    # The oldest complete state results from the writer's last write, or from a later rollback that was checked.
+    first_complete = None
     complete_versions: set[int] = set()
     for index, state in enumerate(states):
         is_new_start = state.is_by_writer or (first_complete is None and state.version == checked_version)
@@ -90,12 +92,17 @@ def _may_bring_rows_back(rollback: TableState, first_complete: TableState) -> bo
 def _has_all_rows(
     rollback: TableState, matches: Sequence[TableState], first_complete: TableState | None, complete_versions: set[int]
 ) -> bool:
+    """Return whether a rollback has certainly kept all the writer's rows.
+
+    `matches` are the states that it may have returned to. `complete_versions` are the versions that include all the
+    writer's commits, of which `first_complete` is the oldest.
+    """
     if first_complete is None:
         return False
     has_written_nothing = not first_complete.end_sum
     if has_written_nothing and not _may_bring_rows_back(rollback, first_complete):
         return True
-    # A smaller copy may also be a state that is no longer listed, or one between two versions.
+    # A copy with fewer records may come from a state that is no longer listed, or from one between two versions.
     if rollback.topic_id != first_complete.topic_id and rollback.records < first_complete.records:
         return False
     return bool(matches) and all(match.version in complete_versions for match in matches)

@@ -689,6 +689,7 @@ class Store(AsyncClosing, HidesInternals):
                 )
             pipes.run([name], follow=False)
             pipe = self.pipe(name)
+        # A finished rebuild replaces the pipe, which changes its creation time.
         was_replaced = pipe.created_at != creation_times.get(name)
         if wait and not was_replaced:
             raise InvalidArgument(f"the rebuild of pipe {name!r} was cancelled")

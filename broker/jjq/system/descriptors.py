@@ -31,7 +31,10 @@ def share_of_limit(divisor: int) -> int:
 
 
 def run_in_groups(partitions: Sequence[Item], action: Callable[[Sequence[Item]], object]) -> None:
-    """Call `action` for consecutive groups of partitions. The groups of all threads fit in the pool of writers."""
+    """Call `action` for consecutive groups of partitions.
+
+    Groups are sized so that those of all threads together fit in `WRITERS`, the pool of open files for writing.
+    """
     thread = threading.get_ident()
     start = 0
     try:

@@ -145,6 +145,7 @@ def pwrite_all(fd: int, buffers: Sequence[Any], position: int) -> None:
     for start in range(0, len(views), _IOV_MAX):
         group = views[start : start + _IOV_MAX]
         written_bytes = os.pwritev(fd, group, position)
+        # After a short write, finish each buffer separately. `written_bytes` counts from the current buffer's start.
         for view in group:
             if written_bytes < len(view):
                 _write_rest(fd, view, position, max(0, written_bytes))

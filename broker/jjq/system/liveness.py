@@ -68,13 +68,15 @@ class LivenessLock:
         return -1 if self._file is None else self._file.fd
 
     def close(self, *, remove: bool) -> None:
-        """End the lock. In a forked child, `remove=False` leaves the parent's lock in place."""
+        """Release the lock and, with `remove`, delete the file. In a forked child, `remove=False` keeps the parent's
+        lock.
+        """
         file = self._file
         self._file = None
         if file is None:
             return
         file.paths.pop(self.path, None)
-        # A shared file stays locked for its other names, so this name has to go.
+        # A shared file stays locked for its other hard links, so only removing this link releases this lock.
         if remove or (self.shared and self._pid == os.getpid()):
             with contextlib.suppress(OSError):
                 files.unlink(self.path)

@@ -54,6 +54,7 @@ class LockSet:
         files.lock_fairly(self._fds[-1])
 
     def _move_to_child(self) -> None:
+        """Pass the held locks to an idle child process, and close their descriptors in this process."""
         import subprocess
 
         if not self._pipe:

@@ -69,9 +69,10 @@ class _Watcher:
                     self._inotify.remove(number)
 
     def sleep(self, listener: Listener, wake_token: int, seconds: float) -> bool:
-        """Sleep as the thread that reads events, or until that thread wakes this one.
+        """Sleep until the listener is woken or `seconds` pass, and return whether it was woken.
 
-        A lone waiter returns without reading the event, which is most likely its own.
+        One sleeping thread reads inotify's events and wakes the others. A thread that sleeps alone returns True without
+        reading the event, which is most likely meant for it.
         """
         deadline = monotonic() + seconds
         while not listener.was_woken(wake_token) and (remaining_s := deadline - monotonic()) > 0:
@@ -109,7 +110,10 @@ class _Watcher:
             next_reader.recheck()
 
     def _wait_for_events(self, listener: Listener, wake_token: int, seconds: float) -> bool:
-        """Wait for any event or for `listener.wake`. Returns True if events were left unread."""
+        """Wait for an inotify event or for `listener.wake`. Returns True if events were left unread.
+
+        Events are dispatched at once only if other threads wait, or if this thread reads on behalf of coroutines.
+        """
         if not listener.add_callback(self._inotify.interrupt, wake_token):
             return False
         try:
@@ -120,7 +124,7 @@ class _Watcher:
         for fd, _ in ready_fds:
             if fd == self._inotify.interrupt_fd:
                 self._inotify.clear_interrupt()
-            elif self._waiters or not listener.is_notified:  # or this thread reads for coroutines
+            elif self._waiters or not listener.is_notified:
                 self.dispatch()
             else:
                 has_unread_events = self._has_unread_events = True
@@ -140,10 +144,12 @@ class _Watcher:
                     self._deliver(events)
                 self._deliver(events)
             except BaseException:  # the events that were read are lost
+                # Report an overflow, which wakes every listener.
                 self._deliver([(-1, Inotify.OVERFLOW)])
                 raise
 
     def _deliver(self, events: list[tuple[int, int]]) -> None:
+        """Wake the listeners of each (watch number, mask). After a queue overflow, wake all listeners."""
         listeners_to_wake: set[Listener | FileWatch] = set()
         with self._mutex:
             for number, mask in events:
@@ -159,9 +165,9 @@ class _Watcher:
 
     @contextlib.contextmanager
     def read_in(self, loop: asyncio.AbstractEventLoop) -> Iterator[None]:
-        """Makes an event loop the reader of events, unless another loop is.
+        """Makes `loop` read inotify's events during the block, unless another event loop already does.
 
-        A thread that is already reading keeps its token until it wakes, because only one thread may use `_poll`.
+        A thread that is already reading keeps that role until it wakes, because only one thread may use `_poll`.
         """
         with self._mutex:
             if is_first := self._loop is None:
@@ -307,7 +313,8 @@ class Listener:
                         self._watches[path] = number
                         has_new_watches = True
                 self.is_notified = len(self._watches) == len(paths)
-            if not has_new_watches:  # otherwise the paths may have changed before they were watched
+            # After adding a watch, go round again, because the paths may have changed before they were watched.
+            if not has_new_watches:
                 return wake_token
 
     def sleep(self, wake_token: int, seconds: float) -> bool:
@@ -323,6 +330,7 @@ class Listener:
 
     def wait(self, is_over: Callable[[], bool], seconds: float) -> None:
         """Wait until `is_over` returns true. It is checked on each `wake` or `recheck`."""
+        # The lock serves as a signal: this thread blocks on it until `recheck` releases it.
         gate = threading.Lock()
         deadline = time.monotonic() + seconds
         gate.acquire()
@@ -353,7 +361,7 @@ class Listener:
             self._wake_callbacks.discard(callback)
 
     async def sleep_async(self, wake_token: int, seconds: float) -> None:
-        """The asynchronous form of `sleep`."""
+        """Wait for a wake-up since `wake_token`, or for `seconds`, without blocking the event loop."""
         import asyncio  # imported lazily to keep `import jjq` fast
 
         loop = asyncio.get_running_loop()

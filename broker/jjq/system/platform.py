@@ -85,7 +85,8 @@ def boot_id() -> str:
             return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
     if session := _sysctl(b"kern.bootsessionuuid"):
         return session.decode("ascii").lower()
-    # The boot time, from a clock that counts sleep. Setting the wall clock changes it, which causes a needless recovery.
+    # Fall back to the boot time, computed from a clock that includes sleep. Setting the wall clock changes the result,
+    # which causes a needless recovery.
     uptime = time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
     return f"{uuid.getnode():012x}-{int(time.time() - uptime)}"
 
@@ -106,10 +107,10 @@ def descriptor_link(fd: int) -> str:
 
 
 def linked_paths(links: tuple[str, ...]) -> tuple[str, ...] | None:
-    """The current paths of open files, which change on a move or removal; None if the system does not report them.
+    """Returns the current paths of open files from their `descriptor_link`s, or None if the system cannot tell.
 
-    Cheaper than stat for a writer: from Linux 6.13 on, a stat gives the next write a fresh timestamp, which makes its
-    sync take half as long again.
+    A path changes when its file is moved or removed. For a writer, this check is cheaper than stat: from Linux 6.13 on,
+    a stat gives the next write a fresh timestamp, which makes that write's sync take 50% longer.
     """
     try:
         return tuple(map(os.readlink, links)) if LINUX else None
@@ -126,13 +127,17 @@ def open_descriptors() -> list[int]:
 
 
 def processes_using(path: Path) -> dict[int, str]:
-    """Names, by ID, of the visible processes that have a file open. This process counts if it has it open twice."""
+    """Returns the names of the visible processes that have a file open, by process ID.
+
+    One descriptor of this process is taken to be the caller's own, and does not count.
+    """
     name = os.path.realpath(path)
     names_by_pid = {}
     for process in Path("/proc").glob("[0-9]*") if LINUX else ():
         with contextlib.suppress(OSError):
             link_count = sum(linked_paths((link.path,)) == (name,) for link in os.scandir(process / "fd"))
-            if link_count > (int(process.name) == os.getpid()):
+            is_this_process = int(process.name) == os.getpid()
+            if link_count > is_this_process:
                 command = (process / "comm").read_text(encoding="utf-8", errors="replace")
                 names_by_pid[int(process.name)] = command.strip()
     return dict(sorted(names_by_pid.items()))
@@ -148,13 +153,15 @@ def file_system(path: Path) -> str:
 
 
 def file_system_at(path: str, mounts: str) -> str:
-    """Looks up a resolved path in the kernel's mount table."""
+    """Returns the file system type of the longest mount point in the mount table `mounts` that contains `path`."""
     best_mount = ""
     best_type = ""
     for line in mounts.splitlines():
         _, mount, type_name, *_ = line.split(" ")
+        # The kernel writes special characters, such as spaces, as octal escapes.
         mount = re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), mount)
-        if (path == mount or path.startswith(mount.rstrip("/") + "/")) and len(mount) >= len(best_mount):
+        contains_path = path == mount or path.startswith(mount.rstrip("/") + "/")
+        if contains_path and len(mount) >= len(best_mount):
             best_mount = mount
             best_type = type_name
     return best_type

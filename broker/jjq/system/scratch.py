@@ -49,6 +49,7 @@ def remove_abandoned() -> int:
                 continue
             names = {file.name for file in path.iterdir()}
             was_locked = names > {_LOCK}  # the owner takes the lock before it adds other files
+            # Older releases take no lock, and write only ID.arrow into jjq-ID. Such a directory is removed by age.
             is_old = names <= {_LOCK, f"{path.name[4:]}.arrow"} and time.time() - status.st_mtime > _MAX_AGE_S
             if (was_locked or is_old) and not is_locked(path / _LOCK):
                 _remove_directory(path)

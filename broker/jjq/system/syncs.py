@@ -66,9 +66,11 @@ class _Pool:
         self.native_ids: set[int] = set()
 
     def offer(self, syncs: Sequence[Sync], flush: Callable[[SyncTarget], None]) -> None:
+        """Queue syncs for the pool's threads, and start more threads if needed. The caller must run any that remain."""
         max_threads = min(MAX_THREADS, descriptors.share_of_limit(8))  # each may open a file
         with contextlib.suppress(RuntimeError):  # no thread can start
-            for _ in range(min(len(syncs) - len(self._idle_threads), max_threads - len(self._threads))):
+            new_thread_count = min(len(syncs) - len(self._idle_threads), max_threads - len(self._threads))
+            for _ in range(new_thread_count):
                 token = object()
                 _thread.start_new_thread(self._work, (token,))  # `Thread.start` would wait for each one
                 self._threads.add(token)
@@ -77,6 +79,7 @@ class _Pool:
                 self._queue.put((sync, flush))
 
     def _work(self, token: object) -> None:
+        """Run queued syncs until none has arrived for `_IDLE_S`. `token` identifies this thread in the pool's sets."""
         self.native_ids.add(native_id := threading.get_native_id())
         with contextlib.suppress(queue.Empty):
             while True:
@@ -107,13 +110,14 @@ def thread_ids() -> set[int]:
 
 
 def run_round(syncs: Sequence[Sync]) -> None:
-    """Make the syncs together, and record each failure in its `error`.
+    """Run the syncs concurrently, and record each failure in that sync's `error`.
 
-    Even after an interrupt, none is still running, so the caller may close its descriptors.
+    No sync is still running when this ends, even after an interrupt, so the caller may close the descriptors.
     """
     if len(syncs) == 1 or not platform.FLUSHES_SEPARATELY:
         _run_overlapped(syncs, _sync_target)
         return
+    # On macOS, fsync only hands the data to the drive. Do that for every file, then flush each device once.
     _run_overlapped(syncs, _write_back)
     syncs_by_device: dict[int, list[Sync]] = {}
     for sync in syncs:
@@ -142,7 +146,8 @@ def sync_all(targets: Sequence[SyncTarget]) -> None:
 def _run_overlapped(syncs: Sequence[Sync], flush: Callable[[SyncTarget], None]) -> None:
     try:
         if len(syncs) > 1:
-            _pool.offer(syncs[:0:-1], flush)  # the threads begin at the other end
+            # The pool's threads work from the last sync backwards, while this thread starts with the first.
+            _pool.offer(syncs[:0:-1], flush)
         for sync in syncs:
             sync.run(flush, OSError)
     except BaseException:

@@ -72,7 +72,7 @@ class FlightState:
         return self._uploads
 
     def topic_by_id(self, topic_id: object, name: object = None) -> Topic:
-        """Return a cached handle, or raise TopicDeleted. It is opened again if it lacks the expected `name`."""
+        """Return a cached topic handle, or raise TopicDeleted. A handle whose name is not `name` is reopened."""
         if not isinstance(topic_id, str):
             raise InvalidArgument(f"topic_id must be a string, not {short_repr(topic_id)}")
         topic = self._topics.get(topic_id)
@@ -121,8 +121,9 @@ class FlightCall:
     def topic(self, operation: str, topic_id: object, *, refresh: bool = False, pinned: object = False) -> Topic:
         """Return a topic by ID after authorizing the operation.
 
-        A cached handle may have an outdated name, so it is refreshed once a request if the caller's permissions depend
-        on that. Writes check the name themselves. With `pinned`, the handle can read a replaced topic.
+        Permissions go by topic name, and a cached handle may have an outdated name. The handle is therefore refreshed
+        once per request, unless the caller has the permission for all topics or the operation is a write, which checks
+        the name itself. With `pinned`, the handle can read a replaced topic.
         """
         topic = self._topic_by_id(topic_id)
         if refresh or not (
@@ -139,7 +140,7 @@ class FlightCall:
         return topic.pinned() if check_bool(pinned, "pinned") else topic
 
     def refreshed_topic(self, operation: str, topic_id: object) -> Topic:
-        """Like `topic`, with the current definition and name."""
+        """Return a topic by ID, with its current definition and name, after authorizing the operation."""
         return self.topic(operation, topic_id, refresh=True)
 
     def authorize_push(self, topic_id: object, records: int, byte_count: int, name: object = None) -> Topic:
@@ -278,7 +279,8 @@ def topic(call: FlightCall, name: Any) -> dict[str, Any]:
 @action
 def topic_by_id(call: FlightCall, topic_id: Any) -> dict[str, Any]:
     topic = call.refreshed_topic("topic.describe", topic_id)
-    # Clients up to 0.3.0 ask for this before they work out a table, in which they would ignore `sequence_by`.
+    # Clients up to 0.3.0 call this action before they compute a table, and would ignore `sequence_by`. For a topic with
+    # that setting, the reply therefore has the settings in their stored form.
     return pack_topic(topic.row) | (
         {"config": to_stored_settings(topic.row.config)} if topic.config.sequence_by else {}
     )
@@ -305,7 +307,8 @@ def create_topic(
     options = check_object(settings, "settings")
     default_counts = (None, 1, call.state.settings.default_partitions)
     has_defaults = partitions in default_counts and schema is None and options.keys() <= {"ephemeral"}
-    call.caller.authorize("push" if has_defaults and call.store.create_topics else "topic.create", name)
+    is_auto_create = has_defaults and call.store.create_topics
+    call.caller.authorize("push" if is_auto_create else "topic.create", name)
     topic = call.store.create_topic(
         name, partitions=partitions, schema=wire.unpack_schema(schema), exist_ok=exist_ok, **options
     )
@@ -452,6 +455,7 @@ def stats(call: FlightCall, topic: Any = None) -> dict[str, Any]:
         ]
         for subscription in snapshot["subscriptions"]:
             subscription["names"] = [name for name in subscription["names"] if call.can("topic.list", name)]
+        # The lists in a maintenance report can name topics, so only its counters remain.
         work_done = (snapshot["maintenance"] or {}).get("did", {})
         for name in [name for name, value in work_done.items() if isinstance(value, list)]:
             del work_done[name]

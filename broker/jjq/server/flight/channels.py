@@ -70,6 +70,10 @@ def _topic_of(call: FlightCall, topic_id: str, channel_id: int, name: str) -> To
 
 
 def _get_tracker(call: FlightCall, handle: int, channel: Any, operation: str = "channel.use") -> DeliveryTracker:
+    """Return the delivery tracker of a client's channel handle, after authorizing `operation`.
+
+    On first use, the tracker is created from `channel`, the client's description of the handle.
+    """
     topic_id, name, channel_id, max_in_flight, host, pid = check_field_types(
         channel, "channel", str, str, int, int, str, int
     )
@@ -78,9 +82,8 @@ def _get_tracker(call: FlightCall, handle: int, channel: Any, operation: str = "
 
     def create() -> DeliveryTracker:
         topic = _topic_of(call, topic_id, channel_id, name)
-        call.caller.require(
-            PERMISSION_FOR["channel.use"], topic.name, named=False
-        )  # before an error can list its channels
+        # Check the permission first, because the error for a missing channel lists the topic's channels.
+        call.caller.require(PERMISSION_FOR["channel.use"], topic.name, named=False)
         consumer = call.store.channel(topic.name, name, max_in_flight=max_in_flight)
         if consumer.id != channel_id:
             raise ChannelNotFound(f"channel {name!r} of topic {topic.name!r} was deleted", channel=name)
@@ -110,7 +113,8 @@ def receive(
         tracker = _get_tracker(call, handle, channel)
         tracker.channel._max_beside_suspect = suspect_beside  # noqa: SLF001
         deliveries = tracker.receive(max_records, max_bytes, seconds)
-    if deliveries and seconds and is_cancelled.get()():  # the client left while it waited, so they use no attempt
+    # If the client disconnected during the wait, release the deliveries so that no attempt is counted.
+    if deliveries and seconds and is_cancelled.get()():
         tracker.settle("release", list(deliveries))
         deliveries = {}
     suspects = [key for key, delivery in deliveries.items() if delivery._is_suspect]  # noqa: SLF001

@@ -56,10 +56,11 @@ def split_ticket(call: FlightCall, ticket: Ticket) -> list[tuple[str | None, Tic
         count = 0
         for extent in ticket.ranges:
             range_slices = [Slice(topic.id, topic.name, extent.partition, extent.start, extent.end, extent.lineage, 0)]
-            # Any error is left to the read, which first delivers the earlier rows.
+            # A range that cannot be planned stays unsplit. Its read reports the error, after the earlier rows.
             with contextlib.suppress(DataLoss, InvalidArgument):
                 plan = topic.plan(*astuple(extent)) if count < MAX_RANGES else []
-                if sum(log_slice.end - log_slice.start for log_slice in plan) == extent.end - extent.start:
+                planned_rows = sum(log_slice.end - log_slice.start for log_slice in plan)
+                if planned_rows == extent.end - extent.start:
                     range_slices = plan
             count += len(range_slices)
             yield from range_slices

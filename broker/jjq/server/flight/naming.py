@@ -47,6 +47,7 @@ def begin_copy(call: FlightCall, topic_id: Any, copied: Any, removed: Any = None
         copied_ranges.append(
             CopiedPartition(
                 *(
+                    # Only `first_changed` may be -1. The minimum of the other fields is 0.
                     check_int(n, name, -(name == "first_changed"))
                     for n, name in zip(entry, CopiedPartition._fields, strict=True)
                 )

@@ -55,7 +55,8 @@ def push(call: FlightCall, fields: Mapping[str, Any], messages: Iterator[pa.Buff
                 upload.add(message.slice(1).to_pybytes())
         else:
             raise flight.FlightUnavailableError("the upload ended without a final message giving sha256 and bytes")
-        topic = call.store.topic_by_id(topic.id)  # unlike a cached handle, it switches to a successor
+        # Open a new handle, because the cached one would not switch to a topic that has replaced this one.
+        topic = call.store.topic_by_id(topic.id)
         topic.refresh_for_write(if_stale=True)
         if fields.get("staged"):
             internals(call.store).stage_upload(topic.id, upload)
@@ -73,6 +74,7 @@ def push(call: FlightCall, fields: Mapping[str, Any], messages: Iterator[pa.Buff
 
 
 def read(call: FlightCall, digest: object) -> tuple[pa.Schema, Iterator[pa.RecordBatch]]:
+    """Return the schema and batches that stream a large object, with one chunk in each batch."""
     checked_digest, stream = objects.open_object(call.store, call.caller, f"sha256:{digest}")
 
     def batches() -> Iterator[pa.RecordBatch]:

@@ -17,11 +17,15 @@ MAX_AWAITED_PARTITIONS = 4096  # partitions per request
 
 
 def _pack_slice(log_slice: Slice, files: bool) -> list[Any]:
-    """Encode `partition, start, end, lineage, bytes`, and the segment if it is archived, or sealed with `files`."""
+    """Encode a slice as `partition, start, end, lineage, bytes`, followed by its segment if that is archived.
+
+    With `files`, a local segment is added too: its description if it is sealed, and otherwise None.
+    """
     fields: list[Any] = [log_slice.partition, log_slice.start, log_slice.end, log_slice.lineage, log_slice.bytes]
     if log_slice.cold_url and log_slice.segment is not None:
         # Clients before 0.4 cannot read a pack member. Without `cold_url`, they ask the broker for its rows.
-        name = "pack_url" if "#" in str(log_slice.segment.key) else "cold_url"
+        is_pack_member = "#" in str(log_slice.segment.key)
+        name = "pack_url" if is_pack_member else "cold_url"
         fields.append(segment_to_json(log_slice.segment) | {name: log_slice.cold_url})
     elif files and log_slice.segment is not None:
         fields.append(segment_to_json(log_slice.segment) if log_slice.segment.kind == "arrow" else None)
@@ -86,7 +90,10 @@ def bounds(call: FlightCall, topic_id: Any, ranges: Any, columns: Any, batches: 
 
 
 def _check_ranges(topic: Topic, ranges: Any, *names: str) -> list[list[int]]:
-    """Validate ranges. They must not overlap, so that the size of the topic bounds the response."""
+    """Validate and return a request's ranges. Each is a partition followed by one integer for each of `names`.
+
+    Ranges must not overlap, so that the size of the topic bounds the response.
+    """
     if len(check_list(ranges, "ranges")) > MAX_RANGES:
         raise InvalidArgument(f"a request is limited to {MAX_RANGES:,} ranges")
     for fields in ranges:

@@ -25,6 +25,7 @@ class _Redaction:
         self._mutex = threading.Lock()
 
     def advance(self) -> RedactionStep:
+        """Run steps until the redaction finishes or a reply is due. Return the last step, with the total of records."""
         records = 0
         deadline = time.monotonic() + _REPLY_S
         with self._mutex:
@@ -56,9 +57,8 @@ def redact(
     redaction = call.require_session().handle(handle, _Redaction, start)
     call.caller.require(PERMISSION_FOR["topic.redact"], redaction.topic, named=False)
     if not (only_count or call.caller.audited_operations):
-        call.caller.audited_operations.append(
-            ("topic.redact", redaction.topic)
-        )  # so that a later step's failure is audited too
+        # Only the first request is audited above. Record the operation, so that a later failure is audited too.
+        call.caller.audited_operations.append(("topic.redact", redaction.topic))
     step = redaction.advance()
     visible_copies = step.copies and [copy for copy in step.copies if call.can("topic.list", copy["topic"])]
     return step._replace(copies=visible_copies)._asdict()

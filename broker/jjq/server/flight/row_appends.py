@@ -32,6 +32,7 @@ class _TopicRows(NamedTuple):
 
 
 def append_rows(call: FlightCall, session_id: str, producer: bytes, message: Any) -> dict[str, Any]:
+    """Append a client's message of rows, at most once, and return a reply for each of its topics."""
     try:
         entries = list(map(_parse_entry, message["topics"]))
     except (KeyError, TypeError, ValueError) as error:
@@ -49,13 +50,15 @@ def append_rows(call: FlightCall, session_id: str, producer: bytes, message: Any
 
 
 def _parse_entry(fields: Mapping[str, Any]) -> _TopicRows:
+    """Validate and decode one topic's entry in a message of rows."""
     rows_by_partition = {}
     for partition, values, keys, headers, stamps in fields["parts"]:
         columns = rows_by_partition[check_int(partition, "partition")] = [values, keys, headers, stamps]
         rows = check_int(len(values), "the number of rows", 1, _MAX_ROWS)
         if any(column is not None and (type(column) is not list or len(column) != rows) for column in columns):
             raise ValueError("the values, keys, headers and timestamps of a part must be lists of one length")
-    if not 0 < len(rows_by_partition) == len(fields["parts"]):
+    has_distinct_partitions = 0 < len(rows_by_partition) == len(fields["parts"])
+    if not has_distinct_partitions:
         raise ValueError("parts must name each partition once")
     search_offsets = {
         partition: check_int(offset, "since")
@@ -97,7 +100,8 @@ def _append(call: FlightCall, producer: bytes, entries: list[_TopicRows], *, is_
     for entry, write, receipts in zip(entries, writes, all_receipts, strict=True):
         if is_resent and in_cluster and isinstance(write.error, JjqError):
             with write.recording_error():
-                if not isinstance(write.error, TopicDeleted):  # it says nothing about the attempt on the other broker
+                # This broker's error does not show whether the earlier attempt, on another broker, wrote the rows.
+                if not isinstance(write.error, TopicDeleted):
                     raise outcomes.as_unknown_error(write.error)
                 # A replaced topic accepts no more appends, so a search is conclusive.
                 receipts.update(_find_receipts(call, producer, entry))
@@ -132,7 +136,7 @@ def _find_receipts(call: FlightCall, producer: bytes, entry: _TopicRows) -> dict
 
 
 def _prepare_write(call: FlightCall, producer: bytes, entry: _TopicRows, write: TopicAppend) -> Topic:
-    """Authorize and charge an entry, and give `write` its requests."""
+    """Authorize an entry, charge the rate limit, and set `write.requests` to its appends. Return its topic."""
     rows = sum(len(columns[0]) for columns in entry.rows_by_partition.values())
     limit = call.state.settings.max_record_bytes
     size = sum(
@@ -158,6 +162,10 @@ def _prepare_write(call: FlightCall, producer: bytes, entry: _TopicRows, write: 
 def _build_reply(
     call: FlightCall, entry: _TopicRows, write: TopicAppend, receipts: dict[int, tuple[int, int]]
 ) -> dict[str, Any]:
+    """Return one topic's reply: the first offset and timestamp for each partition, and any failure.
+
+    `receipts` has the positions that an earlier attempt wrote. An offset of -1 means that the position is missing.
+    """
     if isinstance(write.error, MorePartitions):
         return {"error": {"code": wire.MORE_PARTITIONS}}
     positions = receipts | {partition: (request.offset, request.timestamp) for partition, request in write.requests}

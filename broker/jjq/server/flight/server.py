@@ -67,7 +67,7 @@ class FlightServer:
         ended: Callable[[], object] = lambda: None,
         peers: Mapping[str, ProtocolServer] | None = None,
     ) -> None:
-        """`ended` is called if the server exits unexpectedly."""
+        """Create the server without starting it. `ended` is called if the server exits unexpectedly."""
         self.requests = RequestCounters()
         self._store = store
         self._settings = settings
@@ -137,7 +137,10 @@ def _check_port_free(host: str, port: int) -> None:
 
 
 def _disconnect_clients(port: int) -> None:
-    """Close this process's connections on a port. pyarrow cannot, and an open one prevents exit."""
+    """Shut down this process's connections on a port.
+
+    pyarrow has no call for this, and an open connection keeps the process from exiting.
+    """
     for number in platform.open_descriptors():
         with contextlib.suppress(OSError):
             if not stat.S_ISSOCK(os.fstat(number).st_mode):
@@ -229,6 +232,10 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
                 writer.write_metadata(self._reply(context, call, message.to_pybytes()))
 
     def _reply(self, context: flight.ServerCallContext, call: FlightCall, message: bytes) -> bytes:
+        """Answer one message of a consumer's stream with a status byte, followed by the result or error.
+
+        The message is the name of an action or `wire.CREDIT`, a newline, and the encoded body.
+        """
         head, _, body = message.partition(b"\n")
         try:
             if (name := head.decode(errors="replace")) != wire.CREDIT:
@@ -242,6 +249,7 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
             return status + bytes(error.extra_info)
 
     def _answer(self, context: flight.ServerCallContext, name: str, data: bytes | pa.Buffer) -> bytes:
+        """Authenticate and run the action `name` with the encoded body `data`, and return its encoded result."""
         with self._count_request(name if name in ACTIONS else "unknown"):
             call = self._begin_call(context, len(data))
             with self._state.guard.memory.new_reservation() as memory:
@@ -292,7 +300,7 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
             call = self._begin_call(context)
             topics = [topic for topic in call.store.topics() if call.can("read", topic.name)]
             return iter(
-                # ListFlights cannot report damage; GetFlightInfo on the topic does.
+                # Damaged topics are left out, because ListFlights cannot report damage. GetFlightInfo reports it.
                 describe_existing(
                     topics,
                     lambda topic: self._build_flight_info(call, flight.FlightDescriptor.for_path(topic.name)),

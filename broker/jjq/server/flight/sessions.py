@@ -75,9 +75,10 @@ class FlightSession:
         last_forgotten_request: int = 0,
         is_full: Callable[[int], bool] = lambda size: False,
     ) -> None:
-        """`last_forgotten_request` is the last request number of an expired session with this ID.
+        """Create a session without handles or cached responses.
 
-        `is_full` tells whether a response cache of the given size in bytes is over budget.
+        `last_forgotten_request` is the last request number of an expired session with this ID. `is_full` tells whether
+        a response cache of the given size in bytes is over budget.
         """
         self.id = session_id
         self.caller = caller
@@ -116,7 +117,7 @@ class FlightSession:
         self._last_seen_at = time.monotonic()
 
     def renew(self) -> bool:
-        """Like `record_activity`, but only if the session is far from expiry, so that it cannot be expiring now."""
+        """Record activity and return True, unless the session has been silent for so long that it may be expiring."""
         now = time.monotonic()
         if is_recent := now - self._last_seen_at < SILENCE_S / 2:
             self._last_seen_at = now
@@ -137,9 +138,12 @@ class FlightSession:
     ) -> Any:
         """Run `act` once per request number, and replay its result or error on retries.
 
-        The client has all responses below `done`, and all below `number` except `waiting`, if given. `fallback`
-        replaces `act` for a retry whose first attempt may have run before a broker restart or session expiry. The
-        client never got the responses in `lost`, and will ask for them again.
+        Three arguments say which cached responses can be freed. The client has received every response below `done`. If
+        `waiting` is given, the client has also received every response below `number` that is not in `waiting`. The
+        responses in `lost` never arrived and must be kept, because the client will ask for them again.
+
+        `fallback` replaces `act` for a retry whose first attempt may have run before a broker restart or session
+        expiry.
         """
         with self._mutex:
             if done > self._answered_below:
@@ -236,7 +240,7 @@ class FlightSession:
         return self._closed or number in self._closed_handles
 
     def close_handle(self, number: int) -> None:
-        """Return once the handle has released its locks, also if another request is closing it."""
+        """Close a handle and wait until it has released its locks, even if another request is already closing it."""
         check_int(number, "handle")
         with self._mutex:
             while number in self._closing_handles:
@@ -334,7 +338,10 @@ class FlightSessions:
         act: Callable[[], Any],
         fallback: Callable[[], Any] | None = None,
     ) -> Any:
-        """Call `Session.run_once` with the retry fields `id`, `done`, `waiting`, `lost`, `broker` and `again`."""
+        """Run `act` at most once in a session, using the retry fields of the request body `fields`.
+
+        `fallback` runs instead if the request is a retry whose first attempt this session cannot remember.
+        """
         number = check_int(fields.get("id"), "id")
         done = check_int(fields.get("done", 0), "done")
         may_have_run = fields.get("again") and (
@@ -349,7 +356,10 @@ class FlightSessions:
             envelope.reset(reset_token)
 
     def _is_full(self, cached_bytes: int) -> bool:
-        """Runs for every request, so it takes no lock. An approximate sum is enough."""
+        """Return whether a session with `cached_bytes` of responses is above its share of a full response cache.
+
+        This runs for every request, so it takes no lock. An approximate sum is enough.
+        """
         if cached_bytes < _SHARE_BYTES:
             return False
         sessions = list(self._sessions.values())
@@ -368,6 +378,7 @@ class FlightSessions:
             session.close()
 
     def _run(self) -> None:
+        """Close the sessions that have been silent for too long, until the broker stops."""
         while not self._stop.wait(_POLL_S):
             with self._mutex:
                 silent_sessions = [session for session in self._sessions.values() if session.silent_s() > SILENCE_S]

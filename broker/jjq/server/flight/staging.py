@@ -117,9 +117,11 @@ def commit(
         options["change"] = change
         if read_at is not None:
             options["read_at"] = [ReadPoint.from_json(text) for text in check_list(read_at, "read_at")]
-            for point in options["read_at"]:  # a refusal reveals keys and sequence values
+            # Require read permission, because the error of a conflict reveals keys and sequence values.
+            for point in options["read_at"]:
                 call.topic("read", point.topic_id)
-                if isinstance(point, OverwritePoint):  # even without files, it decides what a revert undoes
+                # An overwrite needs commit permission even without files, because it decides what a revert undoes.
+                if isinstance(point, OverwritePoint):
                     call.topic("commit", point.topic_id)
         try:
             reply = staging.commit(
@@ -139,6 +141,7 @@ def _earlier_commit(call: FlightCall, files: list[StagedFile]) -> dict[str, Any]
         return None
     positions: dict[str, dict[int, list[int]]] = {}
     for file, start in zip(files, start_offsets, strict=True):
+        # A partition's range runs from the start of its first file to the end of its last file.
         positions.setdefault(file.topic, {}).setdefault(file.partition, [start, start])[1] = start + file.rows
     return {"positions": positions, "duplicate": False, "transaction": None}
 
@@ -176,7 +179,8 @@ def staged_files(call: FlightCall, staged: Sequence[str]) -> list[StagedFile]:
     for file in files:
         try:
             topic = call.topic("commit", file.topic_id)
-        except TopicDeleted:  # it may have been corrected and then erased
+        # A correction may have replaced the file's topic, which was then erased.
+        except TopicDeleted:
             if (successor := successor_of(call.store, file)) is None:
                 raise
             topic = call.topic("commit", successor.id)

@@ -102,8 +102,12 @@ def _refuse_if_stopping(call: FlightCall) -> None:
 
 
 def check_columns(topic: Topic, schema: pa.Schema) -> None:
-    """Require distinct columns of the topic. Others would be filled with nulls, without a memory bound."""
+    """Raise SchemaMismatch unless `schema` has only columns of the topic, each once and with a compatible type.
+
+    Unknown columns would be filled with nulls, without a memory bound.
+    """
     types = {field.name: field.type for field in (RAW_SCHEMA if topic.schema is None else topic.schema)}
+    # `pop` removes each matched column, so that a repeated column counts as unknown.
     bad_field = next(
         (field for field in schema if field.name not in types or not can_represent(types.pop(field.name), field.type)),
         None,
@@ -200,7 +204,7 @@ class _AppendStream:
     """An append stream. Each batch or value gets one response, in order, and errors do not end the stream."""
 
     def __init__(self, call: FlightCall, command: Mapping[str, Any]) -> None:
-        """Clients that retry send `session` and `producer` for deduplication."""
+        """Validate the stream's command. Clients that retry include `session` and `producer` for deduplication."""
         self._call = call
         self._topic_id = command.get("append")
         self._name = command.get("name")  # by which the client knows the topic
@@ -234,6 +238,7 @@ class _AppendStream:
             upload.send_reply(answer)
 
     def _answer(self, batch: pa.RecordBatch | None, metadata: bytes) -> bytes:
+        """Append one message, which is a batch or a single value packed in `metadata`, and return the encoded reply."""
         single_value = wire.OneValue.unpack(metadata) if batch is None else None
         if single_value is not None:
             return wire.pack_answer(*self._append_value(single_value))
@@ -246,6 +251,7 @@ class _AppendStream:
         return wire.encode({"start": start, "timestamp": timestamp})
 
     def _append_value(self, single_value: wire.OneValue) -> tuple[int, int]:
+        """Append one value, at most once per request number, and return its offset and timestamp."""
         partition, partition_count, number, done, value, key = single_value
         if self._session is None or self._producer is None:
             raise InvalidArgument("a single value needs a session and a producer")
@@ -262,7 +268,11 @@ class _AppendStream:
         return receipt
 
     def _append(self, batch: pa.RecordBatch, fields: Mapping[str, Any]) -> Any:
-        """Append a batch. Return its first offset and timestamp, or the whole reply if it lists its partitions."""
+        """Append a batch, at most once if `fields` has a request number.
+
+        For one partition, return the first offset and timestamp. If `fields["parts"]` divides the batch among
+        partitions, return a complete reply with the position of each.
+        """
         call = self._call
         row_counts = _parse_row_counts(fields["parts"]) if "parts" in fields else []
         partition = check_int(fields.get("partition", 0 if row_counts else None), "partition")
@@ -274,7 +284,7 @@ class _AppendStream:
         push_id = None if number is None or self._producer is None else (self._producer, number)
 
         def act(receipts: Mapping[int, tuple[int, int]] = {}) -> Any:
-            # Checked here so that the retry of a completed append is never refused.
+            # Authorize inside `act`, so that the retry of a completed append is never refused.
             call.authorize_push(self._topic_id, batch.num_rows, buffer_bytes(batch), self._name)
             check_rows(topic, batch)
             if row_counts:
@@ -290,8 +300,10 @@ class _AppendStream:
                 raise_unknown_outcome()
             try:
                 if call.state.cluster is not None:
-                    # The append finds its own receipt. An error says nothing about the attempt on the other broker.
-                    with contextlib.suppress(TopicDeleted):  # a replaced topic takes no more, so a search decides
+                    # In a cluster, the append detects a duplicate itself. If it fails, the outcome of the attempt on
+                    # the other broker stays unknown. The exception is a replaced topic: it accepts no more appends, so
+                    # the search below is conclusive.
+                    with contextlib.suppress(TopicDeleted):
                         return act()
                 partitions = [target for target, _ in row_counts] or [partition]
                 search_offsets = (
@@ -329,6 +341,11 @@ class _AppendStream:
     def _build_partitions_reply(
         self, requests: Sequence[tuple[int, Append]], error: JjqError | None, *, may_be_partial: bool
     ) -> dict[str, Any]:
+        """Return the reply to an append to several partitions, with each one's offset and timestamp, and any `error`.
+
+        Without `may_be_partial`, the client cannot handle a partial failure, so `error` is raised as an unknown
+        outcome.
+        """
         reply: dict[str, Any] = {"parts": [(request.offset, request.timestamp) for _, request in requests]}
         if error is None:
             return reply
@@ -374,7 +391,10 @@ def _check_timestamps(timestamps: object, rows: int) -> Sequence[int] | None:
 
 
 def _stage(call: FlightCall, args: Mapping[str, Any], upload: FlightUpload) -> None:
-    """Receive one staged write: `session`, `handle`, `number`, `rows`, `topic_id` and `Stage.write` arguments."""
+    """Receive the batches of one write into a client's stage, and reply with the number of rows.
+
+    `args` has `session`, `handle`, `number`, `rows`, `topic_id` and the arguments of `Stage.write`.
+    """
     topic = call.topic("commit", args.get("topic_id"))
     call.session = call.state.sessions.get(str(args.get("session")), call.caller.name)
     number = check_int(args.get("number"), "number")

@@ -176,6 +176,7 @@ def poll(
         records = consumer.poll(limit, seconds, max_bytes=response_bytes(max_bytes))
     skipped = consumer.skipped
     positions = tuple((partition, *position) for partition, position in consumer.polled().items())
+    # Subscribers that receive the same live records share one encoded reply.
     replies = records.encoded_replies if isinstance(records, LiveRecords) else {}
     may_be_live = seconds and "is_ahead" in envelope.get({}) and (len(records) < limit or limit == 1)
     epoch = consumer.begin_live() if may_be_live else None
@@ -192,7 +193,11 @@ def poll(
 
 
 def deliver_live(call: FlightCall, request: bytes) -> bytes:
-    """Answer a subscriber's credit. An error ends live delivery, and the ordinary poll that follows reports it."""
+    """Wait for live records, within the limits of the credit in `request`, and return them encoded.
+
+    `wire.NOT_LIVE` ends live delivery. It is also returned after an error, which the client's next ordinary poll
+    reports.
+    """
     if len(request) > SMALL_BYTES or call.state.stopping:
         return wire.NOT_LIVE
     session_id, handle, credit = _parse_credit(request)
@@ -204,6 +209,7 @@ def deliver_live(call: FlightCall, request: bytes) -> bytes:
         call.caller.authorize("subscriber.use", consumer.topic.name)  # after the wait, during which tokens can change
     except JjqError:
         return wire.NOT_LIVE
+    # Each batch is encoded once, and its other subscribers reuse the bytes.
     encoded = (
         batch.encoded_replies.get("live") or batch.encoded_replies.setdefault("live", wire.pack_live(batch))
         for batch in batches
@@ -229,7 +235,8 @@ def commit_polled(
 ) -> None:
     """Advance the cursor past the records that the client has consumed."""
     consumer = _get_subscriber(call, handle, subscriber, places)
-    consumer.hold_lock()  # a handle that was restored after a restart or a session's expiry has none
+    # A handle that was restored after a restart or a session's expiry does not hold the subscriber's lock yet.
+    consumer.hold_lock()
     consumer.commit_to(_parse_positions(taken))
 
 
@@ -325,7 +332,10 @@ def publish(call: FlightCall, name: Any, data: Any) -> int:
 
 
 def _get_subscription(call: FlightCall, handle: int, interest: Any) -> PubSub:
-    """Return a subscription, restoring `interest` if it is new. The client generates its own confirmations."""
+    """Return the subscription of a client's handle. A new one subscribes to the names and patterns in `interest`.
+
+    Subscribe confirmations are turned off, because the client generates its own.
+    """
     fields = check_field_types(interest, "interest", list, list)
     names = check_strings(fields[0], "names")
     patterns = check_strings(fields[1], "patterns")

@@ -149,6 +149,7 @@ def read(call: FlightCall, ticket: Mapping[str, Any]) -> tuple[pa.Schema, Iterat
 
 
 def _parse_scan_task(topic: Topic, fields: Any) -> TablePart:
+    """Validate and decode one scan task of a table ticket."""
     if not isinstance(fields, list) or len(fields) != len(TablePart._fields):
         raise InvalidArgument(f"a part must be {', '.join(TablePart._fields)}, not {short_repr(fields)}")
     partition, start, end, lineage, offset_ranges, before, keys = fields

@@ -66,7 +66,7 @@ def may_have_returned_rows(saved_position: ExportPosition, source: ExportSource)
 
 
 def warn_of_missed_rows(table: ExportTable, source: ExportSource) -> None:
-    """Warn if the next rewrite may hold appended rows that the copy has never had."""
+    """Warn if a Delta stream may miss rows, because they reach the copy in a rewrite, which streams skip."""
     saved_position = table.position
     if not _is_streamed(saved_position, source):
         return
@@ -83,7 +83,10 @@ def warn_of_missed_rows(table: ExportTable, source: ExportSource) -> None:
 
 
 def appended_ranges(table: ExportTable, source: ExportSource) -> RangesByPartition:
-    """Return the current offsets of the appended records. Where that is uncertain, it includes too many and warns."""
+    """Return the current offset ranges of the records that were appended since the last export.
+
+    If corrections make a boundary uncertain, the ranges include extra records and a warning is logged.
+    """
     saved_position = table.position
     source_position = source.position
     ranges: dict[int, list[range]] = {}
@@ -125,6 +128,10 @@ def _undoes_writes(swaps: Sequence[tuple[Version, Version]]) -> bool:
 
 
 def _find_stretches(saved_position: ExportPosition, source: ExportSource) -> list[_Stretch]:
+    """Return the periods of appends since the saved position, oldest first.
+
+    A swap ends a period, unless the swap only deletes or updates rows and the source still has the other records.
+    """
     source_position = source.position
     if not _is_streamed(saved_position, source):
         return []
@@ -150,7 +157,10 @@ def _find_stretches(saved_position: ExportPosition, source: ExportSource) -> lis
 
 
 def _swaps_since(saved_position: ExportPosition, source: ExportSource) -> list[tuple[Version, Version]]:
-    """Return the versions before and after each swap from the saved topic to the source's, if they are still listed."""
+    """Return the (before, after) versions of each swap since the saved position, oldest first.
+
+    The list is empty if there was no swap, or if the table's history no longer reaches the saved position's topic.
+    """
     source_id = source.position.topic_id
     if saved_position.topic_id == source_id:
         return []
@@ -172,9 +182,11 @@ def _is_continued(source: ExportSource, topic_id: str) -> bool:
 
 
 def _translate_offsets(source: ExportSource, point: _TopicPoint) -> list[TranslatedPosition]:
+    """Translate the end offsets of a possibly replaced topic into positions in the source's topic, by partition."""
     old_topic: TopicRow | str = point.topic_id
     if point.topic_id != source.position.topic_id:
-        with contextlib.suppress(TopicDeleted, Forbidden):  # its ID alone gives a wider range
+        # If the old topic is unavailable, translate by its ID alone, which gives a less exact position.
+        with contextlib.suppress(TopicDeleted, Forbidden):
             old_topic = source.topic.pinned(point.topic_id).row
     end_offsets = dict(enumerate(point.end_offsets))
     partitions = range(len(source.position.ends))
@@ -186,7 +198,11 @@ def _translate_offsets(source: ExportSource, point: _TopicPoint) -> list[Transla
 def _locate_saved_position(
     table: ExportTable, source: ExportSource, estimates: list[TranslatedPosition]
 ) -> list[TranslatedPosition]:
-    """Make the saved position exact, by looking for the rows around it in the copy."""
+    """Refine `estimates`, the saved position of each partition in the topic's current offsets.
+
+    An uncertain position moves to the first candidate record that the copy lacks. It is exact only if the copy lacks
+    all the later candidates too.
+    """
     saved_position = table.position
     source_position = source.position
     positions = list(estimates)
@@ -195,9 +211,9 @@ def _locate_saved_position(
         if estimate.is_exact and not source_position.has_moved_back(saved_position, partition):
             continue
         min_offset = 0 if estimate.is_exact else estimate.offset
-        candidates = range(
-            max(min_offset, source_position.starts[partition]), min(estimate.end, source_position.ends[partition])
-        )
+        first_candidate = max(min_offset, source_position.starts[partition])
+        candidates_end = min(estimate.end, source_position.ends[partition])
+        candidates = range(first_candidate, candidates_end)
         positions[partition] = estimate._replace(offset=candidates.stop, is_exact=True)
         if candidates:
             uncertain_ranges[partition] = [candidates]
@@ -219,7 +235,10 @@ def _locate_saved_position(
 
 
 def _may_hide_new_rows(copied_rows: CopiedRows, saved_position: ExportPosition, source: ExportSource) -> bool:
-    """Return whether a new record may count as copied, because an equal one has left the topic."""
+    """Return whether a new record may be mistaken for a copied one, because an equal record has left the topic.
+
+    The answer is True if the history or a replaced topic cannot be checked, for example because its columns differ.
+    """
     swaps = _swaps_since(saved_position, source)
     start_offsets = saved_position.ends
     for before, after in swaps:
@@ -228,7 +247,7 @@ def _may_hide_new_rows(copied_rows: CopiedRows, saved_position: ExportPosition, 
         try:
             if new_ranges and copied_rows.equal_any(source.of_replaced(before.topic_id), new_ranges):
                 return True
-        except (TopicDeleted, DataLoss, Forbidden, InvalidArgument, CommitConflict):  # also for other columns
+        except (TopicDeleted, DataLoss, Forbidden, InvalidArgument, CommitConflict):
             return True
         start_offsets = _TopicPoint.of(after).end_offsets
     return not swaps

@@ -40,7 +40,10 @@ class ChangedKeys:
 
     @classmethod
     def read(cls, source: ExportSource, saved_position: ExportPosition) -> ChangedKeys | None:
-        """Read the keys of the feed. Returns None if the topic has no such feed, or they are too many for memory."""
+        """Collect the keys that were updated or deleted since `saved_position`, from the topic's change feed.
+
+        Returns None if the feed is unavailable, or the keys need more than `MAX_REMOVAL_BYTES`.
+        """
         if not source.has_change_feed:
             return None
         partition = source.layout.partition
@@ -70,8 +73,9 @@ class ChangedKeys:
             for added_rows in chunk.filter(pc.invert(_is_removal(chunk))).combine_chunks().to_batches():
                 rows = self._source.convert(added_rows, schema)
                 removed_at = self._last_removed_at.take(pc.index_in(self._keys_of(rows), self._removed_keys))
-                # A postimage has the offset of its own preimage.
+                # An update's new row has the same offset as the removal of its old row, so an equal offset is current.
                 is_current = pc.greater_equal(added_rows["_offset"], removed_at).fill_null(True)
+                # These removals hit rows that were added in this feed, so the copy has no rows to lose for them.
                 self.stale_rows -= is_current.false_count
                 yield rows.filter(is_current)
 

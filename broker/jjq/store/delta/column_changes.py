@@ -48,6 +48,7 @@ def _with_comments(fields: Iterable[pa.Field], old_fields: Iterable[pa.Field]) -
 
 
 def _with_comment(field: pa.Field, old_field: pa.Field) -> pa.Field:
+    """Return `field` with the comments of `old_field`, including those of its nested fields."""
     children = _with_comments(child_fields(field.type), child_fields(old_field.type))
     if pa.types.is_struct(field.type):
         field = field.with_type(pa.struct(children))

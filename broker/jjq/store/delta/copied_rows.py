@@ -27,6 +27,11 @@ class CopiedRows:
     """
 
     def __init__(self, table: ExportTable, source: ExportSource, ranges: RangesByPartition) -> None:
+        """Find the records in `ranges` that the copy lacks, by comparing hashes.
+
+        A broker's timestamp and the partition identify a push. A producer's timestamps may repeat, so all shared
+        columns are compared then.
+        """
         self.may_repeat = source.topic.config.timestamps == "producer"
         names = ["_partition", "_timestamp"]
         if self.may_repeat:
@@ -36,6 +41,7 @@ class CopiedRows:
         hashes = records["hash"].combine_chunks()
         copies = _count_occurrences(hashes, table.rows(self._compared_columns, table.files()))
         if self.may_repeat:
+            # Equal records are matched to the copy's rows in order, so each earlier one uses up a row.
             copies = pc.subtract(copies, self._count_earlier_equals(source, ranges, hashes))
         is_copied = pc.greater(copies, 0)
         self._copied_hashes = hashes.filter(is_copied)

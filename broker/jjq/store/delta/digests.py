@@ -13,7 +13,10 @@ from jjq.store.delta.partition_values import checked_values
 
 
 def differing_values(column: str, left: Iterable[pa.RecordBatch], right: Iterable[pa.RecordBatch]) -> set[Any]:
-    """Compare each value's number of rows and the sum of their hashes. Both sides must have the same schema."""
+    """Return the values of `column` whose rows differ between `left` and `right`, which must have the same schema.
+
+    Rows are compared by their number and the sum of their hashes, which wraps around at 64 bits.
+    """
     counts: Counter[Any] = Counter()
     sums: Counter[Any] = Counter()
     for sign, batches in ((1, left), (-1, right)):

@@ -61,7 +61,7 @@ def schema_action(delta: DeltaTable, columns: Schema) -> LogAction:
 
 
 def write_commit(location: DeltaLocation, delta: DeltaTable, state: SavedState, actions: Sequence[LogAction]) -> None:
-    """Commit the version of `state`. Raises CommitFailedError if another writer has done so."""
+    """Write `actions` to the log as version `state.version`. Raises CommitFailedError if that version exists."""
     unsupported_features = set(delta.protocol().writer_features or ()) - _SUPPORTED_FEATURES
     if unsupported_features:
         raise location.changed_settings_error(f"it has the feature {min(unsupported_features)}")
@@ -99,7 +99,8 @@ def _remove_action(file: DataFile, data_change: bool) -> LogAction:
         "dataChange": data_change,
         "extendedFileMetadata": True,
     }
-    if file.has_deleted_rows:  # the vector is part of the file's identity
+    # The deletion vector is part of the file's identity, so the removal repeats it, with the log's field names.
+    if file.has_deleted_rows:
         vector = {name.replace("_", "").lower(): value.as_py() for name, value in file.deletion_vector.items()}
         removal["deletionVector"] = {name: vector[name.lower()] for name in _VECTOR_FIELDS}
     return {"remove": removal}

@@ -80,6 +80,7 @@ class Exporter:
         self._logged_warnings: set[str] = set()
 
     def run(self) -> DeltaExport:
+        """Export once and record the run in the job list. Conflicts and concurrent removals cause a few retries."""
         start_time = time.monotonic()
         backoff = Backoff(0.05, 2.0, jitter=True)
         outcome = ExportOutcome()
@@ -105,7 +106,7 @@ class Exporter:
     def follow(self, interval_s: float, is_paced: bool | None) -> Iterator[DeltaExport]:
         """Export continuously, and yield a result for each check.
 
-        An outage fails only the first run, where the cause is more likely a wrong address.
+        An outage is retried, except in the first run, where the cause is more likely a wrong address.
         """
         if is_paced is None:
             is_paced = interval_s == _DEFAULT_INTERVAL_S
@@ -129,12 +130,16 @@ class Exporter:
             yield report
 
     def _run_if_due(self, last_report: DeltaExport, *, is_paced: bool) -> DeltaExport:
-        """Run the export if it is due. Until then or the next vacuum, this makes no request to the table's bucket."""
+        """Run the export if the topic has changed or a vacuum is due. Otherwise return a report of no action.
+
+        With `is_paced`, changes wait until the pacer allows an update. The check itself makes no request to the table's
+        bucket.
+        """
         checked_at = time.monotonic()
         topic = self._open_topic()
         position = position_of(topic.pinned())
         has_changed = position != self._last_export.position or topic.schema != self._last_export.schema
-        # A redaction or replacement does not wait.
+        # A redaction or replacement does not extend the exported position, and is never delayed.
         must_wait = is_paced and checked_at < self._pacer.resume_at and position.extends(self._last_export.position)
         if has_changed and must_wait:
             self._wait_for_space()
@@ -145,6 +150,7 @@ class Exporter:
         return self._with_lag(replace(last_report, action="none", records=0, seconds=0.0), position)
 
     def _wait_for_space(self) -> None:
+        """Warn that updates are being delayed to save space, and vacuum the table if that is due."""
         self._warn_once(
             "updates rewrite much of this table, so the export now waits between them to keep the replaced files "
             f"under {pacing.BUDGET_IN_TABLE_SIZES} times the table or 1 GiB. For less lag, lower --grace-hours, or set --interval "
@@ -164,7 +170,8 @@ class Exporter:
         With `may_repeat`, return None if records were removed in place meanwhile, because the export may have seen only
         some of those removals.
         """
-        table = ExportTable.open(self._location)  # first, so that no competing run has saved a later position
+        # Open the table before the topic, so that no competing run has saved a position beyond the one read below.
+        table = ExportTable.open(self._location)
         self._check_location(is_new=table is None)
         read_at = time.monotonic()
         source = self._open_source(table)
@@ -202,6 +209,9 @@ class Exporter:
         return self._with_lag(report, topic_position)
 
     def _with_lag(self, report: DeltaExport, topic_position: ExportPosition) -> DeltaExport:
+        """Return the report with the copy's lag. If the topic was changed other than by appends, all its records
+        count.
+        """
         copy_position = self._last_export.position
         if topic_position == copy_position:
             return replace(report, lag_records=0, lag_seconds=0.0)
@@ -223,7 +233,10 @@ class Exporter:
             self._warn_once(f"this table {problem}; move its folder out of the store")
 
     def _open_source(self, table: ExportTable | None) -> ExportSource:
-        """Open the topic. Unless it is overwritten, the table supplies the settings that the caller left out."""
+        """Open the topic as an export source.
+
+        Settings that the caller omitted come from the existing Delta table, unless that table is being overwritten.
+        """
         partition_by = self._partition_by
         metadata = self._metadata
         if table is not None and not self._overwrite:

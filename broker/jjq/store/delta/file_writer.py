@@ -76,7 +76,9 @@ class DataFileWriter:
         return min(FILE_BYTES, max(KEYED_FILE_BYTES, share))
 
     def write(self, batches: Iterable[pa.RecordBatch]) -> list[NewFile]:
-        """Write any rows. Each chunk of them gives a file for each of its partition values."""
+        """Write rows to new files, and return the files. Each chunk of rows gives a file for each partition value in
+        it.
+        """
         if self._partition_column is None:
             return self.write_partition({}, batches)
         files = []
@@ -114,7 +116,7 @@ class DataFileWriter:
         return self.write_partition({column: as_text(rows[column][0])}, rows.to_batches())
 
     def _write_file(self, partition: dict[str, str | None], groups: Iterator[pa.Table]) -> NewFile | None:
-        """Write row groups until the file is full. Returns None if there are no more."""
+        """Write one file from the next row groups, until it is full. Returns None if `groups` was already exhausted."""
         group = next(groups, None)
         if group is None:
             return None
@@ -162,15 +164,17 @@ class _MinMaxStatistics:
                 self._extremes.setdefault(name, []).extend(pc.min_max(rows[name]).values())
 
     def for_log(self) -> dict[str, dict[str, Any]]:
+        """Return the statistics in the Delta log's format. A time outside the years 1 to 9999 gives no min/max."""
         minimums = {}
         maximums = {}
         for name, extremes in self._extremes.items():
-            with contextlib.suppress(OverflowError, ValueError):  # a time outside the years 1 to 9999 has none
+            with contextlib.suppress(OverflowError, ValueError):
                 values = [value.as_py() for value in extremes]
                 low = min(values)
                 high = max(values)
                 if name == "_timestamp":
                     low = _format_timestamp(low)
+                    # The log stores milliseconds, so round the maximum up.
                     high = _format_timestamp(high + timedelta(microseconds=999))
                 minimums[name] = low
                 maximums[name] = high

@@ -50,7 +50,9 @@ class ExportLayout:
         self._user_columns = table_columns(topic, None)
         self.partition = None if partition_by is None else self._find_partition_column(partition_by, topic.name)
         metadata = {"_partition", "_timestamp", *added_metadata}
-        if self.partition is None:  # a correction moves the offsets in Delta partitions that need no rewrite
+        # A partitioned copy omits `_offset`, because a correction would shift it even in Delta partitions that need no
+        # rewrite.
+        if self.partition is None:
             metadata.add("_offset")
         if topic.schema is None:
             metadata.update(["_key", "_headers"])
@@ -88,6 +90,7 @@ class ExportLayout:
         return condition
 
     def _find_partition_column(self, spelling: str, topic: str) -> PartitionColumn:
+        """Return the partition column that `spelling` selects: a column's name, or `day(COLUMN)` for a timestamp."""
         candidates: dict[str, PartitionColumn] = {}
         for field in [*self._user_columns, pa.field("_timestamp", TIMESTAMP)]:
             if field.type in (pa.date32(), pa.string()) or pa.types.is_integer(field.type):

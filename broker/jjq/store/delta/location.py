@@ -108,6 +108,7 @@ class DeltaLocation:
         try:
             yield
         except Exception as error:
+            # `deltalake` raises some of its failures as a plain Exception.
             if not isinstance(error, (OSError, DeltaError, pa.ArrowException)) and type(error) is not Exception:
                 raise
             cause = self.describe(error)
@@ -140,7 +141,7 @@ class DeltaLocation:
         return set(self._client.list(f"{self._client.connect()}/{LOG}"))
 
     def open(self, path: str) -> pa.NativeFile:
-        """Open a file for reading. The log of a shallow clone names its files by their URLs."""
+        """Open a file for reading. `path` is relative to the table or, in the log of a shallow clone, a full URL."""
         if self.folder is not None:
             return LocalFolder(self.folder).open(path)
         root = self._client.connect()
@@ -171,7 +172,10 @@ class DeltaLocation:
             raise CommitFailedError(f"{path} already exists") from None
 
     def _create_object(self, path: str, data: bytes) -> None:
-        """Make a conditional write, which pyarrow lacks. `obstore` takes the same options as `deltalake`."""
+        """Create an object in the bucket, or raise FileExistsError if it exists.
+
+        pyarrow has no conditional write, so this uses `obstore`, which takes the same options as `deltalake`.
+        """
         try:
             from obstore import exceptions, store
         except ImportError:
@@ -203,9 +207,9 @@ class DeltaLocation:
                     parent.rmdir()
 
     def remove_empty_partitions(self, before: float) -> None:
-        """Remove the empty partition folders that last changed before a time.
+        """Remove the empty partition folders that last changed before the Unix time `before`.
 
-        Another engine's vacuum leaves them, with a value in their name.
+        Another engine's vacuum leaves such folders, and their names contain partition values that may have been erased.
         """
         if self.folder:
             for path in self.folder.glob("*=*"):

@@ -24,17 +24,23 @@ _VERSIONED_FILE = re.compile(r"\.?(?P<version>\d{20})\.(?P<checkpoint>checkpoint
 
 
 def erase_ended_values(table: ExportTable, before: float) -> bool:
-    """Erase the values that ended before a time, and return whether there were any. It is safe to interrupt and repeat."""
+    """Erase from the Delta log the partition values that lost their last rows by the Unix time `before`.
+
+    The commits and checkpoints that may name those values are replaced with new checkpoints. Returns whether there were
+    any such values. It is safe to interrupt and repeat.
+    """
     due_times = [end_time for end_time in table.saved_state.ended_at if end_time <= before]
     if not due_times:
         return False
     location = table.location
-    table.touch()  # the log needs a commit after the last one that goes
+    # Add an empty commit, so that at least one commit remains after the deleted ones.
+    table.touch()
     latest_version = table.delta.version()
     versions = [version for version in commit_versions(location.log_entries()) if version < latest_version]
     ending_version = _first_commit_after(location, versions, max(due_times))
     actions = read_actions(location, ending_version)
     removed_ms = [action.get("deletionTimestamp") or 0 for action in actions.get("remove", ())]
+    # The commit that removed a value's last file names the value, so that commit is deleted too.
     first_version = ending_version + 1 if removed_ms else ending_version
     up_to_ms = max([int(before * 1000), *removed_ms])
     checkpoints = {
@@ -53,10 +59,11 @@ def erase_ended_values(table: ExportTable, before: float) -> bool:
 
 
 def _first_commit_after(location: DeltaLocation, versions: list[int], ended_at: float) -> int:
-    """Return the first of these versions that records an ending."""
+    """Return the first of `versions` whose saved state has the time `ended_at`, or else the last version."""
 
     def records_ending(version: int) -> bool:
-        for number in reversed(versions[: versions.index(version) + 1]):  # past the commits of other engines
+        # Commits of other engines have no saved state, so search back to the export's nearest commit.
+        for number in reversed(versions[: versions.index(version) + 1]):
             for description in read_actions(location, number).get("commitInfo", ()):
                 if state := SavedState.from_description(description):
                     return ended_at in state.ended_at
@@ -66,7 +73,7 @@ def _first_commit_after(location: DeltaLocation, versions: list[int], ended_at: 
 
 
 def _write_checkpoint(location: DeltaLocation, version: int, up_to_ms: int) -> str:
-    """Write a checkpoint without the removals up to a time, and return its name."""
+    """Write a checkpoint of `version` that omits the files removed up to `up_to_ms`, and return its file name."""
     DeltaTable(location.uri, version, storage_options=location.options).create_checkpoint()
     name = f"{version:020}.checkpoint.parquet"
     with location.open(f"{LOG}/{name}") as file:

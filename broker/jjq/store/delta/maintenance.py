@@ -56,30 +56,35 @@ def _files_to_merge(files: list[DataFile], file_bytes: int) -> list[DataFile]:
 
 
 def vacuum(table: ExportTable, retention: ExportRetention) -> None:
-    """Delete what has outlived its retention.
+    """Delete the replaced files, orphaned files and log entries that have outlived their retention.
 
-    `deltalake` only lists the files. Its own vacuum would add two versions, and delete files that are not the table's.
+    `deltalake` is used only to list the files. Its own vacuum would add two versions, and delete files that are not the
+    table's.
     """
     hours = retention.file_hours
-    log_cutoff = _hours_ago(max(hours, retention.log_hours))  # first, so that the log forgets only deleted files
+    # Take this time before listing the files, so that the log forgets only files that have been deleted.
+    log_cutoff = _hours_ago(max(hours, retention.log_hours))
 
     def list_expired(hours: int, *, full: bool) -> set[str]:
         return set(table.delta.vacuum(hours, dry_run=True, enforce_retention_duration=False, full=full))
 
     unused_paths = list_expired(hours, full=True)
-    replaced_paths = list_expired(hours, full=False)  # from the log, so also those that another engine has deleted
+    # This list comes from the log, so it includes files that another engine has already deleted.
+    replaced_paths = list_expired(hours, full=False)
     orphans = unused_paths - replaced_paths
     if orphans and hours < _ORPHAN_HOURS:
         orphans &= list_expired(_ORPHAN_HOURS, full=True)
     orphans.update(table.location.unfinished_files(_hours_ago(max(hours, _ORPHAN_HOURS))))
     orphans = {path for path in orphans if _DATA_FILE.fullmatch(path) or _UNFINISHED_COMMIT.fullmatch(path)}
     if orphans:
-        table.touch()  # a slow run can then no longer commit these files
+        # A new version makes the commit of a slow run fail, so that it cannot add the files deleted below.
+        table.touch()
     table.location.delete(sorted((replaced_paths & unused_paths) | orphans))
     has_erased = erase_ended_values(table, log_cutoff)
     changed_before = math.inf if has_erased else _hours_ago(_ORPHAN_HOURS)
     table.location.remove_empty_partitions(changed_before)
-    if table.saved_state.version == table.delta.version():  # otherwise the commit with the position could go
+    # After another engine's commit, a cleanup could remove the commit that has the export's position.
+    if table.saved_state.version == table.delta.version():
         table.delta.cleanup_metadata()
 
 

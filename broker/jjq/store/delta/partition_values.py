@@ -17,12 +17,17 @@ _NAME_BYTES = 255  # the limit of most file systems, and of MinIO
 
 
 def folder_of(column: str, value: str | None) -> str:
-    """Name a value's folder. Polars takes the value from it, so it is never cut. In a long value, only ASCII is escaped."""
+    """Return the folder name `column=value` for a partition value.
+
+    Polars reads the value from this name, so it is never truncated. To keep a long name short enough, its non-ASCII
+    letters are not escaped.
+    """
     # Polars does not decode the column's name, so only the characters that would break a path are escaped.
     name = re.sub(r"[\x00-\x1f/\\%=:#?]", _escape_match, column)
     if value is None:
         return f"{name}={_NULL_FOLDER}"
-    if len(quote(f"{column}={value}", safe="").replace("~", "%7E")) > _NAME_BYTES:
+    escaped_bytes = len(quote(f"{column}={value}", safe="").replace("~", "%7E"))
+    if escaped_bytes > _NAME_BYTES:
         return f"{name}=" + re.sub(r"[\x00-\x9f]+", _escape_match, value)
     return f"{name}={quote(value, safe='')}"
 

@@ -37,7 +37,11 @@ class ExportRetention(NamedTuple):
 
 
 def choose_retention(old_properties: Mapping[str, str], grace_hours: int | None) -> ExportRetention:
-    """Combine a table's properties with the grace period that the caller gave, if any."""
+    """Return the retention periods of a copy's files and log, with the table properties to set and any warnings.
+
+    Both periods follow `grace_hours`, or else the table's saved grace period. A longer retention property that the user
+    has set stays. It also extends the period of the files, unless `grace_hours` is given.
+    """
     saved_grace = int(old_properties.get(GRACE_PROPERTY, _DEFAULT_GRACE_HOURS))
     grace = saved_grace if grace_hours is None else grace_hours
     user_values = _custom_values(old_properties, saved_grace)
@@ -55,6 +59,7 @@ def choose_retention(old_properties: Mapping[str, str], grace_hours: int | None)
     if FILES_PROPERTY in longer_values:
         file_hours = min(file_hours, hours[FILES_PROPERTY])
     elif file_hours != grace or _EXTENDED_PROPERTY in old_properties:
+        # Record the hours, so that the next run does not mistake the extended property for the user's own.
         properties[_EXTENDED_PROPERTY] = str(file_hours)
     for name, text in longer_values.items():
         is_portable = re.fullmatch(r"interval \d+ [a-z]+", text)  # `deltalake` ignores Spark's other forms
@@ -78,7 +83,10 @@ def format_interval(hours: int) -> str:
 
 
 def _custom_values(properties: Mapping[str, str], grace: int) -> dict[str, str]:
-    """Return the retention properties that jjq did not write. An interrupted cleanup by 0.12.0 can leave 0 hours."""
+    """Return the retention properties that the user has set, which are those with a value that jjq would not write.
+
+    Zero hours counts as jjq's value, because an interrupted cleanup by release 0.12.0 can leave it behind.
+    """
     jjq_hours = {
         LOG_PROPERTY: [0, grace],
         FILES_PROPERTY: [0, max(1, grace), int(properties.get(_EXTENDED_PROPERTY, 0))],

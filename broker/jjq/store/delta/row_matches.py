@@ -30,9 +30,9 @@ def find_matches(
     group_rows: int = 1,
     limit: float = math.inf,
 ) -> Matches:
-    """Test the files in order, until `limit` rows have matched.
+    """Return a mask of the rows that pass `test` for each file that has any. Stop once `limit` rows have matched.
 
-    Small files are tested together, in groups of at least `group_rows` rows, for a test that is costly to start.
+    A test can be costly to start, so small files are tested together, in groups of at least `group_rows` rows.
     """
     matches: Matches = {}
     test_group = partial(_test_group, table, columns, test)
@@ -60,6 +60,7 @@ def read_other_rows(table: ExportTable, schema: pa.Schema, matches: Matches) -> 
 
 
 def _group_files(files: Sequence[DataFile], group_rows: int) -> Iterator[list[DataFile]]:
+    """Yield consecutive groups of files. Each but the last has at least `group_rows` rows."""
     group = []
     row_count = 0
     for file in files:
@@ -74,6 +75,7 @@ def _group_files(files: Sequence[DataFile], group_rows: int) -> Iterator[list[Da
 
 
 def _test_group(table: ExportTable, columns: pa.Schema, test: RowTest, files: Sequence[DataFile]) -> Matches:
+    """Test the rows of several files together, and return the mask of each file that has a match."""
     row_counts = dict.fromkeys(files, 0)
 
     def read_and_count() -> Batches:

@@ -25,7 +25,10 @@ RangesByPartition = Mapping[int, Sequence[range]]  # ascending offsets by partit
 
 
 def position_of(topic: Topic) -> ExportPosition:
-    """Return the state of a fresh handle. Its metadata is older than the offsets, so no redaction is recorded too early."""
+    """Return a topic's current export position. The handle must be newly opened or refreshed.
+
+    The metadata is read before the offsets, so that the position never includes a redaction that came after them.
+    """
     row = topic.row
     offsets = topic.offsets()
     return ExportPosition(
@@ -51,7 +54,8 @@ class ExportSource:
     ) -> None:
         self.topic = topic
         self.position = position_of(topic)._replace(name=name)
-        topic.refresh()  # its columns now fit every record before the end offsets
+        # Refresh after reading the position, so that the columns fit every record before its end offsets.
+        topic.refresh()
         self.layout = ExportLayout(topic, partition_by, metadata)
         self.schema = self.layout.schema
         self.key = list(topic.key or ())
@@ -74,10 +78,11 @@ class ExportSource:
             yield self.convert(_exclude_ranges(records, excluded_ranges), schema)
 
     def rows_with_values(self, values: Collection[Any], excluded_ranges: RangesByPartition) -> Batches:
-        """Yield the rows that have these partition values, without the records at some offsets."""
+        """Yield the rows that have one of these partition values, except for the records in `excluded_ranges`."""
         assert self.layout.partition is not None
         if not values:
             return
+        # Without a key, a filtered scan would leave out the rows of base snapshots.
         filter_omits_base = self.has_base_snapshots and not self.key
         where = None if filter_omits_base else self.layout.condition(values)
         for records in self._scan_topic(self.schema, where=where):
@@ -94,10 +99,10 @@ class ExportSource:
             yield self.convert(records.filter(_is_within(records, ranges)), schema)
 
     def changes(self, schema: pa.Schema, saved_position: ExportPosition) -> Batches:
-        """Yield the change feed from `saved_position` to the current position, for each partition of the latter.
+        """Yield the change feed of every current partition, from `saved_position` to the source's position.
 
-        The batches have the stored columns and metadata from which the copy's `schema` is built.
-        Raises DataLoss if the changes are no longer available.
+        The batches have the stored columns and metadata from which the copy's `schema` is built. Raises DataLoss if the
+        changes are no longer available.
         """
         start = saved_position.read_point(self.topic.name)
         end = self.position.read_point(self.topic.name)
@@ -107,7 +112,7 @@ class ExportSource:
             yield from feed
 
     def convert(self, records: pa.RecordBatch, schema: pa.Schema) -> pa.RecordBatch:
-        """Return records as rows of the copy."""
+        """Convert a batch of the topic's records to `schema`, which has columns of the Delta copy."""
         partition = self.layout.partition
         columns = []
         for field in schema:
@@ -127,6 +132,9 @@ class ExportSource:
         partitions: list[int] | None = None,
         where: str | None = None,
     ) -> Batches:
+        """Yield the stored columns that `schema` needs, up to the source's position. A keyed topic gives current
+        rows.
+        """
         ends_with_lineages = zip(self.position.ends, self.position.lineages, strict=True)
         end_positions = dict(enumerate(map(LogPosition._make, ends_with_lineages)))
         metadata = self._stored_metadata(schema)

@@ -62,6 +62,8 @@ class ExportTable:
             delta.update_incremental()
             if delta.version() != loaded_version:
                 raise CommitConflict(f"another writer is committing to {location.name}; run again")
+        # Releases up to 0.13.0 could fail to remove a file whose path another engine spelled differently, so the rows
+        # must be compared again.
         if not self.saved_state.exact_removals and has_foreign_spelling(self.files()):
             self.saved_state = self.saved_state._replace(position=self.position.as_outdated())
         mapping = self.properties.get(MAPPING_PROPERTY, "none").lower()
@@ -87,7 +89,10 @@ class ExportTable:
     def create(
         cls, location: DeltaLocation, table_id: str, layout: ExportLayout, properties: Mapping[str, str]
     ) -> ExportTable:
-        """Commit an empty first version, so that the next run recognises the files of a killed one."""
+        """Create the table with an empty first version.
+
+        If this run is killed, the next run can then recognise the files in the location as an export's.
+        """
         delta = DeltaTable.create(
             location.uri,
             layout.schema,
@@ -151,7 +156,8 @@ class ExportTable:
         new_fields = [
             field for field in Schema.from_arrow(schema).fields if old_types.get(field.name) != new_types[field.name]
         ]
-        if any(field.name in METADATA_TYPES for field in new_fields):  # earlier rows may have this metadata
+        # A new metadata column needs a rewrite, because the rows that were already copied may have values for it.
+        if any(field.name in METADATA_TYPES for field in new_fields):
             return False
         if new_fields:
             self._require_no_mapping()
@@ -185,12 +191,14 @@ class ExportTable:
         self.replaced_bytes += self.size()
         self._record_ended_values(added_files, self.files())
         names = _partition_names(layout)
-        if names != self.delta.metadata().partition_columns:  # a commit of files cannot change them
+        # A commit of files cannot change the partition columns, so first overwrite the table with no rows.
+        if names != self.delta.metadata().partition_columns:
             if has_foreign_spelling(self.files()):
                 self._commit_directly(ExportPosition(position.origin), file_actions([], self.files(), data_change=True))
             no_rows = pa.RecordBatchReader.from_batches(layout.schema, [])
             options: dict[str, Any] = {"mode": "overwrite", "schema_mode": "overwrite", "partition_by": names}
             self._commit(ExportPosition(position.origin), partial(write_deltalake, self.delta, no_rows, **options))
+        # `deltalake` would fail to remove a file whose path another engine spelled differently in the log.
         if has_foreign_spelling(self.files()):
             schema_actions = [] if columns == self.delta.schema() else [schema_action(self.delta, columns)]
             self._commit_directly(position, schema_actions + file_actions(added_files, self.files(), data_change=True))
@@ -214,10 +222,12 @@ class ExportTable:
         self.touch()
 
     def _read_history(self) -> None:
+        """Load `saved_state` from the export's last commit, and set `foreign_change` if rows may have changed since."""
         for version, description in zip(itertools.count(self.delta.version(), -1), self.delta.history(), strict=False):
             if state := SavedState.from_description(description):
                 self.saved_state = state
-                if state.version != version:  # the history omits such commits
+                # `history` omits commits that have no description, and the counted version is then too high.
+                if state.version != version:
                     self.foreign_change = self.foreign_change or "a commit has no description"
                 return
             operation = description.get("operation")
@@ -233,7 +243,11 @@ class ExportTable:
             )
 
     def _record_ended_values(self, added_files: Sequence[NewFile], removed_files: Sequence[DataFile]) -> None:
-        """Save the time in the next commit, if a partition value loses its last row or may have lost it."""
+        """Add the current time to the saved state's `ended_at`, if a partition value loses or may have lost its last
+        row.
+
+        The next commit saves that time, so that a vacuum can later erase the value from the log.
+        """
         if self.partition is None:
             return
         live_values = {tuple(partition_of(file).items()) for file in set(self.files()) - set(removed_files)}
@@ -251,6 +265,7 @@ class ExportTable:
         *,
         data_change: bool,
     ) -> None:
+        """Commit added and removed files. Write the commit directly if `deltalake` would misspell a removed path."""
         if has_foreign_spelling(removed_files):
             self._commit_directly(position, file_actions(added_files, removed_files, data_change=data_change))
         else:

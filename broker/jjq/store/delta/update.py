@@ -61,10 +61,12 @@ class TableUpdate:
         self.writer = DataFileWriter(table.location, self._partition_column, table.size(), is_keyed=bool(source.key))
         warn_of_missed_rows(table, source)
         self._appended_ranges = appended_ranges(table, source)
-        # If the run ends before the append, the next one must find the same records again.
+        # A rewrite that is followed by an append saves the old offsets. If the run ends between the two commits, the
+        # next run then finds the same appended records again.
         self._position_after_rewrite = self._old_position.as_outdated() if self._appended_ranges else self._new_position
 
     def apply_changes(self) -> None:
+        """Bring the copy up to the source's position, with the cheapest write that is known to be right."""
         if not self._try_add_columns():
             self._rewrite_all()
         elif not self._new_position.extends(self._old_position):
@@ -112,6 +114,10 @@ class TableUpdate:
             self._rewrite_differing_values(self._partition_column, self._source.schema, self._position_after_rewrite)
 
     def _rewrite_differing_values(self, column: str, schema: pa.Schema, position: ExportPosition) -> None:
+        """Rewrite the Delta partitions whose rows differ from the topic's in the columns of `schema`.
+
+        `column` is the partition column, and the commit saves `position`.
+        """
         old_files = self._table.files()
         copy_rows = self._with_progress(
             self._table.rows(schema, old_files), self._old_position.records, "reading the copy"
@@ -120,7 +126,8 @@ class TableUpdate:
             self._source.rows(schema, self._appended_ranges), self._new_position.records, "comparing"
         )
         values = differing_values(column, copy_rows, topic_rows)
-        values.update(file.partition[column].as_py() for file in old_files if file.rows == 0)  # of a killed run
+        # Also rewrite the partitions that have an empty file, which a killed run has left.
+        values.update(file.partition[column].as_py() for file in old_files if file.rows == 0)
         files = self._write_files(
             self._source.rows_with_values(values, self._appended_ranges), self._new_position.records
         )
@@ -131,7 +138,10 @@ class TableUpdate:
         self._outcome.count_rewrite(files)
 
     def _hide_returned_rows(self, new_files: Sequence[NewFile]) -> list[DataFile]:
-        """Commit and return an empty file, if rows may have returned. Streams skip the rewrite that removes it."""
+        """Commit and return an empty file, if a restore or revert may have brought back rows that streams already got.
+
+        The caller's rewrite removes that file, and streams skip every commit that removes a file.
+        """
         if self._table.foreign_change or self._table.partition != self._source.layout.partition:
             return []
         if not may_have_returned_rows(self._old_position, self._source):
@@ -141,6 +151,7 @@ class TableUpdate:
         return [file for file in self._table.files() if file.path == empty_file.path]
 
     def _remove_expired_rows(self) -> None:
+        """Remove from the copy the rows that are now below the start offsets of their partitions."""
         position = self._old_position._replace(starts=self._new_position.starts[: len(self._old_position.starts)])
         if self._partition_column is not None:
             self._rewrite_differing_values(
@@ -160,6 +171,7 @@ class TableUpdate:
         self._outcome.action = "rewrite"
 
     def _apply_change_feed(self) -> None:
+        """Apply a keyed topic's changes since the saved position. Without a usable change feed, reconcile all rows."""
         if (
             self._new_position.starts == self._old_position.starts
             and self._new_position.ends == self._old_position.ends
@@ -172,7 +184,10 @@ class TableUpdate:
             self._merge_changed_keys(changes)
 
     def _merge_changed_keys(self, changes: ChangedKeys) -> None:
-        """Apply changed keys. Their rows get new files, so that the next change of such a key rewrites little."""
+        """Add the new rows of changed keys, and rewrite the files that have their old rows.
+
+        The new rows get files of their own, so that the next change of such a key rewrites little.
+        """
         files = self._write_files(changes.new_rows(), sum(self._new_position.ends) - sum(self._old_position.ends))
         if not changes.stale_rows:
             self._table.append(self._new_position, files)
@@ -183,7 +198,8 @@ class TableUpdate:
         matches = find_matches(
             self._table, newest_first, key, changes.is_stale, group_rows=changes.key_count, limit=changes.stale_rows
         )
-        if count_matches(matches) != changes.stale_rows:  # an earlier run has skipped lost records
+        # The counts differ if an earlier run has skipped lost records. All rows must then be reconciled.
+        if count_matches(matches) != changes.stale_rows:
             self._table.location.delete([file.path for file in files])
             self._reconcile()
             return

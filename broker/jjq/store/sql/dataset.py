@@ -32,7 +32,8 @@ class TopicDataset(dataset.Dataset):  # type: ignore[misc]
         self._topic = topic.pinned()
         self._point = point
         self._latest_by_key = current
-        self._named_handle = topic._fixed_handle()  # a corrected topic has other rows before the point's ends
+        # This handle never switches to a corrected topic, which would have other rows before the point's end offsets.
+        self._named_handle = topic._fixed_handle()
         self._offsets_give_row_count = not current and on_data_loss == "error"
         self._read = functools.partial(
             self._read_even_if_replaced,
@@ -125,7 +126,7 @@ class TopicDataset(dataset.Dataset):  # type: ignore[misc]
             return self._topic.read(**options)
 
     def _partition_numbers(self) -> Iterator[pa.RecordBatch]:
-        """The column `_partition`, from the plan alone. Planning reports lost records, as it does for a read."""
+        """Yields the column `_partition` without reading any file. Planning still reports lost records."""
         end_offsets = self._point.ends
         warn_of_omitted_base(self._topic, "earliest", list(end_offsets))
         _, _, slices, _ = self._topic._plan_read(

@@ -84,7 +84,10 @@ class QueryBinder:
             raise InvalidArgument(str(error)) from error
 
     def _resolve_tables(self, paths: Sequence[tuple[str, ...]]) -> dict[tuple[str, ...], str]:
-        """Returns each table's topic name. It reads all end offsets at once, so that no commit is seen in part."""
+        """Returns each table's topic name, and saves a read point for each topic.
+
+        All end offsets are read in one call, so that the query never sees part of a commit.
+        """
         topics_by_path = self._find_topics(paths)
         topics = {topic.name: topic for topic in topics_by_path.values()}
         rows = {name: topic.row for name, topic in topics.items()}
@@ -107,7 +110,10 @@ class QueryBinder:
         return topics_by_path
 
     def _find_topic(self, path: Sequence[str]) -> Topic | None:
-        """The table's topic, or None for a file."""
+        """Returns the topic that a dotted table name refers to, or None if the name is a file for DuckDB to read.
+
+        If no topic has the exact name, a name that differs only in case is accepted.
+        """
         name = table_names.prefix_of(path[:-1]) + path[-1]
         try:
             topic = self._open_topic(name)
@@ -128,7 +134,10 @@ class QueryBinder:
         return topic
 
     def _add_view(self, path: Sequence[str], topic: Topic, point: ReadPoint, mentioned_columns: set[str]) -> None:
-        """Shows a topic to DuckDB as `path`. With a schema, it has only the metadata in `mentioned_columns`."""
+        """Creates a DuckDB view of a topic under the dotted name `path`.
+
+        For a topic with a schema, the view includes only the metadata columns that are in `mentioned_columns`.
+        """
         if len(path) > 1 and path[0].lower() in ("memory", "system", "temp"):
             raise InvalidArgument(f"DuckDB reserves the prefix {path[0]!r}; write the name as {quote_name(topic.name)}")
         schema_path = path[:-1] or ["main"]

@@ -32,7 +32,8 @@ class RequestCounters:
 
     def end(self, operation: str, result: str, seconds: float) -> None:
         """Count a finished request. `result` is an HTTP status, or for Flight an error code or "ok"."""
-        # A call under the mutex could give up the GIL, and all other requests would then queue for both in turn.
+        # Find the bucket before taking the mutex. A call under the mutex could give up the GIL, and all other requests
+        # would then queue for the mutex and the GIL in turn.
         bucket = bisect.bisect_left(LATENCY_BUCKETS_S, seconds)
         with self.mutex:
             self.running_counts[operation] -= 1

@@ -33,7 +33,8 @@ class JsonLines(logging.Formatter):
         if record.exc_info and record.exc_info[0] is not None:
             body["error"] = "".join(traceback.format_exception(*record.exc_info))
         line = json.dumps(body, ensure_ascii=False, default=str)
-        return mask_secrets(line if line.isprintable() else json.dumps(body, default=str))  # logs are read on terminals
+        # Escape the line if it has unprintable characters, which could control the terminal that shows the log.
+        return mask_secrets(line if line.isprintable() else json.dumps(body, default=str))
 
 
 def mask_secrets(text: str) -> str:
@@ -42,7 +43,7 @@ def mask_secrets(text: str) -> str:
 
 
 def relay(line: bytes, pid: int) -> None:
-    """Log a line of a child process. Any that is not from `JsonLines`, such as a crash report, becomes a warning."""
+    """Log a line from a child process. A line that is not a JSON log entry, such as a crash report, is a warning."""
     text = line.decode(errors="replace").rstrip()
     try:
         fields = json.loads(text)

@@ -52,7 +52,10 @@ class RequestMemory:
                 self.used_bytes += size
 
     def admit(self, reservation: Reservation, wake: Callable[[], object] | None = None) -> bool:
-        """Whether the reservation may continue. If not, `wake` is called once it may."""
+        """Return whether a reservation may continue. If not, `wake` is called once it may.
+
+        One reservation at a time, the overdrawer, may exceed the budget, so that some request can always finish.
+        """
         with self._mutex:
             if reservation.has_room:
                 return True
@@ -65,7 +68,11 @@ class RequestMemory:
             return False
 
     def settle(self, reservation: Reservation, size: int) -> None:
-        """Set a reservation's size, end its overdraft, and wake the waiters that may now continue."""
+        """Set a reservation's size, end its right to exceed the budget, and wake the waiters that may now continue.
+
+        All waiters continue if the total is within the budget. Otherwise, if no reservation is overdrawing the budget,
+        the oldest waiter may do so.
+        """
         with self._mutex:
             self.used_bytes += size - reservation.size
             reservation.size = size
@@ -103,12 +110,12 @@ class Reservation:
 
     @property
     def has_room(self) -> bool:
-        """Whether it may grow without overdrawing, as reading ahead must."""
+        """Whether the reservation may grow without overdrawing the budget. Reading ahead requires that."""
         return self.size <= SMALL_BYTES or self._memory.used_bytes <= self._memory.limit
 
     @property
     def is_overdue(self) -> bool:
-        """Whether others have waited too long for this client. Only meaningful while the broker waits for it."""
+        """Whether other requests have waited too long for this client. Ask only while waiting for the client."""
         return self.is_large and self._memory.shortage_s() > self._deadline
 
     def restart_clock(self) -> None:
@@ -130,12 +137,12 @@ class Reservation:
         return self.has_room or self._memory.admit(self)
 
     def admit(self) -> None:
-        """Block until it may continue. Never call this in a thread pool, which the admitted requests need."""
+        """Block until the reservation may continue. Never call this in a thread pool, which admitted requests need."""
         if not self.has_room and not self._memory.admit(self, (admission := threading.Event()).set):
             admission.wait()
 
     async def admit_async(self) -> None:
-        """Wait until it may continue. After a cancellation, call `settle` or `close`."""
+        """Wait until the reservation may continue. After a cancellation, call `settle` or `close`."""
         if self.has_room:
             return
         loop = asyncio.get_running_loop()

@@ -57,9 +57,10 @@ class Broker:
     def __init__(
         self, settings: ServerSettings, on_exit: Callable[[], object] = lambda: None, *, has_children: bool = False
     ) -> None:
-        """`on_exit` is called, from any thread, if a protocol server exits unexpectedly.
+        """Prepare a broker, which opens nothing until `start` is called.
 
-        Without `has_children`, all work stays in this process, whatever the settings say.
+        `on_exit` is called, from any thread, if a protocol server exits unexpectedly. Without `has_children`, all work
+        stays in this process, whatever the settings say.
         """
         self._has_children = has_children
         self.settings = settings
@@ -73,7 +74,8 @@ class Broker:
         settings = self.settings
         ports: dict[Protocol, int] = {}
         try:
-            # A directory is created only after all checks have passed. A shared store is needed for its tokens.
+            # Open a shared store early, because its catalog has the tokens. A directory store is opened after the
+            # checks, so that a failed start creates no directory.
             in_catalog = settings.tokens is None and is_database_url(settings.store)
             guard = Guard(settings, SharedTokens(self._open_store()) if in_catalog else None)
             check_exposure(settings, guard.needs_tokens)
@@ -183,7 +185,8 @@ def serve(settings: ServerSettings, ready: Callable[[Addresses], None]) -> None:
     with _Signals() as signals:
         broker = Broker(settings, signals.give_up, has_children=True)
         addresses = broker.start()
-        gc.freeze()  # or each full collection would stop all requests while it scans the imported modules
+        # Otherwise each full garbage collection would stop all requests while it scans the imported modules.
+        gc.freeze()
         stop_signal = None
         try:
             ready(addresses)
@@ -195,7 +198,8 @@ def serve(settings: ServerSettings, ready: Callable[[Addresses], None]) -> None:
             notify_systemd("STOPPING=1")
         finally:
             timeout_s = max(_MIN_EXIT_S, settings.stop_grace_s + _EXIT_EXTRA_S)
-            exit_timer = threading.Timer(timeout_s, _exit_now, [timeout_s, int(stop_signal is None)])
+            exit_status = int(stop_signal is None)
+            exit_timer = threading.Timer(timeout_s, _exit_now, [timeout_s, exit_status])
             exit_timer.start()
             try:
                 broker.stop()
@@ -258,7 +262,8 @@ class _Signals:
             else:
                 check()
         for number in _STOP_SIGNALS:
-            signal.signal(number, self._previous_handlers[signal.SIGTERM])  # avoids KeyboardInterrupt
+            # SIGINT gets SIGTERM's handler too, so that it ends the process instead of raising KeyboardInterrupt.
+            signal.signal(number, self._previous_handlers[signal.SIGTERM])
         return None if signal_number == _GIVE_UP else signal.Signals(signal_number)
 
     def give_up(self) -> None:

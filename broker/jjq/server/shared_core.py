@@ -70,6 +70,7 @@ class SharedCore:
                 _set_cores(thread, cores, is_confined=False)
 
     def _run(self) -> None:
+        """At each tick, pin the request threads if many small requests keep the broker busy, and else unpin them."""
         cpu_s = time.process_time()
         is_stopped = False
         while not is_stopped:
@@ -89,8 +90,13 @@ class SharedCore:
                     self._assign_cores(os.sched_getaffinity(0), writers, is_busy and not is_stopped)
 
     def _assign_cores(self, cores: set[int], writers: set[int], is_busy: bool) -> None:
-        """Pin the request threads while the broker is busy. Unpin all others, which may have inherited a core."""
-        # The kernel has just woken this thread on an idle core if there is one, so the choice follows the machine's load.
+        """Pin the request threads to one core while the broker is busy, and give all other threads all `cores`.
+
+        Other threads need that because a new thread inherits its parent's pinning. `writers` has the IDs of the threads
+        that recently wrote small batches.
+        """
+        # Choose the core that this thread runs on, which is the `processor` field of its stat file. The kernel has just
+        # woken this thread on an idle core if there is one, so the choice follows the machine's load.
         core = int(Path("/proc/thread-self/stat").read_bytes().rpartition(b")")[2].split()[36])
         helpers = {thread.native_id for thread in threading.enumerate() if thread.name in _HELPERS} | syncs.thread_ids()
         self._cores = cores

@@ -161,7 +161,10 @@ class TcpServer(ABC, Generic[Connection, Session]):
 async def start_tls(
     transport: asyncio.Transport, protocol: asyncio.Protocol, context: ssl.SSLContext, received: bytes, timeout_s: float
 ) -> asyncio.Transport | None:
-    """The server's side of a TLS handshake on a paused transport, from which some bytes have already been `received`."""
+    """Perform the server's TLS handshake on a paused transport, and return the TLS transport.
+
+    `received` has the handshake bytes that were already read from the socket. They are replayed to the TLS layer.
+    """
     loop = asyncio.get_running_loop()
 
     def replay(rest: bytes) -> None:
@@ -174,6 +177,7 @@ async def start_tls(
     async def replay_after_start() -> None:
         loop.call_soon(replay, received)
 
-    # Tasks and callbacks run in order, so `replay` follows those of `start_tls` before the loop reads any socket.
+    # Tasks and callbacks run in order. `replay` therefore runs after `loop.start_tls` has set up the TLS protocol, and
+    # before the loop reads the socket again.
     handshake = loop.start_tls(transport, protocol, context, server_side=True, ssl_handshake_timeout=timeout_s)
     return (await asyncio.gather(handshake, replay_after_start()))[0]

@@ -96,9 +96,12 @@ def _read_validity(cert: Path) -> tuple[datetime, datetime] | None:
         match = _PEM_CERTIFICATE.search(cert.read_bytes())
         if match is None:
             return None
-        # RFC 5280 order: optional version, serial number, algorithm, issuer, validity.
-        signed_fields = _split_der(_split_der(_split_der(ssl.PEM_cert_to_DER_cert(match.group().decode()))[0][1])[0][1])
-        start, expiry = _split_der(signed_fields[4 if signed_fields[0][0] == _DER_VERSION_TAG else 3][1])
+        # Each field is a (tag, content) pair. A certificate's first field contains its signed fields, which RFC 5280
+        # orders as optional version, serial number, algorithm, issuer, validity.
+        certificate_fields = _split_der(_split_der(ssl.PEM_cert_to_DER_cert(match.group().decode()))[0][1])
+        signed_fields = _split_der(certificate_fields[0][1])
+        validity_index = 4 if signed_fields[0][0] == _DER_VERSION_TAG else 3
+        start, expiry = _split_der(signed_fields[validity_index][1])
         return _parse_time(*start), _parse_time(*expiry)
     except (OSError, ValueError, IndexError):
         return None
@@ -133,7 +136,7 @@ async def reload_certificates(context: ssl.SSLContext, settings: ServerSettings)
         await asyncio.sleep(_POLL_S)
         previous_signature = signature
         signature = _file_signature(settings)
-        # Wait until both files have stopped changing.
+        # Reload only when the certificate and key files have changed, and have then stayed the same for one poll.
         if signature == loaded_signature or signature != previous_signature:
             continue
         loaded_signature = signature

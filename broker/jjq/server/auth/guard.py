@@ -130,7 +130,8 @@ class Caller:
         token = self._require_guard().token(self._secret_hash)
         if token is None or allows(token, action, topic):
             return True
-        # A token that could create a pipe may read its dead letters.
+        # The topic may hold the dead letters of pipes. A token may read it if the token could create each of those
+        # pipes, which needs read permission on the source and admin permission on the target.
         routes = (
             self._require_guard().dead_letter_routes(topic) if topic and token.admin and action in ("read", ANY) else ()
         )
@@ -139,12 +140,12 @@ class Caller:
         )
 
     def is_granted(self, action: str, topic: str) -> bool:
-        """Like `can`, by the token's own patterns alone, so that it never asks the store."""
+        """Whether the token's own patterns allow an action on a topic. Unlike `can`, this never asks the store."""
         token = self._require_guard().token(self._secret_hash)
         return token is None or allows(token, action, topic)
 
     def require(self, action: str, topic: str | None, *, named: bool = True) -> None:
-        """Like `can`, but raise Forbidden if the permission is missing.
+        """Raise Forbidden unless the caller has a permission on a topic (None: every topic).
 
         Pass `named=False` if the request did not name the topic. The error then names it only if the caller may see it.
         """
@@ -162,7 +163,7 @@ class Caller:
         return () if token is None else patterns_of(token, action)
 
     def shares_pattern(self, action: str, patterns: tuple[str, ...]) -> bool:
-        """Whether one of the caller's patterns for an action equals, includes or is included in one of these."""
+        """Whether one of the caller's patterns for an action equals, includes or is included in one of `patterns`."""
         own_patterns = self.patterns(action)
         return any(
             self.is_granted(action, pattern)
@@ -192,7 +193,11 @@ class Caller:
             audit_log.warning("failed", extra={"fields": fields})
 
     def redact(self, error: JjqError) -> JjqError:
-        """Remove the names of topics that the caller may not see, and suggestions unless it may see every topic."""
+        """Return the error without the names of topics that the caller may not see.
+
+        A "not found" error suggests similar names after a semicolon. The suggestions are removed unless the caller may
+        see every topic.
+        """
         topic = error.details.get("topic")
         if isinstance(error, (SubscriberExists, TopicDeleted)) and isinstance(topic, str) and not self.can(ANY, topic):
             if isinstance(error, TopicDeleted):
@@ -277,7 +282,10 @@ class Guard:
         clock: Callable[[], float] = time.monotonic,
         now: Callable[[], int] | None = None,
     ) -> None:
-        """Raises InvalidArgument for a malformed token file and StoreError for an unreadable one."""
+        """Load the token file. Raises InvalidArgument if it is malformed, and StoreError if it is unreadable.
+
+        `clock` gives the seconds for rate limits, and `now` gives the time in microseconds by which tokens expire.
+        """
         self._settings = settings
         self._clock = clock
         self.dead_letter_routes: Callable[[str], list[tuple[str, str]]] = lambda _: []  # set once the store is open
@@ -339,6 +347,7 @@ class Guard:
         return token
 
     def _current_tokens(self) -> dict[str, Token] | None:
+        """Return the tokens by secret hash, or None if authentication is off. A changed token file is read again."""
         if self._file.signature() != self._file_signature:
             with self._mutex:
                 signature = self._file.signature()
@@ -354,6 +363,7 @@ class Guard:
         return self._tokens
 
     def _load_tokens(self, signature: object) -> None:
+        """Read the token file, and index its tokens by secret hash. `signature` is None if the file is missing."""
         if signature is None:
             if self._tokens is not None:
                 log.error("token file %s is missing; keeping the previous tokens", self._file.path)
@@ -367,7 +377,11 @@ class Guard:
         log.info("tokens read", extra={"fields": {"tokens": sorted({token.name for token in tokens.values()})}})
 
     def charge_rate_limit(self, token: Token | None, records: int, bytes_: int) -> None:
-        """See `Caller.charge_rate_limit`. Without authentication, all clients share one limit."""
+        """Charge a push to the token's rate limits, or raise TooManyRequests if a limit is used up.
+
+        A token's own limits override the broker's defaults. Without authentication, `token` is None and all clients
+        share one limit.
+        """
         records_per_s = (token and token.records_per_s) or self._settings.token_records_per_s
         bytes_per_s = (token and token.bytes_per_s) or self._settings.token_bytes_per_s
         if records_per_s is None and bytes_per_s is None:

@@ -27,7 +27,10 @@ Assignments = queue.SimpleQueue[DutyAssignment | None]
 
 
 def _read_assignments(assignments: Assignments) -> None:
-    """Pass on the assignments, and end the process once the broker has closed the input or died."""
+    """Queue the assignments from standard input, and end the process once the broker has closed the input or died.
+
+    A final None asks the main thread to stop, for which it has STOP_S seconds.
+    """
     try:
         for line in sys.stdin.buffer:
             assignments.put(DutyAssignment(**json.loads(line)))
@@ -38,6 +41,7 @@ def _read_assignments(assignments: Assignments) -> None:
 
 
 def _run_duties(setup: ChildSetup, assignments: Assignments, reports: BinaryIO) -> None:
+    """Open the store, and run the pipes and maintenance that the broker assigns until the assignments end."""
     store = open_store(
         setup.store,
         create=False,
@@ -52,6 +56,7 @@ def _run_duties(setup: ChildSetup, assignments: Assignments, reports: BinaryIO) 
         gc.freeze()
 
         def accept_next() -> bool:
+            """Wait for an assignment, apply it and answer with a report. Return False if the child must stop."""
             assignment = assignments.get()
             if assignment is None:
                 return False
@@ -70,6 +75,7 @@ def _run_duties(setup: ChildSetup, assignments: Assignments, reports: BinaryIO) 
 
 
 def main() -> int:
+    """Run a child process, and return its exit status. The original standard output is reserved for reports."""
     reports = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # whatever a library prints goes to the log
     setup = ChildSetup(**json.loads(sys.stdin.buffer.readline()))

@@ -44,7 +44,7 @@ class Placement:
         return duties_by_child
 
     def advance(self, elapsed_s: float, seconds: Mapping[str, float]) -> None:
-        """Take the time that each duty has used since the last call, and move duties as needed."""
+        """Update the loads with the `seconds` that each duty used since the last call, and move duties as needed."""
         self._measure(elapsed_s, seconds)
         while self._load_of(None) > BUSY_LOAD:
             self._duties_by_load(None)[0].child = self._choose_child()
@@ -53,6 +53,7 @@ class Placement:
                 self._relieve(child)
 
     def _measure(self, elapsed_s: float, seconds: Mapping[str, float]) -> None:
+        """Update each duty's moving average of load. A long-idle duty is forgotten, which returns it to the broker."""
         for name in seconds:
             self._duties.setdefault(name, _Duty())
         decay = math.exp(-elapsed_s / _AVERAGED_S)
@@ -65,7 +66,10 @@ class Placement:
                 del self._duties[name]
 
     def _relieve(self, child: int) -> None:
-        """Move one duty, other than the heaviest, if its new child then has clearly less load than this one had."""
+        """Move one duty, other than the heaviest, from a crowded child to another child.
+
+        A duty moves only if its new child then has clearly less load than the crowded child had before.
+        """
         target = self._choose_child()
         room = self._load_of(child) - self._load_of(target) - BUSY_LOAD
         for duty in self._duties_by_load(child)[1:]:

@@ -50,9 +50,10 @@ class ChildProcess:
         self._send(setup)
 
     def exchange(self, assignment: DutyAssignment) -> ChildReport | None:
-        """Return the answer to the last assignment if it has arrived, and only then send this one.
+        """Return the child's report on the previous assignment, or None if no report has arrived.
 
-        A child that hangs therefore cannot fill its input and block the broker.
+        `assignment` is sent only if no earlier assignment is unanswered, so that a child that hangs cannot fill its
+        input and block the broker.
         """
         report = None
         if not self._reports.empty():
@@ -74,7 +75,7 @@ class ChildProcess:
             self._input.close()
 
     def end(self, within_s: float) -> int:
-        """Stop the child, or kill it after that time. Return its exit status, which is negative for a signal."""
+        """Stop the child, or kill it after `within_s`. Return its exit status, which is negative for a signal."""
         self.ask_to_stop()
         try:
             status = self._process.wait(within_s)
@@ -83,6 +84,7 @@ class ChildProcess:
             status = self._process.wait()
         for reader in self._readers:
             reader.join(_DRAIN_S)
+        # Remove the child's unfinished work from the broker's gauges of running work.
         activity.add_difference(self._totals, {name: {"running": 0.0} for name in self._totals})
         activity.CHILDREN.add(running=-1)
         return status

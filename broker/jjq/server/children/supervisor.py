@@ -115,6 +115,7 @@ class _Supervisor:
             self._work.set_cache_share(1.0)
 
     def _tick(self) -> None:
+        """Send each child its duties, stop the children that have none, and place the duties by their new loads."""
         placement = self._placement.duties_by_child()
         share = self._work.pipe_share()
         seconds = defaultdict(float, self._work.take_seconds())

@@ -147,6 +147,7 @@ class App:
                 raise
             await self._error_response(error, scope)(scope, receive, send_response)
         finally:
+            # As in nginx, status 499 counts a request that ended before a response was sent.
             counters.end(
                 operation_id, str(sent_statuses[0] if sent_statuses else 499), time.perf_counter() - started_at
             )
@@ -163,7 +164,7 @@ class App:
 
     def _find_route(self, scope: Scope) -> tuple[Operation, dict[str, str]]:
         method = "GET" if scope["method"] == "HEAD" else scope["method"]
-        # The raw path keeps an encoded slash inside its name.
+        # Match the undecoded path, so that an encoded slash in a name does not separate path segments.
         path = scope["raw_path"].decode("latin-1").partition("?")[0]
         exact_match = self._fixed_routes.get((method, path))
         if exact_match is not None:
@@ -180,6 +181,10 @@ class App:
         raise RequestError("unknown path; see /docs for all routes", "path_not_found")
 
     async def _run_handler(self, request: Request, path_values: dict[str, str]) -> Any:
+        """Authenticate and authorize a request, call its handler, and return an ASGI response.
+
+        The handler of a route with a `scope` checks permissions itself.
+        """
         operation = request.operation
         request.admit()
         request.arguments = operation.arguments(path_values, request.scope["query_string"], request.headers)

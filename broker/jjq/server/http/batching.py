@@ -95,6 +95,7 @@ class Batcher:
             loop.call_soon(self._submit, topic, queue, loop)
 
     def _linger(self, topic: str, queue: _TopicQueue, loop: asyncio.AbstractEventLoop, periods: int) -> None:
+        """Delay the write for up to `periods` short waits. Submit it after the first wait in which no push arrives."""
         count = len(queue.pushes)
 
         def poll() -> None:
@@ -123,6 +124,7 @@ class Batcher:
             loop.call_soon_threadsafe(self._complete, topic, queue, outcomes, loop)
 
     def _push_batch(self, topic: str, batch: Sequence[_PendingPush]) -> list[tuple[asyncio.Future[Position], Any]]:
+        """Write a batch, and return each request's future with its outcome: a position or an exception."""
         try:
             outcomes: Sequence[Any] = self._push(topic, [record for record, _ in batch])
         except JjqError as error:
@@ -139,12 +141,17 @@ class Batcher:
     def _after_partial_write(
         self, topic: str, batch: Sequence[_PendingPush], error: JjqError
     ) -> list[tuple[asyncio.Future[Position], Any]]:
-        """Gives each request the result of its own record. Only records known to be unwritten are pushed again."""
+        """Return each request's future with its outcome, after a failed push that may have written some records.
+
+        A written record gets its position, and a record that is known to be unwritten is pushed again. Any other record
+        gets an error that says that its outcome is unknown.
+        """
         ranges = {extent.partition: (itertools.count(extent.start), extent.timestamp) for extent in error.written}
         partitions = error.details.get("record_partitions", [None] * len(batch))
         unwritten_indexes = set(error.unwritten or ())
-        # A request must not see the counts and offsets of the others.
-        unknown_outcome = copy.copy(error.__cause__ if ranges and isinstance(error.__cause__, JjqError) else error)
+        # Copy the error without its details, because a request must not see other requests' counts and offsets.
+        underlying_error = error.__cause__ if ranges and isinstance(error.__cause__, JjqError) else error
+        unknown_outcome = copy.copy(underlying_error)
         unknown_outcome.details = {"outcome": "unknown"}
         outcomes: list[tuple[asyncio.Future[Position], Any]] = []
         retries: dict[int, list[_PendingPush]] = {}
@@ -165,6 +172,7 @@ class Batcher:
         outcomes: Sequence[tuple[asyncio.Future[Position], Any]],
         loop: asyncio.AbstractEventLoop,
     ) -> None:
+        """Answer the requests of a finished write, and schedule the next write if pushes are waiting."""
         self.pending_count -= len(outcomes)
         queue.expected_count = len(outcomes) + len(queue.pushes)
         queue.is_busy = False

@@ -115,9 +115,13 @@ class EventChunk:
         self._rendered_bytes = 0
 
     def truncate(self, position: int, id_bytes: int) -> EventChunk:
-        """Shorten the chunk so that the event IDs from `position` on fit the chunk size."""
+        """Return a chunk whose event IDs, from offset `position` on, take at most _CHUNK_BYTES.
+
+        `id_bytes` is the size of one ID. A shortened chunk keeps at least one event.
+        """
         begin = bisect.bisect_left(self.offsets, position)
-        end = begin + max(1, _CHUNK_BYTES // max(1, id_bytes))
+        max_events = max(1, _CHUNK_BYTES // max(1, id_bytes))
+        end = begin + max_events
         if end >= len(self.offsets):
             return self
         event_types = None if self.event_types is None else self.event_types[begin:end]
@@ -139,9 +143,10 @@ class EventChunk:
         id_offsets: Mapping[int, int] | None,
         id_affixes: tuple[str, str] = ("", ""),
     ) -> bytes:
-        """Render the events from `position` on, caching the result for other streams.
+        """Render the events from offset `position` on, caching the result for other streams.
 
-        If `id_offsets` is given, each ID consists of these positions between the two strings of `id_affixes`.
+        If `id_offsets` is given, each event gets an ID that lists the next offset of every partition. `id_offsets` has
+        the offsets of the other partitions, and `id_affixes` has the text before and after the list.
         """
         begin = max(position, self.start)
         offsets_key = None if id_offsets is None else tuple(sorted(id_offsets.items()))
@@ -150,7 +155,8 @@ class EventChunk:
         if events is None:
             events = self._render_events(begin, record_filter, id_offsets, id_affixes)
             self._rendered_bytes += len(events)
-            if self._rendered_bytes <= _RENDER_CACHE_FACTOR * max(self.size, _SMALL_BYTES):
+            cache_budget_bytes = _RENDER_CACHE_FACTOR * max(self.size, _SMALL_BYTES)
+            if self._rendered_bytes <= cache_budget_bytes:
                 self._render_cache[key] = events
         return events
 
@@ -161,6 +167,7 @@ class EventChunk:
         id_offsets: Mapping[int, int] | None,
         id_affixes: tuple[str, str],
     ) -> bytes:
+        """Join the matching events from offset `begin` on. With `id_offsets`, each event gets a cursor as its ID."""
         rows: Sequence[int] = range(len(self.frames))
         if record_filter is not None and self.event_types is not None:
             rows = record_filter.matching_rows(self.event_types)
@@ -168,11 +175,14 @@ class EventChunk:
             rows = [i for i in rows if self.offsets[i] >= begin]
         if id_offsets is None:
             return b"".join([self.frames[i] for i in rows])
-        # Only this partition advances, so the others are rendered once.
+        # A cursor lists offsets as in `0:17,1:4`. Only this partition's offset changes between events, so the text for
+        # the lower and higher partitions is rendered once.
         lower_text = offsets_text({other: offset for other, offset in id_offsets.items() if other < self.partition})
         upper_text = offsets_text({other: offset for other, offset in id_offsets.items() if other > self.partition})
-        id_prefix = f"id: {id_affixes[0]}{lower_text}{lower_text and ','}{self.partition}:".encode()
-        id_suffix = f"{upper_text and ','}{upper_text}{id_affixes[1]}\n".encode()
+        comma_before = lower_text and ","
+        id_prefix = f"id: {id_affixes[0]}{lower_text}{comma_before}{self.partition}:".encode()
+        comma_after = upper_text and ","
+        id_suffix = f"{comma_after}{upper_text}{id_affixes[1]}\n".encode()
         return b"".join([b"%b%d%b%b" % (id_prefix, self.offsets[i] + 1, id_suffix, self.frames[i]) for i in rows])
 
 
@@ -253,7 +263,10 @@ class TopicBroadcaster:
             listener.close()
 
     def _poll(self, wait: Wait) -> bool:
-        """Read available records into `_polled_chunks`. Runs in a thread."""
+        """Read available records into `_polled_chunks`, and return whether there are chunks. Runs in a thread.
+
+        Records that were deleted before they could be read become an empty chunk that spans their offsets.
+        """
         assert self._fetcher is not None
         records: list[Record] = []
         size = 0
@@ -315,7 +328,8 @@ class TopicBroadcaster:
     async def next_history_chunk(self, recipient: Recipient, record_filter: RecordFilter | None) -> EventChunk | None:
         """Return the next chunk for a lagging stream, or None if it has caught up.
 
-        The lagging partitions take turns, so that one that grows faster than the client reads cannot starve the others.
+        The lagging partitions take turns, so that a partition that grows faster than the client reads cannot starve the
+        others. Unfiltered chunks are cached for other streams.
         """
         positions = recipient.positions
         lagging_partitions = sorted(
@@ -333,11 +347,12 @@ class TopicBroadcaster:
             )
         if self._redactions.is_due():
             await asyncio.to_thread(self._redactions.must_drop_buffers, bool(self._history_chunks))
-        # A later lineage may have other records there.
+        # The key includes the lineage and the redaction state, because a failover or a redaction can change the records
+        # at an offset.
         key = partition, start, recipient.lineages.get(partition, 0), self._redactions.last_state
         chunk_future = self._history_chunks.get(key)
         if chunk_future is None or (chunk_future.done() and not _covers_offset(chunk_future, start)):
-            # Chunks end on multiples of _ROWS, so streams with different starts soon share them.
+            # Chunks end on multiples of _CHUNK_ROWS, so streams with different starts soon share chunks.
             chunk_read = asyncio.to_thread(
                 self._read_chunk, partition, start, min(end, (start // _CHUNK_ROWS + 1) * _CHUNK_ROWS)
             )
@@ -352,7 +367,10 @@ class TopicBroadcaster:
     def _read_chunk(
         self, partition: int, start: int, end: int, record_filter: RecordFilter | None = None
     ) -> EventChunk:
-        """Read one chunk from `start`. Where records are lost, it is empty and ends after them."""
+        """Read and encode one chunk of the offsets [start, end).
+
+        If the records at `start` are lost, the chunk is empty and ends at the next readable offset.
+        """
         topic = self.topic
         max_bytes = _CHUNK_BYTES if record_filter is None else MAX_INT
         (partition_read,) = read([PartitionRequest(topic, partition, start, max_rows=end - start, max_bytes=max_bytes)])

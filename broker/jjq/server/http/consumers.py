@@ -41,10 +41,12 @@ class HttpConsumers:
         return len(self._consumers)
 
     def get(self, topic: str, channel: str, name: str, max_in_flight: int | None) -> HttpConsumer:
+        """Return the named consumer of a channel, creating it if needed. Idle consumers are closed first."""
         key = (topic, channel, name)
         cutoff = time.monotonic() - _IDLE_S
         for candidate in list(self._consumers.values()):
-            if candidate.used_at < cutoff and not candidate.waiting_polls and not candidate.tracker.prune():
+            is_idle = candidate.used_at < cutoff and not candidate.waiting_polls and not candidate.tracker.prune()
+            if is_idle:
                 self.drop(candidate)
         with self._mutex:
             consumer = self._consumers.get(key)
@@ -60,12 +62,16 @@ class HttpConsumers:
         tracker = DeliveryTracker(self._store.channel(topic, channel, max_in_flight=max_in_flight or MAX_IN_FLIGHT))
         with self._mutex:
             consumer = self._consumers.setdefault(key, HttpConsumer(key, tracker))
-        if consumer.tracker is not tracker:
+        another_request_created_it = consumer.tracker is not tracker
+        if another_request_created_it:
             tracker.close()
         return consumer
 
     def settle(self, topic: str, channel: str, action: str, deliveries: Sequence[str], **options: Any) -> int:
-        """Settle deliveries of any of a channel's consumers and count them. Expired IDs raise afterwards."""
+        """Apply an action such as "ack" to deliveries of any of a channel's consumers, and return their number.
+
+        If some IDs are not in flight, the others are still settled, and DeliveryExpired is then raised.
+        """
         ids = dict.fromkeys(deliveries)
         settled_count = 0
         for consumer in list(self._consumers.values()):

@@ -73,6 +73,7 @@ def parse_cursor(text: str) -> dict[str, TopicCursor] | None:
         lineages = [int(number) for number in match[3].split(".")] if match[3] else []
         if len(lineages) not in (0, 1, len(offsets)):
             raise RequestError("the cursor is incomplete; pass `next` or the event ID unchanged")
+        # Repeating the list gives a single lineage to every partition. `zip` ignores the surplus.
         cursors[match[1]] = TopicCursor(offsets, dict(zip(offsets, lineages * len(offsets), strict=False)))
     return cursors
 
@@ -87,7 +88,10 @@ def with_offsets(positions: Mapping[int, LogPosition], offsets: Mapping[int, int
 
 
 def resolve_positions(topic: Topic, start: Any, partitions: Sequence[int] | None = None) -> LogPositions:
-    """Like `Topic.resolve`, with lineages. They are read first, so a failover in between is not overlooked."""
+    """Resolve a start such as `latest` to the offset and lineage of each partition.
+
+    The lineages are read before the offsets, so that a failover between the two reads is not overlooked.
+    """
     if partitions is None:
         topic.catch_up()
         partitions = range(topic.partitions)
@@ -142,7 +146,8 @@ def check_position(topic: Topic, partition: int, position: LogPosition) -> tuple
     loss = partition_read.find_loss()
     bounds = partition_read.offsets
     if position.lineage > bounds.lineage and position.offset > bounds.start:
-        # An older copy was restored, and the point where the histories diverge is unknown.
+        # The store was restored from an older copy, so the offset at which its history diverges from the client's
+        # history is unknown.
         loss = rewind_loss(topic, partition, position.offset, bounds.start)
     return bounds, loss.error if loss is not None and loss.kind == "rewound" else None
 
@@ -156,7 +161,10 @@ def earlier_cursors(row: TopicRow, cursors: Mapping[str, TopicCursor]) -> Iterat
 
 
 def continued_cursor(topic: Topic, cursors: Mapping[str, TopicCursor]) -> TopicCursor | None:
-    """Find the cursor of a predecessor with the same offsets, and convert it for this topic. Returns None if absent."""
+    """Find the cursor of a predecessor whose offsets this topic keeps, and convert it for this topic.
+
+    A predecessor is the topic as it was before a correction or a rename. Returns None if no cursor belongs to one.
+    """
     row = topic.row
     for topic_id, cursor in earlier_cursors(row, cursors):
         if row.keeps_offsets_of(topic_id):
@@ -174,7 +182,10 @@ def _translate_cursor(row: TopicRow, topic_id: str | None, cursor: TopicCursor) 
 
 
 def resume_cursor(topic: Topic, text: str, partitions: Sequence[int] | None = None) -> LogPositions | None:
-    """Check a cursor for one topic. Returns the positions of the partitions that it names, or None for other text."""
+    """Check a cursor against a topic and return the positions to resume from, or None if `text` is not a cursor.
+
+    `partitions` defaults to the partitions that the cursor names.
+    """
     topics = parse_cursor(text)
     if not topics:
         return None

@@ -91,7 +91,7 @@ def status_of(error: Exception) -> int:
 
 
 def error_body(error: Exception, store: Store, *, streaming: bool = False) -> dict[str, Any]:
-    """Describe an error to a client. An unexpected one is logged, and the client gets only a reference to it."""
+    """Return the JSON body for an error. An unexpected error is logged, and the body has only a log reference."""
     if not isinstance(error, JjqError):
         reference = uuid.uuid4().hex[:12]
         log.error("HTTP request failed (%s)", reference, exc_info=error)

@@ -53,6 +53,7 @@ class HealthChecker:
         return HealthVerdict(True, workers.reason) if self._is_shared_store and workers is not _NO_THREADS else workers
 
     async def _check_store(self) -> HealthVerdict:
+        """Return the store's health. A recent verdict is reused, and concurrent callers share one probe."""
         if time.monotonic() - self._checked_at < _FRESH_S:
             return self._last_verdict
         if self._running_probe is None:

@@ -39,14 +39,19 @@ async def long_poll(request: Request, topic: Topic, poll: Callable[[], PollResul
 async def poll_listener(
     request: Request, listener: Listener, poll: Callable[[], PollResult], timeout: float
 ) -> PollResult:
-    """Like `long_poll` for any listener, which is closed afterwards. The last poll begins after the timeout."""
+    """Call `poll` whenever `listener` reports a change, and return the first non-empty result.
+
+    The last poll begins after the timeout, and its result may be empty. Waiting also ends if the client leaves. The
+    listener is closed afterwards.
+    """
     waiter = WaitLoop(listener, timeout, _POLL_S)
     last_result = list[PollResult]()
     client_gone = asyncio.ensure_future(request.wait_until_gone())
     client_gone.add_done_callback(lambda _: None if client_gone.cancelled() else waiter.stop())
 
     def attempt(_: Wait) -> PollResult:
-        if not (last_result and client_gone.done()):  # a poll could take records for a client that has left
+        # Do not poll again for a client that has left, because the poll could consume records.
+        if not (last_result and client_gone.done()):
             last_result[:] = [poll()]
         return last_result[0]
 

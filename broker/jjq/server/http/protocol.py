@@ -67,6 +67,7 @@ class HttpConnection(HttpToolsProtocol):
         self._drain_until: float | None = None
         self._close_delimited = False
         self._over_limit = len(self.connections) - len(self.lingering) > self.max_connections
+        # Wait briefly for the request before refusing a connection over the limit, because it may be a liveness probe.
         if self._over_limit and len(self.lingering) < _MAX_LINGERING:
             self.lingering.add(self)
             self._cancel_alarm()
@@ -75,7 +76,10 @@ class HttpConnection(HttpToolsProtocol):
             self._answer_over_limit()
 
     def _answer_over_limit(self, request: bytes = b"") -> None:
-        """Refuses a connection beyond max_connections. A liveness probe passes, or a busy broker would be restarted."""
+        """Refuse a connection beyond max_connections, unless `request` is a liveness probe.
+
+        A probe gets a success, because otherwise a broker that is merely busy would be restarted.
+        """
         self._over_limit = False
         if self.transport.is_closing():
             return
@@ -210,13 +214,17 @@ class HttpConnection(HttpToolsProtocol):
             super()._start_asgi_task(cycle, app)
 
     async def _send_unchunked(self, cycle: RequestResponseCycle, message: Any) -> None:
-        """Sends to an HTTP/1.0 client, for which a body of unknown length ends when the connection closes."""
+        """Send an ASGI message to an HTTP/1.0 client, which does not support chunked encoding.
+
+        A body of unknown length ends when the connection closes. Until the body is complete, a close sends a TCP reset.
+        """
         if message["type"] == "http.response.start":
             if all(name.lower() != b"content-length" for name, _ in message["headers"]):
                 self._close_delimited = True
                 cycle.chunked_encoding = False
                 self._reset_on_close(True)
         elif self._close_delimited:
+            # uvicorn checks an unchunked body against its remaining length, so declare each message's own length.
             cycle.expected_content_length = len(message.get("body", b""))
             if not message.get("more_body"):
                 self._reset_on_close(False)

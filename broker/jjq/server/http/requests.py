@@ -78,6 +78,7 @@ class Request:
             self.caller = self.state.guard.caller(token)
 
     def _admit_ticket(self) -> bool:
+        """Authenticate the caller by the ticket in the URL. Return False if there is no ticket, or none is needed."""
         query = self.scope["query_string"].decode("latin-1")
         ticket = dict(parse_qsl(query)).get(TICKET.name)
         if ticket is None or not self.state.guard.needs_tokens:
@@ -111,6 +112,7 @@ class Request:
         return cookies.get(self.state.cookie_name) or cookies.get(SHARED_COOKIE) or None
 
     def _check_origin(self) -> None:
+        """Refuse a request that could change data if a browser sent it from a site that is not allowed."""
         if self.scope["method"] in _SAFE_METHODS:
             return
         origin = self.headers.get("origin")
@@ -162,7 +164,7 @@ class Request:
         return self.store.topic(self.arguments["topic"])
 
     async def read_topic(self, read: Callable[[Topic], Result]) -> Result:
-        """Call `read` with that topic in a thread, and again if a correction replaces it meanwhile."""
+        """Call `read` with the request's topic in a thread, and again if a correction replaces the topic meanwhile."""
         name = self.arguments["topic"]
 
         def read_current() -> Result:

@@ -44,7 +44,11 @@ class HttpServer:
         on_exit: Callable[[], object] = lambda: None,
         peers: Mapping[str, ProtocolServer] | None = None,
     ) -> None:
-        """`on_exit` is called if the server exits unexpectedly. `peers` supply the other protocols' statistics."""
+        """Prepare the server, which does not listen until `start` is called.
+
+        `on_exit` is called if the server exits unexpectedly. `peers` are the other protocols' servers, whose statistics
+        this server reports.
+        """
         self._peers = peers or {}
         self.requests = HttpCounters()
         self.session_count = 0
@@ -107,11 +111,13 @@ class HttpServer:
         return listener
 
     def _run(self, listener: socket.socket, context: ssl.SSLContext | None) -> None:
+        """Run the event loop in this thread. A failure during startup is saved for `start` to raise."""
         try:
             with asyncio.Runner(loop_factory=new_loop) as runner:
                 try:
                     runner.run(self._serve(listener, context))
-                finally:  # before the runner's cleanup, which may hang after a failure
+                # Report an unexpected exit before the runner's cleanup, which may hang after a failure.
+                finally:
                     if self._ready.is_set() and not self._stopping:
                         self._on_exit()
         except BaseException as error:
@@ -130,6 +136,7 @@ class HttpServer:
         state = self._state = HttpState(
             self._store, self._settings, self._guard, calls, all_operations(), self.requests, self._peers
         )
+        # uvicorn creates connections from a class, so a subclass carries this server's limit and counters.
         connection = type(
             "Connection",
             (HttpConnection,),
@@ -149,6 +156,7 @@ class HttpServer:
             backlog=_BACKLOG,
         )
         server = self._server = uvicorn.Server(config)
+        # With TLS, `accept_tls` accepts the connections instead of uvicorn, to limit unfinished handshakes.
         serve_task = asyncio.ensure_future(server.serve(sockets=[listener] if context is None else []))
         while not server.started and not serve_task.done():
             await asyncio.sleep(0.005)

@@ -71,9 +71,10 @@ class EventStream:
     def __init__(
         self, request: Request, source: StreamSource, check_access: Callable[[], object], start_id: str = ""
     ) -> None:
-        """`check_access` raises if the caller has lost access, and runs once per heartbeat interval.
+        """Prepare a stream of the events that `source` produces.
 
-        `start_id` is the resume ID for a client that disconnects before its first event.
+        `check_access` raises if the caller has lost access, and runs once per heartbeat interval. `start_id` is the
+        resume ID for a client that disconnects before its first event.
         """
         self.request = request
         self._source = source
@@ -102,6 +103,7 @@ class EventStream:
             await self._run(send)
 
     async def _run(self, send: Send) -> None:
+        """Send the headers, the history and then live events, until the stream ends."""
         self._task = asyncio.current_task()
         client_gone = asyncio.ensure_future(self.request.wait_until_gone())
         client_gone.add_done_callback(self._on_client_gone)
@@ -127,9 +129,10 @@ class EventStream:
                 self._timer.cancel()
 
     def _opening_fields(self) -> str:
-        """Return the fields that tell a client where it starts. They form an event if the start is relative.
+        """Return the fields that give a client the event ID of its start position.
 
-        Reconnecting with such a start would begin elsewhere.
+        Some clients remember an ID only from a complete event. A relative start, such as `latest`, therefore gets an
+        event, because reconnecting without an ID would begin at a different position.
         """
         if not self._start_id:
             return ""
@@ -139,9 +142,9 @@ class EventStream:
         return f"id: {self._start_id}\n{_START_EVENT if is_relative else ''}"
 
     def choose_first_index(self, salt: str, count: int) -> int:
-        """Choose the first of `count` topics or partitions to catch up. `salt` keeps the choices independent.
+        """Choose which of `count` topics or partitions catches up first. `salt` keeps the choices independent.
 
-        It varies with the resume ID, so that a client that keeps reconnecting does not starve the later ones.
+        The index varies with the resume ID, so that a client that keeps reconnecting starves no topic or partition.
         """
         resume_id = self.request.arguments.get("last_event_id")
         digest = hashlib.blake2b(f"{salt} {resume_id}".encode(errors="replace"), digest_size=8).digest()
@@ -278,6 +281,7 @@ class TopicSource:
         self.history_partition = stream.choose_first_index(self._topic.id, len(self.positions)) - 1
 
     async def begin(self, stream: EventStream) -> None:
+        """Send the history and start live delivery. If a correction replaces the topic, continue in its successor."""
         while True:
             try:
                 return await self._catch_up(stream)
@@ -297,7 +301,7 @@ class TopicSource:
             await self.send_history(stream)
 
     async def send_history(self, stream: EventStream) -> None:
-        """Send the next chunk of history, if any. Raises DataLoss if records that the client has are gone."""
+        """Send the next chunk of history, if any. Raises DataLoss if the log has lost records that the client got."""
         assert self._broadcaster is not None
         chunk = await self._broadcaster.next_history_chunk(self, self.record_filter)
         if chunk is None:
@@ -350,7 +354,8 @@ class TopicSource:
             data = chunk.render(position, self.record_filter, None)
         else:
             id_affixes = self._id_affixes()
-            chunk = chunk.truncate(position, sum(map(len, id_affixes)) + _POSITION_BYTES * len(self.positions))
+            id_bytes = sum(map(len, id_affixes)) + _POSITION_BYTES * len(self.positions)
+            chunk = chunk.truncate(position, id_bytes)
             data = chunk.render(position, self.record_filter, self.positions, id_affixes)
         lost_count = min(chunk.earliest_offset, chunk.end) - position
         if lost_count > 0:

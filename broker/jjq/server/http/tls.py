@@ -73,7 +73,9 @@ async def accept_tls(
             await asyncio.sleep(0)  # sock_accept does not yield while the backlog has connections
             if len(handshakes) > limit:
                 oldest_task, started_at = next(iter(handshakes.items()))
-                eviction = loop.call_at(started_at + limit / _EVICTIONS_PER_S, evict, oldest_task)
+                # Accept nothing until a handshake ends. The oldest gets a minimum time, which limits the eviction rate.
+                min_handshake_s = limit / _EVICTIONS_PER_S
+                eviction = loop.call_at(started_at + min_handshake_s, evict, oldest_task)
                 handshake_ended.clear()
                 await handshake_ended.wait()
                 eviction.cancel()

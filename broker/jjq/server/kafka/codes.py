@@ -108,7 +108,8 @@ _CODES: tuple[tuple[type[errors.JjqError], Code], ...] = (  # subclasses first
 def code_of(error: errors.JjqError, invalid: Code, *, read_only: bool = False) -> Code:
     """Return Kafka's code for an error. `invalid` is the request's code for an invalid argument.
 
-    `read_only` tells whether the broker opened the store for reading only. A database is also read-only in a failover.
+    `read_only` tells whether the broker opened the store for reading only. Only then is StoreReadOnly permanent,
+    because a database is also read-only for a while during a failover.
     """
     for error_class, code in _CODES:
         if isinstance(error, error_class):
@@ -117,8 +118,8 @@ def code_of(error: errors.JjqError, invalid: Code, *, read_only: bool = False) -
         return invalid
     if read_only and isinstance(error, errors.StoreReadOnly):
         return Code.POLICY_VIOLATION
-    # Any other cause may end, even a refused login, and a client drops the records that it does not retry. If the
-    # outcome is unknown, sequence numbers detect the duplicate.
+    # Any other failure may be temporary, even a refused login to the store. It gets a code that clients retry, because
+    # they drop the records otherwise. If the write did succeed, sequence numbers detect the duplicate.
     return Code.KAFKA_STORAGE_ERROR
 
 
@@ -128,6 +129,7 @@ def storage_error_in(api: str, version: int) -> Code:
         return Code.LEADER_NOT_AVAILABLE
     if api in ("OffsetCommit", "TxnOffsetCommit", "OffsetFetch", "ConsumerGroupHeartbeat"):
         return Code.COORDINATOR_NOT_AVAILABLE
-    if version < {"Produce": 4, "Fetch": 6, "ListOffsets": 3}.get(api, 0):  # older than the code
+    # Earlier versions of these requests do not know KAFKA_STORAGE_ERROR.
+    if version < {"Produce": 4, "Fetch": 6, "ListOffsets": 3}.get(api, 0):
         return Code.NOT_LEADER_OR_FOLLOWER
     return Code.KAFKA_STORAGE_ERROR

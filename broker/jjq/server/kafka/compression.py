@@ -49,6 +49,7 @@ def _decompress_stream(codec: str, data: bytes, limit: int, use_memory: Callable
 
 
 def _decompress_snappy(data: bytes, limit: int, use_memory: Callable[[int], object]) -> bytes:
+    """Decompress one raw Snappy block, or the length-prefixed blocks of Java's Xerial framing."""
     blocks = [data]
     if data.startswith(_XERIAL):
         blocks = []

@@ -206,12 +206,14 @@ class KafkaConfigs:
     """A topic's configuration in Kafka's terms. `default` is that of a new topic. Methods raise KafkaError."""
 
     def __init__(self, config: TopicConfig, default: TopicConfig) -> None:
+        """Derive the Kafka values from `config`. A stored value is used while the equivalent setting agrees with it."""
         self._config = config
         self._default = default
         stored_values = dict(config.kafka_settings)
         # `_values` omits the settings that have their defaults.
         self._values = {name: text for name, text in stored_values.items() if name in _INERT_SETTINGS}
-        for name, equivalent in _EQUIVALENTS.items():  # the policy comes first
+        # cleanup.policy comes first in this loop, because the retention values depend on it.
+        for name, equivalent in _EQUIVALENTS.items():
             if name in stored_values and self._is_in_effect(name, stored_values[name]):
                 self._values[name] = stored_values[name]
             elif (current_text := str(equivalent.show(config))) != str(equivalent.show(self._effective_defaults())):
@@ -230,10 +232,13 @@ class KafkaConfigs:
             value = self._convert_value(name, text)
             if name == _POLICY:
                 expires = config.retention_us is not None or config.retention_bytes is not None
+                # A policy without `delete` no longer describes a topic that has a retention limit.
                 return value == config.cleanup_policy and ("delete" in _split_list(text) or not expires)
+            # Apply the value to a copy and compare. The copy has the policy `delete`, which allows retention settings.
             changed_config = replace(config, cleanup_policy="delete").changed({equivalent.setting: value})
             return equivalent.show(changed_config) == equivalent.show(config)
-        except (KafkaError, ValueError):  # it was not written through Kafka's protocol
+        # The stored text is invalid, so it was not written through Kafka's protocol.
+        except (KafkaError, ValueError):
             return False
 
     def _convert_value(self, name: str, text: str | None) -> Any:
@@ -246,7 +251,7 @@ class KafkaConfigs:
         return equivalent.convert(value)
 
     def describe(self) -> list[tuple[str, str, bool]]:
-        """Each name, its value, and whether that is the default."""
+        """Return each Kafka setting's name, its value, and whether that value is the default."""
         defaults = {name: equivalent.show(self._effective_defaults()) for name, equivalent in _EQUIVALENTS.items()}
         defaults |= {name: value for name, (_, value) in _INERT_SETTINGS.items() if value is not None}
         defaults["compression.type"] = "producer"
@@ -289,7 +294,10 @@ class KafkaConfigs:
         return timedelta(microseconds=min(MAX_INT, max(parse_duration(default, "history") or 0, *minimums_us)))
 
     def changes(self) -> dict[str, Any]:
-        """The topic settings that put the alterations into effect."""
+        """Return the jjq topic settings that put the altered Kafka values into effect.
+
+        The result also stores the Kafka values under `kafka_settings`. Any finite flush limit becomes `sync=always`.
+        """
         changed_names = {name for name in _PARSERS if self._values.get(name) != self._initial_values.get(name)}
         if _POLICY in changed_names:
             changed_names.update(_RETENTION)
@@ -298,6 +306,7 @@ class KafkaConfigs:
             for name in changed_names & {*_EQUIVALENTS}
         }
         stored_values = {name: self._values.get(name) for name in changed_names}
+        # A topic without a key has a history only while it is compacted, so a new policy suspends or restores it.
         if not self._config.key and settings.get("cleanup_policy") not in (None, self._config.cleanup_policy):
             settings["history"], stored_values[_SUSPENDED_HISTORY] = self._history_after_policy_change()
         flushes = any(int(self._values.get(name, _LONG_MAX)) < _LONG_MAX for name in changed_names.intersection(_FLUSH))
@@ -306,7 +315,10 @@ class KafkaConfigs:
         return settings | {"kafka_settings": stored_values} if changed_names else {}
 
     def _history_after_policy_change(self) -> tuple[timedelta | None, str | None]:
-        """The history to apply and the one to remember. It is suspended while the policy is not `compact` alone."""
+        """Return the history to apply after a change of cleanup.policy, and the history to save for later.
+
+        A topic's history is suspended while the policy is not `compact` alone.
+        """
         if self._config.cleanup_policy == "compact":
             return None, str(self._config.history_us) if self._config.history_us else None
         text = dict(self._config.kafka_settings).get(_SUSPENDED_HISTORY, "")

@@ -67,6 +67,7 @@ class KafkaConnection(asyncio.Protocol):
         self.memory.grow(len(data))
         if must_pause := len(self._input) >= self._input_limit() or not self.memory.has_room:
             self.transport.pause_reading()
+        # Wake the serving task only if reading paused, a frame may be complete, or the reservation became large.
         if must_pause or len(self._input) >= self._awaited_frame_bytes or was_large != self.memory.is_large:
             self._state_changed.set()
 
@@ -115,7 +116,8 @@ class KafkaConnection(asyncio.Protocol):
                 if not self.transport.is_closing():
                     self.transport.close()
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(_CLOSE_S if self._socket_transport.get_write_buffer_size() else 0):
+                    flush_timeout_s = _CLOSE_S if self._socket_transport.get_write_buffer_size() else 0
+                    async with asyncio.timeout(flush_timeout_s):
                         await self._socket_lost.wait()
             finally:
                 session.close()
@@ -138,10 +140,12 @@ class KafkaConnection(asyncio.Protocol):
         self.transport = tls_transport
 
     async def _serve_requests(self, session: KafkaSession) -> None:
+        """Read and answer requests in order, until the input ends, the session fails or the client times out."""
         frames: deque[bytes] = deque()
         while not session.has_failed:
             self._state_changed.clear()
             if session.responses.size and not self._unsent_bytes():
+                # All responses have been sent, so release their memory.
                 session.responses.settle()
             if not frames:
                 self.take_frames(session, frames)
@@ -159,17 +163,23 @@ class KafkaConnection(asyncio.Protocol):
                 return
 
     async def _answer_requests(self, session: KafkaSession, frames: deque[bytes]) -> bool:
-        """Execute at least one request. Returns False if it was abandoned."""
+        """Execute at least one request from `frames`, and write the responses.
+
+        Returns False if the request was abandoned because the connection is closing.
+        """
         task = self._answering_task = asyncio.current_task()
         assert task is not None
-        if session.may_wait(frames[0]):  # for as long as its client likes, so it must not overdraw
+        # A request such as Fetch can wait for as long as its client likes. Release its frame's memory first, so that
+        # the wait does not keep the memory budget overdrawn.
+        if session.may_wait(frames[0]):
             self._waiting_task = task
             self.memory.settle(len(self._input) + self._taken_bytes - len(frames[0]))
         self._watchdog = self._watchdog or asyncio.get_running_loop().call_later(CHECK_S, self._check_delay, session)
         try:
             output = await session.step(frames, self)
         except asyncio.CancelledError:
-            if not (self._input_ended or self._is_delaying) or task.uncancel():
+            was_cancelled_elsewhere = not (self._input_ended or self._is_delaying) or task.uncancel()
+            if was_cancelled_elsewhere:
                 raise
             if self._is_delaying:
                 raise ProtocolError("it is delaying requests while others wait for request_memory_bytes") from None
@@ -177,7 +187,8 @@ class KafkaConnection(asyncio.Protocol):
         finally:
             self._answering_task = self._waiting_task = None
         self._active_at = time.monotonic()
-        self.memory.settle(len(self._input) + (self._taken_bytes if frames else 0))
+        buffered_bytes = len(self._input) + (self._taken_bytes if frames else 0)
+        self.memory.settle(buffered_bytes)
         if output and not self.transport.is_closing():
             data = memoryview(output[0] if len(output) == 1 else b"".join(output))  # slicing a view copies nothing
             if session.responses.size:
@@ -237,7 +248,11 @@ class KafkaConnection(asyncio.Protocol):
             self.transport.resume_reading()
 
     def take_frames(self, session: KafkaSession, frames: deque[bytes]) -> None:
-        """Move complete frames out of the input. Before authentication, each frame can change the limit of the next."""
+        """Move complete request frames from the input buffer to `frames`.
+
+        A frame begins with its size and a two-byte API key, which determines the size limit. Before authentication,
+        only one frame is taken at a time, because each frame can change the limit of the next.
+        """
         start = 0
         self._awaited_frame_bytes = 0
         with memoryview(self._input) as data:
@@ -258,7 +273,7 @@ class KafkaConnection(asyncio.Protocol):
             self.transport.resume_reading()
 
     async def _wait_for_socket(self, session: KafkaSession) -> bool:
-        """Wait for the socket. Returns False after a timeout."""
+        """Wait until the socket's state changes or a check is due. Return False if the client has timed out."""
         if self._is_writable and not self._input:
             session.throttle.reset()
         is_sending = not self._is_writable or session.responses.size > 0
@@ -269,6 +284,7 @@ class KafkaConnection(asyncio.Protocol):
             return False
         if self.memory.is_overdue:
             raise ProtocolError(TOO_SLOW)
+        # A connection that holds much request memory, or any response memory, is checked at short intervals.
         timeout_s = min(timeout_s, CHECK_S) if self.memory.is_large or session.responses.size else timeout_s
         timer = asyncio.get_running_loop().call_later(timeout_s, self._state_changed.set)
         try:

@@ -52,9 +52,10 @@ def lineage_of(topic: Topic, current_lineage: int, epoch: int, lineages: Callabl
 
 
 def end_of_lineage(topic: Topic, offsets: PartitionOffsets, lineage: int | None) -> int:
-    """The offset up to which records that were read in a lineage are still those of the log.
+    """Return the offset up to which the log still has the records that a client read in `lineage`.
 
-    A position in an earlier topic is valid up to this one's first offset, because a fetch from there skips nothing.
+    `lineage` is None if the client read an earlier topic with this name. Its position is then valid up to the current
+    topic's first offset, because a fetch from there skips nothing.
     """
     if lineage is None:
         continuation = topic.row.swap.continuation

@@ -96,7 +96,7 @@ class _PendingFetch:
                 )
                 for p, reply in zip(topic.partitions, replies, strict=True)
             ]
-        # The partition that has waited longest comes first, where a record of any size fits.
+        # Serve the partition that has waited longest first, because only a response's first record may have any size.
         client.fetch_count += 1
         self._cursors.sort(key=self._last_fetch_number)
 
@@ -105,7 +105,11 @@ class _PendingFetch:
         return 0 if position is None else position.fetch_number
 
     def poll(self, wait: Wait) -> bool:
-        """Read what has arrived, and return whether the response is due."""
+        """Read the records that have arrived, and return whether the response is due.
+
+        A new topic's records are withheld until the second of its creation ends, because a topic that replaced it
+        within that second would get the same leader epoch.
+        """
         # The clock must be read before the offsets.
         now = store_time_us(self._client.state.store)
         due_reads = []
@@ -123,14 +127,17 @@ class _PendingFetch:
                 elif cursor.offset < read.offsets.end:
                     due_reads.append((cursor, read))
         if due_reads:
-            # A read from a database or object storage can take long, so only its encoding occupies a slot.
+            # Slots limit how many threads convert records at once. Local reads hold a slot throughout. A read from a
+            # database or object storage can take long, so it holds a slot only for encoding.
             slot = self._client.state.conversion_slots
             no_slot = contextlib.nullcontext()
             is_local = all(_is_local(read) for _, read in due_reads)
             with slot if is_local else no_slot:
                 self._fill_response(due_reads, no_slot if is_local else slot)
         if any(cursor.has_failed for cursor in self._cursors):
-            self._waiting_read.stop()  # one more poll, in case the other partitions' offsets came from an earlier check
+            # Report the failure after one more poll, because the other partitions' offsets may be from an earlier
+            # check.
+            self._waiting_read.stop()
         return self._has_more or self._response_bytes >= self._min_bytes
 
     def _limit_room(self) -> None:
@@ -140,14 +147,18 @@ class _PendingFetch:
         self._free_bytes = min(self._free_bytes, max(SMALL_BYTES - self._response_bytes, free_memory // _MEMORY_SHARE))
 
     def _fill_response(self, due_reads: list[tuple[_PartitionCursor, PartitionRead]], encoding_slot: _Slot) -> None:
-        """Add the records of each read in turn. Those that a full response has no room for are not read."""
+        """Add the records of each read to the response in turn, and stop reading when the response is full.
+
+        Memory is first reserved for all of the free space, and the reservation is corrected afterwards.
+        """
         self._limit_room()
         initial_bytes = self._response_bytes
         reserved_bytes = max(self._free_bytes, 0)
         self._client.responses.grow(reserved_bytes)
         batch_streams = batches_of([read for _, read in due_reads], METADATA)
         for cursor, read in due_reads:
-            if self._is_full or (self._response_bytes and self._free_bytes <= reserved_bytes // 32):
+            must_stop_reading = self._is_full or (self._response_bytes and self._free_bytes <= reserved_bytes // 32)
+            if must_stop_reading:
                 break
             if cursor.position == self._client.withheld_position and self._withhold_large_record(cursor):
                 break
@@ -160,7 +171,10 @@ class _PendingFetch:
         )
 
     def _poll_partitions(self, wait: Wait, *, retry: bool = True) -> list[tuple[_PartitionCursor, PartitionRead]]:
-        """Read at every cursor that has not failed."""
+        """Start a read at every cursor that has not failed, and return the cursors with their reads.
+
+        If a topic turns out to be deleted, the poll is repeated once, because a new topic may have its name.
+        """
         state = self._client.state
         read_requests = []
         reads = []
@@ -188,9 +202,11 @@ class _PendingFetch:
         return [cursor for cursor in self._cursors if not cursor.has_failed]
 
     def _plan_read(self, cursor: _PartitionCursor, topics: Mapping[str, Topic]) -> PartitionRequest:
+        """Build the read request for one partition, with limits that fit the space left in the response."""
         if (topic := topics.get(cursor.topic_name)) is None:
             raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION)
         if cursor.partition >= topic.partitions:
+            # The cached handle may be from before partitions were added, so open the topic again.
             self._client.state.forget_topic(cursor.topic_name)
             (topic := _pin_topic(self._client.state.topic(cursor.topic_name))).keep_offsets()
         check_partition(cursor.partition, range(topic.partitions))
@@ -198,13 +214,18 @@ class _PendingFetch:
         last_fetch = self._served_position(cursor)
         room = max(min(cursor.free_bytes, self._free_bytes), 1)
         lineage = None if last_fetch is None or last_fetch.topic_id != topic.id else last_fetch.lineage
-        # Records that turn out not to fit have been read and encoded for nothing, so expect the size of the last ones.
+        # Estimate how many rows fit from the record size of the last fetch, because surplus records would be read and
+        # encoded for nothing.
         record_bytes = max(_MIN_RECORD_BYTES, last_fetch.record_bytes if last_fetch else 0)
-        rows = min((room - room // 16) // record_bytes + 1, _MAX_ROWS)
+        room_after_margin = room - room // 16
+        rows = min((room_after_margin) // record_bytes + 1, _MAX_ROWS)
         return PartitionRequest(topic, cursor.partition, cursor.offset, lineage, rows, room, with_base=True)
 
     def _switch_to_successor(self, cursor: _PartitionCursor, topic: Topic) -> None:
-        """Move a cursor to the offset at which its client continues, if the topic was corrected."""
+        """Move a cursor to the offset at which its client continues, if a correction has replaced the topic.
+
+        If the client cannot continue without skipping records, the cursor stays, and `_check_cursor` refuses it.
+        """
         last_fetch = self._served_position(cursor)
         if last_fetch is not None and last_fetch.topic_id == topic.id:
             return
@@ -212,7 +233,8 @@ class _PendingFetch:
             continuation = topic.row.swap.continuation
             if not continuation or cursor.partition >= len(continuation.starts):
                 return
-            # With stable offsets, records only move to higher ones, so the client can continue without skipping any.
+            # A correction that keeps offsets stable moves records only to higher offsets, so a client of the same table
+            # can continue without skipping records.
             is_same_table = bool(continuation.lowest) and last_fetch.row.table_id == topic.row.table_id
             if not is_same_table and cursor.offset > continuation.starts[cursor.partition]:
                 return
@@ -242,6 +264,10 @@ class _PendingFetch:
                 cursor.has_failed = True
 
     def _check_cursor(self, cursor: _PartitionCursor, read: PartitionRead) -> None:
+        """Validate a cursor's epoch and offset, add the partition's offsets to the reply, and remember the position.
+
+        Raises KafkaError if the epoch is not current, or if the client cannot continue at its offset.
+        """
         topic = read.request.topic
         offsets = read.offsets
         last_fetch = self._served_position(cursor)
@@ -256,6 +282,7 @@ class _PendingFetch:
         }
         loss = read.find_loss()
         if read.base_snapshot is not None or topic.config.history_us:
+            # A base snapshot serves the offsets before the log's start, back to where the topic was last emptied.
             cursor.reply["log_start_offset"] = emptied_at(topic.row, cursor.partition)
         if loss is not None or (last_fetch is not None and last_fetch.topic_id != topic.id):
             if not cursor.chunks:
@@ -277,6 +304,7 @@ class _PendingFetch:
         batches: Iterator[pa.RecordBatch] | ReadLoss | JjqError,
         encoding_slot: _Slot,
     ) -> None:
+        """Encode a partition's batches into the response while they fit. If `batches` is a failure, raise it."""
         if isinstance(batches, ReadLoss):
             raise batches.error if batches.kind == "missing" else KafkaError(Code.OFFSET_OUT_OF_RANGE)
         if isinstance(batches, JjqError):
@@ -288,15 +316,18 @@ class _PendingFetch:
             with encoding_slot:
                 chunks, count, end = encode_stored(topic, batch, cursor.offset, epoch, room)
             size = sum(map(len, chunks))
-            if size > room and self._response_bytes:  # only a response's first record may exceed it
+            # Only the first record of a response may exceed the size limits.
+            if size > room and self._response_bytes:
                 self._is_full = not cursor.chunks  # the next fetch begins with this record
                 return
             if size > max(room, SMALL_BYTES) and self._withhold_large_record(cursor):
                 return
             self._add_chunks(cursor, read, chunks, count, end)
-            if count < batch.num_rows or size >= room - room // 8:
+            is_out_of_room = count < batch.num_rows or size >= room - room // 8
+            if is_out_of_room:
                 return
-        if cursor.offset < read.next_offset:  # the last records before the log are not in the base snapshot
+        # The base snapshot has no rows for its last offsets. Send a gap batch, which moves the client past them.
+        if cursor.offset < read.next_offset:
             needs_marker = read.next_offset >= read.offsets.end and self._version >= _MARKERS_FROM
             self._add_chunks(
                 cursor, read, [encode_gap(read.next_offset, epoch, with_marker=needs_marker)], 1, read.next_offset
@@ -331,6 +362,7 @@ class _PendingFetch:
         self._client.fetch_positions[cursor.topic_name, cursor.partition] = position
 
     def reply(self) -> Reply:
+        """Build the response. A gap batch tells the client about each offset that a correction has moved."""
         self._client.is_live = not self._has_more and self._response_bytes <= _LIVE_BYTES
         for cursor in self._cursors:
             if cursor.is_moved and not cursor.has_failed:
@@ -353,6 +385,7 @@ def _pin_topic(topic: Topic) -> Topic:
 
 
 def _is_local(read: PartitionRead) -> bool:
+    """Whether a read needs only memory or the local disk, and neither a database nor object storage."""
     if read.is_live or read.reader.is_remote:
         return read.is_live
     try:

@@ -15,7 +15,7 @@ METADATA = ("_timestamp", "_key", "_headers")
 
 
 def encode_recent(topic: Topic, partition: int, recent_batch: RecentBatch, epoch: int) -> bytes:
-    """Encode all records of a batch from the tail cache."""
+    """Encode all records of a batch from the tail cache, using its Python values if available and otherwise Arrow."""
     if value_lists := recent_batch.values(topic.schema_version):
         timestamps, keys, headers, *data_columns = value_lists
         values = (
@@ -40,7 +40,10 @@ def encode_recent(topic: Topic, partition: int, recent_batch: RecentBatch, epoch
 def encode_stored(
     topic: Topic, batch: pa.RecordBatch, offset: int, epoch: int, max_bytes: int
 ) -> tuple[list[Buffer], int, int]:
-    """Encode the records that fit, but at least one. Returns the data, their number and the offset after them."""
+    """Encode the records that fit `max_bytes`, but at least one. Return the data, the count and the next offset.
+
+    Records are numbered from `offset`, except for the rows of a base snapshot, which have an `_offset` column.
+    """
     append_time = topic.config.timestamps == "broker"
     if batch.schema.names[-1] != "_offset":
         chunks, count = encode_columns(offset, epoch, _to_kafka_columns(topic, batch), append_time, max_bytes)

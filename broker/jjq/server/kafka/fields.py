@@ -116,8 +116,13 @@ FieldReader = Callable[[FrameReader], Any]
 
 
 def reader(fields: tuple[Field, ...], version: int, flexible: bool) -> FieldReader:
-    """A function that reads a struct as an object. Fields that the version lacks have their defaults."""
+    """Return a function that reads a struct as an object. Fields that the version lacks have their defaults.
+
+    In a `flexible` version, lengths are varints and each struct ends with tagged fields.
+    """
     struct_class = type("Struct", (), {field.name: field.default for field in fields})
+    # A step is (name, reader, 0) for one variable-size field, or (names, unpacker, size) for a run of fixed-size
+    # fields.
     steps: list[tuple[Any, Any, int]] = [
         (run[0].name, _value_reader(run[0], version, flexible), 0)
         if layout is None
@@ -142,7 +147,11 @@ def reader(fields: tuple[Field, ...], version: int, flexible: bool) -> FieldRead
 
 
 def _value_reader(field: Field, version: int, flexible: bool) -> FieldReader:
-    """Return a function that reads a struct, or a field that begins with its length."""
+    """Return a function that reads one variable-size field: a struct, a string, bytes or an array.
+
+    All but a struct begin with their length, which is -1 for null. A `flexible` version stores the length plus one as a
+    varint.
+    """
     is_text = field.kind == "string" and not field.is_array
     nullable = version in field.nullable
     prefix = _INT16 if is_text else _INT32
@@ -181,9 +190,9 @@ def _value_reader(field: Field, version: int, flexible: bool) -> FieldReader:
 
 
 def _rows_reader(fields: tuple[Field, ...], version: int) -> Callable[[FrameReader, int], list[Any]] | None:
-    """Return a function that reads an array of structs as named tuples, or None if their size is not fixed.
+    """Return a function that reads an array of fixed-size structs, or None if their size is not fixed.
 
-    The partitions of a fetch are an example.
+    Each struct becomes a tuple with a property for each field. The partitions of a Fetch request are read this way.
     """
     runs = list(_group_fields(fields, version))
     if len(runs) != 1 or (layout := runs[0][0]) is None:
@@ -198,7 +207,9 @@ FieldWriter = Callable[[Any, list[Any]], None]  # appends the encoded chunks of 
 
 
 def writer(fields: tuple[Field, ...], version: int, flexible: bool) -> FieldWriter:
-    """A function that writes a struct from a dict. Omitted fields get their defaults."""
+    """Return a function that writes a struct from a dict. Omitted fields get their defaults."""
+    # A step is (name, default, writer, False) for one variable-size field, or (names, defaults, packer, True) for a run
+    # of fixed-size fields.
     steps: list[tuple[Any, Any, Any, bool]] = [
         (run[0].name, run[0].default, _value_writer(run[0], version, flexible), False)
         if layout is None
@@ -219,6 +230,7 @@ def writer(fields: tuple[Field, ...], version: int, flexible: bool) -> FieldWrit
 
 
 def _value_writer(field: Field, version: int, flexible: bool) -> FieldWriter:
+    """Return a function that writes one variable-size field: a struct, a string, bytes or an array."""
     is_text = field.kind == "string" and not field.is_array
     encode_length = _encode_compact_length if flexible else (_INT16 if is_text else _INT32).pack
     code = _FORMATS.get(field.kind)

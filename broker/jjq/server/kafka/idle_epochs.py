@@ -24,10 +24,10 @@ def is_needed(api_versions: Request) -> bool:
 
 
 def require_validation(client: Client, version: int, key: tuple[str, int], client_epoch: int, epoch: int) -> None:
-    """Fence a fetch that has no epoch, which makes the client validate its position in that partition.
+    """Refuse a fetch that has no leader epoch, which makes the client validate its position in the partition `key`.
 
-    The client discards the epochs of a topic whose ID has changed. It is fenced only once in each epoch, so that it
-    still makes progress if it never sends one.
+    kafka-python discards the epochs of a topic whose ID has changed. A client is refused only once in each epoch, so
+    that it still makes progress if it never sends an epoch.
     """
     if client_epoch == NO_EPOCH and version >= _EPOCHS_FROM and client.fenced_epochs.get(key) != epoch:
         client.fenced_epochs[key] = epoch

@@ -46,6 +46,7 @@ async def fetch_live(client: Client, request: Request, deadline: float) -> Reply
 
 class _LiveFetch:
     def __init__(self, client: Client, request: Request) -> None:
+        """Prepare the fetch. Raises _NotLive unless every partition continues where the client's last fetch ended."""
         self._client = client
         self._request = request
         self._tail_caches = tail_caches_of(client.state.store)
@@ -61,10 +62,12 @@ class _LiveFetch:
                 self._partition_keys.add((position.topic_id, partition))
 
     async def answer(self, deadline: float) -> Reply | None:
+        """Wait until the reply is due, and return it. Raises _NotLive if the fetch needs the general path."""
         now = time.monotonic()
         client = self._client
         keys = self._partition_keys
         listener = client.listener
+        # Replace the listener at once if the fetch has new partitions, but only after `tail_until` if it has fewer.
         if listener is None or (
             keys != client.tailed_partitions and (now > client.tail_until or keys - client.tailed_partitions)
         ):
@@ -74,6 +77,7 @@ class _LiveFetch:
         return await WaitLoop(listener, deadline - time.monotonic()).until_async(self._try_on_loop_or_thread)
 
     async def _tail_partitions(self, keys: set[tuple[str, int]], now: float) -> Listener:
+        """Give the client a new listener for the partitions `keys`. Its earlier partitions stay until `tail_until`."""
         client = self._client
         tailed_keys = frozenset(keys | client.tailed_partitions if now < client.tail_until else keys)
         listener = listen_to(client.state.store, lambda: tailed_keys)
@@ -88,7 +92,7 @@ class _LiveFetch:
         return listener
 
     async def _try_on_loop_or_thread(self, wait: Wait) -> Reply | None:
-        """Try to build the reply on the event loop, or in a thread if that would block."""
+        """Try to build the reply on the event loop, refreshing stale cache entries if needed, or else in a thread."""
         try:
             return self._try_reply(wait, may_block=False)
         except WouldBlock:
@@ -101,7 +105,11 @@ class _LiveFetch:
         return await asyncio.to_thread(self._try_reply, wait, may_block=True)
 
     def _try_reply(self, wait: Wait, *, may_block: bool) -> Reply | None:
-        """Return the response, or None if it is not due yet."""
+        """Build the response from the tail cache, or return None if it is not due yet.
+
+        Raises _NotLive if the fetch needs the general path. Without `may_block`, raises WouldBlock if it needs a
+        thread.
+        """
         client = self._client
         body = self._request.body
         topics = self._resolve_topics(may_block)
@@ -119,6 +127,7 @@ class _LiveFetch:
                     raise _NotLive
                 key = (name, query.partition)
                 inputs = (version, query, topic, tail.offsets)
+                # An idle partition's encoded reply is cached with its inputs, and reused while they are unchanged.
                 if (idle_reply := client.idle_replies.get(key)) is not None and idle_reply[:-1] == inputs:
                     replies.append(idle_reply.reply)
                     continue
@@ -146,10 +155,15 @@ class _LiveFetch:
         return {"responses": responses} if is_due else None
 
     def _resolve_topics(self, may_block: bool) -> list[Topic]:
+        """Return the requested topics. Without `may_block`, use only cached handles, or raise WouldBlock.
+
+        Raises _NotLive if a topic is missing, or so new that its records may still be withheld.
+        """
         client = self._client
         names = [topic_query.topic for topic_query in self._request.body.topics]
         topics = []
-        for topic in map(client.state.topics(names).get if may_block else client.state.recent_topic, names):
+        find_topic = client.state.topics(names).get if may_block else client.state.recent_topic
+        for topic in map(find_topic, names):
             if topic is None:
                 raise _NotLive if may_block else WouldBlock
             if (topic.id, topic.created_at) not in client.settled_topics:
@@ -158,6 +172,7 @@ class _LiveFetch:
         return topics
 
     def _read_tails(self, topics: list[Topic], wait: Wait, may_block: bool) -> list[UnreadTail | None]:
+        """Look up each requested partition's unread batches in the tail cache, in the order of the request."""
         positions: list[ReaderPosition] = []
         for topic_query, topic in zip(self._request.body.topics, topics, strict=True):
             row = topic.row
@@ -174,6 +189,10 @@ class _LiveFetch:
             raise
 
     def _encode_records(self, topic: Topic, query: Any, tail: UnreadTail, may_block: bool) -> bytes:
+        """Encode a partition's unread batches, and cache each encoding for other consumers.
+
+        Raises _NotLive if the topic or its epoch has changed, or if the client's position is inside a batch.
+        """
         position = self._client.fetch_positions[topic.name, query.partition]
         client_epoch = query.current_leader_epoch
         if topic.id != position.topic_id:

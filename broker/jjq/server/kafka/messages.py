@@ -61,7 +61,8 @@ def encode(request: Request, reply: Reply) -> bytearray:
     """Encode the response to a request, with its length prefix."""
     api = request.api
     version = request.version
-    chunks = [bytes(9 if version >= api.first_flexible and api is not API_VERSIONS else 8)]  # ends with no tags
+    # Reserve 8 bytes for the length and the correlation ID. A flexible header has a ninth byte for "no tagged fields".
+    chunks = [bytes(9 if version >= api.first_flexible and api is not API_VERSIONS else 8)]
     _response_writer(api, version)(reply, chunks)
     frame = bytearray().join(chunks)
     struct.pack_into(">ii", frame, 0, len(frame) - 4, request.correlation_id)

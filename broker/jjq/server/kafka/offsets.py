@@ -34,6 +34,7 @@ class PartitionLookup:
     """The current offsets of the topics that a request names, read together."""
 
     def __init__(self, client: Client, names: Iterable[str], operation: str = "read") -> None:
+        """Authorize `operation` on each topic, and read the offsets. A topic's own error is saved for `find`."""
         self._client = client
         self._errors: dict[str, KafkaError] = {}
         self._offsets: dict[str, TopicOffsets] = {}
@@ -44,7 +45,8 @@ class PartitionLookup:
         ]
         try:
             self._load_offsets(allowed_names)
-        except DamagedSegment:  # the other topics are still served
+        # Read the topics one by one, so that only the damaged topics fail.
+        except DamagedSegment:
             for name in allowed_names:
                 self._try_for_topic(name, self._load_offsets, [name])
 
@@ -91,7 +93,10 @@ async def list_offsets(client: Client, request: Request) -> Reply:
 
 
 def _list_offsets(client: Client, request: Request) -> tuple[Reply, float]:
-    """The reply, and the seconds to wait before computing it again because a topic is too new, or 0."""
+    """Return the reply to ListOffsets, and a delay in seconds.
+
+    The delay is 0 unless a topic is so new that its offsets must be withheld. The caller then waits and calls again.
+    """
     client.check_token()
     partitions = PartitionLookup(client, (topic.name for topic in request.body.topics))
     delays_s = [0.0]
@@ -112,6 +117,7 @@ def _list_offsets(client: Client, request: Request) -> tuple[Reply, float]:
     snapshots_of = functools.cache(lambda topic: base_snapshots_of(topic) if may_have_bases(topic) else {})
 
     def offset_at(topic: Topic, offsets: PartitionOffsets, milliseconds: int) -> tuple[int, int]:
+        """Return the offset and timestamp for a time. Negative times are Kafka's codes for special positions."""
         if milliseconds == _EARLIEST and offsets.start and (snapshot := snapshots_of(topic).get(offsets.partition)):
             return snapshot.start, NO_TIMESTAMP
         if milliseconds in (_LATEST, _EARLIEST):
@@ -137,7 +143,9 @@ def _list_offsets(client: Client, request: Request) -> tuple[Reply, float]:
                     and position.offset == reply["offset"] < offsets.end
                     and position.topic_id != topic.id
                 ):
-                    del client.fetch_positions[key]  # a fetch from there is now a seek, which no correction may move
+                    # The client has looked this offset up in a new topic. Forget its equal position in the replaced
+                    # topic, so that its next fetch counts as a seek and is not moved by the correction.
+                    del client.fetch_positions[key]
                 if reply["offset"] > 0:
                     delays_s.append(partitions.read_delay_s(topic, offsets))
                 if reply["offset"] >= 0:

@@ -141,9 +141,10 @@ class ProduceGroup:
         return self._body_bytes < _GROUP_BYTES and self._batch_count < _GROUP_BATCHES
 
     def read(self, frames: deque[bytes]) -> None:
-        """Take and decode requests, and at least one in the first call. Raises ProtocolError or NoMemory.
+        """Take produce requests from `frames` and decode their batches. The first call takes at least one request.
 
-        It can run under `without_blocking`, and continues after WouldBlock.
+        Raises ProtocolError, NoMemory or, under `without_blocking`, WouldBlock. After NoMemory or WouldBlock, another
+        call continues the work.
         """
         if not self._undecoded_groups:
             self._take_requests(frames)
@@ -165,12 +166,14 @@ class ProduceGroup:
                 raise
             self._undecoded_groups.popleft()
             if not is_done:
+                # The batches could not be decoded together, so queue them one by one.
                 self._undecoded_groups.extendleft([batch] for batch in reversed(group))
 
     def _take_requests(self, frames: deque[bytes]) -> None:
-        """Take and check requests. One that is malformed or needs memory is left for the next group.
+        """Move the leading produce requests that have the same transactional ID from `frames` into this group.
 
-        If it is the first, this raises ProtocolError or NoMemory.
+        A request that is malformed, needs memory or would block is left for the next group. If this group is still
+        empty, the error is raised instead.
         """
         while frames and api_of(frames[0]) is PRODUCE and self._has_room:
             try:
@@ -191,13 +194,15 @@ class ProduceGroup:
             frames.popleft()
             if request.body.acks:
                 timeout_ms = request.body.timeout_ms
+                # A request may be delayed for half of its timeout.
                 self.max_delay_s = min(
                     self.max_delay_s, _MAX_DELAY_S, timeout_ms / 2000 if timeout_ms > 0 else math.inf
                 )
+            # Keep only `acks` as the request's body, so that its records can be freed.
             self.replies.append((request._replace(body=request.body.acks), {"responses": topics}))
 
     def _add_request(self, request: Request) -> list[Reply]:
-        """Add all batches of a request, or none."""
+        """Add all batches of a request, and return its replies by topic. After NoMemory or WouldBlock, add none."""
         budget = DecodeBudget(self._client.state.settings.max_request_bytes, use_memory=self._use_memory)
         savepoint = (
             len(self._received_batches),
@@ -227,10 +232,11 @@ class ProduceGroup:
         return topics
 
     def _use_memory(self, size: int) -> None:
-        """Charge decoded bytes to the connection, and raise NoMemory if they are not admitted.
+        """Charge `size` more decoded bytes to the connection, and raise NoMemory if they are not admitted.
 
-        This runs in a thread pool, so it must not wait. The request is decoded again instead.
-        Each interruption doubles the charge, which is kept. That limits the attempts, and keeps the queue moving.
+        This runs in a thread pool, so it must not wait for memory. The caller waits and decodes the request again. An
+        interrupted decode is charged twice its size so far, and keeps that charge, so that a request needs few attempts
+        and the queue for memory keeps moving.
         """
         self._decoded_bytes += size
         if self._decoded_bytes > _LOOP_BYTES:
@@ -248,6 +254,10 @@ class ProduceGroup:
     def _add_batch(
         self, request: Request, name: str, partition: Any, budget: DecodeBudget, refusals: list[Callable[[], None]]
     ) -> Reply:
+        """Check one partition's batch, queue it for decoding, and return its reply, which is completed later.
+
+        If the batch is invalid, a function that refuses it is added to `refusals` instead.
+        """
         client = self._client
         reply = {"index": partition.index}
         self._batch_count = self._batch_count + 1
@@ -280,7 +290,11 @@ class ProduceGroup:
         return reply
 
     def _decode_batches(self, group: list[_ReceivedBatch], budget: DecodeBudget) -> bool:
-        """Prepare or refuse batches. Returns False if they must be decoded singly, so that an invalid one fails alone."""
+        """Decode a partition's batches into one pending write. A single invalid batch is refused.
+
+        Returns False if several batches cannot be decoded together. The caller then decodes them one by one, so that an
+        invalid batch fails alone.
+        """
         first_batch = group[0]
         opened_batches = [member.batch for member in group]
         try:
@@ -323,7 +337,8 @@ class ProduceGroup:
     def write(self, *, may_block: bool = True) -> None:
         """Append the batches, or add them to their transaction.
 
-        Raises TooManyRequests, without writing, while the token is over its rate. It continues after WouldBlock.
+        Raises TooManyRequests, without writing, while the token is over its rate. Without `may_block`, raises
+        WouldBlock if a write would block; another call then writes the remaining batches.
         """
         if self._writes and not self._has_begun:
             self._client.caller.charge_rate_limit(self._record_count, self._body_bytes)
@@ -331,16 +346,21 @@ class ProduceGroup:
         if self._transactional_id is not None and self._writes:
             self._buffer_in_transaction(self._transactional_id, may_block)
         by_topic = self._unanswered_by_topic()
-        # A shared store sends the first topic at once, and the concurrent others in one more round trip.
+        # Concurrency saves time from three topics on: a shared store sends the first topic at once, and all other
+        # concurrent topics together in a second round trip.
         is_concurrent = len(by_topic) > 2 and not self._client.state.is_local
         map_topics = map_concurrently if is_concurrent else map
         list(map_topics(lambda writes: self._append_to_topic(writes, may_block), by_topic.values()))
 
     async def write_shared(self) -> bool:
-        """Continue a `write` after WouldBlock, in the shared writer. Returns False if it needs a thread of its own."""
+        """Write the remaining batches through the writer that all connections share, after `write` raised WouldBlock.
+
+        Returns False, without writing, if the group must be written in a thread of its own.
+        """
         writer = self._client.state.writer
         groups = self._unanswered_by_topic().values()
-        is_corrected = len({writes[0].topic.name for writes in groups}) < len(groups)  # two rounds would have no order
+        # After a correction, one name can occur with two topic IDs. The shared writer would not keep their order.
+        is_corrected = len({writes[0].topic.name for writes in groups}) < len(groups)
         if is_corrected or not self._has_begun:
             return False
         futures = [
@@ -378,10 +398,11 @@ class ProduceGroup:
             self._answer_write(write, refusal)
 
     def _unwritten_requests(self, writes: Sequence[_PartitionWrite]) -> list[tuple[int, Append]]:
-        """The unwritten requests, with their partitions.
+        """Return the unwritten requests with their partitions, and mark a resent batch as resuming its producer.
 
-        A producer that the partition does not know may have been forgotten, or its first batch may still be on the way
-        to another broker. Clients retry in order, so it may begin at a later batch once it has sent that batch again.
+        A partition refuses an unknown producer that does not begin at its first batch, because that batch may still be
+        on the way to another broker. But the partition may also have forgotten the producer. Clients retry in order, so
+        once a producer resends its first refused batch, it may begin there.
         """
         for write in writes:
             if (failures := self._client.failed_batches.get(write.key)) and write.request.sequenced == failures.first:
@@ -393,7 +414,8 @@ class ProduceGroup:
         client = self._client
         topic = writes[0].topic
         failure = None
-        if not may_block and (topic.config.sync == "always" or topic.config.ephemeral):  # the latter is also trimmed
+        # These appends block: `sync=always` waits for the disk, and an ephemeral topic is trimmed after the append.
+        if not may_block and (topic.config.sync == "always" or topic.config.ephemeral):
             raise WouldBlock
         requests = self._unwritten_requests(writes)
         try:
@@ -416,6 +438,7 @@ class ProduceGroup:
         return failure
 
     def _answer_write(self, write: _PartitionWrite, refusal: KafkaError | None) -> None:
+        """Fill in the reply of each batch in a write, with its offset or with the refusal."""
         write.is_answered = True
         request = write.request
         sequenced = write.request.sequenced
@@ -424,6 +447,7 @@ class ProduceGroup:
             for _, reply in write.replies:
                 self._refuse_batch(write.topic.name, reply, sequenced, refusal)
             return
+        # Forget the producer's failures once it has got past its first refused batch.
         if sequenced and failures and not failures.first.is_after(sequenced):
             del self._client.failed_batches[write.key]
         append_time = request.timestamp // 1000 if request.stamps is None else NO_TIMESTAMP
@@ -435,6 +459,10 @@ class ProduceGroup:
     def _refuse_batch(
         self, name: str, reply: Reply, batch: ProducerSequence | None, error: KafkaError, *, exists: bool = True
     ) -> None:
+        """Put an error into a batch's reply, log it, and remember an idempotent producer's run of refused batches.
+
+        `name` is the topic's name, and `exists` tells whether the topic was found.
+        """
         client = self._client
         partition = reply["index"]
         reply |= {"error_code": error.code, "base_offset": -1, "error_message": error.message}
@@ -451,10 +479,10 @@ class ProduceGroup:
 
 
 def _group_small_batches(batches: Sequence[_ReceivedBatch]) -> deque[list[_ReceivedBatch]]:
-    """Group a partition's consecutive small batches, keeping its order.
+    """Group each partition's consecutive small batches, keeping their order.
 
-    An idempotent producer's batch stays alone, because it is stored with its sequence number. So does one for an
-    ephemeral topic, which may have room for only some.
+    An idempotent producer's batch stays alone, because it is stored with its sequence number. A batch for an ephemeral
+    topic also stays alone, because the topic may have room for only some of the batches.
     """
     groups: deque[list[_ReceivedBatch]] = deque()
     open_groups: dict[tuple[str, int], tuple[list[_ReceivedBatch], int]] = {}  # with their sizes
@@ -498,6 +526,7 @@ def _check_sizes(batch: DecodedBatch, limit: int) -> None:
 
 
 def _build_append(topic: Topic, partition: int, batch: DecodedBatch, now: int) -> Append:
+    """Validate a decoded batch against its topic, and convert it to an append, without Python values if possible."""
     topic.refresh_before_rounding()
     records = batch.records
     request = None

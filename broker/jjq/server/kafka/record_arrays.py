@@ -45,9 +45,10 @@ class RecordRun(NamedTuple):
 
 
 def encode(columns: RecordColumns, append_time: bool, max_bytes: int, overhead: int) -> Iterator[RecordRun]:
-    """Encode as many records as fit `max_bytes`, but at least one. Each run costs `overhead` bytes.
+    """Encode as many records as fit `max_bytes`, but at least one, and return them as runs.
 
-    With `append_time`, each change of the timestamp starts another run.
+    A run has the records of one Kafka batch, whose header takes `overhead` bytes. With `append_time`, each change of
+    the timestamp starts another run.
     """
     timestamps = _view_as_int64(columns.timestamps)
     rows = len(columns.timestamps)
@@ -58,12 +59,14 @@ def encode(columns: RecordColumns, append_time: bool, max_bytes: int, overhead: 
     run_starts = np.flatnonzero(is_first)
     run_numbers = is_first.cumsum()
     first_rows = run_starts[run_numbers - 1]
+    # A record has its size, unused attributes, its timestamp and offset relative to its run, key, value and headers.
     head = _encode_varints(np.zeros(rows, np.int64), timestamps - timestamps[first_rows], np.arange(rows) - first_rows)
     fields = [head, *_with_lengths(columns.keys), *_with_lengths(columns.values), _encode_headers(columns.headers)]
     sizes = sum(1 if field is _ZERO else np.maximum(_lengths(field), 0) for field in fields)
     records = _join_per_row(_encode_varints(np.asarray(sizes)), *fields)
     record_bounds = np.frombuffer(records.buffers()[1], np.int32, rows + 1)
-    count = max(1, int(np.searchsorted(record_bounds[1:] + overhead * run_numbers, max_bytes, "right")))
+    fitting_count = int(np.searchsorted(record_bounds[1:] + overhead * run_numbers, max_bytes, "right"))
+    count = max(1, fitting_count)
     run_starts = run_starts[run_starts < count]
     data = memoryview(records.buffers()[2])
     run_bounds = np.append(run_starts, count)
@@ -101,7 +104,11 @@ def _join_per_row(*columns: Any) -> pa.Array:
 
 
 def _encode_varints(*fields: Numbers) -> pa.Array:
-    """For each row, the zigzag varints of its fields."""
+    """Return a binary array in which each row has the concatenated zigzag varints of its `fields`.
+
+    Each pass computes the next byte of all rows' varints, with a mask of the rows that need that byte. The unneeded
+    bytes are dropped at the end.
+    """
     columns = []
     byte_masks = []
     for numbers in fields:
@@ -121,12 +128,13 @@ def _encode_varints(*fields: Numbers) -> pa.Array:
 
 
 def _encode_headers(column: pa.ListArray) -> pa.Array | pa.Scalar:
+    """Encode each record's header count and headers. If no record has headers, return one zero byte as a scalar."""
     if column.null_count == len(column) or not len(pairs := column.flatten()):
         return _ZERO
     counts = np.maximum(_lengths(column), 0)
     names, values = pairs.flatten()
     encoded_pairs = _join_per_row(*_with_lengths(names.view(pa.binary())), *_with_lengths(values))
-    # A record's headers are adjacent, so other offsets into the same bytes join them.
+    # A record's encoded headers are adjacent, so keeping only the offsets at record boundaries joins them.
     offsets = np.frombuffer(encoded_pairs.buffers()[1], np.int32, len(encoded_pairs) + 1)[np.append(0, counts.cumsum())]
     row_headers = pa.Array.from_buffers(
         pa.binary(), len(column), [None, pa.py_buffer(offsets), encoded_pairs.buffers()[2]]
@@ -143,8 +151,9 @@ class _ByteRanges(NamedTuple):
 def decode(batches: Sequence[tuple[bytes, int, int]], take_headers: Callable[[int], None]) -> RecordColumns | None:
     """Decode batches together, given their data, record counts and first timestamps.
 
-    Returns None if any record is malformed or unusual.
-    `take_headers` is given the number of headers before they are built.
+    Each step reads one field of all records: size, timestamp delta, offset delta, key, value, and then the headers.
+    Returns None if any record is malformed or unusual; the caller then decodes record by record. `take_headers` is
+    given the number of headers before they are built.
     """
     bodies, batch_rows, first_times = zip(*batches, strict=True)
     data = b"".join(bodies)
@@ -154,8 +163,10 @@ def decode(batches: Sequence[tuple[bytes, int, int]], take_headers: Callable[[in
         byte_array = np.frombuffer(data, np.uint8)
         bounds = _find_record_bounds(data, count)
         size, positions = _read_varints(byte_array, bounds[:-1])
-        if bounds[batch_end_rows].tolist() != list(itertools.accumulate(map(len, bodies))):
+        batch_sizes_differ = bounds[batch_end_rows].tolist() != list(itertools.accumulate(map(len, bodies)))
+        if batch_sizes_differ:
             return None
+        # Arrow's binary offsets have 32 bits, and each record must end where the next begins.
         if len(byte_array) >= 1 << 31 or (positions + size != bounds[1:]).any():
             return None
         delta, positions = _read_varints(byte_array, positions + 1)  # after the unused attributes
@@ -163,20 +174,24 @@ def decode(batches: Sequence[tuple[bytes, int, int]], take_headers: Callable[[in
         keys = _read_byte_ranges(byte_array, positions)
         values = _read_byte_ranges(byte_array, keys.end)
         header_counts, positions = _read_varints(byte_array, values.end)
+        # Offset deltas restart in each batch. With the batch's first row added, they must count up from 0.
         index += np.repeat(batch_end_rows - batch_rows, batch_rows)
         if (index != np.arange(count)).any() or not 0 <= header_counts.min() <= header_counts.max() <= _MAX_HEADERS:
             return None
+        # Timestamps must not overflow int64, and each header needs at least two bytes of its record.
         if max(map(abs, first_times)) >> 62 or (positions + 2 * header_counts > bounds[1:]).any():
             return None
         header_offsets = np.append(0, header_counts.cumsum())
         take_headers(int(header_offsets[-1]))
-        ranges = np.empty((2, 3, header_offsets[-1]), np.int64)  # of each header's name and value
+        # The axes are (name, value), (start, end, is_null), and the header's index.
+        ranges = np.empty((2, 3, header_offsets[-1]), np.int64)
         for number in range(header_counts.max()):
             rows = np.flatnonzero(header_counts > number)
             name = _read_byte_ranges(byte_array, positions[rows])
             value = _read_byte_ranges(byte_array, name.end)
             ranges[:, :, header_offsets[rows] + number], positions[rows] = (name, value), value.end
-        if (positions != bounds[1:]).any() or ranges[0, 2].any():
+        has_wrong_end_or_null_name = (positions != bounds[1:]).any() or ranges[0, 2].any()
+        if has_wrong_end_or_null_name:
             return None
         buffer = pa.py_buffer(data)
         headers = null_headers(count)
@@ -197,7 +212,11 @@ def decode(batches: Sequence[tuple[bytes, int, int]], take_headers: Callable[[in
 
 
 def _find_record_bounds(data: bytes, count: int) -> Numbers:
-    """The start of each record, and the end of the last. The caller checks the lengths, which may be invalid."""
+    """Return the start of each record, and the end of the last record.
+
+    A record begins with its length as a zigzag varint, of which up to three bytes are decoded inline for speed. The
+    lengths may be invalid, so the caller checks them.
+    """
     position = 0
     bounds = [0] * (count + 1)
     for index in range(1, count + 1):
@@ -212,7 +231,10 @@ def _find_record_bounds(data: bytes, count: int) -> Numbers:
 
 
 def _read_varints(byte_array: np.ndarray[Any, Any], positions: Numbers) -> tuple[Numbers, Numbers]:
-    """The zigzag varints at these positions, and the positions after them."""
+    """Decode the zigzag varints at these positions, and return their values and the positions after them.
+
+    Each pass reads one more byte of every varint. `has_more` is 0 for a finished varint, which masks its byte.
+    """
     byte = byte_array[positions].astype(np.int64)
     value = byte & 0x7F
     positions = positions + 1

@@ -110,7 +110,7 @@ def sequence_of(data: bytes | None) -> ProducerSequence | None:
 
 
 def open_batch(data: bytes, budget: DecodeBudget, in_transaction: bool = False) -> OpenedBatch:
-    """Check the single batch that a produce request has for a partition. Raises KafkaError."""
+    """Validate a produce request's batch for one partition, decompress it and charge `budget`. Raises KafkaError."""
     if len(data) > _FORMAT_AT and data[_FORMAT_AT] != 2:
         raise KafkaError(Code.UNSUPPORTED_FOR_MESSAGE_FORMAT, "only record format 2, of Kafka 0.11, is supported")
     if len(data) < _BATCH_OVERHEAD:
@@ -135,7 +135,9 @@ def open_batch(data: bytes, budget: DecodeBudget, in_transaction: bool = False) 
     body = data[_BATCH_OVERHEAD:]
     limit = budget.bytes
     if attributes & _CODEC:
-        budget.bytes = 0  # a failure may have cost the whole budget, and must not be repeated for each partition
+        # If decompression fails, the budget stays at zero, so that a request cannot repeat that work for each
+        # partition.
+        budget.bytes = 0
         body = decompress(attributes & _CODEC, body, limit, budget.use_memory)
     check_size(len(body), limit)
     budget.bytes = limit - len(body)
@@ -156,6 +158,12 @@ def decode_together(batches: Sequence[OpenedBatch], budget: DecodeBudget) -> Dec
 
 
 def _decode_records(data: bytes, count: int, first_ts: int, budget: DecodeBudget) -> RecordLists:
+    """Decode `count` records into Python lists. Raises KafkaError for a malformed record.
+
+    A record has its size, attributes, timestamp delta, offset delta, key, value and headers. Numbers are zigzag
+    varints, in which n >= 0 is stored as 2n, and bit 0x80 means that another byte follows. Short varints are decoded
+    inline for speed.
+    """
     keys: list[bytes | None] = []
     values: list[bytes | None] = []
     timestamps: list[int] = []
@@ -222,6 +230,7 @@ def _decode_records(data: bytes, count: int, first_ts: int, budget: DecodeBudget
 
 
 def _decode_headers(data: bytes, position: int, budget: DecodeBudget) -> tuple[Headers, int]:
+    """Return a record's headers and the position after them. `count` stays in zigzag form, twice the real number."""
     count, position = _read_unsigned_varint(data, position)
     if count & 1 or count > len(data) - position:  # each header takes at least two bytes
         raise ValueError("its header count is wrong")
@@ -294,10 +303,10 @@ def encode_batches(
     max_bytes: int,
     offsets: Sequence[int] | None = None,
 ) -> EncodedBatches:
-    """Encode (timestamp, key, value, headers) as far as they fit `max_bytes`, but at least one.
+    """Encode as many records as fit `max_bytes`, but at least one. A record is (timestamp, key, value, headers).
 
-    With `append_time`, a batch has only one timestamp, so each change of it starts another batch. `offsets` are
-    those of the records, if they are not consecutive.
+    Records are numbered from `offset`, unless `offsets` gives the offset of each record. With `append_time`, a batch
+    has only one timestamp, so each change of the timestamp starts another batch.
     """
     varints = _VARINTS
     batches = list[Buffer]()
@@ -343,7 +352,7 @@ def encode_batches(
 def encode_columns(
     offset: int, epoch: int, columns: RecordColumns, append_time: bool, max_bytes: int
 ) -> tuple[list[Buffer], int]:
-    """Like `encode_batches`. Returns the chunks of the data, and the number of records."""
+    """Encode as many records as fit `max_bytes`, but at least one. Return the encoded chunks and the record count."""
     if len(columns.timestamps) < ARRAY_ROWS:
         keys, values, headers, timestamps = _columns_to_lists(columns)
         records = zip(timestamps, keys, values, headers or itertools.repeat(None), strict=False)
@@ -360,7 +369,7 @@ def encode_columns(
 def encode_sparse(
     offsets: Sequence[int], epoch: int, columns: RecordColumns, append_time: bool, max_bytes: int
 ) -> EncodedBatches:
-    """Like `encode_batches`, for records at ascending offsets with gaps, as Kafka's compaction leaves them."""
+    """Encode the records that fit `max_bytes` at ascending `offsets` with gaps, as Kafka's compaction leaves them."""
     keys, values, headers, timestamps = _columns_to_lists(columns)
     records = zip(timestamps, keys, values, headers or itertools.repeat(None), strict=False)
     near_records = itertools.islice(records, bisect.bisect_left(offsets, offsets[0] + (1 << 31)))  # a delta has 32 bits

@@ -40,7 +40,10 @@ class RefusalLog:
         log.warning("%s", shorten_message(message), extra={"fields": fields})
 
     def record_refused_batch(self, topic: str, partition: int, host: str, error: KafkaError, *, exists: bool) -> None:
-        """Record a refused batch. Clients choose the names of missing topics, so those may be counted without one."""
+        """Count and log a refused batch. `exists` tells whether its topic exists.
+
+        Clients can invent any number of missing topics, so beyond _MAX_SERIES counters these share an empty name.
+        """
         code = error.code.name.lower()
         retriable = str(error.code in _RETRIABLE_CODES).lower()
         with self._requests.mutex:

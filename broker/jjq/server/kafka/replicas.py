@@ -57,7 +57,7 @@ def factor_of(settings: Mapping[str, str]) -> int:
 
 
 def factors(state: ServerState, ids: Sequence[str]) -> dict[str, int]:
-    """The factors of topics by ID. Those not seen before cost one query together."""
+    """Return the replication factors of topics by ID. If any is not cached, one query loads those of all topics."""
     if not state.settings.is_shared:
         return {}
     factors_by_id = {topic_id: factor for topic_id in ids if (factor := _cached_factors.get(topic_id))}
@@ -73,7 +73,8 @@ def factors(state: ServerState, ids: Sequence[str]) -> dict[str, int]:
 def leader(nodes: Nodes, name: str, partition: int) -> int:
     """Return the node ID of a partition's leader.
 
-    It depends on the topic's name, so that clients meet a replacement on the connection that knows what they read.
+    The leader depends on the topic's name and not its ID. After a topic is replaced, clients therefore stay on the
+    connection that knows what they have read.
     """
     return nodes.owner(f"{name} {partition}").id
 

@@ -149,6 +149,7 @@ class KafkaSession:
             )
             outcomes = [_recode_errors(*exchange).name.lower() for exchange in replies]
             last_outcome = outcomes.pop()
+            # Several produce requests can be answered together, and each is counted in the metrics.
             for outcome in outcomes:
                 self._requests.begin(name)
                 self._requests.end(name, outcome, time.monotonic() - start_time)
@@ -157,6 +158,10 @@ class KafkaSession:
         return [encode(*exchange) for exchange in replies if api is not PRODUCE or self._is_acknowledged(*exchange)]
 
     async def _answer_request(self, frame: bytes, source: PendingInput) -> list[tuple[Request, Reply]]:
+        """Answer one request other than Produce.
+
+        After a temporary error, the broker repeats a transaction's request for a client that would not retry it.
+        """
         request = decode(frame) if len(frame) <= _INLINE_BYTES else await asyncio.to_thread(decode, frame)
         name = request.api.name
         if name == "ApiVersions":
@@ -203,6 +208,11 @@ class KafkaSession:
         self.is_established = True
 
     async def _produce(self, frames: deque[bytes], source: PendingInput) -> list[tuple[Request, Reply]]:
+        """Write the leading produce requests as one group, and return each request with its reply.
+
+        A small group for a directory store is decoded on the event loop, and takes in the requests that arrive while it
+        waits for the shared writer. A group that is over its token's rate limit waits and tries again.
+        """
         self._check_established()
         group = produce.ProduceGroup(self._client, self._memory)
         state = self._client.state
@@ -239,17 +249,21 @@ class KafkaSession:
     async def _read_and_write(
         self, group: produce.ProduceGroup, frames: deque[bytes], source: PendingInput
     ) -> TooManyRequests | None:
-        """Decode and write in the connection's own threads. Requests that arrive while a group is decoded join it.
+        """Decode and write a group in worker threads. Return the rate-limit error if the group must wait.
 
-        Otherwise a producer's five requests in flight stay divided between two groups, which doubles the commits.
-        A group waits briefly for a request that has begun to arrive, or if the previous group had more.
+        Requests that arrive during decoding join the group. Otherwise a producer's five requests in flight stay divided
+        between two groups, which doubles the commits. The group waits briefly for another request if one has begun to
+        arrive, or if the previous group had more requests.
         """
 
         def may_grow() -> bool:
             return group.wants_more and not frames and (source.has_input or len(group.replies) < self._last_group_size)
 
         def read() -> tuple[bool, TooManyRequests | None]:
-            """Read the group, and write it if it is small and complete, which saves a change of thread."""
+            """Read the group, and write it if it is small and complete, which saves a change of thread.
+
+            Returns whether a write was attempted, and any rate-limit error.
+            """
             group.read(frames)
             if group.largest_batch_bytes > LARGE_WRITE_BYTES or may_grow():
                 return False, None
@@ -276,6 +290,7 @@ class KafkaSession:
 
         With acks=0, a failure closes the connection, because there is no other way to report it.
         """
+        # `ProduceGroup` has replaced the request's body with its `acks` value.
         if request.body == 0 and any(_find_failures(reply)):
             self.has_failed = True
         return bool(request.body)

@@ -32,15 +32,16 @@ class SmallBatchMonitor:
         self._counts, self._window_start, self._waited_s = Counter[str](), time.monotonic(), 0.0
 
     def count(self, topics: Collection[str], waited_s: float) -> None:
-        """Count small batches, and report them at the end of a busy window.
+        """Count small batches, and report their topics at the end of a busy window.
 
-        `topics` has a name for each small batch of a group, whose write took `waited_s`.
+        `topics` has the topic name of each small batch in one write, which took `waited_s` seconds.
         """
         self._waited_s += waited_s * len(topics)
         self._counts.update(topics)
         if (seconds := time.monotonic() - self._window_start) < _WINDOW_S:
             return
-        if self._counts.total() > _MIN_PER_S * seconds and self._waited_s >= _MIN_WAITING * seconds:
+        is_busy = self._counts.total() > _MIN_PER_S * seconds and self._waited_s >= _MIN_WAITING * seconds
+        if is_busy:
             rates = {name: math.ceil(count / seconds) for name, count in self._counts.most_common(_MAX_TOPICS)}
             asyncio.get_running_loop().run_in_executor(None, report_small_batches, self._store, rates)
             if self._window_start - self._logged_at >= _LOG_EVERY_S:

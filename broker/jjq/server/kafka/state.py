@@ -120,7 +120,10 @@ class ServerState:
         self.transactions = transactions_of(store)
 
     def nodes(self) -> Nodes:
-        """The brokers that serve Kafka's protocol. Any of them can serve any partition, so they need not agree."""
+        """Return the brokers that serve Kafka's protocol, from a list that is cached for a second.
+
+        Any broker can serve any partition, so the brokers' lists need not agree.
+        """
         if time.monotonic() - self._nodes_read_at > _NODES_FRESH_S:
             own_node = self._nodes.own_node
             cluster = cluster_of(self.store)
@@ -132,10 +135,12 @@ class ServerState:
                 broker_ids[node] = broker.id
                 if "second_kafka" in broker.urls:
                     second_addresses[node.id] = Address.of_url(broker.urls["second_kafka"])
+            # This broker counts as replaced if its advertised address belongs to another broker.
             is_replaced = own_id is not None and broker_ids.get(own_node, own_id) != own_id
             if cluster is None:
                 is_replaced = not self._try_lock_address()
-            # Clients on other machines could not reach the partitions and groups of a broker on a loopback address.
+            # Omit brokers on loopback addresses unless there are no others, because clients on other machines could not
+            # reach their partitions and groups.
             nodes = {node for node in (own_node, *broker_ids) if not is_loopback(node.host)} or {own_node, *broker_ids}
             self._nodes = Nodes(own_node, {str(node.id): node for node in sorted(nodes)}, second_addresses, is_replaced)
             self._nodes_read_at = time.monotonic()
@@ -161,9 +166,9 @@ class ServerState:
         return self._topics.get_all(names, internals(self.store).topics_named)
 
     def stable_offsets(self, names: list[str]) -> dict[str, TopicOffsets]:
-        """Return the topics' offsets.
+        """Mark the topics so that no correction renumbers their records, and then return their offsets.
 
-        They are first made stable, so that no correction renumbers what a client stores.
+        Clients store these offsets. If a topic is replaced between the two steps, both are repeated.
         """
         stable_ids = set[str]()
         while True:
@@ -174,7 +179,8 @@ class ServerState:
                 return offsets_by_topic
             for offsets in replacements:
                 self.forget_topic(offsets.name)
-                stable_ids.add(offsets.id)  # by the next pass
+                # The next pass opens the replacement and marks it.
+                stable_ids.add(offsets.id)
 
     def forget_if_replaced(self, name: str, topic_id: str, created_at: int) -> None:
         """Drop the handle of an earlier topic with this name, which can still be read if it was replaced."""

@@ -35,7 +35,9 @@ class Throttle:
         self._connection_closing.set()
 
     def write(self, group: ProduceGroup, *, may_block: bool = True) -> TooManyRequests | None:
-        """Write or refuse a group. Returns the rate-limit error if it has to `wait` and try again."""
+        """Write or refuse a group. If it is over the rate limit, return that error, so that the caller can `wait`."""
+        # After one refusal, later requests are refused too, to keep their order. Requests with acks=0, whose delay is
+        # unlimited, are never refused.
         if self._refusal is not None and group.max_delay_s < math.inf:
             group.refuse(self._refusal)
         else:
@@ -55,6 +57,7 @@ class Throttle:
                 reply["throttle_time_ms"] = math.ceil(min(error.retry_after, group.max_delay_s) * 1000)
 
     async def wait(self, group: ProduceGroup, rate_error: TooManyRequests) -> None:
+        """Wait for the rate limit. If the client would time out first or is leaving, make the next `write` refuse."""
         if group.max_delay_s == math.inf:  # with acks=0, nothing is resent
             await asyncio.sleep(rate_error.retry_after)
             return

@@ -37,6 +37,7 @@ def kafka_id(topic_id: str, created_at: int) -> bytes:
 
 
 def metadata(client: Client, request: Request) -> Reply:
+    """Answer Metadata with the brokers and the requested topics, which a client identifies by name or by ID."""
     store = client.state.store
     nodes = client.state.nodes()
     addresses = broker_addresses(client, nodes)
@@ -51,6 +52,7 @@ def metadata(client: Client, request: Request) -> Reply:
         raise ProtocolError("a metadata request must identify its topics")
     names = [identifier for identifier in identifiers if type(identifier) is str]
     ids = [identifier for identifier in identifiers if type(identifier) is bytes]
+    # The store looks topics up by name, so a request with IDs must list all topics.
     stored_topics = internals(store).lineages(None if wants_all or ids else names) if wants_all or identifiers else {}
     if wants_all:
         names = [name for name in stored_topics if caller.can(ANY, name)]
@@ -164,6 +166,7 @@ def create_topics(client: Client, request: Request) -> Reply:
                 settings.setdefault("kafka_settings", {})[replicas.FACTOR] = str(factor)
             if settings.get("cleanup_policy") == "compact" and (history := client.state.settings.compact_history):
                 settings["history"] = new_configs.history(history)
+            # This call only validates the settings.
             TopicConfig().changed(settings)
             if internals(store).lineages([new_topic.name]):
                 raise TopicExists(f"topic {new_topic.name!r} already exists")
@@ -278,10 +281,12 @@ def alter_configs(client: Client, request: Request) -> Reply:
             else:
                 for setting in resource.configs:
                     new_configs.alter(setting.name, setting.config_operation, setting.value)
+            # This call only validates the settings.
             config.changed(settings := new_configs.changes())
             if settings and not request.body.validate_only:
                 store.alter_topic(resource.resource_name, **settings)
-                if config.history_us and settings.get("history", True) is None:
+                suspends_history = config.history_us and settings.get("history", True) is None
+                if suspends_history:
                     log.warning(
                         "the history of topic %r is suspended until its cleanup.policy is 'compact' again; only "
                         "retention now removes its replaced and deleted values",

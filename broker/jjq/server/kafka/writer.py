@@ -55,6 +55,7 @@ class SharedWriter:
         return asyncio.shield(next_round.written)
 
     async def _run_round(self, topic: Topic, key: _TopicKey, previous_task: asyncio.Task[None] | None) -> None:
+        """Wait for the topic's previous round, and then write the requests that have collected meanwhile."""
         if previous_task is not None:
             await previous_task
         work_kind.set(WorkKind.SHARED_WRITE)
@@ -65,7 +66,8 @@ class SharedWriter:
             write_round.written.set_result(None)
         except Exception as error:  # noqa: BLE001 - each connection reports it
             write_round.written.set_exception(error)
-        if write_round.reply_count > 1:  # without a pause, the answered producers would miss every other round
+        # Pause so that the producers just answered can send again. Otherwise they would miss every other round.
+        if write_round.reply_count > 1:
             await asyncio.sleep(min((time.monotonic() - start_time) * _PAUSE_SHARE, _MAX_PAUSE_S))
         if key not in self._waiting_rounds:
             del self._latest_tasks[key]

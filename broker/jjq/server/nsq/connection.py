@@ -128,7 +128,8 @@ class NsqConnection(asyncio.Protocol):
         started_at = time.monotonic()
         output, remaining_input = session.step_now(data, deliver)
         self._write(output)
-        if remaining_input is not None:  # it may wait for a sync, a lock or a bucket, so it gets a thread of its own
+        # The remaining commands may wait for a sync, a lock or a bucket, so they run in a worker thread.
+        if remaining_input is not None:
             write_work = WorkKind.LARGE_WRITE if self._memory.size > LARGE_WRITE_BYTES else WorkKind.WRITE
             work_kind.set(write_work if session.consumer is None else WorkKind.READ)
             self._write(await asyncio.get_running_loop().run_in_executor(None, session.step, remaining_input, deliver))

@@ -56,7 +56,11 @@ class NsqConsumer:
         return bool(self._sample_rate) or (self._receive is not None and len(self._receive.deliveries) > _LOOP_MESSAGES)
 
     def deliver(self, max_bytes: int) -> bytes:
-        """Return the frames of the messages that the channel has dispatched, and wait for as many more as RDY allows."""
+        """Return the frames of the messages that the channel has dispatched, and request as many more as RDY allows.
+
+        The request stays pending in the channel, which calls `wake` when it has messages. `max_bytes` is 0 if the
+        client can take no messages now.
+        """
         frames = self._report_fins(wait=False)
         receive = self._receive
         room = max(0, self.ready_count - self._tracker.prune()) if max_bytes else 0
@@ -88,7 +92,10 @@ class NsqConsumer:
         return deliveries
 
     def finish_soon(self, ids: Sequence[str]) -> bool:
-        """Apply FIN in the channel's next transaction, since it has no reply. Return False if an ID is not in flight."""
+        """Queue FIN acknowledgements for the channel's next transaction. FIN has no reply, so nothing waits for that.
+
+        Returns False, and queues nothing, if an ID is repeated or not in flight.
+        """
         if len(set(ids)) < len(ids) or not all(message_id in self._tracker for message_id in ids):
             return False
         deliveries = self._tracker.take(ids)
@@ -104,6 +111,7 @@ class NsqConsumer:
         return True
 
     def _report_fins(self, *, wait: bool) -> bytes:
+        """Return error frames for the queued FINs whose messages had expired. With `wait`, first commit all of them."""
         frames = b""
         if wait and self._pending_fins:
             self.channel.flush_acks()

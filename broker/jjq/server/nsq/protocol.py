@@ -178,7 +178,9 @@ class CommandParser:
         return [(yield from self._read(size))]
 
     def _read_messages(self) -> Generator[None, None, list[bytes]]:
+        """Read the count and the size-prefixed messages of MPUB. Yields whenever it needs more input."""
         remaining_bytes = self._max_body_bytes - 4
+        # A message takes at least five bytes: four for its size and one for its body.
         count = yield from self._read_size("E_BAD_BODY", "the message count", remaining_bytes // 5)
         messages: list[bytes] = []
         while len(messages) < count:

@@ -99,7 +99,10 @@ class NsqSession:
                 self._output.append(self.consumer.deliver(self._max_bytes if deliver else 0))
 
     def step_now(self, data: bytes, deliver: bool) -> tuple[bytes, bytes | None]:
-        """`step`, as far as that needs no waiting. Return the output, and any input to pass to `step`."""
+        """Execute the commands that need no waiting, on the event loop: a few PUB commands, or a consumer's FINs.
+
+        Returns the output, and the input that `step` must then execute in a thread, or None if no step is needed.
+        """
         consumer = self.consumer
         if consumer is None:
             return self._publish_now(data)
@@ -109,7 +112,8 @@ class NsqSession:
             if data:
                 with self._translate_errors("FIN"):
                     self._require_caller().authorize("channel.use", consumer.channel.topic.name)
-                    if not consumer.finish_soon(data.decode().split()[1::2]):
+                    message_ids = data.decode().split()[1::2]
+                    if not consumer.finish_soon(message_ids):
                         return b"", data
             self._deliver_messages(deliver)
         except ProtocolError as error:
@@ -120,7 +124,7 @@ class NsqSession:
         return self.is_established and self.parser.incomplete_command is None and not self.parser.unparsed_bytes
 
     def _publish_now(self, data: bytes) -> tuple[bytes, bytes | None]:
-        """Execute a few leading PUB commands."""
+        """Execute a few leading PUB commands without blocking. Return the replies, and any remaining input or None."""
         is_small = len(data) <= _LOOP_BYTES and data.count(b"PUB ") <= _LOOP_PUBS
         if not is_small or not self._is_between_commands() or cluster_of(self._store) is not None:
             return b"", data
@@ -129,7 +133,8 @@ class NsqSession:
                 size = int.from_bytes(match[2])
                 if not 0 < size <= min(len(data) - match.end(), self.parser.max_message_bytes):
                     break
-                # These errors mean that nothing was written, and `step` deals with them.
+                # The suppressed errors mean that nothing was written. The loop then ends, and `step` repeats the
+                # command.
                 with self._translate_errors("PUB"), contextlib.suppress(WouldBlock, TopicDeleted):
                     self._push_now(match[1].decode(), data[match.end() : match.end() + size])
                     data = data[match.end() + size :]
@@ -140,14 +145,16 @@ class NsqSession:
         return self._take_output(), None if self.has_failed else data or None
 
     def _push_now(self, name: str, body: bytes) -> None:
+        """Push one message to the topic `name` without blocking, or raise WouldBlock without writing."""
         topic = self._topics.get(name)
         caller = self._require_caller()
-        # With several partitions, an attempt that must be repeated would skip one in the rotation.
+        # Pushes rotate through the partitions, so an attempt that had to be repeated would skip a partition.
         if topic is None or topic.partitions > 1:
             raise WouldBlock
         if topic.config.ephemeral or topic.config.sync == "always":
             raise WouldBlock
-        caller.admit_push(name, 0, 0)  # it is charged afterwards, so that a repeated attempt is charged once
+        # Only check the rate limit here. The message is charged after the push, so that a repeat is charged once.
+        caller.admit_push(name, 0, 0)
         without_blocking(topic.push_many, [body if topic.schema is None else JsonRow(body)])
         self.publish_counts[name] += 1
         self._output.append(OK)
@@ -228,7 +235,8 @@ class NsqSession:
         if not options.feature_negotiation:
             return OK
         upgrade = options.tls_v1 and self._settings.tls and not self.tls
-        if upgrade and self.parser.unparsed_bytes:  # they would pass as encrypted input
+        # Plain bytes that are already buffered would be mistaken for input that came through TLS.
+        if upgrade and self.parser.unparsed_bytes:
             raise ProtocolError("E_IDENTIFY_FAILED", "wait for the reply to IDENTIFY before starting TLS")
         if self._settings.tls and not (upgrade or self.tls):
             self._check_tls("AUTH")  # refuse now, or the client would send its token unencrypted
@@ -255,12 +263,15 @@ class NsqSession:
         arguments = self._store, caller, topic, channel, self.options, self.options.hostname or self._peer[0]
         try:
             self.consumer = NsqConsumer(*arguments)
-        except (ChannelNotFound, TopicDeleted):  # it was ephemeral, and its last consumer has just left
+        # Try again, because an ephemeral channel or topic vanishes if its last consumer has just left.
+        except (ChannelNotFound, TopicDeleted):
             self.consumer = NsqConsumer(*arguments)
         self.consumer.wake = self.wake
         self._resources.callback(self.consumer.close)
 
     def _publish(self, topic: str, requests: Sequence[Sequence[bytes]], delay: float | None) -> None:
+        """Push the messages of several commands in one write. `requests` has the message bodies of each command."""
+
         def push(bodies: Sequence[bytes], replies: int) -> None:
             self._topics.push(topic, lambda handle: push_bodies(handle, bodies, delay))
             self.publish_counts[topic] += len(bodies)
@@ -273,7 +284,8 @@ class NsqSession:
         except (SchemaMismatch, RecordTooLarge):
             if len(requests) == 1:
                 raise
-            for request in requests:  # nothing was written, and the error must answer the command that caused it
+            # Nothing was written. Push the commands one by one, so that the error answers the command that caused it.
+            for request in requests:
                 push(request, 1)
 
     def _check_tls(self, name: str) -> None:

@@ -206,6 +206,10 @@ def _list_publishers(request: Request) -> list[dict[str, Any]]:
 
 
 def _collect_stats(request: Request) -> tuple[list[dict[str, Any]], DamageReports]:
+    """Return the readable topics in the format of nsqd's /stats, and their damage reports.
+
+    As in nsqd, a topic has a depth of its own only while it has no channels.
+    """
     topic_filter = request.arguments["topic"]
     channel_filter = request.arguments["channel"]
     if topic_filter:

@@ -24,7 +24,11 @@ _PAGE_S = 3.0
 
 
 def decoded_values(store: Store, records: Sequence[Record]) -> dict[int, Any]:
-    """The values of one topic's records by their index, without those that cannot be decoded in time or do not fit a page."""
+    """Decode the Avro or Protobuf values of one topic's records, and return them by their index in `records`.
+
+    The schemas come from a pipe that reads the topic. A value is omitted if it cannot be decoded in time, or does not
+    fit the response.
+    """
     values = {index: record.value for index, record in enumerate(records) if isinstance(record.value, bytes)}
     if not values or (pipe := internals(store).pipes.decoding_of(records[0].topic)) is None:
         return {}
@@ -37,6 +41,7 @@ def decoded_values(store: Store, records: Sequence[Record]) -> dict[int, Any]:
     with lock:
         decoder.end_batch()
         for index, value in values.items():
+            # A value normally begins with its schema ID. If the ID is in a header instead, put it in front.
             message = (
                 header_prefix(dict(records[index].headers or ()).get(VALUE_HEADER) if pipe.registry else None) + value
             )

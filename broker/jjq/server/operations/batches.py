@@ -97,7 +97,7 @@ def _null_bytes(kind: pa.DataType) -> int:
 
 
 def _cast_bytes(column: Any, kind: pa.DataType) -> int:
-    """Return an upper bound on a column's size after a cast, excluding string data."""
+    """Return an upper bound on a column's size after a cast to the type `kind`, excluding string data."""
     count = len(column)
     chunks = getattr(column, "chunks", None)
     is_ = pa.types
@@ -109,6 +109,8 @@ def _cast_bytes(column: Any, kind: pa.DataType) -> int:
         return sum(
             count * _null_bytes(type_) if i is None else _cast_bytes(column.field(i), type_) for i, type_ in fields
         )
-    if is_.is_nested(kind) and not is_.is_struct(kind) and hasattr(column, "values"):
+    is_list_or_map = is_.is_nested(kind) and not is_.is_struct(kind) and hasattr(column, "values")
+    if is_list_or_map:
+        # Each row has a four-byte offset in addition to its elements.
         return count * 4 + _cast_bytes(column.values, kind.field(0).type)
     return count * _null_bytes(kind)

@@ -30,9 +30,9 @@ def browse(
     backwards: bool,
     offset_ranges: Mapping[int, Sequence[OffsetInterval]] = {},
 ) -> RecordPage:
-    """Read the records from `positions` on, or those before them. Each partition's records stay in offset order.
+    """Read a page of records, merged by time: from `positions` on, or with `backwards`, before `positions`.
 
-    A partition in `offset_ranges` is limited to those ranges.
+    Each partition's records stay in offset order. A partition in `offset_ranges` is limited to those ranges.
     """
     partitions = []
     for bounds in topic.offsets():
@@ -54,7 +54,11 @@ def browse(
 
 
 def _scan(topic: Topic, partition: int, start: int, end: int, backwards: bool) -> Iterator[Record]:
-    """Yield the surviving records of `[start, end)`. Reads start small, because a page may need only one of them."""
+    """Yield the records of `[start, end)` in either direction, and skip lost records.
+
+    Reads start small and double, because a page may need only one record from this partition. `window` is the number of
+    offsets to search for the next records, and `rows` is the number to read.
+    """
 
     def nearest_range(low: int, high: int, count: int) -> tuple[int, int]:
         return (max(low, high - count), high) if backwards else (low, min(high, low + count))

@@ -44,6 +44,7 @@ class DeliveryTracker:
         if not deliveries:
             return {}
         if self._identify is None:
+            # One call produces the random bytes of all IDs, which `hex` separates with spaces.
             ids = secrets.token_bytes(_ID_BYTES * len(deliveries)).hex(" ", _ID_BYTES).split()
         else:
             ids = [self._identify(delivery.record) for delivery in deliveries]

@@ -53,9 +53,10 @@ def _limit_to_readable(caller: Caller, group: GroupInfo) -> GroupInfo | None:
 
 
 def _authorize_change(store: Store, caller: Caller, operation: str, name: str, topic: str | None) -> None:
-    """Raise Forbidden unless the caller may change a group's offsets in a topic, or in all of its topics.
+    """Raise Forbidden unless the caller may change a group's offsets in `topic`, or with None, in all of its topics.
 
-    As over Kafka's protocol, a topic's readers manage a group's offsets in it, but only its owners add a topic.
+    As over Kafka's protocol, permission on a topic is enough to manage the group's offsets in that topic. Adding a new
+    topic to the group also needs permission on all of the group's current topics.
     """
     if topic is not None:
         caller.authorize(operation, topic)

@@ -325,7 +325,7 @@ class DeadLetterUse(NamedTuple):
 def dead_letter_use(
     store: Store, topic: str, channel: str, create: bool, settings: Mapping[str, Any]
 ) -> DeadLetterUse | None:
-    """The dead-letter topic that `Store.channel` would put to use with these arguments, if any."""
+    """Describe the dead-letter topic that `Store.channel` would start to use with these arguments, or return None."""
     context = store.context
     source = context.catalog.topic(topic)
     channel_row = None if source is None else context.catalog.channel(source.id, channel)
@@ -336,11 +336,13 @@ def dead_letter_use(
         return None
 
     def is_own() -> bool:
+        """Whether no pipe or other channel names the topic, and it is missing, unused or created for this channel."""
         if any(row.dead_letter == dead_name and row != channel_row for row in context.catalog.channels()):
             return False
         if dead_name in dead_letter_topics.topics_named_by_pipes(context):
             return False
         dead_topic = context.catalog.topic(dead_name)
+        # Only a channel with a limit on attempts uses its dead-letter topic. A new channel has a limit by default.
         is_used = settings.get("max_attempts", 1 if channel_row is None else channel_row.max_attempts) is not None
         return (
             dead_topic is None

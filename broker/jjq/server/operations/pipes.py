@@ -29,7 +29,7 @@ def create_pipe(
 ) -> dict[str, Any]:
     """Authorize and create a pipe.
 
-    A registry needs admin on every topic, because brokers will send it requests with their credentials.
+    Naming a schema registry needs admin on every topic, because brokers will send that URL their own credentials.
     """
     settings = PipeSettings.of(options | {key: check_name(options.get(key), "topic") for key in ("source", "target")})
     name = None if name is None else check_name(name, "pipe")
@@ -95,9 +95,9 @@ forget_dead_letter_routes = _dead_letter_routes.cache_clear
 
 
 def visible_pipes(store: Store, caller: Caller, pipes: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """Return the pipes that the caller may see, without the names that it may not.
+    """Return the pipes that the caller may see, without the topic names and paths that it may not see.
 
-    The reason for a stop quotes the source's records, so a pipe is shown only to those who may read them.
+    A stopped pipe's reason quotes its source's records, so a pipe is shown only if the caller may read the source.
     """
     return [
         _redact_pipe(store, caller, pipe)

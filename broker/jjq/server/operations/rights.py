@@ -26,6 +26,7 @@ def get_channel(
     """Call `Store.channel`. Creating the topic or choosing a dead-letter topic requires write permission on it."""
     permission = PERMISSION_FOR["push"]
     if create and isinstance(topic, str) and not caller.can(permission, topic):
+        # This caller may not create the topic, so raise TopicNotFound if it is missing.
         store.topic(topic)
     if settings.get("dead_letter") is not None:
         check_name(settings["dead_letter"], "topic")
@@ -41,9 +42,10 @@ def get_channel(
 def _with_dead_letter(
     store: Store, caller: Caller, topic: str, name: str, create: bool, settings: Mapping[str, Any]
 ) -> Mapping[str, Any]:
-    """Authorize the dead-letter topic that these settings put to use, and keep its schema from a caller without admin.
+    """Authorize the dead-letter topic that a channel's settings put to use, and return the settings to apply.
 
-    Any reader may have dead letters in a topic with a default name, if that topic is created for its channel.
+    The caller needs write permission on that topic, unless the topic has a default name and belongs to this channel.
+    For a caller without admin, the topic's name is marked as append-only, so that the channel cannot alter its schema.
     """
     use = dead_letter_use(store, topic, name, create, settings)
     if use is None or caller.can(PERMISSION_FOR["topic.alter"], use.topic):
@@ -65,9 +67,9 @@ def check_may_write_as(store: Store, caller: Caller, writer_id: Any) -> None:
 
 
 def check_may_resume(caller: Caller, writer_id: str, run_id: str) -> None:
-    """Require read permission on all the topics of which a writer's last commit has offsets.
+    """Require read permission on the source topics whose offsets a writer's last commit has recorded in `run_id`.
 
-    A commit without offsets has only IDs, and the reader needs it in order to explain why it cannot resume.
+    A commit without offsets reveals only IDs, so it is allowed. The reader needs it to explain why it cannot resume.
     """
     record = RunId.parse(run_id).query
     if record is None or caller.can(PERMISSION_FOR["writer.list"], None):
@@ -87,10 +89,13 @@ def check_former_name(caller: Caller, operation: str, topic: TopicRow) -> None:
 
 
 def visible_versions(store: Store, caller: Caller, topic: Topic, versions: list[Version]) -> list[Version]:
-    """Hide the writers of versions from under a name that the caller may not read, and mark those it cannot read.
+    """Return a table's versions, without the details from former topic names that the caller may not read.
 
-    Only a replaced topic that is still retained records a former name. Without one, the caller must be able to read
-    every topic.
+    A version from before a rename keeps its writer only if the caller may read the former name. A version of a replaced
+    topic whose name the caller may not read is also marked as unreadable.
+
+    Only a replaced topic that is still retained records a former name. Where the name is unknown, the writer is shown
+    only to a caller that may read every topic.
     """
     if caller.can(PERMISSION_FOR["read"], None) or not any(
         v.writer or (v.readable and v.topic_id != topic.id) for v in versions

@@ -46,9 +46,10 @@ def search(
     backwards: bool = False,
     offset_ranges: Mapping[int, Sequence[OffsetInterval]] = {},
 ) -> RecordPage:
-    """Find records from `start` on, one partition at a time. With `backwards`, find those before it, newest first.
+    """Return a page of the records that contain `text`. The page ends at `limit` matches, or after _SEARCH_S seconds.
 
-    A backward search of a partition in `offset_ranges` is limited to those ranges.
+    A forward search goes from `start` through one partition at a time. With `backwards`, it finds the records before
+    `start`, newest first, and a partition in `offset_ranges` is limited to those ranges.
     """
     scan = _TextScan(topic, text, ignore_case)
     stop_offsets = {
@@ -70,7 +71,8 @@ def search(
     deadline = None
     try:
         for step in steps:
-            deadline = deadline or time.monotonic() + _SEARCH_S  # a merge first reads from every partition
+            # The time limit starts at the first step, because a merge reads from every partition before that step.
+            deadline = deadline or time.monotonic() + _SEARCH_S
             positions[step.partition] = step.position
             if step.record is not None:
                 matches.append(step.record)
@@ -107,6 +109,7 @@ class _TextScan:
             yield from self._backwards_in(partition, start, end)
 
     def _backwards_in(self, partition: int, start: int, end: int) -> Iterator[_SearchStep]:
+        """Yield the matches in `[start, end)` from last to first, and a step without a record after each window."""
         rows = _FIRST_ROWS
         is_ordered = self._topic.config.timestamps == "broker"
         while start < end:
@@ -121,7 +124,8 @@ class _TextScan:
                         for index in reversed(range(len(matches))):
                             (record,) = self._records(matches.slice(index, 1))
                             yield _SearchStep(record.timestamp, partition, record.offset, record)
-                    # The merge resumes this partition at that time, which one late record must not set back.
+                    # The merge of partitions resumes this partition at the step's time. With producer timestamps, use
+                    # the window's highest time, so that one record with an old timestamp cannot postpone the partition.
                     times = pa.chunked_array([times for times, _ in batches])
                     yield _SearchStep((times[0] if is_ordered else pc.max(times)).as_py(), partition, window.start)
             end = low

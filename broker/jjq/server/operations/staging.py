@@ -40,11 +40,15 @@ def fingerprint(file: StagedFile) -> StagedFile:
 
 
 def _check_inline_rows(topic: Topic, rows: StagedRows, now_us: int) -> None:
-    """Apply a stage's rules to valid rows that come in a commit request, since no broker may have seen them."""
+    """Validate rows that a client sent inside its commit request, as a stage would have, since none may have seen them.
+
+    This checks the schema version, the record sizes, any broker-assigned timestamps, and the keys.
+    """
     if rows.schema_version != topic.schema_version:
         raise StagedFileMissing(f"topic {topic.name!r} has changed since these rows were staged; write them again")
     batch = pa.ipc.read_record_batch(pa.py_buffer(rows.data), physical_schema_of(topic.schema))
     topic.check_records(batch.columns[1:], topic.config.max_record_bytes)
+    # The pair has the ages of the oldest row and of the newest row.
     age_us = now_us - rows.min_ts, now_us - rows.max_ts
     is_valid = topic.config.timestamps != "broker" or (age_us[0] <= _MAX_AGE_US and age_us[1] >= -_CLOCK_ERROR_US)
     if topic.key:
@@ -74,6 +78,7 @@ def commit(
     check_may_write_as(store, caller, options.get("writer_id"))
     for name in sorted({file.topic for file in files if isinstance(file, MergingFile)}):
         caller.authorize("topic.alter", name)
+    # A commit with a read point for a topic is a correction of that topic, which is audited.
     checked_topic_ids = {point.topic_id for point in options.get("read_at") or ()}
     for name in sorted({file.topic for file in files if file.topic_id in checked_topic_ids}):
         caller.audit("topic.correct", name, records=sum(file.rows for file in files if file.topic == name))

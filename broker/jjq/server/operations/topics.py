@@ -33,7 +33,9 @@ class RecentHandles:
             for cached_key in self._topics.copy():
                 if self.get(cached_key) is None:
                     self.forget(cached_key)
-        if key == topic.id:  # the client that names the ID switches to a successor, so a resent push stays in one topic
+        # A handle that is cached by ID must not switch to a successor. The client does that itself, so that a resent
+        # push goes to the same topic.
+        if key == topic.id:
             topic.stay()
         self._topics[key] = topic, now
 
@@ -58,7 +60,11 @@ class TopicHandles:
         return self.get(name)
 
     def get_all(self, names: Iterable[str], open_all: Callable[[Collection[str]], list[Topic]]) -> dict[str, Topic]:
-        """Return handles for those of the topics that exist. The handles of all recent callers are renewed together."""
+        """Return handles for the named topics that exist.
+
+        If a handle is missing or has expired, one call of `open_all` renews all topics that any caller has requested
+        since the last renewal.
+        """
         topics = {name: self.get(name) for name in names}
         self._requested_names.update(topics)
         if None in topics.values():

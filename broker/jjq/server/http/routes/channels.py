@@ -169,7 +169,10 @@ async def _receive(request: Request) -> dict[str, Delivery]:
 async def _await_batch(
     request: Request, channel: Channel, limit: int, max_bytes: int, timeout: float
 ) -> list[Delivery]:
-    """Wait in the channel's queue. A client that disconnects or loses its token uses no delivery attempt."""
+    """Wait for up to `limit` deliveries from a channel.
+
+    If the client disconnects or loses its token, any deliveries are released without using a delivery attempt.
+    """
     receive_task = asyncio.ensure_future(channel.areceive(limit, timeout, max_bytes=max_bytes))
     client_gone = asyncio.ensure_future(request.wait_until_gone())
     is_answered = False
@@ -183,8 +186,11 @@ async def _await_batch(
                 return receive_task.result()
     finally:
         client_gone.cancel()
-        if not (is_answered or receive_task.cancel() or receive_task.exception()):
-            with contextlib.suppress(JjqError):  # then they return when they time out
+        # `cancel` returns False if the task has already finished.
+        has_unsent_deliveries = not (is_answered or receive_task.cancel() or receive_task.exception())
+        if has_unsent_deliveries:
+            # If the release fails, the deliveries return to the channel when they time out.
+            with contextlib.suppress(JjqError):
                 await request.run(channel.release_many, receive_task.result())
 
 

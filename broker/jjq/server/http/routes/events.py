@@ -105,7 +105,8 @@ def encode_event(record: Record) -> bytes:
     head = f"id: {event_id(record.timestamp, record.partition, record.offset)}\n"
     if event_type:
         head += f"event: {_replace_controls(event_type)}\n"
-    if (_HEADER, BASE64.encode()) not in (record.headers or ()) and _is_utf8(body):
+    is_text = (_HEADER, BASE64.encode()) not in (record.headers or ()) and _is_utf8(body)
+    if is_text:
         if b"\n" not in body and b"\r" not in body:  # the common case
             return b"%bdata: %b\n\n" % (head.encode(), body)
         return head.encode() + field_lines("data", body.decode()) + b"\n"
@@ -177,7 +178,8 @@ async def follow_events(request: Request) -> EventStream:
     request.authorize("read", state.settings.events_topic)
     pattern = request.arguments["typematcher"]
     record_filter = None if not pattern else TypeFilter(pattern)
-    topic = copy.copy(await request.run(state.open_events_topic)).stay()  # posts move the cached handle
+    # Use a copy that stays with this topic, because a post can switch the cached handle to a replacement topic.
+    topic = copy.copy(await request.run(state.open_events_topic)).stay()
     lineage = await request.run(lambda: topic.reader.offsets(0).lineage)
     position = await request.run(
         start_offset, topic, request.arguments["last_event_id"] or None, request.arguments["start"]
@@ -204,7 +206,7 @@ def start_offset(topic: Topic, last_event_id: str | None, start: str) -> int:
 
 
 def offset_after_id(topic: Topic, text: str, *, including: bool = False) -> int | None:
-    """Return the first offset after an ID, or at it with `including`.
+    """Return the offset of the first event after the event ID `text`, or at that ID with `including`.
 
     The event need not exist. Returns None if the text is not an ID.
     """
@@ -213,16 +215,18 @@ def offset_after_id(topic: Topic, text: str, *, including: bool = False) -> int 
         return None
     bounds = topic.offsets()[0]
     next_offset = event.offset if including else event.offset + 1
+    # Records have timestamps in whole microseconds, so an ID with a fraction lies between records.
     stamp, fraction = divmod(event.time_100ns, 10)
     record = _read_record(topic, event.offset) if bounds.start <= event.offset < bounds.end and not fraction else None
     if record is not None and record.timestamp == stamp:
         return next_offset
-    # IDs sort by time, then by offset.
+    # No stored record has this ID, so find where the ID would sort: by time, then by offset.
     seek = functools.partial(_seek_time, topic, bounds.end)
     later_offset = seek(stamp + 1)
     if fraction:
         return later_offset
-    offset = min(max(seek(stamp), next_offset), later_offset)
+    same_time_offset = max(seek(stamp), next_offset)
+    offset = min(same_time_offset, later_offset)
     if not including and event.partition == 0 and (record is not None or event.offset >= bounds.end):
         # The event was lost. After a failover to a slower clock, the events that replaced it have earlier times.
         restart = _last_restart(topic, event.offset)

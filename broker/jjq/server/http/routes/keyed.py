@@ -121,7 +121,9 @@ def _page_json(topic: Topic, records: list[Record], next_cursor: str | None) -> 
 def _read_page(request: Request, topic: Topic) -> dict[str, Any]:
     """Read one page of a table's rows.
 
-    A later page is a read from a later start: the records that survive there are those of the whole range.
+    After the first page, the `start` parameter is `start cursor~end cursor~end time~start time`, with optional times.
+    Each page scans from its own start to the same end. Only later records replace a row, so that scan finds the same
+    rows there as a scan of the whole range would.
     """
     arguments = request.arguments
     start, _, end_cursor = (arguments["start"] or "earliest").partition(_CURSOR_SEPARATOR)
@@ -148,7 +150,8 @@ def _read_page(request: Request, topic: Topic) -> dict[str, Any]:
         as_of=True,
         exact=bool(arguments["exact"]),
     )
-    scan = resolve_scan(scan)  # before the read, whose errors may describe a topic that the caller must not see
+    # Resolve and authorize the topic before the read, whose errors may describe a topic that the caller must not see.
+    scan = resolve_scan(scan)
     topic = topic_of_table(request, topic, scan.topic.id)
     records: list[Record] = []
     size = 0
@@ -166,13 +169,18 @@ def _read_page(request: Request, topic: Topic) -> dict[str, Any]:
 
 
 def _format_next_cursor(scan: Scan, tasks: list[Part], record: Record) -> str:
+    """Return the `next` value of a page: `start cursor~end cursor~end time~start time`, with optional times.
+
+    `record` is the first record of the next page. Partitions are read in order, so the lower ones are finished.
+    """
     end_positions = {task.rows.partition: LogPosition(task.rows.end, task.rows.lineage or 0) for task in tasks}
     unread_starts = {task.rows.partition: task.first for task in tasks if task.rows.partition > record.partition}
     next_positions = end_positions | with_offsets(end_positions, unread_starts | {record.partition: record.offset})
     cursors = [format_cursor({tasks[0].topic_id: positions}) for positions in (next_positions, end_positions)]
     start_us = None
     end_us = tasks[0].rows.before  # a producer time, which is the same in all partitions
-    if scan.topic.row.swap.backdated:  # offsets alone cannot select those rows
+    # A correction wrote rows with earlier timestamps, so offsets alone cannot select a range of time.
+    if scan.topic.row.swap.backdated:
         start_us = times_of(scan.topic, scan.start).get(record.partition)
         if not scan.current:
             end_us = times_of(scan.topic, scan.end).get(record.partition)

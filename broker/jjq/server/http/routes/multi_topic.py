@@ -117,7 +117,10 @@ class TopicSelection:
     def _resume_cursor(
         self, request: Request, client_cursors: Mapping[str, cursors.TopicCursor]
     ) -> dict[str, LogPositions]:
-        """Return the positions at which a client's cursor continues in each matching topic."""
+        """Return the positions at which a client's cursor continues in each matching topic.
+
+        An orphan cursor matches no current topic ID. It may belong to a topic as it was before a correction or rename.
+        """
         topics = self.matching_topics(request)
         resumption = cursors.Resumption()
         orphan_cursors = {key: client_cursors[key] for key in client_cursors.keys() - map(cursors.topic_key, topics)}
@@ -239,6 +242,7 @@ class _MultiTopicSource:
         await self._request.state.hub.watcher.start(self)
 
     async def begin(self, stream: EventStream) -> None:
+        """Send the history of the topics in turn, until all have caught up and live delivery starts."""
         self._suspend_live_delivery()
         self._is_stale = True
         while stream.outbox.end_reason is None and (self._is_stale or not self._join_broadcasters()):
@@ -253,6 +257,7 @@ class _MultiTopicSource:
                     await self._request.run(_release, [self._forget(member.topic.id)])
 
     async def _refresh_topics(self, stream: EventStream) -> None:
+        """Make the stream's members match the selected topics: drop deleted and renamed topics, and open new ones."""
         topics = await self._request.run(self._selection.matching_topics, self._request)
         gone_ids = [
             key for key, member in self._members.items() if key not in topics or topics[key].name != member.topic.name
@@ -269,7 +274,8 @@ class _MultiTopicSource:
                         )
                     self._members[topic_id] = await self._open_member(stream, topic_id, positions)
                     self._start_positions.pop(topic_id, None)
-        # These topics were corrected again before they could be opened.
+        # A topic is missed if a correction replaced it before it could be opened. Keep its earlier positions for the
+        # next refresh.
         missed_names = {topic.name for topic_id, topic in topics.items() if topic_id not in self._members}
         if not missed_names:
             self._start_positions.clear()
@@ -417,10 +423,9 @@ class _MultiTopicPage:
         ]
         if not ready_ids:
             return False
-        # Rotate the first topic with the position, so that single-record requests starve no topic.
-        first_index = sum(offset for positions in self.positions.values() for offset, _ in positions.values()) % len(
-            ready_ids
-        )
+        # The first topic changes as the offsets advance, so that single-record requests starve no topic.
+        offset_sum = sum(offset for positions in self.positions.values() for offset, _ in positions.values())
+        first_index = offset_sum % len(ready_ids)
         self._fetch_shares(ready_ids[first_index:] + ready_ids[:first_index], topics)
         return bool(self.records or self.losses)
 
@@ -441,6 +446,7 @@ class _MultiTopicPage:
         size = 0
         failure = None
         while ready_ids and len(self.records) < self._limit and size < RESPONSE_BYTES:
+            # Divide the rest of the page among the topics, rounding up.
             share = -(-(self._limit - len(self.records)) // len(ready_ids))
             for topic_id in list(ready_ids):
                 limit = min(share, self._limit - len(self.records))
@@ -461,6 +467,7 @@ class _MultiTopicPage:
             raise failure
 
     def _fetch_skipping_expired(self, topic: TopicOffsets, limit: int, byte_limit: int) -> list[Record]:
+        """Fetch a topic's next records and advance its positions. Deleted records are skipped and added to `losses`."""
         fetcher = self._fetcher_for(topic)
         while True:
             try:

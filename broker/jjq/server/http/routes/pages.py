@@ -83,7 +83,8 @@ async def static(request: Request) -> Response:
 )
 async def log_in(request: Request) -> Response:
     token = (await request.json_body(_LOGIN_BYTES))["token"]
-    if not (token.isascii() and token.isprintable()) or set(token) & set(' ",;\\'):
+    is_unsafe_in_cookie = not (token.isascii() and token.isprintable()) or set(token) & set(' ",;\\')
+    if is_unsafe_in_cookie:
         raise Unauthorized("unknown token")
     caller = request.state.guard.caller(token)
     response = Json({"name": caller.name})
@@ -102,7 +103,8 @@ async def log_in(request: Request) -> Response:
 async def log_out(request: Request) -> Response:
     response = Response(status_code=204)
     response.delete_cookie(request.state.cookie_name, httponly=True, samesite="strict", path="/")
-    with contextlib.suppress(Unauthorized):  # a token that this broker does not know belongs to another
+    # Releases up to 0.2.0 used one cookie for all brokers on a host. Delete it only if its token is this broker's.
+    with contextlib.suppress(Unauthorized):
         if token := request.cookies.get(SHARED_COOKIE):
             request.state.guard.caller(token)
             response.delete_cookie(SHARED_COOKIE, httponly=True, samesite="strict", path="/")
@@ -166,6 +168,7 @@ async def create_ticket(request: Request) -> dict[str, Any]:
         raise RequestError(f"url must be the path and query of a stream, without a host: {', '.join(streams)}")
     if not (url.isascii() and url.isprintable()) or "#" in url or TICKET.name in dict(parse_qsl(parameters)):
         raise RequestError("url must be percent-encoded, and have no fragment or ticket")
+    # The extra second makes up for rounding the current time down.
     expires_s = request.state.guard.now_us() // 1_000_000 + body.get("seconds", NewTicket(url).seconds) + 1
     ticket = tickets.sign(hash_secret(request.token() or ""), route, parameters, expires_s)
     return {

@@ -164,7 +164,7 @@ def _push_lines(request: Request, data: bytes) -> Positions:
 
 
 def _push_each_line(request: Request, lines: Mapping[int, bytes], topic: Topic) -> Positions:
-    """Push non-empty lines, keyed by their 1-based line numbers."""
+    """Push one record for each line. `lines` maps 1-based line numbers, which errors report, to non-empty lines."""
     topic.refresh()
     arguments = request.arguments
     values: list[Any] = [line.removesuffix(b"\r") for line in lines.values()]
@@ -190,7 +190,11 @@ def _check_syntax(line: bytes, number: int) -> None:
 
 
 async def arrow_body(request: Request) -> pa.Table:
-    """Read and validate an Arrow body, and charge it to the rate limit."""
+    """Read and validate an Arrow body, and charge it to the rate limit.
+
+    The request's memory grows with the body's size: as sent, then decompressed, then with dictionaries and views
+    expanded.
+    """
     if request.media_type != ARROW:
         raise RequestError(
             f"the Content-Type header must be {ARROW}, not {short_repr(request.media_type)}", "unsupported_media_type"
@@ -249,6 +253,7 @@ def _arrow_table(data: bytes, settings: ServerSettings) -> tuple[pa.Table, int]:
 
 
 def push_result_json(positions: Sequence[Position]) -> dict[str, Any]:
+    """Describe a push. Negative offsets stand for the records that a full ephemeral topic dropped."""
     if isinstance(positions, Positions):
         ranges = [(r.partition, r.start, r.end) for r in positions.ranges]
     else:

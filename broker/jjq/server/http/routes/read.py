@@ -98,7 +98,11 @@ async def read_records(request: Request) -> Any:
 
 
 async def _next_page(request: Request) -> tuple[list[Record], str]:
-    """Return a page's records and the cursor after them. The wait continues after a correction that keeps offsets."""
+    """Wait for a page of records, and return them with the cursor after them.
+
+    If a correction replaces the topic meanwhile, the wait continues in the new topic, provided that the offsets are
+    unchanged or the page starts at `earliest`.
+    """
     arguments = request.arguments
     start = arguments["start"] or "earliest"
     deadline = time.monotonic() + (arguments["timeout"] or 0.0)
@@ -225,6 +229,10 @@ async def search_records(request: Request) -> Any:
 
 
 async def _answer_page(request: Request, find: Callable[..., RecordPage], *arguments: object, backwards: bool) -> Any:
+    """Answer a browse or search request with one page of records and the values that continue it.
+
+    `find` is called with the topic, the start offset of each partition, and `arguments`.
+    """
     start = request.arguments["start"] or ("latest" if backwards else "earliest")
     before = request.arguments["before"]
     if before and not backwards:
@@ -233,6 +241,8 @@ async def _answer_page(request: Request, find: Callable[..., RecordPage], *argum
     def read(topic: Topic) -> tuple[RecordPage, dict[str, str]]:
         positions = _resolve_start(request, topic, start, request.arguments["partition"])
         offsets = offsets_of(positions)
+        # A correction can write backdated rows, whose offsets are not in time order. Going back from a time then needs
+        # the offset ranges of all earlier rows, wherever they are in the partition.
         start_us = _time_of(topic, start) if backwards and topic.row.swap.backdated else None
         before_us = _time_limit(topic, before, start_us)
         offset_ranges = {}
@@ -283,6 +293,7 @@ async def _read_arrow(request: Request) -> StreamingResponse:
 
 
 def _open_rows(request: Request, topic: Topic) -> pa.RecordBatchReader:
+    """Open an Arrow reader for the requested range: its records, its change feed or the latest record of each key."""
     arguments = request.arguments
     start = convert_start(arguments["start"] or "earliest", lambda: topic)
     end = convert_start(arguments["end"] or "latest", lambda: topic)
@@ -300,12 +311,13 @@ def _open_rows(request: Request, topic: Topic) -> pa.RecordBatchReader:
         )
     topic.refresh()
     scan = resolve_scan(Scan(topic, start, end, columns, metadata, partitions, where, True, skip=policy == "skip"))
+    # The scan may read a replaced topic. This call raises unless the caller may read that topic too.
     topic_of_table(request, topic, scan.topic.id)
     return open_scan(scan)[1]
 
 
 def topic_of_table(request: Request, topic: Topic, topic_id: str) -> Topic:
-    """Open the topic that an earlier table is read from, if the caller has the rights to it."""
+    """Return `topic`, or the topic with `topic_id` that it replaced, which the caller must be allowed to read."""
     if topic_id == topic.id:
         return topic
     check_former_name(request.caller, "read", request.store.topic_by_id(topic_id).row)

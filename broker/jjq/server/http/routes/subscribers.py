@@ -191,7 +191,10 @@ async def commit_subscriber(request: Request) -> dict[str, Any]:
 
 
 def _resume(subscriber: EngineSubscriber, text: str) -> dict[int, LogPosition]:
-    """Continue from a poll's `next`. After a seek, it ends in `~` and the count of seeks, which fences its commit."""
+    """Make the subscriber continue from a poll's `next` value, and return its positions.
+
+    After a seek, the value ends in `~` and the number of seeks, so that a poll from before a seek cannot be committed.
+    """
     match = re.fullmatch(r"(.*)~(\d{1,18})", text, re.ASCII)
     positions = _parse_positions(subscriber, match[1] if match else text)
     subscriber.poll_from(positions, int(match[2]) if match else 0)
@@ -199,7 +202,10 @@ def _resume(subscriber: EngineSubscriber, text: str) -> dict[int, LogPosition]:
 
 
 def _parse_positions(subscriber: Subscriber, text: str) -> dict[int, LogPosition]:
-    """Parse a poll's `next` value and check it against the topic."""
+    """Parse a poll's `next` value and check it against the topic.
+
+    The value is a cursor, or a list of `partition:offset:lineage` from releases up to 0.2.0.
+    """
     if (positions := resume_cursor(subscriber.topic, text)) is not None:
         return positions
     bounds_by_partition = {bounds.partition: bounds for bounds in subscriber.topic.offsets()}

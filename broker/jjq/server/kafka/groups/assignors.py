@@ -38,6 +38,7 @@ def assign_ranges(topics: Topics, subscriptions: Subscriptions, previous: Assign
     assignment: dict[str, list[Partition]] = {member: [] for member in subscriptions}
     for name, members in _subscribers_by_topic(topics, subscriptions).items():
         size, extra = divmod(topics[name].partitions, len(members))
+        # The first `extra` members each get one more partition.
         owners = (member for index, member in enumerate(members) for _ in range(size + (index < extra)))
         for number, member in enumerate(owners):
             assignment[member].append(Partition(name, topics[name].id, number))
@@ -58,6 +59,7 @@ def assign_uniformly(topics: Topics, subscriptions: Subscriptions, previous: Ass
                 share.add(partition)
             else:
                 unowned_partitions.setdefault(name, []).append(partition)
+    # Give each unowned partition to the smallest share, starting with the topics that have the fewest subscribers.
     for name in sorted(unowned_partitions, key=lambda name: len(subscribers[name])):
         size_heap = sorted((shares[member].size, member) for member in subscribers[name])
         for partition in unowned_partitions[name]:
@@ -82,7 +84,7 @@ class _MemberShare:
         self.size += 1
 
     def give_one(self, recipient: _MemberShare) -> bool:
-        """Move one partition to the other member, and return whether it subscribes to any of them.
+        """Move one partition to `recipient`. Return False if it subscribes to none of this share's topics.
 
         Successive calls take from different topics, so that each topic is spread over the members.
         """

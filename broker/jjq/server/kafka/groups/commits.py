@@ -70,11 +70,13 @@ def generation_of(body: Any) -> int:
 
 
 def commit(client: Client, body: Any, generation: int | None) -> PartitionErrors | None:
-    """Commit offsets, or add them to a transaction.
+    """Commit offsets, or add them to a transaction. `generation` is None if the client is not a member of the group.
 
     Returns the errors of single partitions, or None if the generation is stale.
     """
-    if generation is None:  # otherwise a stranger could add a topic of its own to the group, and then join it
+    # A non-member may add a topic only if it may read the group's topics. Otherwise, a stranger could add a topic of
+    # its own to the group, and so gain the right to join.
+    if generation is None:
         group_topics = committed_topics(client, body.group_id)
         if any(topic.name not in group_topics for topic in body.topics):
             check_topics(client, body.group_id, group_topics)
@@ -89,7 +91,8 @@ def commit(client: Client, body: Any, generation: int | None) -> PartitionErrors
             metadata = (partition.committed_metadata or "").encode()
             if len(metadata) > _MAX_METADATA:
                 raise KafkaError(Code.OFFSET_METADATA_TOO_LARGE)
-            # A non-member may have copied this offset from another jjq store, so storing 0 instead could be wrong.
+            # Without a lineage, the epoch is older than the topic. A member's offset is then reset to 0 below, but that
+            # could be wrong for a non-member, which may have copied the offset from another jjq store.
             if lineage is None and generation is None:
                 message = f"refused a commit of the group {body.group_id!r}: its leader epoch is older than {name!r}"
                 client.state.refusals.warn((body.group_id, name), f"{message}; commit without an epoch")
@@ -97,7 +100,7 @@ def commit(client: Client, body: Any, generation: int | None) -> PartitionErrors
         except KafkaError as error:
             codes[name, partition.partition_index] = error.code
             continue
-        # Without a lineage, the member has read an earlier topic with this name. It must read this one from the start.
+        # The member may have read an earlier topic with this name. It must then read the current topic from the start.
         offset, lineage = (0, log_offsets.lineage) if lineage is None else (partition.committed_offset, lineage)
         offsets.append(GroupOffset(topic.id, name, log_offsets.partition, offset, lineage, metadata))
     if is_transactional(body):
@@ -106,7 +109,8 @@ def commit(client: Client, body: Any, generation: int | None) -> PartitionErrors
         )
     catalog = internals(client.state.store).groups
     resets: dict[str | None, dict[str, Any]] = {}
-    for reset in offsets if offsets and generation is None and _is_audited(client, body.group_id) else ():
+    is_audited_reset = offsets and generation is None and _is_audited(client, body.group_id)
+    for reset in offsets if is_audited_reset else ():
         resets.setdefault(reset.topic, {"offsets": {}})["offsets"][str(reset.partition)] = reset.offset
     with _audit_action(client, "group.reset", body.group_id, resets):
         return codes if not offsets or catalog.commit(body.group_id, generation, offsets, has_epochs(body)) else None
@@ -145,12 +149,13 @@ def _audit_action(
 
 
 def fetch_offsets(client: Client, body: Any, with_epochs: bool, only_stable: bool) -> list[Reply]:
-    """Return a group's offsets. As in Kafka, they have leader epochs only if the group commits epochs.
+    """Return a group's committed offsets. With `only_stable`, an offset in an open transaction gives an error.
 
-    Sarama repeats a fetched epoch in all later commits. After a failover, these would seem to refer to lost records.
+    As in Kafka, the offsets have leader epochs (`with_epochs`) only if the group commits epochs. The Go client Sarama
+    repeats a fetched epoch in all later commits, which after a failover would seem to refer to lost records.
     """
     caller = client.caller
-    # Read first, so that a transaction that commits meanwhile is in one of the two results.
+    # Read the pending offsets before the committed offsets, so that a transaction that commits in between is seen.
     unstable_partitions = client.state.transactions.unstable_offsets(body.group_id) if only_stable else ()
     group_offsets = {
         (offset.topic, offset.partition): offset

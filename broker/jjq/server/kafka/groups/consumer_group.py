@@ -129,8 +129,9 @@ class ConsumerGroup:
             raise KafkaError(Code.STALE_MEMBER_EPOCH)
 
     def heartbeat(self, beat: Heartbeat, topics: Topics, now: float) -> ConsumerGroup:
-        """Apply a heartbeat. `topics` lists all topics in the store."""
-        if beat.epoch < JOIN:
+        """Return the group's state after a heartbeat. `topics` lists all topics in the store."""
+        is_leaving = beat.epoch < JOIN
+        if is_leaving:
             return _apply_leave(self, beat, now)
         group = _apply_join(self, beat) if beat.epoch == JOIN else self
         member = group.member(beat.member_id, beat.profile.instance_id)
@@ -146,7 +147,9 @@ class ConsumerGroup:
         topics_changed = any(topics.get(name) != self.topics.get(name) for name in beat.profile.topics)
         if topics_changed or member.epoch == JOIN or member.profile != beat.profile:
             group = _assign_targets(group, topics)
-        if beat.epoch == member.epoch:  # otherwise the member missed the last reply, and gets it again
+        # Only a member that knows its current epoch advances. Any other missed the last reply, and gets that reply
+        # again.
+        if beat.epoch == member.epoch:
             group = _with_member(group, _reconcile_member(group, group.members[member.id], beat, now))
         return _bump_epoch_if_changed(self, group)
 
@@ -174,6 +177,7 @@ def _bump_epoch_if_changed(group: ConsumerGroup, new_group: ConsumerGroup) -> Co
 
 
 def _apply_join(group: ConsumerGroup, beat: Heartbeat) -> ConsumerGroup:
+    """Return the group with a joining member. A static member that returns from being away keeps its target."""
     instance_id = beat.profile.instance_id
     old_member = group.find(beat.member_id, instance_id) or group.members.get(beat.member_id)
     if old_member is None:
@@ -209,7 +213,11 @@ def _assign_targets(group: ConsumerGroup, topics: Topics) -> ConsumerGroup:
 
 
 def _reconcile_member(group: ConsumerGroup, member: ConsumerMember, beat: Heartbeat, now: float) -> ConsumerMember:
-    """Move a member that knows its latest assignment towards its target."""
+    """Return a member's state after one step towards its target. The member must know its latest assignment.
+
+    The member first gives up the partitions outside its target, and confirms that in a heartbeat. It then gets the
+    target's partitions that no member holds and that have no offsets in open transactions.
+    """
     if member.revoking_partitions:
         if beat.owned_partitions is None or any(
             (topic_id, number) in beat.owned_partitions for _, topic_id, number in member.revoking_partitions

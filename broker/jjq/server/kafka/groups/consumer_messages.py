@@ -42,7 +42,7 @@ def check_heartbeat(body: Any) -> None:
 
 
 def read_heartbeat(client: Client, request: Request, group: ConsumerGroup, topics: Topics) -> Heartbeat:
-    """Decode a heartbeat and resolve its subscription. Omitted fields keep their earlier values. It may block."""
+    """Decode a heartbeat and resolve its subscription, which may block. Omitted fields keep their earlier values."""
     body = request.body
     names = request.body.subscribed_topic_names
     member = None if body.member_epoch == JOIN else group.member(body.member_id, body.instance_id)
@@ -59,7 +59,8 @@ def read_heartbeat(client: Client, request: Request, group: ConsumerGroup, topic
     }
     profile = MemberProfile() if member is None else member.profile
     profile = profile._replace(**{name: value for name, value in sent_settings.items() if value is not None})
-    if body.member_epoch >= JOIN:
+    is_staying = body.member_epoch >= JOIN
+    if is_staying:
         texts = (*profile.names, profile.pattern, profile.rack_id or "")
         check_size(client, body.group_id, sum(len(text.encode()) + 1 for text in texts))
         with client.translate_errors():
@@ -78,9 +79,11 @@ def read_heartbeat(client: Client, request: Request, group: ConsumerGroup, topic
 def heartbeat_reply(body: Any, group: ConsumerGroup) -> Reply:
     """Build the reply to a heartbeat.
 
-    It includes the assignment if that has changed, or if the request has all fields, as it does after an error.
+    The reply includes the member's assignment if the assignment has changed, or if the request has all optional fields.
+    Clients send such a full request after an error.
     """
-    if body.member_epoch < JOIN:
+    is_leaving = body.member_epoch < JOIN
+    if is_leaving:
         return {"member_id": body.member_id, "member_epoch": body.member_epoch}
     member = group.members[body.member_id]
     is_full = body.rebalance_timeout_ms >= 0 and body.topic_partitions is not None

@@ -63,12 +63,14 @@ class GroupCoordinator:
         self._offered_ids: dict[tuple[str, str], bool] = {}
 
     async def join(self, client: Client, request: Request) -> Reply:
+        """Answer JoinGroup, which waits until the group's next generation has formed."""
         body = request.body
         try:
             join_request = _parse_join_request(client, request)
             group = await self._access_group(client, body.group_id, [body.member_id], join_request.topics)
             instance_id = join_request.instance_id if join_request.protocol_type == "consumer" else None
             if isinstance(group, SavedConsumerGroup) and instance_id is not None:
+                # A static member has restarted with the classic protocol, so remove its stopped predecessor.
                 await group.change(lambda state: state.remove_if_away(instance_id))
                 group = await self._access_group(client, body.group_id, [body.member_id], join_request.topics)
             if isinstance(group, SavedConsumerGroup):
@@ -76,7 +78,8 @@ class GroupCoordinator:
                     raise KafkaError(Code.INCONSISTENT_GROUP_PROTOCOL)
                 raise _wait_for_other_protocol(client, group)
             if not body.member_id and join_request.instance_id is None and request.version >= _ID_REQUIRED_FROM:
-                # A client that abandons its first request would otherwise come back as a second member.
+                # Give the client an ID, and make it join again with that ID. Otherwise, a client that abandoned its
+                # first request would come back as a second member.
                 return {
                     "error_code": Code.MEMBER_ID_REQUIRED,
                     "member_id": self._offer_member_id(body.group_id, join_request),
@@ -84,13 +87,14 @@ class GroupCoordinator:
             member_id = body.member_id
             new_id = ""
             leader = group.leader
-            if self._offered_ids.pop((body.group_id, member_id), False):
+            is_first_join_with_offered_id = self._offered_ids.pop((body.group_id, member_id), False)
+            if is_first_join_with_offered_id:
                 member_id, new_id = "", member_id
             if not member_id:
                 self._check_member_limit()
                 self._groups.activate(group)
             join_result = await group.join(member_id, join_request, new_id)
-            # Save a static member's new ID. A coordinator that had the old one would fence the member.
+            # Save a static member's new ID, or the next coordinator would load the old ID and fence the member.
             if join_request.instance_id is not None:
                 await group.save()
         except KafkaError as error:
@@ -149,9 +153,10 @@ class GroupCoordinator:
         return {"assignment": assignment, "protocol_type": group.protocol_type, "protocol_name": group.protocol}
 
     async def _hand_over_partitions(self, group: SavedClassicGroup, body: Any, assignment: bytes) -> None:
-        """Wait until no transaction has offsets in a member's new partitions, and then record it as their owner.
+        """Wait until no transaction has offsets in a member's new partitions, and record the member as their owner.
 
-        See `handover`. The generation is saved, so the former owners can add no further offsets.
+        Overdue transactions are ended. The new generation is already saved, so the former owners can add no further
+        offsets. The `handover` module explains why the wait is needed.
         """
         partitions = (
             (topic, number) for topic, numbers in assigned_partitions(assignment).items() for number in numbers
@@ -181,6 +186,10 @@ class GroupCoordinator:
         return {}
 
     async def consumer_heartbeat(self, client: Client, request: Request) -> Reply:
+        """Answer ConsumerGroupHeartbeat, with which a member joins, stays in or leaves a group.
+
+        A join converts a classic group to the consumer protocol, once that group has no members.
+        """
         body = request.body
         is_join = request.body.member_epoch == JOIN
         if is_join and not body.member_id and request.version == 0:  # from version 1, the client chooses its ID
@@ -217,6 +226,7 @@ class GroupCoordinator:
             return {"error_code": error.code, "error_message": error.message}
 
     async def leave(self, client: Client, request: Request) -> Reply:
+        """Answer LeaveGroup, which names one member before version 3, and a list of members from then on."""
         body = request.body
 
         async def remove_member(member_id: str, instance_id: str | None) -> Reply:
@@ -243,6 +253,7 @@ class GroupCoordinator:
         return reply
 
     async def commit(self, client: Client, request: Request) -> Reply:
+        """Answer OffsetCommit or TxnOffsetCommit."""
         body = request.body
         is_transactional = commits.is_transactional(request.body)
 
@@ -254,7 +265,7 @@ class GroupCoordinator:
 
         try:
             group = await self._access_group(client, body.group_id, [body.member_id])
-            # Older producers know only the group's name.
+            # Older transactional producers send only the group's name, so their membership cannot be checked.
             if is_transactional and not body.member_id and body.generation_id < 0:
                 codes = await self._call(commits.commit, client, body, None) or {}
             elif isinstance(group, SavedConsumerGroup):
@@ -263,22 +274,28 @@ class GroupCoordinator:
                 codes = await self._commit_classic(client, body, group)
         except KafkaError as error:
             if is_transactional and error.code in (Code.STALE_MEMBER_EPOCH, Code.REBALANCE_IN_PROGRESS):
-                error.code = Code.ILLEGAL_GENERATION  # producers abort after this one, and fail after the others
+                # A producer aborts its transaction after ILLEGAL_GENERATION, but the other two codes make it fail.
+                error.code = Code.ILLEGAL_GENERATION
             return commits.build_reply(body.topics, {}, error.code)
         group.has_epochs = commits.has_epochs(body)
         return commits.build_reply(body.topics, codes)
 
     async def _commit_classic(self, client: Client, body: Any, group: SavedClassicGroup) -> commits.PartitionErrors:
+        """Commit offsets for a classic group, and return the errors of single partitions. Raises KafkaError."""
         generation = commits.generation_of(body)
-        if generation >= 0 or group.members:  # otherwise the client assigns its own partitions
+        # A client that assigns its own partitions sends no generation. It may commit only while the group is empty.
+        if generation >= 0 or group.members:
             group.check_commit(body.member_id, body.group_instance_id, generation)
         codes = await self._call(commits.commit, client, body, generation if generation >= 0 else None)
         if codes is None:
-            if group.generation == generation and group.state == STABLE:  # another broker has taken over
+            # The catalog has a newer generation. If this broker did not start it, another broker has taken over.
+            if group.generation == generation and group.state == STABLE:
                 group.close(Code.NOT_COORDINATOR)
             raise KafkaError(Code.ILLEGAL_GENERATION)
         if commits.is_transactional(body) and body.group_instance_id and body.member_id not in group.members:
-            raise KafkaError(Code.ILLEGAL_GENERATION)  # its successor has the same generation, and may not have waited
+            # The static member was replaced during the commit. Its successor has the same generation, and may not have
+            # waited for this transaction.
+            raise KafkaError(Code.ILLEGAL_GENERATION)
         return codes
 
     async def fetch_offsets(self, client: Client, request: Request) -> Reply:
@@ -330,7 +347,10 @@ class GroupCoordinator:
         return {"groups": replies}
 
     async def consumer_describe(self, client: Client, request: Request) -> Reply:
-        """Describe groups of the consumer protocol. Any other gets GROUP_ID_NOT_FOUND, so clients try DescribeGroups."""
+        """Describe groups that use the consumer protocol.
+
+        A classic group gets GROUP_ID_NOT_FOUND, after which clients try DescribeGroups.
+        """
         replies = []
         for name in request.body.group_ids:
             try:
@@ -413,6 +433,10 @@ class GroupCoordinator:
             raise KafkaError(Code.INVALID_GROUP_ID)
 
         def check_access(live_members: Subscriptions | None) -> tuple[Nodes, GroupState]:
+            """Check the client's permissions, and return the brokers and the group's saved state.
+
+            `live_members` is None if the group is not in memory. Only then is its state read from the catalog.
+            """
             nodes = self._state.nodes()
             saved_state = (
                 self._catalog.state(name) if live_members is None and nodes.coordinates(name) else GroupState()
@@ -438,7 +462,8 @@ class GroupCoordinator:
             return self._groups.get(name, saved_state)
         if (active_group := self._groups.active_groups.get(name)) is not None:
             active_group.close(Code.NOT_COORDINATOR)
-        # NOT_COORDINATOR would send the client back to this address, on the same connection. Close that instead.
+        # If another broker has this broker's address, NOT_COORDINATOR would send the client back to the same address on
+        # the same connection. Close the connection instead.
         if nodes.is_replaced:
             message = (
                 f"another broker also advertises {nodes.own_node.host}:{nodes.own_node.port}, so this one serves no "

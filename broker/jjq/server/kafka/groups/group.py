@@ -100,7 +100,10 @@ class ClassicGroup:
         self._enter_state(STABLE if stable else JOINING)
 
     async def join(self, member_id: str, join_request: JoinRequest, new_id: str = "") -> JoinResult:
-        """Wait for the next generation. A client without a `member_id` gets `new_id`, or a random one."""
+        """Add or update a member, and wait for the next generation unless no rebalance is needed.
+
+        A client without a `member_id` becomes a new member, with `new_id` or else a random ID.
+        """
         old_member = (
             self._require_member(member_id, join_request.instance_id)
             if member_id
@@ -140,7 +143,11 @@ class ClassicGroup:
     async def sync(
         self, member_id: str, instance_id: str | None, generation: int, assignments: Mapping[str, bytes]
     ) -> bytes:
-        """Wait for the member's assignment. Only the leader's `assignments` count."""
+        """Wait for the member's assignment. Only the leader's `assignments` count.
+
+        A member gets no partitions if the leader may not read its topics. While such a member still has partitions to
+        give up (`_revoking_ids`), the leader's assignments are ignored.
+        """
         member = self._validate_member(member_id, instance_id, generation)
         if self.state == JOINING:
             raise KafkaError(Code.REBALANCE_IN_PROGRESS)
@@ -214,6 +221,7 @@ class ClassicGroup:
         return self.state == JOINING and all(_is_waiting(member.join_future) for member in self.members.values())
 
     async def _complete_join(self, delay: float) -> None:
+        """After `delay` seconds, start a new generation and answer all joins, if every member is still waiting."""
         try:
             await asyncio.sleep(delay)
             if not self._all_joined():
@@ -238,9 +246,10 @@ class ClassicGroup:
             self._keep_alive(member)
 
     def _choose_leader(self) -> str:
-        """Keep the leader, or else take the oldest member, unless another may read the same subscriptions and more.
+        """Return the ID of the member that will assign the partitions.
 
-        The leader assigns the partitions, and cannot assign those of a topic that its token hides from it.
+        The current leader is preferred, and then the oldest member. Another member replaces that choice if its token
+        may read the same subscriptions and more, because a leader cannot assign a topic that it may not read.
         """
         subscriptions = {member.join_request.topics for member in self.members.values()}
         leader = ""
@@ -254,10 +263,11 @@ class ClassicGroup:
         return leader
 
     def _find_hidden_owners(self) -> set[str]:
-        """Return the members that still hold partitions, but of which the leader is not told.
+        """Return the IDs of members that still hold partitions, but whose topics the leader may not read.
 
-        The leader would give their partitions to others too early, so its assignments are not used. These members
-        get an empty one, give up their partitions and rejoin, which starts the next generation.
+        The leader is not told of these members, and would reassign their partitions too early, so its assignments are
+        not used. These members get an empty assignment, give up their partitions and rejoin, which starts the next
+        generation.
         """
         leader = self.members[self.leader].join_request
         members = self.members.values() if self.protocol == _COOPERATIVE else ()
@@ -289,7 +299,7 @@ class ClassicGroup:
         """Replace a restarted static member. Returns whether it can keep its assignment without a rebalance."""
         self._drop_member(old_member, Code.FENCED_INSTANCE_ID)
         new_member.assignment = old_member.assignment
-        # Keep a live leader, because it is the one that starts a rebalance when a topic gains partitions.
+        # The new member inherits the leadership, because the leader starts a rebalance when a topic gains partitions.
         if self.leader == old_member.id:
             self.leader = new_member.id
         self._on_change()

@@ -20,9 +20,10 @@ POLL_S = 0.1
 def has_pending_offsets(
     state: ServerState, group: str, partitions: Collection[tuple[str, int]], is_overdue: bool
 ) -> bool:
-    """Return whether open transactions have offsets in the partitions. It blocks.
+    """Return whether open transactions have offsets of a group in these partitions. This call blocks.
 
-    With `is_overdue`, it also ends those transactions, so that the next call does not find them.
+    With `is_overdue`, also end those transactions, so that the next call does not find them. A commit that has begun is
+    completed, and any other transaction is aborted.
     """
     transactions = state.transactions
 
@@ -34,7 +35,8 @@ def has_pending_offsets(
         with contextlib.suppress(TransactionConflict):
             if row.phase == Phase.COMMITTING:
                 transactions.commit(row)
-            elif row.is_open and row.id in find_pending_ids():  # the row may be that of the producer's next transaction
+            # Check again, because the row may by now belong to the producer's next transaction.
+            elif row.is_open and row.id in find_pending_ids():
                 transactions.save(row._replace(phase=Phase.CANCELLED))
                 log.warning(
                     "aborted the Kafka transaction %r, because the group %r has reassigned its input", row.id, group
@@ -45,7 +47,11 @@ def has_pending_offsets(
 def withhold_partitions(
     state: ServerState, group: str, withheld_since: dict[tuple[str, int], float], free_partitions: set[tuple[str, int]]
 ) -> set[tuple[str, int]]:
-    """Return the partitions that the consumer protocol must grant later, and record when each began to wait."""
+    """Return the free partitions that cannot be granted yet, because open transactions have offsets in them.
+
+    `withheld_since` is updated with the time at which each partition began to wait. After WAIT_S, the transactions of a
+    waiting partition are ended.
+    """
     unstable_partitions = free_partitions.intersection(state.transactions.unstable_offsets(group))
     now = time.monotonic()
     for partition in free_partitions - unstable_partitions:

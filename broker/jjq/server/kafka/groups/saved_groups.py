@@ -127,6 +127,7 @@ class SavedClassicGroup(ClassicGroup, _PersistentGroup):
             return await self._write_state(new_generation=True)
 
     async def _write_state(self, *, new_generation: bool) -> int:
+        """Save the membership and return the saved generation. Close the group if another broker has taken it over."""
         by_owner: dict[str, dict[str, list[int]]] = {}
         for (topic, number), owner in self.owners.items():
             by_owner.setdefault(owner, {}).setdefault(topic, []).append(number)

@@ -65,7 +65,11 @@ def match_topics(pattern: str, topics: Topics) -> frozenset[str]:
 
 @functools.lru_cache(maxsize=256)
 def _match_names(pattern: str, names: str) -> frozenset[str] | str:
-    """Return the matches, or the reason for a refusal. Arrow uses RE2, which has Kafka's syntax and never backtracks."""
+    """Return the space-separated `names` that fully match a pattern, or a string that says why the pattern is refused.
+
+    The reason is returned instead of raised, so that it is cached too. Arrow uses RE2, which has Kafka's syntax and
+    never backtracks. Names are matched in growing batches, with a check of the time limit before each batch.
+    """
     remaining_names = pa.array(names.split(), pa.binary())
     batch_size = 1
     deadline = time.thread_time() + _MATCH_S

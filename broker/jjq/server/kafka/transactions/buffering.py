@@ -37,6 +37,10 @@ def buffer_in_transaction(client: Client, name: str, writes: Sequence[Write]) ->
 
 
 def _buffer_writes(client: Client, name: str, writes: Sequence[Write]) -> list[KafkaError | None]:
+    """Add writes to the transaction `name`, and return each write's error or None.
+
+    Raises if a topic was replaced or cannot take part in transactions.
+    """
     transactions = client.state.transactions
     now = store_time_us(client.state.store)
     topic_offsets = client.state.store.offsets(sorted({topic.name for topic, _, _ in writes}))
@@ -58,9 +62,12 @@ def _buffer_writes(client: Client, name: str, writes: Sequence[Write]) -> list[K
         )
         for (topic, partition, request), frame in zip(writes, frames, strict=True)
     ]
-    spills: dict[object, SpilledChunk] = {}  # kept across attempts, so that small requests cannot starve an upload
+    # Frames too large for the catalog are spilled to storage. A spill is reused when a conflict repeats the attempt, so
+    # that a stream of small requests cannot starve a slow upload.
+    spills: dict[object, SpilledChunk] = {}
 
     def buffer_batches(row: TransactionRow, old_state: Transaction) -> list[BufferedBatch | KafkaError]:
+        """Apply the batches to the transaction's state, save the new ones, and return each batch's outcome."""
         new_state, outcomes = old_state.with_batches(batches, client.state.settings.max_transaction_bytes)
         indexes = [i for i, outcome in enumerate(outcomes) if isinstance(outcome, BufferedBatch) and outcome.is_new]
         if new_frames := [frames[i] for i in indexes]:

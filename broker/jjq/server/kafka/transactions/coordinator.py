@@ -41,8 +41,9 @@ _log = logging.getLogger("jjq.transactions")
 def may_use(client: Client, transaction: Transaction) -> bool:
     """Return whether the client may use a transactional ID.
 
-    Tokens name topics, so the right to an ID follows from the topics that it writes to. Until it has any, a token must
-    share a writable topic with the ID's last token, and be allowed to read the topics of its offsets.
+    Tokens grant rights only on topics, so the client must be allowed to write to the transaction's topics. If the ID
+    has no topics yet, the client must share a writable topic with the token that last used the ID, and must be allowed
+    to read the topics of the ID's offsets.
     """
     write = PERMISSION_FOR["push"]
     read = PERMISSION_FOR["subscriber.use"]
@@ -67,12 +68,16 @@ def load_transaction(client: Client, name: str) -> tuple[TransactionRow, Transac
 
 
 def change_transaction(client: Client, name: str, step: Callable[[TransactionRow, Transaction], Result]) -> Result:
-    """Run `step` on the current state, after dealing with a timeout, a failover or an interrupted commit."""
+    """Call `step` with a transactional ID's current state, and repeat it if another request changes that state first.
+
+    A timeout, a failover or an interrupted commit is dealt with before `step` runs.
+    """
     transactions = client.state.transactions
     while True:
         row, transaction = load_transaction(client, name)
         try:
-            if row.phase == Phase.OPEN != transaction.phase:
+            has_timed_out = row.phase == Phase.OPEN != transaction.phase
+            if has_timed_out:
                 transactions.end_if_due(row)
             elif transaction.is_in_doubt(row.server):
                 fence_after_failover(client, row, transaction)
@@ -81,6 +86,8 @@ def change_transaction(client: Client, name: str, step: Callable[[TransactionRow
         except TransactionConflict:
             continue
         except UnconfirmedRequest as refusal:
+            # Remember the open transaction, so that a repeat of this request is accepted. A request that arrived before
+            # the transaction began cannot belong to it.
             age_s = (store_time_us(client.state.store) - transaction.began_at) / 1e6
             if (
                 time.monotonic() - client.request_started_at <= age_s + retries.CLOCK_ERROR_S
@@ -106,6 +113,7 @@ def init_producer_id(client: Client, request: Request) -> Reply:
     reply = {"producer_epoch": -1}
 
     def start_epoch(row: TransactionRow, old_state: Transaction) -> Transaction:
+        """Start and save the ID's next epoch, which fences its earlier producer."""
         limit = client.state.settings.max_transaction_timeout_s
         if not 0 < body.transaction_timeout_ms <= 1000 * limit:
             reason = (
@@ -145,7 +153,8 @@ def add_partitions(client: Client, request: Request) -> Reply:
 
     def answer(name: str, partition: int) -> Reply:
         code = codes.get((name, partition), request_outcome["error_code"])
-        return {"partition_index": partition, "partition_error_code": code, "error_code": code}  # for the metrics
+        # Only `partition_error_code` is sent. The metrics read `error_code`.
+        return {"partition_index": partition, "partition_error_code": code, "error_code": code}
 
     results = [
         {"name": topic.name, "results_by_partition": [answer(topic.name, partition) for partition in topic.partitions]}
@@ -225,7 +234,8 @@ def end(client: Client, request: Request) -> Reply:
         seen_serial = client.seen_transactions.get(row.id)
         new_state = old_state.ended(_sender_of(body), body.committed, seen_serial)
         if body.committed and old_state.needs_warning(row.server, seen_serial):
-            # Flink restarts after this code and repeats the commit. If it were fenced, it would drop intact records.
+            # After UNKNOWN_SERVER_ERROR, Flink restarts and repeats the commit. If Flink were fenced instead, it would
+            # drop intact records.
             _log.warning(
                 "refused to commit the Kafka transaction %r, because a failover or restore may have lost some of its "
                 "records; if its job repeats the commit, check %s for missing records, unless the standby was synchronous",
@@ -235,12 +245,14 @@ def end(client: Client, request: Request) -> Reply:
             with contextlib.suppress(TransactionConflict):
                 transactions.save(replace(old_state, warned_on=row.server).to_row(row))
             raise KafkaError(Code.UNKNOWN_SERVER_ERROR)
+        # A repeated request changes nothing, and an abort is complete once it is saved. Only a commit continues.
         if new_state == old_state or not (saved_row := transactions.save(new_state.to_row(row))).is_open:
             return
         try:
             if not transactions.commit(saved_row):
                 raise KafkaError(Code.CONCURRENT_TRANSACTIONS)
-        except TransactionConflict:  # another process has completed it, unless an operator gave up damaged records
+        # Another process has completed the commit, unless an operator cancelled it because of damaged records.
+        except TransactionConflict:
             if transactions.find(row.id).phase == Phase.CANCELLED:
                 raise
 
@@ -251,10 +263,14 @@ def end(client: Client, request: Request) -> Reply:
 
 @contextlib.contextmanager
 def report_errors(client: Client, request: Request, reply: Reply) -> Iterator[None]:
-    """Put an error into the reply. A failure of the store is never final, because Flink skips a refused commit."""
+    """Catch an error of the block, and put its Kafka code into `reply`.
+
+    A failure of a writable store gets a code that clients retry, because Flink skips a commit after a final error.
+    """
     try:
         yield
     except KafkaError as error:
+        # Versions before `min_version` do not know PRODUCER_FENCED.
         min_version = 4 if request.api.name == "InitProducerId" else 2
         is_old = error.code == Code.PRODUCER_FENCED and request.version < min_version
         reply["error_code"] = Code.INVALID_PRODUCER_EPOCH if is_old else error.code

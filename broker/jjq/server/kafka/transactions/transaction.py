@@ -84,6 +84,7 @@ class Transaction:
             return cls()
         document = json.loads(row.state)
         state = {attribute.name: document[attribute.name] for attribute in fields(cls) if attribute.name in document}
+        # For compatibility with release 0.10.0, lists of names are stored as sequences of negative partitions.
         for name, number in _NAME_LISTS.items():
             state[name] = tuple(topic for topic, partition, _ in document["sequences"] if partition == number)
         for name in ("held", "sequences"):
@@ -139,11 +140,17 @@ class Transaction:
         return self.phase == Phase.OPEN and self.predates(server) and bool(self.committers)
 
     def initialised(self, sender: Producer, timeout_us: int, unused_id: int, server: str = "") -> Transaction:
-        """Start an epoch, which aborts any open transaction. Flink recognises an unused ID by its epoch of 0."""
+        """Return the state with a new epoch, which aborts any open transaction.
+
+        `sender` is the producer ID and epoch that the client has, if any. `unused_id` becomes the producer ID on first
+        use, when the epochs run out, or after a failover to the database server `server`. The first epoch is 0, by
+        which Flink recognises an unused transactional ID.
+        """
         self._check_not_committing()
         if self.producer >= 0 and sender not in (NO_PRODUCER, (self.producer, self.epoch)):
             if sender != self.previous:
                 raise KafkaError(Code.PRODUCER_FENCED)
+            # The previous producer missed a reply or timed out, so it may take over the current epoch.
             if self.epoch <= MAX_EPOCH and not self.predates(server):
                 return replace(self, began_on=server, is_fenced=False)
         producer, epoch = (self.producer, self.epoch + 1) if 0 <= self.epoch < MAX_EPOCH else (unused_id, 0)
@@ -177,6 +184,8 @@ class Transaction:
             self._check_sender((sender.producer, sender.epoch), Code.INVALID_PRODUCER_EPOCH, Code.INVALID_TXN_STATE)
             if self.phase != Phase.OPEN or partition not in record_counts:
                 raise KafkaError(Code.INVALID_TXN_STATE, "the partition was not added to an open transaction")
+            # A batch that is behind the expected sequence number is a repeat if all its records are in this
+            # transaction.
             if sequence_lag := (sequences.get(partition, 0) - sender.sequence) % _SEQUENCE_MODULUS:
                 if records <= sequence_lag <= record_counts[partition]:
                     return BufferedBatch(record_counts[partition] - sequence_lag, False)
@@ -199,10 +208,11 @@ class Transaction:
     def with_offsets(self, sender: Producer, group: str, connection: str, seen_serial: Serial | None) -> Transaction:
         """Return the state after a request to add a group's offsets.
 
-        `seen_serial` is the last transaction that the connection saw open.
+        A late request could be meant for an earlier transaction. It must therefore be confirmed by a retry, unless
+        `seen_serial`, the last transaction that the connection saw open, is the current transaction.
 
-        Offsets often have a connection of their own. It needs no confirmation if it also sent the last ones, because a
-        client that abandons a request either repeats it on another connection or aborts.
+        Clients often send offsets on a separate connection. The connection that sent the group's previous offsets needs
+        no confirmation, because a client that abandons a request either repeats it on another connection or aborts.
         """
         self._check_sender(sender, Code.INVALID_PRODUCER_EPOCH, Code.INVALID_TXN_STATE)
         is_trusted = self.committers.get(group) == connection

@@ -210,7 +210,8 @@ def normalise_settings(settings: Mapping[str, Any], beside: Sequence[str] = ()) 
     field_values: dict[str, Any] = {}
     for name, value in settings.items():
         if name in _DURATIONS:
-            if isinstance(value, (int, float)) and not isinstance(value, bool):  # days read as seconds would lose data
+            # Refuse a bare number: if the user meant days, reading it as seconds would delete records early.
+            if isinstance(value, (int, float)) and not isinstance(value, bool):
                 raise InvalidArgument(
                     f"{name} needs a unit: write '{short_repr(value)} days' or '{short_repr(value)} s', or give a timedelta"
                 )
@@ -227,14 +228,17 @@ def normalise_settings(settings: Mapping[str, Any], beside: Sequence[str] = ()) 
 
 
 def to_stored_settings(settings: Mapping[str, Any], *, types_changed: bool = False) -> dict[str, Any]:
-    """The settings as they are stored, in a form that stops the releases that would corrupt the topic.
+    """Return the settings as they are stored, marked so that older releases refuse a topic that they would corrupt.
 
-    Those ignore unknown settings, but reject and quote an invalid `sync`. That also stops processes that are running.
+    Older releases ignore unknown settings, but reject an invalid `sync` and quote it in their error. So the marker is
+    an "upgrade jjq" prefix on `sync`. It also stops older processes that are already running.
     """
     prefix = _KEYED if settings.get("key") else _TYPES_CHANGED if types_changed else ""
     if settings.get("sequence_by"):
         prefix = _TABLE
-    if has_bases(settings):  # permanent; the repair of 0.3.0 checks the settings only of a topic with a key
+    # HAD_HISTORY makes the marker permanent. A topic without a key gets a dummy key, because the repair of release
+    # 0.3.0 checks the settings of keyed topics only.
+    if has_bases(settings):
         stand_in = {"key": settings.get("key") or _TABLE, HAD_HISTORY: True}
         return {**settings, **stand_in, "sync": _TABLE + TopicConfig.from_dict(settings).sync}
     return {**settings, "sync": prefix + TopicConfig.from_dict(settings).sync} if prefix else dict(settings)

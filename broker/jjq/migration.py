@@ -105,7 +105,10 @@ def upgrade(url: str | os.PathLike[str]) -> tuple[int, int]:
 
 
 def _read_retired(root: Path) -> dict[str, Any]:
-    """Returns the identity of a retired directory, or {}. Corrects the checksum that 0.2.0 wrote with a cold store."""
+    """Returns the contents of the identity file if a migration has retired the directory, or else {}.
+
+    It also rewrites that file if its checksum is wrong, as release 0.2.0 left it in stores with a cold store.
+    """
     try:
         identity = dict(json.loads(files.read(root / layout.IDENTITY)))
     except (ValueError, TypeError):  # opening the store reports it
@@ -157,9 +160,8 @@ def _list_files(source: Context) -> Iterator[_FileToCopy]:
                     )
     for digest, length, is_pushed in source.catalog.driver.rows("objects_to_migrate"):
         path = Path(source.objects.location(digest))
-        if (
-            is_pushed or path.exists() or source.catalog.uploads.live_key(digest)
-        ):  # an interrupted push may have no file
+        # Skip an object whose push was interrupted before it had a file.
+        if is_pushed or path.exists() or source.catalog.uploads.live_key(digest):
             yield _FileToCopy(digest, path, length, None, object_key(digest, uuid.uuid4().hex))
 
 

@@ -114,7 +114,7 @@ class PipeSettings(Decoding):
 
     @classmethod
     def from_dict(cls, stored: dict[str, Any]) -> PipeSettings:
-        """Loads stored settings, and ignores those of later versions."""
+        """Loads stored settings, and ignores those of later releases."""
         stored = stored | {"on_error": "rescue"} if stored.get("rescue") else stored
         stored = stored | {"format": DEBEZIUM} if stored.get(DEBEZIUM) else stored
         stored = stored | stored.get(PROTOBUF, {})
@@ -123,11 +123,12 @@ class PipeSettings(Decoding):
     def to_dict(self) -> dict[str, Any]:
         """Returns the settings as they are stored.
 
-        Older versions run no pipes at all if one has an unknown `on_error` or `format`, so those are stored apart.
+        Older releases run no pipes at all if any pipe has an unknown `on_error` or `format`. Newer values of those
+        settings are therefore stored under separate keys, which older releases ignore.
         """
         stored = asdict(self) | ({"on_error": None, "rescue": True} if self.on_error == "rescue" else {})
         if self.format == PROTOBUF:
-            # Older versions cannot read this `schema`, which keeps them from altering the pipe or running it as JSON.
+            # Older releases cannot read this `schema`, which keeps them from altering the pipe or running it as JSON.
             protobuf_settings = {name: stored.pop(name) for name in ("format", "schema", "proto", "message")}
             return stored | {"format": "json", "schema": PROTOBUF, PROTOBUF: protobuf_settings}
         return stored | ({"format": "json", DEBEZIUM: True} if self.is_mirror else {})

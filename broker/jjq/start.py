@@ -76,7 +76,7 @@ def parse_for(value: object, partitions: int, what: str = "start", now: int | No
 def check_order(start: object, end: object, partitions: int, chosen: Iterable[int]) -> None:
     """Raise InvalidArgument if the end precedes the start in every chosen partition, whatever the topic holds.
 
-    A reversal in only some partitions is valid: a reader may have passed an earlier snapshot of the ends there.
+    A reversal in only some partitions is valid: `end` may be saved offsets that the reader has since passed there.
     """
     start_positions = parse_for(start, partitions)
     end_positions = parse_for(end, partitions, "end")

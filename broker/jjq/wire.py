@@ -312,7 +312,7 @@ def flag_as_settled(error: JjqError) -> None:
 def pack_error(error: JjqError, store: str) -> dict[str, Any]:
     """Encodes an error for a client, hiding the store's path, `store`."""
     details: dict[str, Any] = {}
-    # The outcome goes first, so that it is never the part that does not fit.
+    # Details that exceed the size limit are dropped. Sort the write's outcome first, so that it is always kept.
     for name, value in sorted(error.details.items(), key=lambda item: item[0] not in ("outcome", "written_count")):
         text = (
             hide_store_path(str(value), store)
@@ -335,12 +335,13 @@ def pack_error(error: JjqError, store: str) -> dict[str, Any]:
 
 
 def _fit_trailers(message: str) -> str:
-    """The message as valid Unicode, cut to `_MESSAGE_BYTES` in the longer of its two encodings."""
+    """Returns the message as valid Unicode, shortened to fit gRPC's trailers both percent-encoded and as JSON."""
     text = message[: _MESSAGE_BYTES + 1].encode(errors="backslashreplace").decode()
     size = 0
     for i, char in enumerate(text):
         percent_encoded = 1 if " " <= char <= "~" and char != "%" else 3 * len(char.encode())
-        size += max(percent_encoded, len(json.dumps(char)) - 2)
+        json_encoded = len(json.dumps(char)) - 2
+        size += max(percent_encoded, json_encoded)
         if size > _MESSAGE_BYTES:
             return f"{text[:i]}... ({len(message):,} characters)"
     return text

@@ -49,7 +49,10 @@ _logger = logging.getLogger("jjq.pushing")
 def append_all(
     topic: TopicState, log: TopicLog, requests: Mapping[int, Append], partition_count: int
 ) -> list[PositionRange] | None:
-    """Appends to each partition. Returns None, having written nothing, if `partition_count` is out of date."""
+    """Appends each partition's request, and returns the written ranges.
+
+    Returns None, having written nothing, if `partition_count` is out of date.
+    """
     sorted_requests = sorted(requests.items())
     try:
         successors.append_all(topic, log, sorted_requests, partition_count)
@@ -109,7 +112,7 @@ def push_many(
     atomic: bool,
     delay: Delay,
 ) -> Positions:
-    """See `Topic.push_many`."""
+    """Checks the values, routes them to partitions and appends them. `Topic.push_many` describes the arguments."""
     check_bool(atomic, "atomic")
     values = _value_list(values)
     for name, argument in (("keys", keys), ("headers", headers), ("timestamps", timestamps)):
@@ -218,7 +221,7 @@ def push_table(
     batch_id: int | None,
     merge_schema: bool,
 ) -> Positions:
-    """See `Topic.push_table`."""
+    """Converts a table or frame to the topic's columns and pushes it. `Topic.push_table` describes the arguments."""
     table = prepare_table(topic, data, key, timestamp, merge_schema)
     return push_prepared(topic, log, table, partition, writer_id, batch_id, merge_schema=merge_schema)
 
@@ -234,7 +237,9 @@ def push_prepared(
     merge_schema: bool,
     keyless_partition: int | None = None,
 ) -> Positions:
-    """Pushes the result of `to_physical_table`.
+    """Pushes a table that `to_physical_table` has converted, and returns the positions of its rows.
+
+    A push that is large, exactly-once or merges schemas is staged and committed. Any other is appended directly.
 
     If `keyless_partition` is given, rows without a key go to that partition, modulo the partition count.
     """
@@ -388,8 +393,8 @@ def _commit_requests(
 def _committed_positions(
     topic: TopicState, log: TopicLog, commit: Commit, staged: Sequence[StagedFile], routing: Sequence[int] | None
 ) -> Positions:
-    """The positions of a commit's records; for a duplicate, the original ones."""
-    log = cast(TopicLog, topic._source)  # the handle may have moved
+    """Returns the positions of a commit's records. A duplicate commit gets the positions of the original."""
+    log = cast(TopicLog, topic._source)  # the handle may have switched to a corrected topic
     stamps: dict[int, int | None] = {}  # known if all rows of the partition's first file share one
     if not commit.duplicate:
         for file in staged:

@@ -76,9 +76,9 @@ def _plain_columns(
 def single_request(
     topic: TopicState, value: Any, key: bytes | None, headers: list[Any] | None, timestamp: Timestamp
 ) -> Append:
-    """Builds the request for one record, like `build_request` but with less fixed cost.
+    """Checks one record and builds its append request, with less overhead than `build_request`.
 
-    As there, `headers` has a list of pairs for each record, so here it has at most one list.
+    `headers` is None, or a list whose only entry is the record's list of header pairs.
     """
     row_format = None
     checked_value = value
@@ -94,7 +94,8 @@ def single_request(
         if headers:
             size += headers_size(headers[0])
     timestamps = None if timestamp is None else [timestamp]
-    if size is None or size > topic._record_bytes:  # a row's size is only an upper bound
+    # A row's size is only an upper bound, so let the general path check the exact size.
+    if size is None or size > topic._record_bytes:
         topic.refresh_before_rounding()
         return build_request(topic, [value], [key], headers, timestamps)
     version = topic.schema_version if row_format is None else row_format.version
@@ -163,7 +164,10 @@ def _rows_request(
     headers: list[Any] | None,
     stamps: list[int] | None,
 ) -> Append:
-    """Implements `build_request` for a topic with a schema."""
+    """Builds the append request for rows of a topic with a schema.
+
+    A few small rows stay Python values, which is faster. Other rows are converted to Arrow columns.
+    """
     row_format = topic._row_format
     if row_format is not None and 0 < len(values) <= FEW_ROWS:
         with contextlib.suppress(SchemaMismatch):  # the conversion below names the record, or finds a newer schema
@@ -186,7 +190,7 @@ def _rows_request(
 
 
 def _as_rows(values: Sequence[Any], row_format: RowFormat) -> Sequence[Any] | None:
-    """The input of `RowFormat.check`, or None if the values are better converted to columns."""
+    """Returns the values as rows for `RowFormat.check`, or None if they should be converted to columns instead."""
     if type(values[0]) is JsonRow:
         if sum(map(len, values)) > row_format.max_small_bytes:
             return None
@@ -205,7 +209,10 @@ def checked_request(
     headers: list[Any] | None,
     stamps: list[int] | None,
 ) -> Append:
-    """The request for results of `RowFormat.check`. The caller compares its size, an upper bound, with the limits."""
+    """Builds an append request from the (row, size) pairs that `RowFormat.check` has returned.
+
+    The request's size is an upper bound. The caller must compare it with the topic's limits.
+    """
     rows, sizes = zip(*checked_rows, strict=True)
     if row_format.key_format is not None:
         given_keys = keys or [None] * len(rows)
@@ -245,10 +252,10 @@ def _columns_request(
 
 
 def array_request(topic: TopicState, values: pa.Array, keys: pa.Array, headers: pa.Array) -> Append | None:
-    """Like `build_request`, for binary arrays and a column of headers. With a schema, the values are JSON objects.
+    """Builds an append request from Arrow arrays of binary values, binary keys and headers.
 
-    The caller sets any producer timestamps. Returns None if a record may be invalid or too large; `build_request` then
-    decides.
+    If the topic has a schema, each value is a JSON object. The caller sets any producer timestamps. Returns None if a
+    record may be invalid or too large; the caller must then use `build_request`, whose checks are exact.
     """
     row_format = topic._row_format
     if row_format is not None:
@@ -261,8 +268,9 @@ def array_request(topic: TopicState, values: pa.Array, keys: pa.Array, headers: 
     limit = topic.config.max_record_bytes
     if size > _batch_limit(topic):
         return None
-    if size > limit and (
+    may_exceed_record_limit = size > limit and (
         longest_value_bytes(keys) + longest_value_bytes(values) > limit or headers.get_total_buffer_size() > limit
-    ):
+    )
+    if may_exceed_record_limit:
         return None
     return Append(topic.schema_version, batch=batch, size=size + OVERHEAD_BYTES)

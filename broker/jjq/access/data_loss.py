@@ -41,7 +41,10 @@ def skips_loss(value: object) -> bool:
 def resolve_skipping_loss(
     topic: PlannableTopic, position: Any, *, end: bool = False, partitions: Sequence[int]
 ) -> dict[int, int]:
-    """Like `Topic.resolve`, but ignores unreadable active files. Resolving an `end` logs them."""
+    """Resolves a position to an offset in each partition, ignoring any active segment that is damaged.
+
+    If the position is an `end`, the skipped offsets are logged.
+    """
     try:
         return topic.resolve(position, end=end, partitions=partitions)
     except DamagedSegment as error:

@@ -44,7 +44,8 @@ def record_of(topic: TopicState, source: ObjectSource, value: Any, headers: Head
             f"topic {topic.name!r} has a schema; pass its columns as the value, as in push_file(source, "
             f"{{{topic.schema.names[0]!r}: ...}}), or use a topic without a schema"
         )
-    if topic.schema is not None:  # checked before the upload, and reduced to the types that a broker receives
+    # Check the row before the object is uploaded, and convert its values to types that can be sent to a broker.
+    if topic.schema is not None:
         topic.refresh_before_rounding()
         row = topic.retry_schema(lambda: rows_to_table([value], topic.schema))
         value = {name: python_value(row[name][0]) for name in row.column_names}

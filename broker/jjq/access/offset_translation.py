@@ -29,7 +29,10 @@ def translate(row: TopicRow, old_topic: TopicRow | str | None, partition: int, o
 
 
 def resume_at(row: TopicRow, topic_id: TopicRow | str | None, partition: int, offset: int) -> int:
-    """Returns the offset of `translate`, and warns if records may repeat."""
+    """Returns the offset in the corrected topic `row` at which a reader continues. Warns if records may repeat.
+
+    `topic_id` is the ID or row of the topic that `offset` came from, or None if that is unknown.
+    """
     translation = translate(row, topic_id, partition, offset)
     if translation.is_exact:
         return translation.offset
@@ -44,9 +47,10 @@ def resume_at(row: TopicRow, topic_id: TopicRow | str | None, partition: int, of
 
 
 def check_range(row: TopicRow, partition: int, start: int | None, end: int, current_end: Callable[[int], int]) -> None:
-    """Raises OffsetOutOfRange if a range is from before a correction or replacement that moved records out of it.
+    """Raises OffsetOutOfRange if a correction or replacement has moved records out of the range `[start, end)`.
 
-    Only an offset below the topic's first one shows that. `start` is None unless it was given as an offset.
+    The range is known to predate that change only if `start` or `end` is below the new topic's first offset. `start` is
+    None unless the user gave an offset. `current_end` returns a partition's current end offset.
     """
     continuation = row.swap.continuation
     if continuation is None or partition >= len(continuation.lowest):
@@ -61,10 +65,11 @@ def check_range(row: TopicRow, partition: int, start: int | None, end: int, curr
 
 
 def check_end_offsets(row: TopicRow, end_offsets: Mapping[int, int]) -> None:
-    """Checks the ends of a read that has no start offsets, for the case that they are where a replacement begins.
+    """Refuses end offsets that were taken from a replaced topic, for a read without start offsets.
 
-    The replaced topic ended there. If the replacement came with records, it never ended there in all partitions, so that
-    raises OffsetOutOfRange. Some partitions may have been empty, so a read of only some gets a warning.
+    A replacement's offsets begin where the replaced topic ended. If the replacement came with records, it never ended
+    at its start offsets in all partitions, so such `end_offsets` raise OffsetOutOfRange. A read of only some partitions
+    gets a warning instead, because those partitions may really have been empty.
     """
     continuation = row.swap.continuation
     if continuation is None or not continuation.lowest or row.swap.written <= sum(continuation.starts):

@@ -31,10 +31,12 @@ def to_physical_table(
     timestamps: Any = None,
     is_copy: bool = False,
 ) -> pa.Table:
-    """Converts data to the topic's physical columns. Missing timestamps become the current time.
+    """Converts data to the topic's stored columns: the timestamp, key and headers, followed by the user's columns.
 
-    A topic without a schema takes the column `value` and, optionally, `key`, `headers` and `timestamp`. `schema`
-    replaces the topic's own in a write that changes it. A copy may bring `timestamps` to a topic that assigns its own.
+    `key` names a column of keys, while `keys`, `headers` and `timestamps` are arrays with an entry for each row.
+    Missing timestamps become the current time. A topic without a schema takes the column `value` and, optionally,
+    `key`, `headers` and `timestamp`. A write that changes the topic's schema passes the new `schema`. With `is_copy`,
+    `timestamps` is accepted even if the topic normally assigns timestamps itself.
     """
     table = to_table(data)
     keeps_times = is_copy and timestamps is not None
@@ -102,7 +104,11 @@ def _timestamp_column(timestamps: Any) -> Any:
 
 
 def with_declared_keys(topic: TopicState, user_rows: pa.Table, given_keys: Any) -> tuple[Any, pa.Table]:
-    """`KeyFormat.apply` for rows in any version of a keyed topic's schema, including a proposed one."""
+    """Derives the record keys from a keyed topic's key columns, and returns the keys and the rows to store.
+
+    Any `given_keys` must agree with the derived keys. The rows may have any version of the topic's schema, including a
+    proposed version.
+    """
     assert topic.key
     if given_keys is not None and len(given_keys) != len(user_rows):
         raise InvalidArgument(f"{len(user_rows)} rows and {len(given_keys)} keys: give one for each, or none")

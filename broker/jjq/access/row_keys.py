@@ -25,7 +25,10 @@ _BULK_KEYS = 16  # fewer keys are encoded faster one by one
 
 
 def list_keys(topic: TopicState, keys: Any, method_name: str) -> Iterable[Any]:
-    """Returns the keys given to a method such as `get_many`. `method_name` is its form for one key, for errors."""
+    """Returns the argument of `get_many` or `delete_many` as an iterable of keys.
+
+    `method_name` is "get" or "delete", for the error message.
+    """
     if isinstance(keys, (pa.Array, pa.ChunkedArray)):
         return list(keys.to_pylist())
     if topic.key and (is_frame(keys) or isinstance(keys, pa.RecordBatchReader)):
@@ -38,7 +41,7 @@ def list_keys(topic: TopicState, keys: Any, method_name: str) -> Iterable[Any]:
 
 
 def as_row(topic: TopicState, key: Any) -> Mapping[str, Any]:
-    """A key of a keyed topic as a row."""
+    """Converts a key, given as a value, a tuple of values or a row, to a mapping from column names to values."""
     assert topic.key
     row = as_mapping(key)
     if row is not None:
@@ -52,7 +55,10 @@ def as_row(topic: TopicState, key: Any) -> Mapping[str, Any]:
 
 
 def from_text(topic: TopicState, text: str) -> Any:
-    """Parses a key that a person has entered. One column of bytes, text or times is literal; other keys are JSON."""
+    """Parses a key that a person has entered.
+
+    If the key is a single column of bytes, text or times, `text` is its literal value. Other keys are given as JSON.
+    """
     key_bytes = text.encode(errors="surrogateescape")
     if not topic.key or topic.schema is None:
         return _parse_binary_key(key_bytes)

@@ -16,7 +16,8 @@ def _append_to_successor(
 ) -> None:
     """Appends the unwritten requests to the topic's successor, which has the same schemas.
 
-    Raises `error`, with which `log` refused them, if there is no successor or the error reports an outcome.
+    `error` is what the old topic's `log` raised. It is raised again if there is no successor, or if its `outcome` says
+    that the failed write may have taken effect.
     """
     if error.outcome is not None or not topic._switch(log):
         raise error

@@ -123,7 +123,8 @@ class TopicLog(DefinitionSource, Protocol):
             except JjqError as error:
                 request.error = error
                 raise
-            partition_count = 0  # a push that has started precedes any new partitions
+            # 0 skips the check of the partition count, so that new partitions cannot fail a partly written push.
+            partition_count = 0
 
     def append_topics(self, writes: Mapping[TopicLog, TopicAppend]) -> None:
         """`append_all` for several topics of this store, in one message and one round of syncs where possible."""

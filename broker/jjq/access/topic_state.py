@@ -117,7 +117,10 @@ class TopicState:
         """Points the handle at the topic's successor, if any. Subclasses that have a log implement this."""
 
     def refresh_for_write(self, *, if_stale: bool = False) -> None:
-        """`refresh`, or `catch_up` with `if_stale`, that switches to the successor of a corrected topic."""
+        """Reloads the topic's definition, and switches to its successor if a correction has replaced the topic.
+
+        With `if_stale`, it reloads only if the topic may have gained partitions or been deleted.
+        """
         source = self._source
         try:
             if if_stale:
@@ -141,14 +144,16 @@ class TopicState:
 
         Without `new_columns`, it does so only if the type of a known column has changed.
         """
-        if any(
+        has_newer_schema = any(
             log_slice.segment is not None and log_slice.segment.schema_version > self.schema_version
             for log_slice in slices
-        ):
+        )
+        if has_newer_schema:
             row = self._source.row()
             known_fields = list(self.schema or ())
             if new_columns or list(row.schema or ())[: len(known_fields)] != known_fields:
-                self._set_row(replace(row, name=self.name))  # a planned read finishes after a swap
+                # Keep the handle's name, so that a planned read can finish even if the topic has been replaced.
+                self._set_row(replace(row, name=self.name))
 
     @property
     def row(self) -> TopicRow:
@@ -281,7 +286,10 @@ class TopicState:
             return build()
 
     def _check_row(self, value: Any) -> tuple[RowFormat, CheckedRow, int]:
-        """`RowFormat.check`, repeated if the schema has changed. Also returns the format that accepted the row."""
+        """Validates a row, and retries after a mismatch if the topic's schema has changed.
+
+        Returns the row format that accepted the row, followed by the results of `RowFormat.check`.
+        """
         row_format = self._row_format
         assert row_format is not None
         try:

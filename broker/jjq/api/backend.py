@@ -155,10 +155,11 @@ class Backend(Protocol):
         contents: Sequence[StagedFile | Slice],
         source_end_offsets: Mapping[str, int] | None = None,
     ) -> None:
-        """Commits staged files to a draft, in order with slices of a topic of its name. `Store` has no such method.
+        """Commits `contents` to a draft in order. Each entry is a staged file, or a slice of the topic `source_id`.
 
-        With `source_end_offsets`, the records keep their age. It has, by file ID, the end offset of the records that
-        were rewritten.
+        The source must be a topic with the draft's name. If `source_end_offsets` is given, the records keep their
+        append times. It maps each staged file's ID to the end offset of the source records that the file rewrites.
+        `Store` has no such method.
         """
 
     def features(self) -> Features:

@@ -50,7 +50,10 @@ def locate_in_successor(
         new_offsets = {}
         for partition in partitions:
             offset = offsets.get(partition, 0)
-            if not (row.keeps_offsets_of(topic.id) or translate(row, topic.row, partition, offset).is_past_removals):
+            can_continue = (
+                row.keeps_offsets_of(topic.id) or translate(row, topic.row, partition, offset).is_past_removals
+            )
+            if not can_continue:
                 return None
             new_offsets[partition] = resume_at(row, topic.row, partition, offset)
         successor = Topic(topic._log.for_topic(row), row).stay()
@@ -68,7 +71,10 @@ def tail_across_corrections(
     columns: Sequence[str] | None,
     new_partitions: bool,
 ) -> Iterator[list[Record]]:
-    """Tails the topic, and then each successor. No push may move the handle `topic`."""
+    """Yields lists of new records from `positions` on, and continues in the successor after each correction.
+
+    `topic` must be a handle that a concurrent push cannot switch to a successor.
+    """
     positions = {
         partition: LogPosition(resume_at(topic.row, None, partition, offset), lineage)
         for partition, (offset, lineage) in positions.items()

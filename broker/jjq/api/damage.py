@@ -30,7 +30,10 @@ DamageReports = list[dict[str, Any]]
 def describe_existing(
     items: Iterable[Item], describe: Callable[[Item], Description], damaged: DamageReports
 ) -> list[Description]:
-    """Describes each item. Skips deleted ones, and lists damaged ones in `damaged` so that they hide no others."""
+    """Returns `describe(item)` for each topic or consumer that still exists.
+
+    A damaged item is added to `damaged` instead of raising an error, so that the other items are still listed.
+    """
     descriptions = []
     for item in items:
         topic = item if isinstance(item, Topic) else item.topic

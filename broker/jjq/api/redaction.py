@@ -57,7 +57,7 @@ def _describe_copy(copy: dict[str, Any]) -> str:
 
 
 def describe_effects(copies: Iterable[dict[str, Any]]) -> Iterator[str]:
-    """Describes the entries for rows that the erased records had replaced or deleted."""
+    """Yields a warning for each entry that reports old rows which are current because their changes were erased."""
     for copy in copies:
         if copy["kind"] == "older_values":
             positions = ", ".join(f"{partition}:{offset}" for partition, offset in copy["positions"])

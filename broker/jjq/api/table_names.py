@@ -23,7 +23,7 @@ def prefix_of(namespace: Sequence[str]) -> str:
 
 
 def in_other_case(offsets: Callable[..., Iterable[str]], name: str) -> str | None:
-    """The only topic whose name differs from a missing one in case, as SQL's names may. `offsets` is `Store.offsets`."""
+    """Returns the topic name that matches `name` ignoring case, as in SQL, or None. `offsets` is `Store.offsets`."""
     try:
         matches = list(offsets(matching=lambda other: other.lower() == name.lower()))
     except Forbidden:  # a token may allow writes but not reads

@@ -309,7 +309,8 @@ class Topic(HidesInternals, TableSource):
 
         `merge_schema` adds columns and nested fields and widens types as the data requires, in the same transaction.
         """
-        if isinstance(data, Topic):  # a copy needs the changes, so it gets no warning
+        # Read a source topic here. Its Arrow stream would warn of a keyed topic's old rows, which a copy needs.
+        if isinstance(data, Topic):
             data.refresh()
             data = data.read().read_all()
         return append.push_table(
@@ -579,7 +580,7 @@ class Topic(HidesInternals, TableSource):
             if is_whole:
                 self.catch_up()
             else:
-                with contextlib.suppress(TopicDeleted):  # a read that has caught up once finishes despite a swap
+                with contextlib.suppress(TopicDeleted):  # a swap since the first catch-up must not fail the read
                     self.catch_up()
             # A commit may span old and new partitions, and must be read whole.
             if self.partitions != len(read_partitions):
@@ -634,7 +635,7 @@ class Topic(HidesInternals, TableSource):
 
     def records(self, slices: Sequence[Slice]) -> Iterator[Record]:
         """Reads slices as individual records."""
-        if slices and slices[0].topic_id != self.id and self.row.earlier_ids:  # planned before the handle moved
+        if slices and slices[0].topic_id != self.id and self.row.earlier_ids:  # planned before a correction
             yield from self.pinned(slices[0].topic_id).records(slices)
             return
         self.catch_up_with(slices, new_columns=False)

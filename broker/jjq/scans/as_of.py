@@ -14,10 +14,11 @@ _log = logging.getLogger("jjq.topic")
 
 
 def end_offsets_as_of(topic: TableSource, time_us: int, *, with_base: bool = False, skip: bool = False) -> list[int]:
-    """The end of each partition at a time, inclusive. With producer timestamps, the caller must also filter on those.
+    """Returns the end offset that each partition had at `time_us`, inclusive.
 
-    Raises DataLoss if records have been removed since, or logs it with `skip`. Fetch the partitions' starts first, so
-    that a concurrent removal is noticed. `with_base` is for a read that includes the rows of the topic's bases.
+    With producer timestamps, the caller must also filter the records by timestamp. Raises DataLoss if records have been
+    removed since, or logs a warning with `skip`. The caller must fetch the start offsets before this call, so that a
+    concurrent removal is noticed. Set `with_base` if the read includes the rows of base snapshots.
     """
     state = topic.past_state(time_us + 1)
     history.check_replaced(topic, [At(time_us + 1)])

@@ -47,10 +47,11 @@ def offset_ranges_by_time(
     *,
     skip: bool,
 ) -> dict[int, list[OffsetInterval]]:
-    """Returns the ordered offsets to read, for the partitions in which backdated rows change them.
+    """Returns the ordered offset ranges to read, for each partition in which backdated rows affect a read by time.
 
-    `start` and `end` are as in `Topic.read`, and `ranges` has the offsets to which they were resolved.
-    Records from the `limits` on are ignored. `skip` is the policy for data loss.
+    `start` and `end` are as in `Topic.read`, and `ranges` has the offsets to which they were resolved. Backdated rows
+    older than `end` are added, and those older than `start` are removed. Records at or after a partition's offset in
+    `limits` are ignored. With `skip`, data loss is logged instead of raised.
     """
     if not topic.row.swap.backdated:
         return {}
@@ -122,7 +123,7 @@ def count_older_rows(topic: TableSource, position: Any, offsets: Mapping[int, in
 
 
 def warn_of_untrimmed(topic: TableSource, before: Any, start_offsets: Mapping[int, int]) -> None:
-    """Warns if a trim by time, which has led to these `start_offsets`, has left older rows."""
+    """Warns if a trim to the time `before` has left older, backdated rows. `start_offsets` is the trim's result."""
     count = count_older_rows(topic, before, start_offsets)
     if count:
         _log.warning(
@@ -136,7 +137,10 @@ def warn_of_untrimmed(topic: TableSource, before: Any, start_offsets: Mapping[in
 def _find_older_rows(
     log: LogAccess, position: Any, search_ranges: Mapping[int, OffsetInterval]
 ) -> dict[int, list[OffsetInterval]]:
-    """Finds the backdated rows in the `search_ranges` offsets that are older than a position, where that is a time."""
+    """Returns the offset ranges of the backdated rows within `search_ranges` that are older than `position`.
+
+    Partitions for which `position` is not a time are left out.
+    """
     times = times_of(log.topic, position)
     candidates: dict[int, list[OffsetInterval]] = {}
     for partition, start, end in log.topic.row.swap.backdated:
@@ -156,7 +160,10 @@ def _find_older_rows(
 
 
 def _records_before(log: LogAccess, slices: Sequence[Slice], time_us: int) -> dict[int, list[OffsetInterval]]:
-    """Finds the records before a time. It reads timestamps only in the batches that have later records too."""
+    """Returns the offset ranges of the records that are older than `time_us`, by partition.
+
+    Timestamps are read only from the batches that have records on both sides of that time.
+    """
     reader = log.topic.reader
     try:
         early_slices = reader.within(slices, -MAX_INT, time_us)
@@ -193,7 +200,7 @@ def _consecutive_ranges(offsets: pa.Array) -> Iterator[OffsetInterval]:
 
 
 def _join_ranges(ranges: Iterable[OffsetInterval]) -> list[OffsetInterval]:
-    """Drops the empty ones among ordered ranges, and joins adjacent ones."""
+    """Joins adjacent ranges and drops empty ranges. The input must be in offset order."""
     joined_ranges: list[OffsetInterval] = []
     previous_end = None
     for start, end in ranges:

@@ -114,9 +114,8 @@ def open_feed(scan: Scan, first_version: int | None = None, last_version: int | 
     predicate = None if scan.where is None else parse_where(scan.where, fields)
     filter_names = [] if predicate is None else [path[0] for path in column_paths(predicate)]
     has_commits = not commit_fields.keys().isdisjoint([*requested_metadata, *filter_names])
-    if scan.end == "latest" and (
-        has_commits or first_version is not None
-    ):  # the next read may start at the next version
+    if scan.end == "latest" and (has_commits or first_version is not None):
+        # End where a version ends, because the next read may start at the next version.
         end_offsets = {bounds.partition: bounds.end for bounds in topic.offsets()}
         scan = replace(scan, end=round_up_to_version(topic, end_offsets))
     elif has_commits and last_version is None:
@@ -156,7 +155,10 @@ def open_feed(scan: Scan, first_version: int | None = None, last_version: int | 
 def read_feed(
     log: LogAccess, parts: Sequence[Part], user: pa.Schema, metadata: Sequence[str], target_bytes: int
 ) -> Iterator[pa.RecordBatch]:
-    """Reads parts of distinct partitions in `feed_schema`. Changes between a part's offset ranges may be included."""
+    """Yields the changes of `parts` with the columns of `feed_schema`. Each part must be of a different partition.
+
+    The rows of a base snapshot become inserts. Changes in the gaps between a part's offset ranges may be included.
+    """
     topic = log.topic
     schema = feed_schema(user, metadata)
     request = TableRead((), user, tuple(metadata) or ("_offset",), log.skip, target_bytes=target_bytes)
@@ -172,7 +174,8 @@ def read_feed(
         base_end = part.base_end or 0
         end = part.rows.spans[-1][1]
         if part.first == rows.start and current_base_ends.get(rows.partition, math.inf) <= end:
-            base_end = current_base_ends[rows.partition]  # no other part has rows that the newer base replaces
+            # This part covers the entire current base snapshot, so using that snapshot affects no other part.
+            base_end = current_base_ends[rows.partition]
             check_base_stays(log, part, base_end)
         if part.first < base_end:
             base_parts.append(rows._replace(end=base_end, spans=((part.first, min(base_end, end)),)))

@@ -43,7 +43,10 @@ class Divided:
         return min(piece.end - piece.start, self.counts.get(piece.start, piece.end))
 
     def only(self, pieces: Sequence[Slice]) -> Part:
-        """Returns the part that reads only these consecutive slices. The first and last may have been cut."""
+        """Returns a copy of the part that reads only `pieces`.
+
+        `pieces` are consecutive slices of this part, of which the first and last may have been shortened.
+        """
         part = self.part
         offset_ranges = offset_ranges_of(pieces)
         if part.rows.keys is not None:
@@ -74,7 +77,8 @@ def divide(topic: TableSource, parts: Sequence[Part], where: Filter | None, spli
         keys = _keys_to_look_up(topic, where)
         if keys is not None:
             return _plan_lookups(topic, parts, keys)
-    if where is not None and any(part.changes for part in parts):  # an earlier image has other values than its record
+    # A change feed also returns a key's previous values, so only key and metadata columns can prune records.
+    if where is not None and any(part.changes for part in parts):
         fixed_names = (*(topic.key or ()), *METADATA_TYPES)
         where = where._replace(
             stored_names={name: column for name, column in where.stored_names.items() if column in fixed_names}
@@ -123,9 +127,9 @@ def _placeholder_slice(topic: TableSource, rows: TablePart, start: int, end: int
 
 
 def _guiding_snapshots(topic: TableSource, parts: Sequence[Part]) -> dict[int, TableSnapshot]:
-    """The newest snapshot of each partition that has all of the part's rows below its end.
+    """Returns, by partition, the newest snapshot that has all of the part's rows up to the snapshot's end.
 
-    Its `length` is the size by which reads are planned, which may exceed that of its file.
+    Each snapshot's `length` is replaced by the size used for planning, which may exceed the size of its file.
     """
     parts_by_partition = {part.rows.partition: part for part in parts}
     snapshots = {}
@@ -140,7 +144,11 @@ def _guiding_snapshots(topic: TableSource, parts: Sequence[Part]) -> dict[int, T
 def _plan_tails(
     topic: TableSource, parts: Sequence[Part], snapshots: Mapping[int, TableSnapshot]
 ) -> dict[int, list[Slice]]:
-    """The records after each snapshot. The read reports lost ones, after it has looked for a newer base."""
+    """Returns the log slices after each part's snapshot, by partition.
+
+    A range that cannot be planned gets a placeholder. The later read checks for a newer base snapshot before it reports
+    the records as lost.
+    """
     snapshot_ends = {partition: snapshot.end for partition, snapshot in snapshots.items()}
     tails = [
         _placeholder_slice(topic, part.rows, max(part.first, snapshot_ends.get(part.rows.partition, 0)), part.rows.end)
@@ -200,6 +208,7 @@ def _keys_to_look_up(topic: TableSource, where: Filter | None) -> list[bytes] | 
 
 
 def _plan_lookups(topic: TableSource, parts: Sequence[Part], keys: Sequence[bytes]) -> list[Divided]:
+    """Turns the parts into lookups of `keys`, and drops the parts whose partitions have none of the keys."""
     lookups = {lookup.partition: lookup for lookup in planning.lookup_parts(topic, keys)}
     pairs = [(part, lookups[part.rows.partition]) for part in parts if part.rows.partition in lookups]
     # The store uses its indexes only if no part of a request has offset ranges.

@@ -17,10 +17,10 @@ from jjq.scans import latest
 def report_keyless(
     topic: TopicState, slices: Sequence[Slice], read: latest.ReadSlices, offsets: pa.Array, *, skip: bool
 ) -> None:
-    """Like `latest.report_keyless`, for records in one partition's slices.
+    """Raises InvalidArgument for the keyless records at `offsets` in one partition or, with `skip`, logs a warning.
 
-    A fully redacted record is not reported. One that has lost its key but kept values looks as if it never had a key, so
-    all such records up to the last redacted one are skipped with a warning.
+    Fully redacted records are ignored. A record of which only the key was redacted looks as if it never had a key, so
+    keyless records up to the last redacted key cause only a warning, even without `skip`.
     """
     partition = slices[0].partition
     erased_end = topic.row.config.get("redacted", {}).get("keys_end", {}).get(str(partition), 0)

@@ -60,7 +60,10 @@ def versions_after(topic: TableSource, offsets: Mapping[int, int]) -> Iterator[F
 
 
 def round_up_to_version(topic: TableSource, end_offsets: Mapping[int, int]) -> dict[int, int]:
-    """Returns where the first version with all records before `end_offsets` ends. Records one if necessary."""
+    """Returns the end offsets of the first version that includes all records before `end_offsets`.
+
+    A new version is recorded if the latest pushes have none.
+    """
     last_version = topic._log.feed_versions(ANY_VERSION, 0, record=True).previous_version
     if last_version is not None and any(end < last_version.end(p) for p, end in end_offsets.items()):
         last_version = topic._log.feed_versions(dict(end_offsets), 0).previous_version
@@ -84,9 +87,11 @@ def end_version_at(topic: TableSource, end_offsets: Mapping[int, int]) -> None:
 
 
 def with_closed_end(scan: Scan, *, is_point: bool, shows_versions: bool, by_version: bool) -> Scan:
-    """Fixes the end of a feed with commit columns, and ends a version there, so that a job can continue at the next.
+    """Returns a change feed's scan with its end resolved to fixed offsets.
 
-    If the end is inside a recorded version, it refuses a read that started at a version, and warns of any other.
+    If the end is a time or a read point (`is_point`), a version is recorded there, so that a job can continue at the
+    next version. If the result `shows_versions` and ends inside an existing version, a read that started at a version
+    (`by_version`) is refused, and any other read gets a warning.
     """
     topic = scan.topic
     now = topic._source.now_us()
@@ -104,7 +109,8 @@ def with_closed_end(scan: Scan, *, is_point: bool, shows_versions: bool, by_vers
     time = None
     if not isinstance(scan.end, Mapping):
         time = next((end.us for end in end_positions if isinstance(end, At)), None)
-    if time is not None and time > now and time > topic._source.now_us():  # resolving waits for a near time
+    # Read the clock again, because resolving a time in the near future waits until that time.
+    if time is not None and time > now and time > topic._source.now_us():
         end_offsets = round_up_to_version(topic, end_offsets)
     elif is_point or time is not None:  # other offsets need not be a state that the table has had
         end_version_at(topic, end_offsets)
@@ -124,6 +130,7 @@ def with_closed_end(scan: Scan, *, is_point: bool, shows_versions: bool, by_vers
 
 
 def _check_ends_at_version(topic: TableSource, end_offsets: Mapping[int, int], by_version: bool) -> None:
+    """Warns if `end_offsets` lie inside a version. Raises InvalidArgument instead if the read started `by_version`."""
     last_version, later_versions, _ = topic._log.feed_versions(end_offsets, 1)
     if last_version is not None and last_version.includes(end_offsets):
         return
@@ -148,7 +155,10 @@ def _no_version_error(topic: TableSource) -> InvalidArgument:
 
 
 def resolve_times(topic: TableSource, position: Any, *, end: bool) -> Any:
-    """Replaces each time in a feed's start or end by the offset up to which changes had become visible before it."""
+    """Returns a feed's start or end position with each time replaced by an offset.
+
+    The offset is the end of the changes that had become visible before that time.
+    """
     positions = parse_for(position, topic.partitions, "end" if end else "start", topic._source.now_us())
     times = {time.us for time in positions.values() if isinstance(time, At)}
     if not times:
@@ -186,7 +196,10 @@ def check_version_order(first_version: int | None, last_version: int | None) -> 
 
 
 def starting_offsets(log: LogAccess, number: int) -> dict[int, int] | str:
-    """Return where a version's changes begin. This also works for the next version, before it exists."""
+    """Returns the offsets at which the changes of version `number` begin. It may be the next, unrecorded version.
+
+    If those changes are gone and `log` skips data loss, returns "earliest" or the first remaining offsets.
+    """
     topic = log.topic
     number = check_version(number, "the starting version")
     newest_version = topic._log.feed_versions(ANY_VERSION, 0).previous_version
@@ -253,7 +266,7 @@ def _has_all_changes_since(topic: TableSource, version: FeedVersion | None) -> b
 
 
 def ending_offsets(log: LogAccess, number: int) -> dict[int, int]:
-    """Where the changes of a version end. A version that does not exist yet means the latest."""
+    """Returns the offsets at which version `number` ends. A number above the latest version selects the latest."""
     topic = log.topic
     number = check_version(number, "the ending version")
     version, later_versions, _ = topic._log.feed_versions(number, 1)
@@ -271,6 +284,7 @@ def ending_offsets(log: LogAccess, number: int) -> dict[int, int]:
 
 
 def _changes_gone_error(topic: TableSource, subject: str, reason: str, hint: Hint | None = _SKIP_HINT) -> DataLoss:
+    """Returns the error for changes that the feed no longer has. It names the first version that the feed can give."""
     start_offsets = {bounds.partition: bounds.start for bounds in topic.offsets()}
     earliest_version = None
     previous_version = None
@@ -317,12 +331,15 @@ class _StepFunction:
         self._values.append(max(value, self._values[-1]))
 
     def values_at(self, offsets: pa.Array) -> pa.Array:
+        """Returns the value at each of the `offsets`, which must be ascending and not empty."""
         numbers = latest.numbers_of(offsets)
         first_step, last_step = (bisect.bisect_right(self._offsets, numbers[index]) for index in (0, -1))
         run_ends = [
             *(bisect.bisect_left(numbers, offset) for offset in self._offsets[first_step:last_step]),
             len(numbers),
         ]
+        # Arrow forbids empty runs. Among runs with the same end only the first has rows, so insert in reverse order to
+        # let that run win.
         runs = {
             end: value
             for end, value in reversed(list(zip(run_ends, self._values[first_step - 1 : last_step], strict=True)))
@@ -367,7 +384,7 @@ class CommitColumns:
                 break
         else:
             return False
-        # The rows of a base are not the changes of their versions anyway.
+        # Dropped versions matter only for records in the log, because a base snapshot holds rows, not changes.
         if inexact_ends and any(inexact_ends.get(bounds.partition, 0) > bounds.start for bounds in topic.offsets()):
             self._log.report_loss(
                 _changes_gone_error(topic, "the commits of its oldest changes", "has dropped their versions")
@@ -387,7 +404,8 @@ class CommitColumns:
             pa.concat_arrays([empty_array, *(steps[p].values_at(run["_offset"]) for p, run in runs)])
             for steps in (self._versions, self._times)
         )
-        if self._has_broker_timestamps:  # a push is stamped when it becomes visible, and a commit's rows earlier
+        # A pushed record became visible at its own timestamp, and a staged record at its later commit time.
+        if self._has_broker_timestamps:
             times = pc.max_element_wise(times, rows["_timestamp"].cast(pa.int64()))
         for name, column in ((COMMIT_VERSION, versions), (COMMIT_TIMESTAMP, times.cast(TIMESTAMP))):
             rows = rows if name in rows.schema.names else rows.append_column(name, column)  # a topic may have its own

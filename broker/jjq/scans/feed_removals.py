@@ -56,9 +56,10 @@ def warn_of_removals(
     start_offsets: Mapping[int, int],
     last_read: PreviousRead | None = None,
 ) -> PreviousRead:
-    """Warns if records before `start_offsets` may have been changed since they were read.
+    """Warns if records that a feed's reader has already read may have been redacted, trimmed or expired since.
 
-    `offsets` are the topic's current ones. Returns the `last_read` for the next call.
+    The reader continues at `start_offsets`, and `offsets` are the topic's current offsets. Returns the value to pass as
+    `last_read` in the next call.
     """
     last_read = last_read or PreviousRead()
     redacted_at = last_redacted(topic.row)

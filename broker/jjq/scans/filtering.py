@@ -22,7 +22,10 @@ from jjq.scans.source import LogAccess, TableSource
 
 
 def read_filtered(topic: TableSource, request: TableRead, sql: str) -> Iterator[pa.RecordBatch]:
-    """`TopicLog.read_table` with a filter. Batches may be empty, so that a broker notices a cancelled read."""
+    """Reads the rows of `request` that match the SQL condition `sql`.
+
+    Empty batches are returned too, so that a broker notices a cancelled read even while no row matches.
+    """
     topic = copy.copy(topic)  # another thread may refresh the caller's handle
     stored_fields = {field.name: field for field in output_schema(topic.select(None), tuple(METADATA_TYPES))}
     fields = stored_fields | {field.name: field for field in request.user}

@@ -61,7 +61,10 @@ def is_earliest(topic: TopicState, start: Any) -> Callable[[int], bool]:
 
 
 def check_bases(topic: TopicState, snapshots: Sequence[TableSnapshot], start: Any, end: Any) -> None:
-    """Raises DataLoss if a time lies within a base. Fetch the snapshots after resolving the times."""
+    """Raises DataLoss if `start` or `end` is a time whose records a base snapshot has replaced.
+
+    The caller must fetch `snapshots` after it has resolved the times to offsets.
+    """
     _check_copied_base(topic, start, end)
     if base_snapshots := [snapshot for snapshot in snapshots if snapshot.is_base]:
         now = topic._source.now_us()
@@ -75,7 +78,7 @@ def check_bases(topic: TopicState, snapshots: Sequence[TableSnapshot], start: An
 
 
 def _check_copied_base(topic: TopicState, start: Any, end: Any) -> None:
-    """Raises DataLoss if a time lies within a base that a revert has turned into records."""
+    """Raises DataLoss if `start` or `end` is a time within a base snapshot that a revert has copied as records."""
     base_until = topic.row.swap.base_until
     if not base_until:
         return
@@ -104,7 +107,7 @@ def name_was_taken(topic: TopicState, end_us: int) -> bool:
 
 
 def check_replaced(topic: TopicState, end_positions: Iterable[object]) -> None:
-    """Raises DataLoss if a parsed end is a time at which another topic had the name."""
+    """Raises DataLoss if one of the parsed end positions is a time at which another topic had this topic's name."""
     if any(isinstance(end, At) and name_was_taken(topic, end.us) for end in end_positions):
         raise DataLoss(
             f"topic {topic.name!r} was replaced at {format_iso(topic.row.swap.last_replaced_at)}, and another topic had its name "
@@ -148,7 +151,7 @@ def warn_of_late_changes(topic: TopicState, reason: str) -> None:
 
 
 def warn_of_inexact_feed(topic: TopicState, start: Any) -> None:
-    """Warns of positions at which consecutive reads of a feed can miss changes."""
+    """Warns if a change feed from `start` may miss changes, because the topic was replaced or got its name later."""
     start_positions = parse_for(start, topic.partitions, "start", topic._source.now_us()).values()
     replaced_at = topic.row.swap.last_replaced_at
     named_at = topic.row.named_at
@@ -159,7 +162,8 @@ def warn_of_inexact_feed(topic: TopicState, start: Any) -> None:
             format_iso(replaced_at),
             _EVERY_CHANGE_ADVICE,
         )
-    # A deleted topic leaves no lasting trace. A time before a replacement is a loss, which `check_feed_start` reports.
+    # Another topic may have had this name before `named_at`; a deleted topic leaves no trace to check. Times before a
+    # replacement are excluded, because `check_feed_start` reports them as data loss.
     if any(
         isinstance(position, At) and position.us < named_at and not (replaced_at and position.us <= replaced_at)
         for position in start_positions
@@ -191,9 +195,9 @@ def warn_of_reused_version(topic: TopicState, number: int) -> None:
 
 
 def is_first_load(topic: TableSource, since: int | None = None) -> bool:
-    """Whether the topic has only replaced ones that never had a row, so that its feed has all of the table's changes.
+    """Returns whether the topic replaced only topics that never had a row, so its feed has all of the table's changes.
 
-    The table must have had its name at the time `since`.
+    If the time `since` is given, the table must not have been created or renamed after that time.
     """
     replaced_at = topic.row.swap.last_replaced_at
     if not replaced_at or last_emptied(topic.row) or not topic._log.has_feed_versions():
@@ -207,6 +211,7 @@ def is_first_load(topic: TableSource, since: int | None = None) -> bool:
     is_complete = len(versions) == own_versions[0].number + 1 and all(
         version.operation != UNKNOWN for version in versions
     )
+    # The list is newest first, so `versions[1:]` belong to the replaced topics. All their end offsets must be 0.
     return is_complete and not any(end for version in versions[1:] for end, _ in version.places)
 
 
@@ -247,10 +252,11 @@ def check_history(
     end: Any,
     resolve_start: Callable[[], Mapping[int, int]],
 ) -> None:
-    """Raises DataLoss if a read would miss keys whose records have expired.
+    """Raises DataLoss if a read by key would miss keys whose records have expired.
 
-    That is so if it starts at the earliest record, or at a time that `resolve_start` maps to that record's offset. After
-    `Topic.empty`, the table starts anew. `topic` must have been refreshed.
+    A partition is checked if the read starts at "earliest", or at a time that `resolve_start` maps to the first
+    retained offset. Records that `Topic.empty` removed are no loss, unless the read ends before the emptying. `topic`
+    must have been refreshed.
     """
     start_offsets = functools.cache(resolve_start)
     now = topic._source.now_us()
@@ -269,9 +275,10 @@ def check_history(
             continue
         table_start = dict(enumerate(emptying["offsets"])).get(bounds.partition, 0)
         end_position = end_positions.get(bounds.partition)
-        if (isinstance(end_position, At) and end_position.us < emptying["at"]) or (
+        ends_before_emptying = (isinstance(end_position, At) and end_position.us < emptying["at"]) or (
             isinstance(end_position, int) and end_position < table_start
-        ):
+        )
+        if ends_before_emptying:
             table_start = 0
         if table_start < bounds.start and end_position != 0:
             raise missing_keys_error(topic, bounds.partition, table_start, bounds.start)
@@ -286,7 +293,10 @@ def _reverted_topic_emptied_at(row: TopicRow) -> int:
 def missing_keys_error(
     topic: TopicState, partition: int, first_offset: int, intact_from: int, *, exact: bool = True
 ) -> DataLoss:
-    """The error for a table that lacks the records from `first_offset` on or, unless `exact`, some of them."""
+    """Returns the error for a partition that has lost the records from `first_offset` up to `intact_from`.
+
+    Pass `exact=False` if only some of those records may be lost; the message then gives no count.
+    """
     return DataLoss(
         f"partition {partition} of topic {topic.name!r} has lost "
         f"{counted(intact_from - first_offset, 'record') if exact else 'records'} before offset {intact_from}, so keys may be missing",

@@ -50,10 +50,10 @@ def table_columns(topic: TopicState, columns: Sequence[str] | None = None) -> pa
 
 
 def end_times(topic: TopicState, end: Any) -> dict[int, int]:
-    """The times in `end` by partition, if the topic has producer timestamps.
+    """Returns the times in `end` by partition, or nothing unless the topic has producer timestamps.
 
-    These are in any order, so records from before a time can follow the first record after it. Such a partition is read
-    to its end, through `read_before`.
+    Producer timestamps are unordered, so a time does not map to one offset. The caller must read these partitions to
+    their ends and filter the records with `read_before`.
     """
     if topic.config.timestamps != "producer":
         return {}
@@ -97,10 +97,10 @@ def warn_of_ordinary_marker(topic: TopicState) -> None:
 
 
 def check_placement(topic: TopicState, slices: Sequence[Slice], read: ReadSlices) -> None:
-    """Raises KeyMoved if a key has records in two partitions, whose order is unknown. A declared key never has.
+    """Raises KeyMoved if a key has records in two partitions, because its latest record is then unknown.
 
-    `slices` has the planned range of every partition. Of two such partitions, at least one is not where the key hashes
-    to, so only those keys are searched for.
+    This cannot happen with a declared key. `slices` has the planned range of every partition. The first pass collects
+    the stray keys, which are outside the partition that they hash to. The second looks for them in other partitions.
     """
     if topic.key or len({log_slice.partition for log_slice in slices}) < 2:
         return
@@ -154,7 +154,10 @@ def report_keyless(topic: TopicState, partition: int, offsets: pa.Array, *, skip
 def by_partition(
     slices: Sequence[Slice], read: ReadSlices, columns: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[tuple[list[Slice], ReadSlices]]:
-    """Yields each partition's slices, with a function that reads their `columns`, `metadata` and `_offset`."""
+    """Yields each partition's slices, with a function that reads their `columns`, `metadata` and `_offset`.
+
+    Small partitions are fetched together to save requests, and their functions read from memory.
+    """
     groups: list[list[list[Slice]]] = []
     free_bytes = 0
     for _, slice_run in itertools.groupby(slices, lambda log_slice: log_slice.partition):
@@ -233,9 +236,10 @@ def changes_in(
     keyless_offsets: list[pa.Array],
     column: pa.Field | None = None,
 ) -> Iterator[Changes]:
-    """The changes of the slices in order. The keys are record keys, or an `integer_key` column.
+    """Yields the keys, offsets and any sequence values of the slices' records, a batch at a time.
 
-    The offsets of records without a key are added to `keyless_offsets`.
+    The keys come from the integer `column` if it is given, and otherwise from `_key`. Records without a key are left
+    out, and their offsets are appended to `keyless_offsets`.
     """
     user_schema = pa.schema(filter(None, (sequence_field(topic), column)))
     for batch in read(slices, user_schema, ("_key", "_offset") if column is None else ("_offset",)) if slices else ():
@@ -252,9 +256,9 @@ def size_of(changes: Changes) -> int:
 
 
 def find_winners(changes: Iterator[Changes], max_bytes: float = math.inf) -> Changes:
-    """The winning change of each key, in no particular order.
+    """Returns the winning change of each key, in no particular order.
 
-    A result that is larger than `max_bytes` may cover only the first changes. The others remain in the iterator.
+    It may stop early once the result exceeds `max_bytes`. The unread changes then remain in the iterator.
     """
     pending_changes: list[Changes] = []
     free_bytes: float = _MIN_PENDING_BYTES
@@ -264,9 +268,9 @@ def find_winners(changes: Iterator[Changes], max_bytes: float = math.inf) -> Cha
             pending_changes = [deduplicate_changes(pending_changes)]
             if (size := size_of(pending_changes[0])) > max_bytes:
                 return pending_changes[0]
-            free_bytes = max(
-                _MIN_PENDING_BYTES, min(_GROWTH_FACTOR * size, max(max_bytes - size, 2 * _MIN_PENDING_BYTES))
-            )
+            headroom_bytes = max(max_bytes - size, 2 * _MIN_PENDING_BYTES)
+            growth_bytes = min(_GROWTH_FACTOR * size, headroom_bytes)
+            free_bytes = max(_MIN_PENDING_BYTES, growth_bytes)
     return (
         deduplicate_changes(pending_changes)
         if pending_changes
@@ -275,6 +279,7 @@ def find_winners(changes: Iterator[Changes], max_bytes: float = math.inf) -> Cha
 
 
 def deduplicate_changes(changes: Sequence[Changes]) -> Changes:
+    """Returns one change for each key: the change with the highest sequence value, or else the last change."""
     columns = [pa.concat_arrays(chunks) for chunks in zip(*changes, strict=True)]
     keys, _, *sequence = columns
     slots = None
@@ -316,13 +321,15 @@ def rows_at(offsets: pa.Array, batches: Iterable[pa.RecordBatch]) -> Iterator[pa
         start = batch_offsets[0].as_py()
         end = batch_offsets[-1].as_py() + 1
         start_index, end_index = _index_range(numbers, start, end)
-        if end_index - start_index == end - start == len(batch_offsets):
+        all_rows_are_wanted = end_index - start_index == end - start == len(batch_offsets)
+        if all_rows_are_wanted:
             yield batch
         elif start_index < end_index:
             wanted_offsets = offsets[start_index:end_index]
+            batch_has_no_gaps = end - start == len(batch_offsets)
             yield (
                 batch.take(pc.subtract(wanted_offsets, batch_offsets[0]))
-                if end - start == len(batch_offsets)
+                if batch_has_no_gaps
                 else batch.filter(pc.is_in(batch_offsets, wanted_offsets))
             )
 

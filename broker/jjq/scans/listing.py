@@ -13,7 +13,10 @@ _log = logging.getLogger("jjq.topic")
 
 
 def list_versions(topic: TableSource, count: int | None, *, record: bool) -> tuple[list[Version], int]:
-    """The last versions, and how many of the records that existed before the call are in none of them."""
+    """Returns the newest `count` versions, and the number of records from before this call that no version includes.
+
+    With `record`, the store may first record a version for such records.
+    """
     count = None if count is None else check_int(count, "limit", 1)
     topic_id, end_offsets = _current_end_offsets(topic)
     versions = topic._log.versions(count, None if record else ANY_VERSION)
@@ -27,6 +30,7 @@ def list_versions(topic: TableSource, count: int | None, *, record: bool) -> tup
 
 
 def _current_end_offsets(topic: TableSource) -> tuple[str, list[int]]:
+    """Returns the ID of the table's current topic and its end offsets. The list is empty if a segment is damaged."""
     try:
         try:
             topic.refresh()

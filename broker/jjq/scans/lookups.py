@@ -57,7 +57,11 @@ def current_rows(
     *,
     skip: bool,
 ) -> CurrentRows:
-    """Looks up distinct record keys."""
+    """Returns the current rows of distinct record keys.
+
+    It first tries a single round trip, and repeats that if the topic's definition has changed. It falls back to a
+    lookup by partition or, if the topic or store does not support that, to a scan.
+    """
     if isinstance(columns, Iterator):  # each attempt reads the names again
         columns = list(columns)
     while True:

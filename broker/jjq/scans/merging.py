@@ -57,13 +57,18 @@ class _TailWinners:
         )
 
     def drop_replaced(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        """The snapshot's rows that the tail does not replace."""
+        """Yields the snapshot's rows that the tail does not replace.
+
+        With `sequence_by`, a snapshot row can beat a change in the tail. The offsets of the beaten changes are recorded
+        for `winning_offsets`.
+        """
         if not len(self):
             yield from batches
             return
-        for rows in group_into_tables(
-            batches, max(_CHUNK_BYTES, min(_CHUNK_TAILS * self._changes[0].nbytes, _MAX_CHUNK_BYTES))
-        ):
+        tail_key_bytes = self._changes[0].nbytes
+        chunk_bytes = max(_CHUNK_BYTES, min(_CHUNK_TAILS * tail_key_bytes, _MAX_CHUNK_BYTES))
+        for rows in group_into_tables(batches, chunk_bytes):
+            # A snapshot stores a delete under the digest of its key, so the tail's keys must match in that form too.
             has_deletes = self._sequence_by is not None and pc.any(rows[DELETED]).as_py()
             keys, offsets, *sequence = self._changes_with_digests if has_deletes else self._changes
             rival_indexes = pc.index_in(rows[self._key].cast(keys.type), keys)
@@ -83,7 +88,10 @@ class _TailWinners:
 
 
 def integer_key(topic: TopicState) -> pa.Field | None:
-    """Like `latest.integer_key`, but None with `sequence_by`, where a snapshot's deletes have no key columns."""
+    """Returns the declared key's field if the merge can compare keys as integers, or else None.
+
+    It cannot with `sequence_by`, because the deletes in such a snapshot have no key columns.
+    """
     return None if topic.config.sequence_by else latest.integer_key(topic)
 
 
@@ -112,10 +120,12 @@ def merge_snapshot_and_tail(
     for_snapshot: bool = False,
     on_keyless: Callable[[pa.Array], None] | None = None,
 ) -> Iterator[pa.RecordBatch]:
-    """Yields the winning records within `offset_ranges`, including deletes and records without a key.
+    """Yields each key's winning record within `offset_ranges`, including deletes, and the records without a key.
 
-    `user_schema` and `metadata` must be those of `working_columns`; without a file, `_offset` is enough. `on_keyless`
-    gets the offsets of the records without a key, which are then left out.
+    `file` is the snapshot, and `tail` is the log after it. `user_schema` and `metadata` must come from
+    `working_columns`; without a snapshot, `_offset` is enough. If `on_keyless` is given, it gets the offsets of the
+    tail's keyless records, which are then left out. `for_snapshot` erases the tail's deletes, for writing the next
+    snapshot.
     """
     if not offset_ranges:
         return
@@ -141,6 +151,7 @@ def merge_snapshot_and_tail(
     max_bytes = latest.MAX_WINNER_BYTES * (1 if key_field is None else 2)  # Arrow compares integers in less memory
     unread_changes = latest.changes_in(topic, tail, read, keyless_chunks, key_field)
     if latest.size_of(tail_winners := latest.find_winners(unread_changes, max_bytes)) > max_bytes and tail:
+        # The tail's keys exceed the memory limit, so find the winners on disk.
         survivors = SortedNumbers(tail[0].start if file is None else file.snapshot.start, tail[-1].end, pa.int64())
         unread_changes = itertools.chain(iter([tail_winners]), unread_changes)
         del tail_winners
@@ -168,6 +179,7 @@ def merge_snapshot_and_tail(
     if file is not None:
         yield from changes.drop_replaced(file.rows(offset_ranges, user_schema, metadata))
         if rival_ranges != offset_ranges:
+            # This pass only records which of the tail's changes lose to a snapshot row.
             for _ in changes.drop_replaced(file.rows(rival_ranges, *working_columns(topic, pa.schema([]), ()))):
                 pass
     if len(offsets := pa.concat_arrays([changes.winning_offsets(), *keyless_offsets])):
@@ -190,7 +202,10 @@ def _snapshot_then_tail(
     tail: Iterator[latest.Changes],
     survivors: SortedNumbers,
 ) -> Iterator[latest.Changes]:
-    """A snapshot's rows as changes, and then the tail's. Rows without a key are added to `survivors` instead."""
+    """Yields a snapshot's rows in the form of changes, and then the tail's changes.
+
+    Snapshot rows without a key cannot be replaced, so their offsets go directly to `survivors`.
+    """
     if (sequence_by := topic.config.sequence_by) is None:
         column = integer_key(topic)
         user_schema, metadata = ([], ("_key", "_offset")) if column is None else ([column], ("_offset",))
@@ -229,7 +244,8 @@ def working_columns(
 def _erase_deletes(topic: TopicState, rows: pa.RecordBatch) -> pa.RecordBatch:
     """Drops the deletes from a batch for a snapshot.
 
-    With `sequence_by`, a late change must still lose to a delete, so each keeps its order and a hash of its key.
+    With `sequence_by`, a late change must still lose to a delete, so the deletes stay. They keep only their offset,
+    timestamp, deletion flag, sequence value and a digest of the key.
     """
     if topic.config.sequence_by is None:
         return latest.without_deletes(topic, rows)

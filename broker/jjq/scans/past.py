@@ -81,7 +81,10 @@ class PastTable(Generic[TopicHandle]):
         return {**start, **offsets} if isinstance(start, Mapping) else offsets or start
 
     def require(self, action: str) -> PastTable[TopicHandle]:
-        """Raises DataLoss if there is a gap. `action` continues "the topic cannot be"."""
+        """Returns this table, or raises DataLoss if it has a gap.
+
+        `action` completes the error message "topic ... cannot be", as in "read as of version 3".
+        """
         if self.gap is None:
             return self
         name = self.topic.name
@@ -104,11 +107,12 @@ class PastTable(Generic[TopicHandle]):
 def locate(
     topic: TopicHandle, when: At | ReadPoint | Mapping[Any, int] | int, gaps: Collection[Gap] = INCOMPLETE
 ) -> PastTable[TopicHandle]:
-    """Finds an earlier state of a refreshed topic's table. An integer is a version, and a time is inclusive.
+    """Finds the topic and end offsets of an earlier state of a table. `topic` must have been refreshed.
 
-    The result may have a replaced topic, unless `gaps` has `Gap.REPLACED`. For a read point or a time, it looks only
-    for the given gaps, and has offsets only if they are needed for that. Raises InvalidArgument for a state that never
-    existed.
+    `when` is an inclusive time, a read point, end offsets by partition, or a version number. The result may refer to a
+    replaced topic, unless `gaps` includes `Gap.REPLACED`. For a read point or a time, only the kinds of gap in `gaps`
+    are checked, and the result has offsets only if those checks need them. Raises InvalidArgument for a state that
+    never existed.
     """
     if isinstance(when, At):
         return _locate_time(topic, when.us, gaps)
@@ -127,10 +131,11 @@ def version_of(topic: TopicHandle, version: object) -> PastTable[TopicHandle]:
 def topic_to_read_at(
     topic: TopicHandle, time_us: int, *, skip: bool = False, may_be_newer: bool = False
 ) -> TopicHandle:
-    """The topic that had a table's rows at a time. Raises DataLoss.
+    """Returns the topic that had the table's rows at a time. Raises DataLoss if that state cannot be read.
 
-    With producer timestamps, a time selects among the current records. With `skip`, a time before the topic's creation
-    or between a backup and its restore only logs a warning. `may_be_newer` accepts the former silently.
+    With producer timestamps, the result is `topic` itself, because a time selects among its current records. With
+    `skip`, a time before the topic's creation, or between a backup and its restore, only logs a warning. With
+    `may_be_newer`, a time before the topic's creation is accepted silently.
     """
     if topic.config.timestamps == "producer":
         return topic
@@ -146,7 +151,10 @@ def topic_to_read_at(
 
 
 def _loss_before_creation(topic: TableSource, time_us: int) -> DataLoss | None:
-    """Returns the error for a time before a topic existed. An earlier topic with its name may have had rows then."""
+    """Returns an error if the topic did not exist at `time_us`, or else None.
+
+    An empty result could be wrong, because an earlier topic with the same name may have had rows then.
+    """
     swap = topic.row.swap
     created_at = min([topic.row.created_at, *(start for start, _ in swap.current_during)])
     if time_us >= created_at:
@@ -172,6 +180,7 @@ def resolve_scan(scan: Scan) -> Scan:
 
 
 def _resolve_topic_and_end(scan: Scan) -> Scan:
+    """Returns the scan with the topic and end that its version or end time selects. Other scans are unchanged."""
     topic = scan.topic
     if scan.version is not None:
         if scan.end != "latest" or scan.skip:
@@ -202,9 +211,11 @@ def find_gap(
     check_lineage: CheckLineage,
     gaps: Collection[Gap] = INCOMPLETE,
 ) -> tuple[list[PartitionOffsets], Gap | None, int]:
-    """Compares an earlier state with a topic's offsets. `removed` was the sum of its first offsets, if that is known.
+    """Checks whether a topic still has all records of an earlier state.
 
-    Returns the offsets of that state, and the first gap with its partition.
+    `end_positions` has that state's end offset and lineage for each partition. `removed` is the sum of its start
+    offsets, if known. Returns the state's offsets, the first gap found that is among `gaps` (or None), and the
+    partition of that gap.
     """
     offsets = []
     gap_partitions = dict[Gap, int]()
@@ -245,6 +256,7 @@ def _locate_end_offsets(
 
 
 def _locate_point(topic: TopicHandle, point: ReadPoint, gaps: Collection[Gap]) -> PastTable[TopicHandle]:
+    """Finds the table's state at a read point, which may be of a replaced topic. Only `gaps` are checked."""
     if Gap.REPLACED not in gaps:
         point = point_in_copy(topic.row, point, needs_all_records=not topic.key)
     if point.topic_id != topic.id:
@@ -276,7 +288,10 @@ def _locate_version(topic: TopicHandle, number: int) -> PastTable[TopicHandle]:
 
 
 def _locate_readable_version(topic: TopicHandle, version: Version) -> PastTable[TopicHandle]:
-    """Finds a version in its own topic, or in a copy that a revert has made. It prefers the current topic."""
+    """Finds a version in the topic that recorded it, or in a revert's copy of that topic.
+
+    The current topic is tried first, then the version's own topic, then the replaced topics.
+    """
     with contextlib.suppress(TopicDeleted):
         if end_positions := version_in_copy(topic.row, version):
             return _locate_positions(topic, end_positions, None, INCOMPLETE)
@@ -294,7 +309,8 @@ def _locate_time(topic: TopicHandle, time_us: int, gaps: Collection[Gap]) -> Pas
         return PastTable(topic, gap=Gap.NOT_RETAINED)
     if Gap.NOT_CREATED in gaps and source is not topic:
         swap = source.row.swap
-        if swap.current_during and not swap.was_current(time_us):  # an overwrite from an empty result would erase it
+        # Report a gap instead of an empty result, because an overwrite from that result would erase the table.
+        if swap.current_during and not swap.was_current(time_us):
             return PastTable(topic, gap=Gap.NOT_CREATED)
     if Gap.ROLLED_BACK in gaps:
         rollback_loss = rollbacks.loss_at(source.row, topic.name, time_us, source._log.failovers())
@@ -333,9 +349,10 @@ def replaced_ids(topic: TableSource) -> list[str]:
 
 
 def _locate_user_offsets(topic: TopicHandle, position: Mapping[Any, int]) -> PastTable[TopicHandle]:
-    """Finds the state at end offsets that a user gave.
+    """Finds the table's state at end offsets that a user gave.
 
-    Offsets whose earlier records are all gone count as a gap, since they may predate that removal.
+    If no record before those offsets remains, the result is a gap and not an empty table, because the user may have
+    saved the offsets before the records were removed.
     """
     explicit_ends = {
         int(partition): offset for partition, offset in position.items() if offset >= 0 and str(partition).isdigit()
@@ -348,17 +365,18 @@ def _locate_user_offsets(topic: TopicHandle, position: Mapping[Any, int]) -> Pas
         history.emptied_at(topic.row, bounds.partition) if has_bases(topic.row.config) else bounds.start
         for bounds in offsets
     ]
-    if any(explicit_ends.values()) and all(
+    earlier_records_are_gone = any(explicit_ends.values()) and all(
         offset <= start_offsets[partition] for partition, offset in explicit_ends.items()
-    ):
+    )
+    if earlier_records_are_gone:
         return PastTable(topic, gap=Gap.TRIMMED)
     return _locate_end_offsets(topic, offsets, end_offsets | explicit_ends, INCOMPLETE)
 
 
 def _check_offsets_are_own(topic: TableSource, end_offsets: Mapping[int, int]) -> None:
-    """Refuses offsets at which only a replaced topic is known to have ended.
+    """Raises InvalidArgument if `end_offsets` match a version of a replaced topic, but none of the current topic.
 
-    Any others get a warning, because offsets do not name their topic.
+    Otherwise it logs a warning, because plain offsets do not show which topic they came from.
     """
     matches = [
         version

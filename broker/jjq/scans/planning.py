@@ -41,9 +41,11 @@ Result = TypeVar("Result")
 
 
 def plan(scan: Scan, log: LogAccess, *, use_caches: bool = True) -> list[Part]:
-    """The parts of the chosen partitions, in their order. The topic must have been refreshed. Raises DataLoss and KeyMoved.
+    """Returns one part for each of the scan's partitions, in their order. Raises DataLoss and KeyMoved.
 
-    Without `use_caches`, the store merges only a table that may have a base. It reads every part that has `where`.
+    The topic must have been refreshed. A part either lists its log slices or leaves the read to the store. A scan with
+    `where` is always left to the store. So is a read by key that can use snapshots, but without `use_caches` only if
+    the table may have a base snapshot.
     """
     topic = scan.topic
     partitions = range(topic.partitions) if scan.partitions is None else topic.check_partitions(scan.partitions)
@@ -85,7 +87,7 @@ def plan(scan: Scan, log: LogAccess, *, use_caches: bool = True) -> list[Part]:
 def _resolve_ranges(
     scan: Scan, log: LogAccess, partitions: Sequence[int]
 ) -> tuple[dict[int, TablePart], dict[int, TableSnapshot]]:
-    """Resolves the positions, and checks that the history reaches them. Also returns the bases that the scan includes."""
+    """Returns the scan's offset range and base snapshot for each partition, and checks that the history covers them."""
     topic = scan.topic
     partition_set = set(partitions)
     # An undeclared key may also be in a partition that was not chosen.
@@ -101,12 +103,15 @@ def _resolve_ranges(
     scan_start = scan.start
     scan_end = scan.end
     if scan.changes:
-        with contextlib.suppress(*[DamagedSegment] * scan.skip):  # then the timestamps of the intact records decide
+        # With `skip`, damage leaves the times unresolved, and the timestamps of the intact records decide below.
+        ignored_errors = [DamagedSegment] * scan.skip
+        with contextlib.suppress(*ignored_errors):
             scan_end = feed_commits.resolve_times(topic, scan_end, end=True)
             scan_start = feed_commits.resolve_times(topic, scan_start, end=False)
     resolved_starts = resolve(scan_start, partitions=partitions_with_start) if partitions_with_start else {}
     resolved_ends = resolve(scan_end, end=True, partitions=partitions_with_end) if partitions_with_end else {}
-    try:  # after resolving, so that expiry in between is noticed
+    # Fetch the offsets after resolving the positions, so that records that expire in between are noticed.
+    try:
         offsets = topic.offsets()
         lineages = {bounds.partition: bounds.lineage for bounds in offsets}
     except DamagedSegment:  # without `skip`, resolving raises this again if the partition is needed
@@ -114,7 +119,8 @@ def _resolve_ranges(
         latest_offsets = resolve("latest", end=True, partitions=needed_partitions)
         offsets = [PartitionOffsets(p, earliest_offsets[p], latest_offsets[p], 0) for p in needed_partitions]
         lineages = {}
-    topic.refresh()  # its columns now hold every record before the ends
+    # Refresh last, so that the schema has the columns of every record before the end offsets.
+    topic.refresh()
     base_snapshots = (
         topic._base_snapshots() if (scan.current or scan.with_base) and any(bounds.start for bounds in offsets) else {}
     )
@@ -199,7 +205,11 @@ def _warn_of_feed_start(scan: Scan, offsets: Sequence[PartitionOffsets], start_o
 
 
 def _check_feed(scan: Scan, tables: Sequence[PartitionOffsets]) -> None:
-    """Raises DataLoss if earlier values have expired, or rows were removed without deletes since a time in the scan."""
+    """Raises DataLoss if a change feed would be incomplete. `tables` has the table's offsets in each partition.
+
+    A feed is incomplete if the previous values of keys have expired, or if rows were removed without delete records
+    after the scan's start or end time.
+    """
     history.check_feed_start(scan.topic, scan.start, [bounds.partition for bounds in tables])
     topic = scan.topic
     now = scan.topic._source.now_us()
@@ -217,7 +227,8 @@ def _check_feed(scan: Scan, tables: Sequence[PartitionOffsets]) -> None:
         bounds.partition: offset for bounds in tables if (offset := history.emptied_at(topic.row, bounds.partition))
     }
     # The caller may have saved these offsets before or after the emptying.
-    if emptied_offsets and emptied_offsets.items() <= start_positions.items() and not scan.from_point:
+    starts_at_emptying = emptied_offsets and emptied_offsets.items() <= start_positions.items()
+    if starts_at_emptying and not scan.from_point:
         _log.warning("topic %r was emptied where this change feed starts; the removed rows have no deletes", topic.name)
 
 
@@ -245,11 +256,13 @@ def _base_end(topic: TableSource, rows: TablePart, base_snapshots: Mapping[int, 
 
 
 def omitted_base_rows(topic: TableSource, start: Any, partitions: Iterable[int] | None = None) -> int:
-    """Counts the rows of the base that a plain read omits, if it starts at the beginning or at a time in the base."""
+    """Counts the rows of base snapshots that a read of the log from `start` leaves out.
+
+    A partition counts only if the read starts at "earliest" or at a time that its base snapshot covers.
+    """
     start_positions = [start.get(p) for p in range(topic.partitions)] if isinstance(start, Mapping) else [start]
-    if all(
-        isinstance(position, int) or str(position) == "latest" for position in start_positions
-    ) or not topic._log.reads_tables(skip=False):
+    starts_in_log = all(isinstance(position, int) or str(position) == "latest" for position in start_positions)
+    if starts_in_log or not topic._log.reads_tables(skip=False):
         return 0
     # The handle's settings are not consulted, because they may be from before the topic got a history.
     if not (bases := {snapshot.partition: snapshot for snapshot in topic._log.snapshots() if snapshot.is_base}):
@@ -275,7 +288,7 @@ def warn_of_omitted_base(topic: TableSource, start: Any, partitions: Iterable[in
 
 
 def refuse_omitted_base(topic: TableSource, start: Any, partitions: Iterable[int] | None) -> None:
-    """Like `warn_of_omitted_base`, but raises DataLoss, because a version must be read completely."""
+    """Raises DataLoss if a read of a version's records would leave out the rows of a base snapshot."""
     if rows := omitted_base_rows(topic, start, partitions):
         raise DataLoss(
             f"this version of topic {topic.name!r} includes {counted(rows, 'row')} from before its history, so read it "
@@ -289,7 +302,7 @@ def refuse_omitted_base(topic: TableSource, start: Any, partitions: Iterable[int
 
 
 def stream_starts(log: LogAccess, start: Any, partitions: Iterable[int]) -> dict[int, int]:
-    """The first offset of the table, in the partitions where a stream begins with the rows of a base."""
+    """Returns the base snapshot's start offset for each partition that has one and is streamed from "earliest"."""
     bases_by_partition = log.topic._base_snapshots()
     is_earliest = history.is_earliest(log.topic, start)
     base_snapshots = [bases_by_partition[p] for p in partitions if p in bases_by_partition]
@@ -301,9 +314,10 @@ def stream_starts(log: LogAccess, start: Any, partitions: Iterable[int]) -> dict
 
 
 def plan_first_batch(log: LogAccess, ranges: Sequence[TablePart], *, current: bool) -> list[Part]:
-    """The parts for those ranges of a stream's micro-batch that include a base, or may by the time they are read.
+    """Plans the ranges of a stream's micro-batch that cover a base snapshot, or may cover one when they are read.
 
-    A stream that is further on would miss the deletes in a base, so planning its log reports the loss.
+    Other ranges are left out. A stream that has already read rows cannot use a base snapshot, which lacks the deletes
+    of those rows; planning that stream's log reports the loss.
     """
     topic = log.topic
     base_snapshots = log.topic._base_snapshots()
@@ -315,7 +329,11 @@ def plan_first_batch(log: LogAccess, ranges: Sequence[TablePart], *, current: bo
 
 
 def _with_first_deletes(log: LogAccess, parts: list[Part]) -> list[Part]:
-    """Sets `deletes_from`, which tells a task how far a base may move while it reads."""
+    """Returns the parts with `deletes_from` set to an offset below which their logs have no deletes.
+
+    A task can safely switch to a newer base snapshot that ends at or before that offset. Only the oldest slices are
+    searched, within a budget of bytes.
+    """
     topic = log.topic
     marker = latest.with_delete_marker(log.topic, pa.schema([]))
     if not marker.names:
@@ -338,16 +356,16 @@ def _with_first_deletes(log: LogAccess, parts: list[Part]) -> list[Part]:
         for batch in log.strict().read(slices_to_check, marker, ("_partition", "_offset")):
             deletes = batch.filter(is_delete.predicate.mask(batch))
             for p in deletes["_partition"].unique().to_pylist():
-                first_deletes[p] = min(
-                    first_deletes[p], deletes["_offset"][pc.index(deletes["_partition"], p).as_py()].as_py()
-                )
-    except (DamagedSegment, DataLoss):  # the tasks apply the policy
+                first_row = pc.index(deletes["_partition"], p).as_py()
+                first_delete_offset = deletes["_offset"][first_row].as_py()
+                first_deletes[p] = min(first_deletes[p], first_delete_offset)
+    except (DamagedSegment, DataLoss):  # the tasks report or skip the loss when they read
         return parts
     return [replace(part, deletes_from=first_deletes.get(part.rows.partition, 0)) for part in parts]
 
 
 def retry_for_new_bases(topic: TableSource, call: Callable[[], Result]) -> Result:
-    """Repeats a call that lost records to a base that was added meanwhile."""
+    """Runs `call`, and repeats it after DataLoss if a new base snapshot may have replaced the missing records."""
     previous_bases: dict[int, TableSnapshot] = {}
     while True:
         try:
@@ -381,7 +399,7 @@ def lookup_parts(topic: TopicState, keys: Iterable[bytes]) -> list[TablePart]:
 def check_parts(
     topic: TopicState, parts: Sequence[TablePart], read: Callable[[TableRead], Iterator[pa.RecordBatch]], skip: bool
 ) -> None:
-    """`latest.check_placement` for the parts of all partitions."""
+    """Raises KeyMoved if an undeclared key has records in two partitions. `parts` must cover all partitions."""
     if topic.key:
         return
     parts_by_partition: Mapping[int, TablePart] = {part.partition: part for part in parts}

@@ -23,7 +23,10 @@ from jjq.scans.source import LogAccess, TableSource
 
 
 def open_scan(requested_scan: Scan) -> tuple[list[Part], pa.RecordBatchReader]:
-    """Plans a scan, and returns its parts and their rows. Those of an earlier table may be from a replaced topic."""
+    """Plans a scan, and returns its parts and a reader of their rows.
+
+    A scan of an earlier time or version may read a topic that has since been replaced.
+    """
     if requested_scan.version is None:
         requested_scan.topic.refresh()
     scan = past.resolve_scan(requested_scan)
@@ -59,9 +62,9 @@ def read_parts(
     target_bytes: int,
     where: str | None = None,
 ) -> Iterator[pa.RecordBatch]:
-    """The rows of parts of distinct partitions, in their order.
+    """Returns the rows of `parts`, in the order of the parts. Each part must be of a different partition.
 
-    Unless one `needs_store`, only the topic's definition is used.
+    Unless a part has `needs_store` set, only the definition of `log.topic` is used, and not its store.
     """
     reads = []
     part_runs = itertools.groupby(parts, lambda part: (part.current, part.log is None, part.deletes))
@@ -115,9 +118,10 @@ def _read_records(log: LogAccess, parts: Sequence[Part], request: TableRead) -> 
             return
         except (DataLoss, DamagedSegment):
             previous_ends, current_ends, has_failed = current_ends, base_snapshot_end_offsets(log.topic, parts), True
-            if current_ends == previous_ends and all(
+            bases_are_unchanged = current_ends == previous_ends and all(
                 unread_parts[p].base_end == end for p, end in current_ends.items()
-            ):
+            )
+            if bases_are_unchanged:
                 if access is log or not log.skip:
                     raise
                 access = log  # no base has the missing records, so they may be skipped
@@ -153,15 +157,17 @@ def _history_expired_error(
 
 
 def _switch_to_base(log: LogAccess, part: Part, end: int, *, is_forced: bool) -> Part:
-    """Takes the base that ends at `end` in place of the records that it has replaced.
+    """Returns `part` changed to read the base snapshot that ends at `end`, instead of the records that it replaced.
 
-    The base lacks the deletes among those records, and a row that was already returned may need one. In that case,
-    the read stays on the records for as long as their files remain.
+    The snapshot lacks the deletes among those records. If such a delete may apply to a row that was already returned,
+    the part stays unchanged. With `is_forced`, because the records' files are gone, it switches anyway and reports data
+    loss.
     """
     check_base_stays(log, part, end)
     replaced_start = max(part.first, part.base_end or 0)
     replaced_end = min(end, part.rows.spans[-1][1] if part.rows.spans else 0)
-    if not part.is_first and max(replaced_start, part.deletes_from) < replaced_end:
+    may_miss_deletes = not part.is_first and max(replaced_start, part.deletes_from) < replaced_end
+    if may_miss_deletes:
         if not is_forced:
             return part
         log.report_loss(
@@ -179,6 +185,7 @@ def _switch_to_base(log: LogAccess, part: Part, end: int, *, is_forced: bool) ->
 def _read_bases_and_logs(
     log: LogAccess, parts: Sequence[Part], current_ends: Mapping[int, int], request: TableRead
 ) -> Iterator[pa.RecordBatch]:
+    """Yields each part's rows from its base snapshot and then from its log. `current_ends` are the snapshots' ends."""
     base_parts = []
     slices = []
     for part in parts:
@@ -217,11 +224,11 @@ def read_latest(
     keep_deletes: bool = False,
     target_bytes: int = BATCH_BYTES,
 ) -> Iterator[pa.RecordBatch]:
-    """Yields the surviving rows of each partition's slices in offset order, as `user_schema` followed by `metadata`.
+    """Yields the latest row of each key, in offset order, with the columns of `user_schema` followed by `metadata`.
 
-    `slices` must not be pruned by a filter, or older rows would take the place of the pruned ones. `candidates` may
-    be: only the survivors in those slices are read. A record without a key raises InvalidArgument, or is left out with
-    a warning if `skip_keyless` is set. With `keep_deletes`, the result is each key's last change.
+    `slices` must not be pruned by a filter, or older rows would take the place of the pruned rows. Pass pruned slices
+    as `candidates` instead: only the latest rows within them are read. A record without a key raises InvalidArgument,
+    or is left out with a warning if `skip_keyless` is set. With `keep_deletes`, the result is each key's last change.
     """
     merge_schema = columns = latest.with_delete_marker(topic, user_schema)
     for field in filter(None, (latest.integer_key(topic), latest.sequence_field(topic))):

@@ -11,7 +11,10 @@ from jjq.scans.history import initial_start_offsets
 
 
 def point_in_copy(copy: TopicRow, point: ReadPoint, *, needs_all_records: bool) -> ReadPoint:
-    """Returns the same state as a point of `copy`, or the given point if the copy does not have that state."""
+    """Translates a read point of a reverted topic to `copy`, the topic that the revert created.
+
+    Returns `point` unchanged if the copy does not have the point's state.
+    """
     reverted_topic = copy.swap.reverted_topic(point.topic_id)
     if reverted_topic is None or point.emptied_at != reverted_topic.emptied_at:
         return point

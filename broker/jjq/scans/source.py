@@ -81,6 +81,10 @@ class TableSource(TopicState):
         return self._log.for_topic(row) if (row := self.successor_row()) else self._log
 
     def _move_to_successor(self) -> None:
+        """Switches this handle to the topic that a correction has put in place of its own, if there is one.
+
+        A consumer's handle does not switch if the successor has renumbered the records.
+        """
         log = self._log
         old_row = self._row
         if (row := self.successor_row()) is None:
@@ -121,7 +125,11 @@ class TableSource(TopicState):
                     )
 
     def _check_start(self, start: Any, partitions: Sequence[int] | None = None) -> None:
-        """Like `_check_offsets`, but a topic with stable offsets only warns that records may repeat."""
+        """Checks the start offsets of a read against the topic's corrections.
+
+        Raises TopicDeleted if an offset meant another record before this handle switched to a successor. If the
+        corrections kept offsets stable, it only warns that records may repeat.
+        """
         if self._first_row is not None and not self._row.keeps_offsets_of(self._first_row.id):
             self._check_offsets(start, partitions=partitions)
             return
@@ -135,7 +143,7 @@ class TableSource(TopicState):
                     resume_at(self._row, None, partition, offset)
 
     def _check_ranges(self, start: Any, end: Any, partitions: Sequence[int] | None) -> None:
-        """Raises OffsetOutOfRange for a range of offsets whose records have moved to later ones."""
+        """Raises OffsetOutOfRange if a correction has moved records of the requested range to later offsets."""
         if not isinstance(end, int | Mapping) or not self._row.swap.continues:
             return
         offsets = functools.cache(self.offsets)
@@ -168,7 +176,8 @@ class TableSource(TopicState):
     ) -> Result:
         """Runs a read, and repeats it if the handle switches to a successor meanwhile.
 
-        After TopicDeleted, `may_switch` allows any successor, and `switch_if_stable` one with stable offsets.
+        If the read raises TopicDeleted, `may_switch` lets the handle switch to any successor, and `switch_if_stable`
+        only to a successor with stable offsets. A consumer's handle always tries to switch.
         """
         while True:
             log = self._log
@@ -188,7 +197,7 @@ class TableSource(TopicState):
                     return result
 
     def _with_all_partitions(self, plan: Callable[[], Result]) -> Result:
-        """Plans a read again if that finds new partitions, since it may have only a part of a commit to those."""
+        """Calls `plan` until the partition count is stable, so that no commit's rows in new partitions are missed."""
         while True:
             count = self.partitions
             result = plan()
@@ -254,7 +263,7 @@ class LogAccess:
         _logger.warning("%s", error.message)
 
     def slices(self, ranges: Sequence[tuple[TablePart, int, int]], /) -> list[list[Slice]]:
-        """Plans the offsets `[start, end)` of each part's partition, together."""
+        """Returns the log slices of each `(part, start, end)` range. Intact ranges are planned in a single call."""
         intact_slices = self.topic._log.plan_intact(
             {p.partition: (start, end) for p, start, end in ranges if start < end}
         )
@@ -266,7 +275,7 @@ class LogAccess:
                 else []
             )
             if slices and part.lineage is not None and slices[0].lineage > part.lineage:
-                # This call checks the lineage.
+                # The partition may have lost records since the part was planned. This call only checks for that.
                 self.topic._plan(part.partition, slices[0].start, end, part.lineage, skip_lost=True)
             plans.append(slices)
         return plans

@@ -235,7 +235,10 @@ class HotStore:
         return self.decoded.bytes + sum(entry.size() for entry in self._entries.values())
 
     def _trim(self) -> None:
-        """Evicts down to the limits. Decoded batches go before objects in use, which cost requests to fetch again."""
+        """Evicts batches and files until the cache is within its limits.
+
+        Decoded batches are evicted before the bucket objects that are being read, which cost requests to fetch again.
+        """
         if self._closed:
             self.decoded.forget()
             return
@@ -277,7 +280,7 @@ class HotStore:
     # Pinning
 
     def pin(self, pins: SegmentPins, reader: LogReader, partition: int, segments: Sequence[Segment]) -> None:
-        """Replaces pins. The reads since the previous call count as one hit or one miss."""
+        """Replaces the segments that `pins` holds in a partition, and counts one hit or miss for its recent reads."""
         with self._mutex:
             self.misses += pins.has_missed
             self.hits += not pins.has_missed
@@ -311,7 +314,8 @@ class HotStore:
         for uuid in old_ids - new_ids:
             self._unpin_locked(pins, uuid)
             entry = self._entries.get(uuid)
-            # Fetched bytes are heap memory, so they are freed once passed. Prefetched segments lie ahead, and stay.
+            # An object's fetched bytes use heap memory, so drop it once the reader has passed it. Prefetched objects
+            # are still ahead of the reader, so they stay.
             if (
                 entry is not None
                 and not entry.pinned_by
@@ -372,6 +376,7 @@ class HotStore:
             self._changed.notify_all()
 
     def _run(self) -> None:
+        """Runs queued prefetches in the background thread, until the queue stays empty or the cache closes."""
         with self._mutex:
             if self._thread is not threading.current_thread():
                 return  # its start was interrupted; the next request starts another thread
@@ -407,7 +412,8 @@ class HotStore:
         for uuid, entry in list(self._entries.items()):
             if entry.pinned_by or isinstance(entry.file, ColdReader):
                 continue
-            if entry.active_bytes() is None if entry.file is None else not entry.file.path.exists():
+            is_removed = entry.active_bytes() is None if entry.file is None else not entry.file.path.exists()
+            if is_removed:
                 del self._entries[uuid]
 
     def forget(self, reader: LogReader) -> None:

@@ -140,6 +140,7 @@ class Cluster:
         self._thread.start()
 
     def _refresh(self) -> None:
+        """Reloads the live brokers from the registry, and ends the sessions that any broker has retired."""
         bodies = self._registry.members(_SCOPE).values()
         self._urls = sorted(filter(None, {self.own_url, *(body["flight"] for body in bodies)}))
         runners = [_broker_info(body) for body in bodies if body.get("pipes")]

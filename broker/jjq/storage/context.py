@@ -145,9 +145,10 @@ class Context:
     def listen(
         self, topics: Callable[[], Iterable[WatchedTopic]], *, channel: int | None = None, topic_list: bool = False
     ) -> Listener:
-        """A listener woken by changes to the topics, which it asks for before each wait, and by `close`.
+        """Returns a listener that wakes when a watched topic changes or the store closes.
 
-        It can also watch a channel and the list of topics. From its first `arm` on, the topics have tail caches.
+        `topics` is called before each wait to get the watched topics. The listener can also watch the channel with the
+        ID `channel`, and the list of topics. Its first `arm` starts the topics' tail caches.
         """
         tail_caches = self.tail_caches
 
@@ -162,7 +163,11 @@ class Context:
     def listen_to(
         self, partitions: Callable[[], Collection[PartitionKey]], channel: int | None = None, topic_list: bool = False
     ) -> Listener:
-        """Like `listen`, for individual partitions."""
+        """Returns a listener that wakes when a watched partition changes or the store closes.
+
+        `partitions` is called before each wait to get the watched partitions. The listener can also watch the channel
+        with the ID `channel`, and the list of topics.
+        """
 
         def start_tailing() -> bool:
             self.check_open()
@@ -170,6 +175,7 @@ class Context:
             keys = partitions()
             assert own_listener is not None
             is_notified = self.tail_caches.start_tailing(own_listener, keys)
+            # Checking the store may have revealed new partitions, which must be tailed too.
             return is_notified if partitions() == keys else start_tailing()
 
         listener = self.coordinator.listener(start_tailing, channel, topic_list)

@@ -180,7 +180,10 @@ class DecodedCache:
         return entry.spilled is not None and entry.spilled.bytes > 0
 
     def batch(self, file: SealedReader, number: int, columns: FieldNumbers | None) -> pa.RecordBatch:
-        """Like `file.batch`, for a random read. The caller copies the rows that it keeps."""
+        """Return an entire batch of `file` for a random read, and cache it if it had to be decompressed.
+
+        The caller must copy any rows that it keeps, so that they do not hold the batch in memory.
+        """
         if not file.is_compressed(number):
             return file.batch(number, columns)
         batch_id = _BatchId(file.segment.uuid, number, columns)
@@ -214,7 +217,11 @@ class DecodedCache:
     def _read(
         self, file: SealedReader, start: int, end: int, columns: FieldNumbers | None, cache_use: CacheUse, number: int
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
-        """Yield the rows of one batch for a scan of `[start, end)`, with their first offsets."""
+        """Yield the rows of batch `number` for a scan of the offsets `[start, end)`, as (first offset, rows) pairs.
+
+        An uncached batch bypasses the cache if it is uncompressed, or if a plain read needs all of it. Consumers get
+        their rows in steps. Small results are copied, so that they do not hold the entire batch in memory.
+        """
         batch_id = _BatchId(file.segment.uuid, number, columns)
         base_offset, end_offset = file.offsets_of(number)
         batch_rows = end_offset - base_offset
@@ -309,9 +316,11 @@ class DecodedCache:
     # Eviction
 
     def _retire_before(self, boundary: _Boundary, *, is_near: bool) -> None:
-        """Retire the batches that a consumer has passed. Only its next read shows that it has used their last rows.
+        """Mark the batches before `boundary`, which a consumer has passed, as the first to evict.
 
-        While it `is_near`, a repeated fetch or a redelivery may need the previous batch, so that stays on disk.
+        This happens at the consumer's next read, because only that shows that it has used their last rows. `is_near`
+        means that the consumer is just past the boundary. A repeated fetch or a redelivery may then need the previous
+        batch, so that batch is kept if it is on disk.
         """
         while (entry := self._by_end.get(boundary)) is not None and entry not in self._spare.sizes:
             if entry.start.offset + entry.read_to < boundary.offset:  # another reader is still in it
@@ -353,7 +362,10 @@ class DecodedCache:
         return None
 
     def _spill(self, entry: _BatchEntry, limit: int) -> None:
-        """Move a batch to disk. Without room there, cut it down, or readers that take turns would evict each other."""
+        """Move a batch from memory to disk. If it cannot go there, keep only its next rows in memory.
+
+        Dropping the batch instead would make alternating readers evict each other's batches.
+        """
         chunk = entry.chunk
         assert chunk is not None
         is_complete = len(chunk.rows) == entry.end.offset - entry.start.offset
@@ -373,7 +385,7 @@ class DecodedCache:
         """Keep only the next rows of a batch, within an equal share of the limit."""
         share = max(_SMALLEST_CHUNK_BYTES, limit // (len(self._active.sizes) + 2))
         if chunk.bytes <= share and max(self._active.sizes.values(), default=0) > share:
-            self._active.add(entry, chunk.bytes)  # a larger batch makes room
+            self._active.add(entry, chunk.bytes)  # keep this batch; a larger one will be shortened instead
             return
         row = entry.read_from
         count = chunk.count_rows_in(share * 3 // 4)

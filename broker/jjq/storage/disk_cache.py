@@ -152,9 +152,10 @@ class DiskCache:
     def put_mapped(
         self, key: str, size: int, write: Callable[[BinaryIO], object], on_drop: Callable[[], object] | None = None
     ) -> pa.Buffer | None:
-        """Has `write` fill a file of about `size` bytes, and maps it. Returns None if there is no room.
+        """Creates a cache file of about `size` bytes by calling `write`, and returns its memory mapping.
 
-        Only the caller holds the mapping, and must release it in `on_drop`, which runs under the cache's lock.
+        Returns None if there is no room. The cache does not keep the mapping. When it drops the file, it calls
+        `on_drop` under its lock, and the caller must then release the mapping.
         """
         copy = self._reserve(key, size)
         if copy is None:
@@ -197,7 +198,7 @@ class DiskCache:
             return True
 
     def read(self, file: RemoteFile, position: int, length: int) -> pa.Buffer:
-        """Like `file.read`. It fetches only from the first missing byte to the last."""
+        """Reads a byte range through the cache. One request fetches from the first uncached byte to the last."""
         end = position + length
         with self._mutex:
             copy = self._use_locked(file.key)

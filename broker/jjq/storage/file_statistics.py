@@ -65,9 +65,10 @@ def narrow_slices(
     decide_segment: Callable[[Segment], bool | None],
     find_ranges: Callable[[Slice, Segment], list[tuple[int, int]]],
 ) -> list[Slice]:
-    """Keep or drop each entire slice, as `decide_segment` says.
+    """Return the portions of `slices` that may have matching records.
 
-    Where that returns None, `find_ranges` opens the file and chooses the offsets to keep.
+    `decide_segment` returns True to keep an entire slice, False to drop it, or None if it cannot tell. After None,
+    `find_ranges` opens the file and returns the offset ranges to keep.
     """
 
     def narrow_slice(log_slice: Slice) -> list[Slice]:
@@ -102,9 +103,10 @@ class FileStatistics:
     def of(
         self, slices: Sequence[Slice], names: Collection[str], open_file: Callable[[int, Segment], SealedReader]
     ) -> dict[str, FileBounds]:
-        """Return the statistics of the slices' sealed files, by ID.
+        """Return the min/max statistics of the columns `names` in the slices' sealed files, by file ID.
 
-        A file is opened only if nothing is known of any of the columns, so its entry may lack some of them.
+        They come from memory, then from the catalog. A file's footer is read only if those sources have none of the
+        columns, so a file's entry may lack some columns.
         """
         sealed_slices = [
             (log_slice, log_slice.segment)

@@ -59,7 +59,7 @@ class GroupCommit(Generic[Request]):
         `write` runs under the mutex. It sets `offset` or `error` on each request, or raises for the whole group.
         """
         group = self._attempt(request, write)
-        while not group.started:  # its thread was interrupted before writing anything
+        while not group.started:  # the thread that opened the group was interrupted before writing anything
             group = self._attempt(request, write)
         if request.offset >= 0:
             return

@@ -10,9 +10,10 @@ from jjq.storage.reader import LogReader
 
 
 def pin_readers(ranges: Sequence[tuple[LogReader, OffsetRange]]) -> list[LogReader | None]:
-    """`LogReader.pinned` for ranges of any topics of a store, in one round trip.
+    """Returns a reader for each range that is pinned to the store's current state, using one round trip in all.
 
-    A range gets None if its reader needs no pinning, or its topic was deleted.
+    The ranges may belong to any topics of one store. A range gets None if its reader is local and needs no pinning, or
+    if its topic was deleted.
     """
     if not ranges or (bulk := ranges[0][0].source.bulk) is None:
         return [None] * len(ranges)
@@ -34,7 +35,7 @@ def pin_readers(ranges: Sequence[tuple[LogReader, OffsetRange]]) -> list[LogRead
 
 
 def fetch_streams(plans: Iterable[tuple[LogReader, Sequence[Slice]]]) -> None:
-    """Fetches the stream records among the slices of pinned readers in one round trip. Reading them then needs none."""
+    """Prefetches the unsealed records in pinned readers' slices with one round trip, and stores them in the readers."""
     requests = [
         (reader, reader._pinned, StreamRange(log_slice.segment, log_slice.start, log_slice.end))
         for reader, slices in plans

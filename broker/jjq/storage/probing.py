@@ -56,12 +56,17 @@ class _MatchSearch:
         return self._columns_in(file) if self._tried_batches >= _SAMPLE_BATCHES and not self.is_futile else ()
 
     def find_ranges(self, log_slice: Slice, file: SealedReader) -> list[tuple[int, int]]:
+        """Returns the slice's offset ranges that may match the filter. Offsets that were not probed are included.
+
+        A sample of batches is scanned first, and the rest only while probing still saves work.
+        """
         ranges: list[tuple[int, int]] = []
         offset = log_slice.start
         numbers = file.batches_in(log_slice.start, log_slice.end)
         if columns := self._columns_in(file):
             sample = numbers[: max(0, _SAMPLE_BATCHES - self._tried_batches)]
-            for stop in (min(log_slice.end, file.offsets_of(sample[-1])[1]) if sample else offset, log_slice.end):
+            sample_end = min(log_slice.end, file.offsets_of(sample[-1])[1]) if sample else offset
+            for stop in (sample_end, log_slice.end):
                 batches = file.scan(offset, stop, columns)
                 while not self.is_futile and (read := next(batches, None)):
                     rows = read[1][offset - read[0] : stop - read[0]]

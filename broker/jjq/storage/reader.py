@@ -103,7 +103,7 @@ class LogReader:
         return reader
 
     def leading_slices(self, slices: list[Slice], max_bytes: int) -> list[Slice]:
-        """The first slices that are worth fetching for one batch. Local files are read lazily, so they are all kept."""
+        """Returns the first slices, cut to about `max_bytes`. Local files are read lazily, so their slices all stay."""
         if not self.is_remote and not any(log_slice.cold_url for log_slice in slices):
             return slices
         leading_slices: list[Slice] = []
@@ -131,7 +131,7 @@ class LogReader:
         return [PartitionOffsets(n, rows[n].start_offset, rows[n].end_offset, rows[n].lineage) for n in partitions]
 
     def check_lineage(self, partition: int, offset: int, lineage: int) -> int | None:
-        """Return the start of the lineage that reused this offset, or None if the offset is still valid."""
+        """Return the first reused offset if records before `offset` were lost since `lineage`, or else None."""
         if self._pinned and (offsets := self._pinned.offsets(partition)) and offset <= offsets.end:
             if offsets.lineage <= lineage:
                 return None
@@ -153,12 +153,12 @@ class LogReader:
     def seek_times(
         self, partitions: Sequence[int], ts: int, *, closed: bool = False, by_commit: bool = True, as_of: bool = False
     ) -> list[int | None]:
-        """`seek_time` for several partitions. Without `by_commit`, only the records' timestamps count.
+        """Return each partition's first offset at or after the time `ts`, or None. `closed` skips active segments.
 
-        With `as_of`, commit times count in any topic.
+        With `by_commit`, commit times count too: in a topic that seeks by commit or, with `as_of`, in any topic.
         """
         offsets = self._seek_stamps(partitions, ts, closed)
-        # Asked last, so that the answer has every commit that the search saw.
+        # Query the commits after the timestamp search, so that they include every commit that the search saw.
         if by_commit and (
             commit_starts := uncommitted_offsets_at(self._catalog.driver, self.topic_id, ts, as_of=as_of)
         ):
@@ -315,7 +315,7 @@ class LogReader:
         return [plan(*bounds) for bounds in ranges]
 
     def plan_intact(self, ranges: Iterable[OffsetRange]) -> dict[int, list[Slice]]:
-        """Plans the partitions that have lost nothing together, if that saves round trips."""
+        """Plan a remote store's ranges in one round trip, except those with lost records. Empty for a local store."""
         nonempty_ranges = [bounds for bounds in ranges if bounds.start < bounds.end] if self.is_remote else []
         plans = {}
         reader = self.pinned(nonempty_ranges)
@@ -448,7 +448,7 @@ class LogReader:
         return probe_slices(slices, probe, self._opener(slices, self._cache))
 
     def _plan_missing_segments(self, slices: Sequence[Slice]) -> Sequence[Slice]:
-        """Plans the slices that have no segment together. One that cannot be planned fails when it is reached."""
+        """Find the segments of slices that name none, in one round trip. Errors are left for the read to raise."""
         unplanned_ranges = [
             OffsetRange(log_slice.partition, log_slice.start, log_slice.end)
             for log_slice in slices
@@ -554,7 +554,7 @@ class LogReader:
     def _replan(self, log_slice: Slice, start: int) -> list[Slice]:
         """Plan the next records of a slice whose file is gone.
 
-        If they were rewritten and have then expired, the rewritten file serves the read for its grace period.
+        If the records were compacted and have since expired, use the compacted file while it awaits deletion.
         """
         try:
             return self.plan(log_slice.partition, start, log_slice.end, lineage=log_slice.lineage)

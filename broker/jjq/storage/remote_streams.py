@@ -17,7 +17,10 @@ _FETCH_RANGES = 1024
 def fetch_remote_streams(
     source: SegmentSource, topic_id: str, pinned: PinnedState | None, slices: Sequence[Slice]
 ) -> Iterator[Batches | None]:
-    """The batches of each slice that is in a remote stream. They are fetched with those of the following slices."""
+    """Yields one item for each slice: its batches if it is in an unsealed segment of a remote store, or else None.
+
+    Each round trip also fetches the following slices, within a budget of bytes.
+    """
     bulk = source.bulk
     if bulk is None:
         yield from (None for _ in slices)

@@ -48,7 +48,7 @@ def find_expired(
     counts = [count or 0 for count, _ in weights]
     sizes = [size for _, size in weights]
     if weights and active_bytes is None and weights[-1][0] is None:
-        counts[-1] = 1  # it has no successor yet
+        counts[-1] = 1  # the last segment closed early, and has no successor to be counted with
     count = (active_bytes is not None) + sum(counts)
     size = (active_bytes or 0) + sum(sizes)
     for index, segment in enumerate(segments):
@@ -67,9 +67,10 @@ def find_expired(
 def _weigh_segments(
     segments: Sequence[Segment], weighting: Weighting, config: TopicConfig
 ) -> Iterator[tuple[int | None, int]]:
-    """Yields the number of segments and bytes that each segment counts as. The number is None if it closed early.
+    """Yields how much each segment counts towards the retention limits, as (number of segments, bytes).
 
-    Such segments count once they add up to a full one, so frequent changes cannot stop expiry.
+    The number is None for a segment that was closed before it was full. Consecutive such segments count as one once
+    they add up to a full segment, so that frequent early closing cannot stop expiry.
     """
     first_segment = None
     rows = 0
@@ -81,7 +82,8 @@ def _weigh_segments(
             bisect.bisect_right(end_offsets, segment.base) : bisect.bisect_right(end_offsets, segment.end)
         ]
         length = max(0, segment.length + sum(weight.extra_bytes for weight in weights))
-        if sum(w.end - max(w.base, segment.base) for w in weights if w.segments is not None) == segment.rows:
+        weighted_rows = sum(w.end - max(w.base, segment.base) for w in weights if w.segments is not None)
+        if weighted_rows == segment.rows:
             yield weights[-1].segments or int(any(weight.segments for weight in weights)), length
             continue
         first_segment = first_segment or segment
@@ -107,9 +109,10 @@ def inherit_weighting(
     config: TopicConfig,
     added_rows: int,
 ) -> Weighting:
-    """Weighs a corrected partition so that no record has more segments or bytes after it than it had.
+    """Returns retention weights for a corrected partition, so that the correction makes no record expire sooner.
 
-    Only rows beyond those removed count as appended bytes. `added_rows` is their number in the whole topic.
+    Each new segment inherits the segment count and bytes of the old segments that it replaces. Only a net gain of rows
+    counts as appended bytes. `added_rows` is the net gain of the entire topic.
     """
     old_weights = list(_weigh_segments(old_segments, weighting, config))
     counts = [0] * len(new_segments)
@@ -137,9 +140,10 @@ def inherit_weighting(
 
 
 def _find_heirs(old_segments: Sequence[Segment], new_segments: Sequence[Segment]) -> Iterator[int]:
-    """For each old segment, the index of its copy, which has the same append time, or else of the one before, or -1.
+    """Yields, for each old segment, the index of the new segment that inherits its retention weight.
 
-    In doubt it chooses an earlier segment, because that can only delay an expiry.
+    The heir is the old segment's copy, recognised by its append time. Without a copy, it is the preceding new segment,
+    or -1 if there is none. In doubt an earlier segment is chosen, because that can only delay an expiry.
     """
     new_times = list(itertools.accumulate((segment.appended_at for segment in new_segments), max))
     old_times = list(itertools.accumulate((segment.appended_at for segment in reversed(old_segments)), min))[::-1]

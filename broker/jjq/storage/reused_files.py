@@ -73,7 +73,10 @@ class SegmentCopier(Protocol):
 
 
 def copy_objects(objects: ObjectStore, sources: Mapping[str, str]) -> set[str]:
-    """Copies objects on the server, given as sources by new key. Returns the keys that the caller must write itself."""
+    """Copies objects within the bucket. `sources` maps each new key to its source key.
+
+    Returns the new keys whose copies failed, which the caller must write itself.
+    """
     try:
         errors_by_key = objects.copy_many(sources)
     except ObjectStoreUnavailable as error:  # after an outage or a loss, the caller's next request reports the cause

@@ -84,6 +84,7 @@ class SegmentWriter:
         return Rewrite(self._topic_id, self._partition, self._inputs, self.segments)
 
     def _read(self, inputs: Iterable[Segment], scan: Scan) -> Iterator[pa.RecordBatch]:
+        """Yields the inputs' batches, checks that no offset is missing, and adds consumed segments to `_inputs`."""
         for segment in inputs:
             next_offset = segment.base
             for base_offset, batch in scan(segment):
@@ -95,7 +96,8 @@ class SegmentWriter:
             if next_offset != segment.end:
                 raise _missing_offset_error(self._locate(segment), segment, next_offset)
             self._inputs.append(segment)
-            # Sealed inputs were planned to fit. Stopping early would produce small files again, indefinitely.
+            # Stop early only after a stream file ("arrows"). Sealed inputs were chosen to fit together, and merging
+            # only some of them would leave small files for every later run.
             output_bytes = (self._writer.counted_bytes if self._writer else 0) + self._pending_bytes
             if segment.kind == "arrows" and output_bytes >= self._max_bytes // 2:
                 return

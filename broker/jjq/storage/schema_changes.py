@@ -33,7 +33,11 @@ class SchemaChanges:
         return self._versions.keys()
 
     def plan(self, topic: TopicRow) -> None:
-        """Assigns a version to each distinct file schema, and makes sure that the highest version includes them all."""
+        """Assigns a version number to each schema that the staged files propose for `topic`. Raises SchemaMismatch.
+
+        An identical existing schema keeps its number. If necessary, the merge of all the schemas is added as the
+        highest version.
+        """
         versions = self._versions[topic.id]
         schemas = dict(self._catalog.schemas(topic.id))
         merged_schema = topic.schema

@@ -25,7 +25,10 @@ STORED_METADATA = ("_timestamp", "_offset", "_key", "_headers")
 def write(
     storage: Storage, config: TopicConfig, row: TableSnapshot, batches: Iterable[pa.RecordBatch]
 ) -> TableSnapshot:
-    """Returns `row` with the ID, size and checksums of a new file. `SegmentSink.persist_snapshots` makes it durable."""
+    """Writes `batches` to a new snapshot file, and returns `row` with that file's ID, size and checksums.
+
+    The file is not durable until `SegmentSink.persist_snapshots` is called.
+    """
     schema = storage.metadata.of(row.topic_id).physical_schema(row.file.schema_version)
     with files.translate_errors("write a snapshot in", storage.sink.location(row.topic_id, row.partition)):
         file = storage.sink.create_rewrite(row.topic_id, row.partition, schema, config.compression)
@@ -49,14 +52,18 @@ def replace_base(
     intact_batches: Iterable[pa.RecordBatch],
     report: RepairReport,
 ) -> None:
-    """Replaces a damaged base with its intact batches. If any is missing, reads of the table report the loss."""
+    """Replaces a damaged base snapshot with a file of its intact batches, and adds the outcome to `report`.
+
+    If rows were lost, the new snapshot records that in `intact_from`, so that reads of the table report the loss.
+    """
     new_base = write(storage, TopicConfig.from_dict(segments.topic.config), replace(old_base, key=None), intact_batches)
     if new_base.rows < old_base.rows:
         new_base = replace(new_base, intact_from=old_base.end)
     new_base = replace(new_base, created_at=max(storage.now_us(), old_base.created_at + 1))
-    if storage.catalog.snapshots.replace(
+    was_replaced = storage.catalog.snapshots.replace(
         storage.sink.persist_snapshots([new_base]), storage.now_us(), instead_of=old_base
-    ):
+    )
+    if was_replaced:
         report.saved += new_base.rows
         if new_base.rows < old_base.rows:
             report.gone.append(

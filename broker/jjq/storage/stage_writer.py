@@ -87,7 +87,8 @@ class PartitionWriter:
         self._finished_files.append(
             writer.to_staged_file(self.topic.id, self.topic.name, self.partition, self.schema_version)
         )
-        self._writer = None  # only now, so that `abandon` can clean up after a failure
+        # Clear the writer last, so that `abandon` can remove its file if an earlier step fails.
+        self._writer = None
 
     def finish(self) -> None:
         self._flush()
@@ -99,7 +100,7 @@ class PartitionWriter:
         return self._buffered_bytes if self._writer is None else None
 
     def finish_in_memory(self) -> None:
-        """Like `finish` if no file was started, but the rows become part of their description."""
+        """Stages the buffered rows as a `StagedRows` value instead of a file. No file may have been started."""
         batches = self._buffered_batches
         self._buffered_batches = []
         self._buffered_bytes = 0
@@ -150,7 +151,7 @@ def read_staged(sink: SegmentSink, metadata: TopicMetadata, names: list[str], fi
 
 
 def check_description(sink: SegmentSink, file: StagedFile, metadata: TopicMetadata) -> None:
-    """Raises StagedFileMissing unless the file has the rows that a client claims, since they determine offsets."""
+    """Raises StagedFileMissing unless a staged file matches the client's description, which determines offsets."""
     from jjq.format.check import check_sealed  # only brokers need it
 
     if isinstance(file, StagedRows):

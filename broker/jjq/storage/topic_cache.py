@@ -97,7 +97,7 @@ class TopicMetadata:
         )
 
     def physical_schema(self, version: int) -> pa.Schema:
-        """The columns of the segments of a schema version or, for its negative, of the snapshots."""
+        """Returns the stored columns of segments with this schema version. Pass `-version` for those of snapshots."""
         schema = self._physical_schemas.get(version)
         if schema is None and version < 0:
             schema = self._physical_schemas[version] = snapshots.snapshot_schema_of(self.physical_schema(-version))
@@ -150,7 +150,8 @@ class TopicCache:
         """
         if len(self._topics) < self._limit:
             return set()
-        cached_ids = set(self._topics.copy())  # first, so that a new topic is not taken for a deleted one
+        # Copy the IDs before the query, so that a topic created in between is not mistaken for a deleted topic.
+        cached_ids = set(self._topics.copy())
         deleted_ids = cached_ids - {topic_id for (topic_id,) in self._catalog.driver.rows("all_topic_ids")}
         for topic_id in deleted_ids:
             self._topics.pop(topic_id, None)

@@ -241,7 +241,8 @@ class PubSub(Handle, metaclass=_BackendDispatch):
     def _is_listening(self) -> bool:
         if self.subscribed:
             return True
-        with self._mutex:  # another thread may be about to queue its last confirmation
+        # Take the mutex, because a thread that has just unsubscribed may not have queued its confirmation yet.
+        with self._mutex:
             return bool(self._pending_messages)
 
     def __aiter__(self) -> AsyncIterator[Message]:

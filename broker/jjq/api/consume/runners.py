@@ -148,7 +148,8 @@ class TaskRunner(_Runner):
                         async with asyncio.timeout(self._poll_s):
                             await self._stopping.wait()
             finally:
-                worker.stop()  # now, because another job could start before the task does
+                # Stop the worker here, or another job could start before the shutdown task runs.
+                worker.stop()
                 await _despite_cancellation(self._loop.create_task(self._shut_down()))
         if worker.error is not None:
             raise worker.error

@@ -27,7 +27,8 @@ def _on_signal(number: int, frame: FrameType | None) -> None:
     would_interrupt_workers = bool(_listeners) and previous_handler is signal.default_int_handler
     if callable(previous_handler) and not would_interrupt_workers:
         previous_handler(number, frame)  # such as a web server's, which must stop too
-    elif not _listeners and signal.getsignal(number) is _on_signal:  # other code restored it after the workers ended
+    elif not _listeners and signal.getsignal(number) is _on_signal:
+        # Other code has reinstalled this handler after the workers ended, so take the signal's default action.
         signal.signal(number, signal.SIG_DFL)
         signal.raise_signal(number)
 
@@ -41,7 +42,8 @@ def forward_stop_signals(listener: Callable[[int], None]) -> Iterator[None]:
     _listeners.append(listener)
     try:
         for number in _SIGNALS:
-            # A handler that replaced ours may call it, so replacing that one in turn could form a loop.
+            # Only the first listener installs `_on_signal`. A handler that the program has installed since may call
+            # `_on_signal`, so wrapping that handler could make the two call each other forever.
             if len(_listeners) == 1 and signal.getsignal(number) not in (signal.SIG_IGN, None, _on_signal):
                 _replaced_handlers[number] = signal.signal(number, _on_signal)
         yield

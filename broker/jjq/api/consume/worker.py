@@ -300,8 +300,8 @@ class ChannelWorker:
             return 0
         concurrency = self._settings.concurrency
         prefetch_count = 0
-        # A crash uses an attempt of every job that the process holds. So none waits behind a job that may have caused
-        # a crash before, and none waits on its only attempt.
+        # A crash costs every held job an attempt. So do not prefetch if jobs have only one attempt, or after a
+        # redelivery, which may have crashed a worker before.
         if self._channel._can_release and self._channel.max_attempts != 1 and not self._is_retrying:
             spare_slots = (self._channel.max_in_flight - concurrency) // 2  # the rest is for unsent acknowledgements
             starting_soon = int(concurrency * _AHEAD_S / max(self._mean_job_s, 1e-6))
@@ -312,7 +312,10 @@ class ChannelWorker:
         return room
 
     def _long_jobs_locked(self) -> int:
-        """Counts the jobs that have run longer than `ack_timeout`. They may hang, so last attempts do not wait for them."""
+        """Counts the unsettled jobs that have run longer than `ack_timeout`, but less than the time limit.
+
+        Such jobs may hang, so a record on its last attempt is delivered without waiting for them to finish.
+        """
         now = monotonic()
         min_s = self._channel.ack_timeout
         max_s = self._settings.time_limit_s or math.inf
@@ -339,7 +342,8 @@ class ChannelWorker:
                     return
                 room = self._room_locked()
                 self._limit_suspects_locked()
-            if backoff is None:  # otherwise, this call may get the reply that an earlier one missed
+            # Keep the earlier time during retries, because a retry may return leases from the failed request.
+            if backoff is None:
                 asked_at = monotonic()
             try:
                 deliveries = self._channel.receive(max(room, 1), self._channel._worker_wait_s)
@@ -418,8 +422,12 @@ class ChannelWorker:
                         self._has_room.notify()
 
     def _review_locked(self, now: float, touch_s: float) -> list[Job]:
-        """Releases jobs that wait behind slow ones. Returns the jobs to touch."""
+        """Releases the jobs that have waited too long to start, and returns the jobs whose leases to renew now.
+
+        `touch_s` is the interval between renewals. If any job is due, all jobs within their time limit are renewed.
+        """
         if self._waiting_jobs and now - self._waiting_jobs[0].received_at > _STALE_S:
+            # An unknown job duration stops prefetching until the next job finishes.
             self._mean_job_s = math.inf
             self._release_waiting_locked()
             self._has_room.notify()
@@ -481,7 +489,10 @@ class ChannelWorker:
 
 @contextlib.contextmanager
 def lock_deliveries(deliveries: list[Any], *, wait: bool = True) -> Iterator[list[Any]]:
-    """Locks a worker's deliveries, always in the same order. Yields those that are not locked by another thread."""
+    """Locks a worker's deliveries in a fixed order, which prevents deadlock, and yields them.
+
+    Without `wait`, the deliveries that another thread has locked are left out.
+    """
     with contextlib.ExitStack() as stack:
         busy_locks = set()
         locks = (delivery._lock for delivery in deliveries if delivery._lock is not None)

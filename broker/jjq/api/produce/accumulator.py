@@ -164,7 +164,8 @@ class PendingBatch:
             self.stamps = self.stamps or []
             self.stamps[index:] = [stamp]
         self.is_plain = self.keys is None and self.headers is None and self.stamps is None
-        self.values.append(value)  # last, because this makes the record count
+        # Add the value last. `values` defines the batch's length, so an interrupted call adds no partial record.
+        self.values.append(value)
         return index
 
     def trim(self) -> None:
@@ -284,7 +285,10 @@ class PendingBatch:
             self._call_back()
 
     def event(self) -> asyncio.Event:
-        """An event of the running loop that is set on completion. The records share it, so the loop is woken once."""
+        """Returns an event of the running loop that is set when the batch finishes.
+
+        All records of the batch share the event, so that the loop is woken only once.
+        """
         import asyncio  # slow to import
 
         loop = asyncio.get_running_loop()
@@ -352,9 +356,10 @@ def _is_final(error: BaseException | None) -> bool:
 
 
 def write_together(batches: Sequence[PendingBatch]) -> dict[PendingBatch, BaseException | None]:
-    """Appends batches for different partitions in one call. Those of a topic must have the same routing.
+    """Appends batches for different partitions in one call. All batches of a topic must have the same routing.
 
-    Returns None for each written batch, and the error for each one in a write that failed. The rest were not attempted.
+    The result maps each written batch to None, and each failed batch to its error. The caller must write any batch that
+    is missing from the result separately.
     """
     try:
         sorted_batches = sorted(batches, key=lambda batch: batch.partition)

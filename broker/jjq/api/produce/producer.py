@@ -99,9 +99,8 @@ class Producer:
         self._open_batches: dict[tuple[str, int], PendingBatch] = {}
         self._ready_batches: deque[PendingBatch] = deque()
         self._writing_batches: list[PendingBatch] = []
-        self._unreported_batches: list[
-            PendingBatch
-        ] = []  # those being written, or their parts, until they have a result
+        # The batches being written, or the batches that they were divided into, until they have a result.
+        self._unreported_batches: list[PendingBatch] = []
         self._writing_since = math.inf  # while the writer waits for a broker
         self._is_abandoned = False  # `close` has failed the pending records, so the writer's results come too late
         self._pending_count = 0  # records pushed and not yet acknowledged
@@ -374,7 +373,7 @@ class Producer:
                 return
 
     def _abandon_if_stalled(self) -> None:
-        """Fails the pending records in place of the writer, whose request cannot be interrupted."""
+        """Fails all pending records if the writer thread's request to the broker, which cannot be cancelled, hangs."""
         seconds = max(self._delivery_timeout_s, _ANSWER_S)
         with self._mutex:
             if self._is_abandoned or time.monotonic() < max(self._retry_deadline, self._writing_since + seconds):
@@ -574,7 +573,7 @@ class Producer:
     def _take_companions_locked(self, first_batch: PendingBatch) -> list[PendingBatch]:
         """Takes the batches of other partitions and topics that can be written together with `first_batch`.
 
-        Once one batch has lingered, the younger ones go with it, which costs less than writes of their own.
+        If `first_batch` has waited out its linger time, younger batches join it early, which saves separate writes.
         """
         if first_batch.topic.config.ephemeral:  # a full topic refuses or drops each batch separately
             return []
@@ -590,7 +589,7 @@ class Producer:
             name = batch.topic.name
             routing = (batch.topic, batch.partition_count)
             if routings.setdefault(name, routing) != routing or batch.topic.config.ephemeral:
-                routings[name] = None  # this batch may hold earlier records for the keys of any later one
+                routings[name] = None  # skip the topic's later batches too, to keep each key's records in order
             elif (name, batch.partition) not in group and (batch.is_ready or batch.started_at <= began_by):
                 size += batch.size
                 if size > _GROUP_BYTES:
@@ -631,7 +630,7 @@ class Producer:
                 if not error.retryable or time.monotonic() + backoff.delay > min(deadline, self._retry_deadline):
                     is_closing = self._retry_deadline < math.inf
                     if is_closing and isinstance(error, BrokerUnavailable):
-                        # So that close does not wait again for every batch. The later ones are never sent.
+                        # Fail the remaining batches without sending them, so that `close` does not wait for each.
                         unsent = BrokerUnavailable("the broker could not be reached for an earlier record")
                         self._outage_error = unsent if error.outcome else error
                     return error
@@ -641,7 +640,7 @@ class Producer:
             time.sleep(backoff.next())
 
     def _switch_after_swap(self, batch: PendingBatch) -> bool:
-        """Moves an unwritten batch to the topic that has replaced its own, if any. Raises MorePartitions to route it."""
+        """Moves a batch to its topic's replacement, or returns False. Raises MorePartitions if it needs rerouting."""
         try:
             current_topic = self._store.topic(batch.topic.name)
         except TopicNotFound:

@@ -123,7 +123,7 @@ def append_value(
     max_record_bytes: int,
     push_id: tuple[bytes, int],
 ) -> tuple[int, int]:
-    """`append` for one value without headers, in a topic without a schema."""
+    """Appends one value without headers to a topic without a schema. Returns its offset and timestamp."""
     if len(value) + len(key or b"") <= min(topic._plain_bytes, max_record_bytes):
         appender = topic._log.appender(topic.check_partition(partition))
         return appender.append_value(topic.schema_version, value, partition_count, key, push_id)
@@ -150,7 +150,10 @@ def rows_request(
     headers: list[Any] | None,
     stamps: list[Any] | None,
 ) -> Append:
-    """Checks Python values as a push does. With a schema, each is a list with the columns of `row_format`."""
+    """Checks records that a client sent as Python values, and builds their append request.
+
+    If the topic has a schema, each value is a list with one entry for each column of `row_format`.
+    """
     topic.check_partition(partition)
     given_keys = keys or [None] * len(values)
     keys = [None if key is None else key_to_bytes(key) for key in given_keys]
@@ -176,7 +179,10 @@ def rows_request(
 
 
 def format_of(topic: Topic, version: int, physical: Callable[[Topic, int], pa.Schema]) -> RowFormat | None:
-    """The format of a client's rows, whose schema version may be older or newer than this handle's."""
+    """Returns the row format of a client's schema `version`, which may be older or newer than this handle's.
+
+    `physical` returns the stored columns of a schema version. The result is None for a topic without a schema.
+    """
     if version > topic.schema_version:
         topic.refresh()
     current_format = topic._row_format

@@ -38,10 +38,14 @@ def configured_region() -> str:
 
 
 def endpoint_below(settings: Mapping[str, Any], directory: str) -> str | None:
-    """An endpoint at which the subdirectories of `bucket/prefix` appear as buckets, or None if the host is unknown."""
+    """Return an S3 endpoint URL that includes `directory`, so that its subdirectories can be addressed as buckets.
+
+    `directory` has the form `bucket/prefix`. Return None if the bucket's host name cannot be derived.
+    """
     bucket, _, prefix = directory.partition("/")
     if endpoint := settings.get("endpoint_override"):
         scheme, _, host = endpoint.rstrip("/").rpartition("://")
+        # Virtual addressing puts the bucket in the host name, which is impossible if the host is an IP address.
         is_virtual = settings.get("force_virtual_addressing") and not re.match(r"\[|[\d.]+(:|/|$)", host)
     else:
         region = settings["region"]

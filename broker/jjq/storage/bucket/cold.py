@@ -138,7 +138,8 @@ class ColdStore:
                 raise InvalidArgument(
                     f"the store's archived records are not in {objects.location('')}; copy all its objects there first"
                 )
-            if not adopt:  # with a new owner object, an unmounted or recreated bucket would look like lost records
+            # Do not write a new owner object, or an unmounted or recreated bucket would look like lost records.
+            if not adopt:
                 raise objects.unavailable("read", OWNER, _NO_OWNER)
         if is_moved and old_settings is not None:
             self._check_copied(old_settings.objects(), objects)
@@ -170,7 +171,7 @@ class ColdStore:
             return
         try:
             sizes = _list_sizes(old_store)
-        except ObjectStoreUnavailable:  # the copy is all that is left
+        except ObjectStoreUnavailable:  # the old bucket is unreachable, so there is nothing to compare with
             return
         differences = sizes.items() - _list_sizes(new_store).items()
         known_keys = self._known_keys()
@@ -201,7 +202,7 @@ class ColdStore:
     def ownership_problem(self, *, renew: bool = False) -> str | None:
         """Says why this store must not change the bucket, or returns None. Raises ObjectStoreUnavailable.
 
-        Maintenance passes `renew`; see `CopyDetector`.
+        With `renew`, which maintenance passes, the check also writes, so that other copies can notice this store.
         """
         settings = self._require_settings()
         objects = settings.objects()

@@ -32,12 +32,16 @@ _TRANSIENT_STATUSES = (408, 500, 502, 504)  # the caller waits out throttling
 
 
 def range_reader(url: str) -> Callable[[str, int, int], pa.Buffer] | None:
-    """Return a function of `bucket/name`, position and length that raises OSError, or None without its libraries."""
+    """Return a function `read(path, position, length)` that downloads a byte range of the object `bucket/name`.
+
+    That function raises OSError. If google-auth or urllib3 is not installed, warn and return None.
+    """
     url_parts = urlsplit(url)
     options = dict(parse_qsl(url_parts.query))
     endpoint = f"{options.get('scheme', 'https')}://{options.get('endpoint_override', 'storage.googleapis.com')}"
     emulator = os.getenv("CLOUD_STORAGE_EMULATOR_ENDPOINT") or os.getenv("CLOUD_STORAGE_TESTBENCH_ENDPOINT")
     try:
+        # `authorize()` returns a request's authorization headers. Anonymous requests have none.
         authorize = dict if url_parts.username == "anonymous" or emulator else _default_credentials()
         pool = _create_pool(emulator or endpoint)
     except ImportError:

@@ -62,7 +62,9 @@ class ObjectClient:
                     stream.write(chunk)
                     if count % _CHUNKS_IN_FLIGHT == 0:
                         stream.flush()  # pyarrow would otherwise queue the whole file in memory
-                        stack.close()  # no request is running, so a new client need not wait for the rest
+                        # Release the lock briefly, so that creating a new S3 client need not wait for the entire
+                        # upload.
+                        stack.close()
                         stack.enter_context(self._request_lock)
 
     def replace(self, path: str, data: bytes | pa.Buffer) -> None:
@@ -77,7 +79,8 @@ class ObjectClient:
         elif self._kind == "abfs":  # pyarrow empties a blob when it opens it for writing
             self.write(temporary_path, [data])
             self._fs.copy_file(temporary_path, path)
-            with contextlib.suppress(OSError):  # not after a failure: a pending copy that fails empties its target
+            # Delete the source only after a successful copy. Otherwise a pending copy could fail and empty its target.
+            with contextlib.suppress(OSError):
                 self._fs.delete_file(temporary_path)
         else:
             self.write(path, [data])
@@ -131,11 +134,12 @@ class ObjectClient:
             client.delete_file(path)
 
     def _s3_deleter(self, path: str) -> tuple[Any, str]:
-        """Return the file system and path through which to delete an S3 object.
+        """Return the file system and path through which to delete an S3 object without leaving a directory marker.
 
-        After a deletion, pyarrow writes a marker for the parent directory, unless that is the bucket.
-        R2 limits the writes to one key, and versioned buckets keep them all. So this returns a file system whose
-        endpoint includes the path down to the parent, which it takes for a bucket. The object's URL stays the same.
+        After a deletion, pyarrow writes a marker for the parent directory, unless the parent is the bucket. Markers are
+        harmful: Cloudflare R2 limits the writes to one key, and versioned buckets keep every marker. So the returned
+        file system has the parent's ancestors in its endpoint, and treats the parent as a bucket. The object's URL
+        stays the same.
         """
         *ancestors, parent, name = path.split("/")
         directory = "/".join(ancestors)

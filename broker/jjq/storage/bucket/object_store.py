@@ -77,7 +77,9 @@ class ObjectStore:
                     self._check_exists(key)
                 BUCKET[operation].add(errors=1)
                 if not is_throttled and _ERROR_TOO_LONG not in str(error):
-                    if _UNREACHABLE not in str(error):  # a new client would wait for the other requests to fail
+                    # Keep the client in an outage, because creating another would wait for all running requests to
+                    # fail.
+                    if _UNREACHABLE not in str(error):
                         _clients.pop(client_id, None)  # the next client picks up corrected credentials
                 elif time.monotonic() < deadline:
                     time.sleep(random.uniform(pause_s / 2, pause_s))  # noqa: S311 - jitter
@@ -207,7 +209,7 @@ class ObjectStore:
                 deque(self.map(put, sources, size), maxlen=0)
 
     def copy_many(self, sources: Mapping[str, str]) -> dict[str, ObjectStoreUnavailable]:
-        """Copy entire objects, given as sources by unused key. A failure may leave partial objects.
+        """Copy entire objects. `sources` maps each new, unused key to its source. A failure may leave partial objects.
 
         Return the errors of the copies that were refused, as S3 does above 5 GB. Only an outage is raised.
         """

@@ -152,7 +152,8 @@ def _connect_azure(url_parts: SplitResult, options: dict[str, str]) -> tuple[Any
     if secret is None or options.keys() & {"credential_kind", "client_id"}:
         client, path = fs.FileSystem.from_uri(f"{location}?{urlencode(options)}".rstrip("?"))
         return client, path
-    # pyarrow neither reads these variables nor accepts a key in a URL, so it only parses the URL here.
+    # pyarrow reads the secret neither from the environment nor from a URL. So let it parse the URL anonymously, take
+    # the constructor's arguments from that file system's pickle state, and add the secret.
     anonymous_fs, path = fs.FileSystem.from_uri(f"{location}?{urlencode({**options, 'credential_kind': 'anonymous'})}")
     settings = {name: value for name, value in anonymous_fs.__reduce__()[1][0].items() if value}
     name, value = _AZURE_SECRETS[secret], os.environ[secret].strip()

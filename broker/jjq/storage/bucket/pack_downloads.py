@@ -42,6 +42,7 @@ class PackDownloads:
         for pack, members in members_by_pack.items():
             start = min(member.start for member in members)
             end = max(member.start + member.length for member in members)
+            # Download a range at once only if the wanted members fill at least half of it.
             is_dense = len(members) > 1 and 2 * sum(member.length for member in members) >= end - start
             if is_dense and used_bytes + end - start <= SPOOL_BYTES:
                 self._pack_ranges[pack] = _PackRange(start, end, used_bytes)
@@ -54,7 +55,10 @@ class PackDownloads:
         return (member := locate_member(segment.key)) is not None and member.pack in self._pack_ranges
 
     def open(self, key: str) -> ObjectFile:
-        """Like `ObjectStore.open`, for the key of a segment that `has_segment` accepts."""
+        """Opens a pack member, and downloads its pack on first use. `has_segment` must be true for the key's segment.
+
+        If the download fails, the member is read directly from the bucket.
+        """
         member = locate_member(key)
         assert member is not None
         pack_range = self._pack_ranges[member.pack]

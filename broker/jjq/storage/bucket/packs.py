@@ -44,11 +44,12 @@ def object_of(key: str) -> str:
 
 
 def group_into_packs(files: Iterable[StagedFile]) -> list[list[StagedFile]]:
-    """The files of each pack to write. Those that are large, or would be alone, are left out."""
+    """Groups each topic's small files into packs. Leaves out large files, and any that would be alone in a pack."""
     all_groups: list[list[StagedFile]] = []
     open_groups: dict[str, tuple[list[StagedFile], int]] = {}
     for file in files:
         if file.length <= MEMBER_BYTES:
+            # The default counts as a full pack, so a topic's first file starts a new group.
             group, size = open_groups.get(file.topic_id, ([], PACK_BYTES))
             if size + file.length > PACK_BYTES:
                 group = []
@@ -60,7 +61,7 @@ def group_into_packs(files: Iterable[StagedFile]) -> list[list[StagedFile]]:
 
 
 def as_members(files: Sequence[File]) -> list[File]:
-    """The files with the IDs that they have in a new pack."""
+    """Returns the files with new IDs, each of which encodes a new pack's ID and the file's position in that pack."""
     random = uuid.uuid4().hex
     pack = random[8:_VERSION_INDEX] + _VERSION + random[_VERSION_INDEX + 1 :]
     members = []

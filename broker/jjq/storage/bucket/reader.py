@@ -139,7 +139,10 @@ class ColdReader(SealedReader):
         return run, None if columns is None or not self._entries or (run, None) in self._fetches else columns
 
     def _start_fetch(self, run: _Run) -> _RunFetch | None:
-        """Starts to fetch a run, unless it is cached or on its way. Returns None if it came with the footer."""
+        """Starts to fetch a run of adjacent batches, or returns the run's existing fetch unless that has failed.
+
+        Returns None if the run was already downloaded with the file's footer.
+        """
         numbers = range(*self._run_edges[run[0] : run[0] + 2])
         if self._blocks[numbers[0]][0] >= self._tail_position:
             return None
@@ -207,16 +210,23 @@ class ColdReader(SealedReader):
             self.prefetch(self.segment.base + self._first_row(number), end, columns=columns)
 
     def _after_batch(self, number: int, offset: int, columns: FieldNumbers | None) -> None:
-        """Frees runs as scans pass their ends. The latest stays, for redeliveries and readers that are close behind."""
+        """Frees the previous run of fetched batches once a scan, now at `offset`, has finished the current run.
+
+        The current run stays in memory, for redeliveries and for readers that are close behind.
+        """
         self.is_exhausted = offset == self.segment.end
         run = self._run_of(number, columns)
-        if number + 1 < self._run_edges[run[0] + 1] or offset < self.segment.base + self._end_row(number):
+        run_has_more_rows = number + 1 < self._run_edges[run[0] + 1] or offset < self.segment.base + self._end_row(
+            number
+        )
+        if run_has_more_rows:
             return
         with self._mutex:
             if self._finished_run is not None and self._finished_run[0] < run[0]:
                 self._drop_locked(self._finished_run)
             self._finished_run = run
-            if CACHE.budget and number + 1 == len(self):  # open files must not add to a broker's own cache
+            # If the broker's range cache is on, a finished file must not hold memory beyond that cache's budget.
+            if CACHE.budget and number + 1 == len(self):
                 self._drop_locked(run)
                 self._latest_batch = None
 
@@ -262,7 +272,11 @@ def _run_edges(blocks: Sequence[tuple[int, int, int]]) -> list[int]:
 def read_ahead(
     slices: Sequence[Slice], open_file: OpenFile, columns_in: Callable[[SealedReader], FieldNumbers | None]
 ) -> Iterator[tuple[Slice, Callable[[], SealedReader]]]:
-    """Yields each slice with a call that gives its file, while columns of the next few archived ones are fetched."""
+    """Yields each slice with a function that returns its open file.
+
+    Meanwhile, the next few archived files are opened in the background, and the columns that `columns_in` chooses are
+    prefetched.
+    """
     groups = [list(group) for _, group in itertools.groupby(slices, lambda log_slice: log_slice.segment)]
     sizes = [sum(log_slice.bytes for log_slice in group) for group in groups]
 

@@ -37,7 +37,8 @@ register_at_fork(after_in_child=_reset)
 def map_in_order(
     call: Callable[[Item], Result], items: Iterable[Item], size: Callable[[Item], int] | None = None
 ) -> Generator[Result, None, None]:
-    """Like `map`, with overlapping calls. `items` is consumed lazily, in the caller's thread.
+    """Yields `call(item)` for each item in order, while the calls run concurrently. `items` is consumed lazily, in the
+    caller's thread.
 
     `size` gives the bytes that a call transfers, so that fewer large transfers overlap. No call starts once a failure
     has been noticed, and none is still running when the generator has raised or been closed.
@@ -56,6 +57,7 @@ def map_in_order(
         for item in items:
             weight = 0 if size is None else min(size(item), _STREAM_BYTES)
             slots = _slots
+            # Collect finished results until a slot is free. If none is free even then, make the call in this thread.
             while not (has_slot := not is_blocked(weight) and slots.acquire(blocking=False)) and tasks:
                 yield take_oldest()
             if has_slot:

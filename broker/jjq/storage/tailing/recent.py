@@ -54,7 +54,7 @@ class RecentBatch:
         return conversion
 
     def values(self, version: int) -> Values | None:
-        """The records as Python values of a schema version, or None if the caller must convert `columns`."""
+        """Return the records as Python values of schema `version`, or None if the caller must call `columns`."""
         data = self._data
         if version != self.version or isinstance(data, pa.RecordBatch):
             return None
@@ -66,7 +66,7 @@ class RecentBatch:
             return None
 
     def columns(self, topic: str, partition: int, user_schema: pa.Schema, metadata: Sequence[str]) -> pa.RecordBatch:
-        """The records as `LogReader.read` gives them."""
+        """Return the records as an Arrow batch with the columns of `user_schema`, followed by `metadata`."""
         log_slice = Slice("", topic, partition, self.base_offset, self.end, 0, 0)
         output = output_schema(user_schema, metadata)
         return project(

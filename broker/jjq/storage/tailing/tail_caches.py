@@ -93,6 +93,7 @@ class TailCaches:
                 self._assign(reference, ())
 
     def _assign(self, reference: weakref.ref[Listener], keys: Collection[PartitionKey]) -> set[TailCache]:
+        """Sets the partitions that a listener tails, and returns their caches. Drops caches without listeners."""
         caches = set()
         ended_caches = []
         with self._mutex:
@@ -124,12 +125,11 @@ class TailCaches:
     def find_unread(
         self, positions: Sequence[ReaderPosition], wait: Wait, *, whole_topic: bool = False, may_block: bool = True
     ) -> list[UnreadTail | None]:
-        """For each position, the batches after it, or None if the reader must plan a read from the store.
+        """Returns the cached batches after each position, or None for a position that must be read from the store.
 
-        That is so if it lags, or does not know the topic's name, the lineage or the schema of the batches. With
-        `whole_topic`, it must know the number of partitions too.
-
-        Raises StoreError. Without `may_block`, it raises WouldBlock instead of checking the store.
+        A position gets None if it lags behind the cache, or if its topic name, lineage or schema is out of date. With
+        `whole_topic`, its partition count must be current too. Raises StoreError. Without `may_block`, raises
+        WouldBlock instead of checking the store.
         """
         if (tails := self._poll(positions, wait) if may_block else self._peek(positions, wait)) is None:
             raise WouldBlock
@@ -151,7 +151,10 @@ class TailCaches:
     def _peek(
         self, positions: Sequence[ReaderPosition], wait: Wait, *, has_received: bool = False
     ) -> list[Tail] | None:
-        """The form of `_poll` that never blocks. Returns None unless all positions are cached."""
+        """Returns each position's cached tail without blocking, or None if any tail is missing or may be stale.
+
+        `has_received` means that pending notifications have just been processed.
+        """
         now = time.monotonic()
         tails = []
         topics = self._topics
@@ -207,6 +210,7 @@ class TailCaches:
         return acquired[0]
 
     def _check_due(self, reads: _ReadPositions, wait: Wait) -> None:
+        """Checks the store for the reads whose cached tails may be stale."""
         now = time.monotonic()
         poll_s = self.watch.poll_s
         self.watch.receive()
@@ -335,18 +339,19 @@ def _lags(tail: Tail | None, offset: int) -> bool:
 
 
 def _merge_tails(cached_tail: Tail | None, new_tail: Tail | None, initial_tail: Tail | None) -> Tail | None:
-    """Combine the tail that a check found with the cached one, keeping this process's appends during the check.
+    """Combine `new_tail`, which a check of the store found, with the records that `cached_tail` has in memory.
 
-    `initial_tail` is the tail that was known when the check began.
+    This keeps the appends that this process made during the check. `initial_tail` was cached when the check began.
     """
     if cached_tail is None or new_tail is None or initial_tail is None or new_tail is cached_tail:
         return new_tail
     offsets = new_tail.offsets
-    if (
+    cached_records_are_invalid = (
         new_tail.tag != cached_tail.tag
         or offsets.lineage != cached_tail.offsets.lineage
         or offsets.end < initial_tail.offsets.end
-    ):
+    )
+    if cached_records_are_invalid:
         return new_tail
     if offsets.end < cached_tail.offsets.end:
         offsets = PartitionOffsets(offsets.partition, offsets.start, cached_tail.offsets.end, offsets.lineage)

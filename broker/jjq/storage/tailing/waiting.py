@@ -61,10 +61,15 @@ class WaitLoop:
         *,
         is_armed: bool = False,
     ) -> Outcome:
-        """The blocking form. With `is_armed`, the caller has armed the listener and called `read_in_background`."""
+        """Calls `attempt` until it returns a true value or the deadline has passed, and returns its last result.
+
+        The thread sleeps on the listener between attempts. With `is_armed`, the caller has already armed the listener
+        and called `read_in_background`.
+        """
         listener = self._listener
         wait = Wait(self._started_at)
-        should_arm = False  # an attempt that is likely to succeed comes before arming, which costs as much
+        # Arming costs as much as an attempt, so skip it when success is likely: at first, and after a wake-up.
+        should_arm = False
         while True:
             token = listener.arm() if should_arm else listener.token
             started_at = time.monotonic()
@@ -83,7 +88,10 @@ class WaitLoop:
     async def until_async(
         self, attempt: Callable[[Wait], Awaitable[Outcome]], max_sleep_s: Callable[[], float] = safety_poll_s
     ) -> Outcome:
-        """The awaitable form, which occupies no thread while it sleeps. The listener must be armed."""
+        """Awaits `attempt` until it returns a true value or the deadline has passed, and returns its last result.
+
+        The listener must be armed. No thread is occupied between attempts.
+        """
         while True:
             self._token, wait = self._listener.token, self.next_attempt()
             if (outcome := await attempt(wait)) or wait.is_last:
@@ -100,7 +108,9 @@ class WaitLoop:
         *,
         run: Callable[..., Awaitable[Outcome]] | None = None,
     ) -> Outcome:
-        """`until_async` for a blocking attempt. It arms the listener too. `run` replaces `asyncio.to_thread`.
+        """Runs a blocking `attempt` in a thread until it returns a true value or the deadline has passed.
+
+        The listener is armed before each attempt. `run`, if given, is used instead of `asyncio.to_thread`.
 
         Cancellation does not stop a running attempt, so the attempt must keep its records for the next call.
         """

@@ -107,11 +107,11 @@ def divide(topic: TableSource, parts: Sequence[Part], where: Filter | None, spli
         else:
             log_start = part.rows.end
         batches = _SnapshotBatches()
-        head = _placeholder_slice(topic, part.rows, part.first, log_start)
-        if head.start < head.end:
-            snapshot = snapshots.get(head.partition)
+        snapshot_slice = _placeholder_slice(topic, part.rows, part.first, log_start)
+        if snapshot_slice.start < snapshot_slice.end:
+            snapshot = snapshots.get(snapshot_slice.partition)
             outline = outlines.get(snapshot.uuid) if snapshot else None
-            batches.add(head, snapshot, outline, columns)
+            batches.add(snapshot_slice, snapshot, outline, columns)
         slices = list(batches.bounds)
         if where is not None:
             slices = where.prune(slices, batches)

@@ -106,13 +106,13 @@ def with_closed_end(scan: Scan, *, is_point: bool, shows_versions: bool, by_vers
     end_offsets = resolve(position, end=True, partitions=range(topic.partitions))
     limits = {partition: end for partition, (end, _) in scan.ends.items()}
     end_offsets = {partition: min(end, limits.get(partition, end)) for partition, end in end_offsets.items()}
-    time = None
+    end_time = None
     if not isinstance(scan.end, Mapping):
-        time = next((end.us for end in end_positions if isinstance(end, At)), None)
+        end_time = next((end.us for end in end_positions if isinstance(end, At)), None)
     # Read the clock again, because resolving a time in the near future waits until that time.
-    if time is not None and time > now and time > topic._source.now_us():
+    if end_time is not None and end_time > now and end_time > topic._source.now_us():
         end_offsets = round_up_to_version(topic, end_offsets)
-    elif is_point or time is not None:  # other offsets need not be a state that the table has had
+    elif is_point or end_time is not None:  # other offsets need not be a state that the table has had
         end_version_at(topic, end_offsets)
     offsets = [bounds for bounds in topic.offsets() if bounds.partition in (scan.partitions or end_offsets)]
     retained_ends = {}

@@ -232,10 +232,10 @@ def check_feed_start(topic: TableSource, start: Any, partitions: Iterable[int]) 
         start_position = start_positions.get(partition)
         if not offset or not isinstance(start_position, At):
             continue
-        time = topic.row.config[EMPTIED]["at"]
-        if start_position.us < time:
+        emptying_time = topic.row.config[EMPTIED]["at"]
+        if start_position.us < emptying_time:
             raise DataLoss(
-                f"topic {topic.name!r} was emptied at {format_iso(time)}, and its change feed lacks the removed rows; start "
+                f"topic {topic.name!r} was emptied at {format_iso(emptying_time)}, and its change feed lacks the removed rows; start "
                 "at a later time, or at 'earliest'",
                 topic=topic.name,
                 partition=partition,

@@ -68,8 +68,10 @@ def plan(scan: Scan, log: LogAccess, *, use_caches: bool = True) -> list[Part]:
             return [replace(part, log=intersect(part.log or (), part.rows.spans)) for part in record_parts]
         return record_parts
     latest.warn_of_ordinary_marker(topic)
-    is_useful = has_bases(topic.row.config) or (use_caches and not scan.deletes)
-    in_store = is_useful and topic.uses_snapshots(skip=scan.skip) and (not scan.deletes or topic._log.extends_tables())
+    snapshots_help = has_bases(topic.row.config) or (use_caches and not scan.deletes)
+    in_store = (
+        snapshots_help and topic.uses_snapshots(skip=scan.skip) and (not scan.deletes or topic._log.extends_tables())
+    )
     if in_store or scan.where is not None:
         parts = {
             partition: Part(topic.id, rows, current=True, deletes=scan.deletes) for partition, rows in ranges.items()
@@ -93,12 +95,14 @@ def _resolve_ranges(
     # An undeclared key may also be in a partition that was not chosen.
     needed_partitions = range(topic.partitions) if scan.current and not topic.key else partitions
     resolve = functools.partial(resolve_skipping_loss, topic) if scan.skip else topic.resolve
-    times = latest.end_times(topic, scan.end) if scan.current else {}
+    producer_end_times = latest.end_times(topic, scan.end) if scan.current else {}
     is_earliest = history.is_earliest(topic, scan.start)
     end_positions = parse_for(scan.end, topic.partitions, "end")
     partitions_with_start = [p for p in needed_partitions if not is_earliest(p)]
     partitions_with_end = [
-        p for p in needed_partitions if p not in times and end_positions.get(p, Edge.LATEST) is not Edge.LATEST
+        p
+        for p in needed_partitions
+        if p not in producer_end_times and end_positions.get(p, Edge.LATEST) is not Edge.LATEST
     ]
     scan_start = scan.start
     scan_end = scan.end
@@ -168,7 +172,12 @@ def _resolve_ranges(
         # With `sequence_by`, a record before the start can still beat a later one.
         start = min(read_start, table_starts[partition]) if scan.current and topic.config.sequence_by else read_start
         ranges[partition] = TablePart(
-            partition, start, end, lineage, ((read_start, end),) if read_start < end else (), times.get(partition)
+            partition,
+            start,
+            end,
+            lineage,
+            ((read_start, end),) if read_start < end else (),
+            producer_end_times.get(partition),
         )
     return ranges, base_snapshots
 

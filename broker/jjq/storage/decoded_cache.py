@@ -229,8 +229,8 @@ class DecodedCache:
         end_row = min(batch_rows, end - base_offset)
         is_consumer = cache_use.step_bytes is not None
         if batch_id not in self._entries:
-            is_used_up = not is_consumer and end_row - first_row == batch_rows
-            if is_used_up or not file.is_compressed(number):
+            reads_entire_batch = not is_consumer and end_row - first_row == batch_rows
+            if reads_entire_batch or not file.is_compressed(number):
                 chunk = RowChunk(0, file.batch(number, columns), 0)
                 if isinstance(file, ColdReader) and 2 * (end - start) < batch_rows:
                     yield base_offset + first_row, chunk.copy(first_row, end_row - first_row)

@@ -68,8 +68,8 @@ class _MatchSearch:
             sample_end = min(log_slice.end, file.offsets_of(sample[-1])[1]) if sample else offset
             for stop in (sample_end, log_slice.end):
                 batches = file.scan(offset, stop, columns)
-                while not self.is_futile and (read := next(batches, None)):
-                    rows = read[1][offset - read[0] : stop - read[0]]
+                while not self.is_futile and (offset_and_batch := next(batches, None)):
+                    rows = offset_and_batch[1][offset - offset_and_batch[0] : stop - offset_and_batch[0]]
                     rows = project(rows, file.schema, offset, log_slice, *self._probe.filter_columns, self._output)
                     self._tried_batches += 1
                     if self._probe.mask(rows).true_count:

@@ -132,10 +132,10 @@ def inherit_weighting(
     sizes[-1] += sum(segment.length for segment in new_segments) * growth // rows
     weights = []
     for index, (segment, count, size) in enumerate(zip(new_segments, counts, sizes, strict=True)):
-        is_usual = not config.retention_segments or count == 1 or (not count and index in partial_indexes)
+        has_default_count = not config.retention_segments or count == 1 or (not count and index in partial_indexes)
         extra_bytes = size - segment.length if config.retention_bytes else 0
-        if extra_bytes or not is_usual:
-            weights.append(Weight(segment.base, segment.end, None if is_usual else count, extra_bytes))
+        if extra_bytes or not has_default_count:
+            weights.append(Weight(segment.base, segment.end, None if has_default_count else count, extra_bytes))
     return Weighting({segment.end for segment, count in zip(new_segments, counts, strict=True) if not count}, weights)
 
 

@@ -407,17 +407,17 @@ class ChannelWorker:
                     touch_s = self._channel.ack_timeout / 3  # it can change when the broker restarts
                     jobs_to_touch = self._review_locked(now, touch_s)
                     check_at = now + min(touch_s, _STALE_S) / 2
-                results = self._pending_settlements
+                settlements = self._pending_settlements
                 self._pending_settlements = {}
-                if self._is_ending and not results:
+                if self._is_ending and not settlements:
                     return
             if jobs_to_touch:
                 self._touch(jobs_to_touch)
-            for settlement, jobs in results.items():
+            for settlement, jobs in settlements.items():
                 self._send(settlement, jobs)
             if self._suspect is not None:
                 with self._mutex:
-                    if any(self._suspect in jobs for jobs in results.values()):
+                    if any(self._suspect in jobs for jobs in settlements.values()):
                         self._suspect = None
                         self._has_room.notify()
 

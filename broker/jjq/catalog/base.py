@@ -64,7 +64,11 @@ class Catalog:
     """The catalog of one store."""
 
     def __init__(self, driver: Driver, has_lost_lock: Callable[[Statements, str], bool] | None = None) -> None:
-        """Where locks can expire, `has_lost_lock` tells whether this process has lost a scope's lock."""
+        """Wraps a database driver.
+
+        A store whose locks can expire passes `has_lost_lock`, which tells whether this process has lost the lock of a
+        scope; see `Driver.scoped`.
+        """
         self.driver = self._driver = driver
         self.retry = driver.retry
         self._has_lost_lock = has_lost_lock
@@ -147,7 +151,7 @@ class Catalog:
         return int(row[0])
 
     def check_current(self, topic_id: str, name: str | None = None) -> int:
-        """Like `partition_count`, but also raises TopicDeleted if the topic was replaced or no longer has this name."""
+        """Returns a topic's partition count. Raises TopicDeleted if it was deleted, replaced or renamed from `name`."""
         return check_current(self.driver, topic_id, name, self.name_of)
 
     def namespaces(self) -> list[str]:
@@ -158,7 +162,10 @@ class Catalog:
         return self.driver.run("add_namespace" if is_declared else "drop_namespace", durable=True, name=name) > 0
 
     def topic_lineages(self, names: Sequence[str] | None) -> dict[str, TopicLineages]:
-        """The named topics that exist, or all topics, by name. One query."""
+        """Returns the lineages of each visible topic's partitions, by topic name, in one query.
+
+        `names` selects the topics, and None selects all. Names that do not exist are left out.
+        """
         is_single = names is not None and len(names) == 1
         rows = (
             self.driver.rows("lineages_of_topic", name=names[0])
@@ -347,7 +354,11 @@ class Catalog:
     def alter_topic(
         self, new_topic: TopicRow, boot_id: str, prefix_max_ts: int, also: Callable[[Statements], None] | None = None
     ) -> None:
-        """Saves new settings, a new schema or more partitions. Consumers start new partitions at offset 0."""
+        """Saves new settings, a new schema or more partitions. Consumers start new partitions at offset 0.
+
+        `also` makes further changes in the same transaction. `boot_id` and `prefix_max_ts` are the initial values for
+        the rows of new partitions.
+        """
         with self.driver.write(durable=True) as tx:
             if not (rows := tx.rows("topic_with_each_schema", id=new_topic.id)):
                 raise self.deleted_error(new_topic.id)
@@ -355,9 +366,11 @@ class Catalog:
                 also(tx)
             row = rows[0]
             schemas = [new_topic.schema, *(schema_of_bytes(schema_row[6]) for schema_row in rows)]
-            if new_topic.schema_version != row[4]:
+            has_new_schema = new_topic.schema_version != row[4]
+            if has_new_schema:
                 insert_schema(tx, new_topic.id, new_topic.schema_version, new_topic.schema)
-            if new_topic.partitions > row[2]:
+            has_new_partitions = new_topic.partitions > row[2]
+            if has_new_partitions:
                 self._add_partitions(tx, new_topic, range(row[2], new_topic.partitions), boot_id, prefix_max_ts)
                 tx.run("fill_cursors", topic_id=new_topic.id)
                 tx.run("fill_channel_partitions", topic_id=new_topic.id)
@@ -367,6 +380,10 @@ class Catalog:
 
     @transaction
     def drop_topic(self, topic_id: str, garbage: Sequence[str], due_at: int) -> None:
+        """Deletes a topic with its segments and consumers, and marks the paths in `garbage` for removal at `due_at`.
+
+        Raises TopicInUse if a Kafka transaction has pending records for the topic.
+        """
         with self.driver.write(durable=True) as tx:
             for row in tx.rows("topic_by_id", id=topic_id):
                 topic = topic_row(row)
@@ -473,10 +490,11 @@ class Catalog:
         only_forward: bool,
         seek_count: int | None = None,
     ) -> bool:
-        """Moves the cursors. With `only_forward`, it never moves them back. A later lineage counts as forward.
+        """Moves a subscriber's cursors. Returns False, without changes, if the subscriber was deleted.
 
-        Nothing changes if the subscriber was deleted, which returns False, or if its count of seeks differs from
-        `seek_count`, which raises SubscriberBusy.
+        With `only_forward`, no cursor moves back, and a later lineage counts as forward. Otherwise the move counts as a
+        seek. Raises SubscriberBusy, without changes, if the stored number of seeks differs from a given `seek_count`,
+        or if this process has lost the subscriber's lock.
         """
         scope = f"subscriber {subscriber_id}"
         with self.driver.scoped(scope).write(durable=False) as tx:

@@ -114,6 +114,11 @@ class ChannelRequests:
         self._join_group(requests, may_wait=False)
 
     def _join_group(self, requests: Sequence[ChannelRequest], may_wait: bool) -> None:
+        """Adds requests to the group that will share the next transaction, and waits until that group is done.
+
+        The thread that opens a group commits it, after a limited wait for the previous group. The other threads wait on
+        the group's lock. `may_wait` allows waiting for a channel's lock, unless other requests have joined.
+        """
         new_group = _RequestGroup()
         with new_group.lock:
             with self._mutex:
@@ -130,7 +135,8 @@ class ChannelRequests:
                 self._running = None if self._running is new_group else self._running
                 return
         with group.lock:
-            self._close_group(group)  # its thread may have been interrupted
+            # The thread that opened the group may have been interrupted before closing it.
+            self._close_group(group)
 
     def _close_group(self, group: _RequestGroup) -> None:
         with self._mutex:
@@ -138,9 +144,15 @@ class ChannelRequests:
                 self._open = None
 
     def _commit(self, requests: Sequence[ChannelRequest], may_wait: bool) -> None:
-        # A scope of its own excludes only administration, and the channels are then locked without waiting.
+        """Applies requests in one transaction, and records the outcome in each request that took part.
+
+        With `may_wait`, all requests belong to one channel, and the transaction waits for that channel's lock.
+        Otherwise the requests of locked channels stay unserved.
+        """
+        # A random scope conflicts only with administrative writes. The channels are then locked without waiting.
         driver = self._driver.scoped(requests[0].channel.scope if may_wait else secrets.token_hex(8))
-        participants = requests  # those that share the transaction's outcome
+        # The participants are the requests that share the transaction's outcome.
+        participants = requests
 
         def transaction() -> None:
             nonlocal participants
@@ -148,7 +160,8 @@ class ChannelRequests:
             with driver.write(durable=False) as tx:
                 locked_requests = requests
                 if not may_wait:
-                    participants = ()  # any request may be the cause of a failure, so each is then repeated alone
+                    # Any request may cause a failure here, so all stay unserved and can be repeated separately.
+                    participants = ()
                     scopes = tx.try_lock({request.channel.scope for request in requests})
                     locked_requests = [request for request in requests if request.channel.scope in scopes]
                 _apply(tx, locked_requests)
@@ -159,7 +172,8 @@ class ChannelRequests:
         except BaseException as error:
             for request in participants:
                 request.error = copy.copy(error) if isinstance(error, JjqError) else _interruption_error(error)
-            if may_wait or not isinstance(error, JjqError if participants else Exception):
+            handled_error_type = JjqError if participants else Exception
+            if may_wait or not isinstance(error, handled_error_type):
                 raise
         finally:
             for request in participants:
@@ -205,14 +219,19 @@ def _split_batches(requests: list[RequestType]) -> list[list[RequestType]]:
 
 
 def _finish_records(tx: Statements, requests: Sequence[FinishRequest]) -> None:
+    """Marks the requests' records as finished, and adds them to each request's counter.
+
+    Records that were already finished or delivered again go into the request's `late_bitmaps`.
+    """
     changes = {request: LeaseChanges(tx, request.channel.id) for request in requests}
-    # The common case is an unchanged batch that holds no ordering key.
+    # Usually a bitmap covers an entire, unchanged lease without an ordering key, and one statement deletes that lease.
     whole_leases: list[tuple[FinishRequest, LeaseBitmap]] = []
     subsets: list[tuple[FinishRequest, LeaseBitmap]] = []
     for request in requests:
         request.late_bitmaps = []
         for bitmap in request.bitmaps:
-            (subsets if bitmap.bits & (bitmap.bits + 1) else whole_leases).append((request, bitmap))
+            has_gaps = bitmap.bits & (bitmap.bits + 1)
+            (subsets if has_gaps else whole_leases).append((request, bitmap))
     values = [
         {
             "id": bitmap.lease_id,
@@ -246,6 +265,7 @@ def _finish_records(tx: Statements, requests: Sequence[FinishRequest]) -> None:
 
 
 def _lease_records(tx: Statements, requests: Sequence[LeaseRequest]) -> None:
+    """Leases records to each request's consumer, and sets the request's `grant` or `error`."""
     parameters = [
         {"channel_id": request.channel.id, "consumer_id": request.consumer, "now": request.now} for request in requests
     ]
@@ -257,7 +277,10 @@ def _lease_records(tx: Statements, requests: Sequence[LeaseRequest]) -> None:
         state = parse_lease_state(row)
         request.grant = grant = Grant(state)
         room = min(request.max_records, request.max_in_flight - state.in_flight)
-        if state.is_registered and not state.paused and room > 0 and not (state.has_due_lease and request.only_fresh):
+        may_lease = (
+            state.is_registered and not state.paused and room > 0 and not (state.has_due_lease and request.only_fresh)
+        )
+        if may_lease:
             budget = None if request.sizes is None else ByteBudget(request.max_bytes, request.sizes)
             leasing = Leasing(
                 tx,

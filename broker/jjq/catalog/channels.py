@@ -96,7 +96,7 @@ class ChannelState:
 
     @transaction
     def drop(self, *, if_unused: bool = False) -> bool:
-        """Deletes the channel and returns True. With `if_unused`, a registered consumer prevents that."""
+        """Deletes the channel and returns True. With `if_unused`, returns False instead if a consumer is registered."""
         with self._driver.write(durable=True) as tx:
             if if_unused and tx.rows("channel_consumers", channel_id=self.id, now=0):
                 return False
@@ -109,7 +109,7 @@ class ChannelState:
 
     @transaction
     def empty(self, end_positions: Mapping[int, LogPosition]) -> None:
-        """Drops all leases and advances each partition to its entry in `end_positions`, unless it is past that."""
+        """Drops all leases and moves each fetch position to `end_positions`, unless it is already further ahead."""
         with self._driver.write(durable=True) as tx:
             positions = self._read_positions(tx)
             if not positions:
@@ -185,7 +185,7 @@ class ChannelState:
         """Removes a consumer and makes its in-flight records available. Returns their number."""
         with self._driver.write(durable=False) as tx:
             lease_counts = tx.rows("held_by_consumer", channel_id=self.id, consumer_id=consumer)
-            # A due time of 0 keeps them available even if the clock is set back.
+            # A due time of 0 keeps the records available even if the clock is set back.
             due_at = now + _HANDOVER_US if needs_handover(consumer) else 0
             tx.run("free_leases", channel_id=self.id, consumer_id=consumer, now=due_at, reason=reason)
             tx.run("drop_channel_consumer", consumer_id=consumer)
@@ -207,7 +207,8 @@ class ChannelState:
     def rewind_position(self, partition: int, expected: LogPosition, target: LogPosition) -> int | None:
         """Rewinds a fetch position to the end of a truncated partition and drops the leased records beyond it.
 
-        Returns how many of them were unfinished, or None, without changes, if the position was not at `expected`.
+        Returns the number of dropped records that were unfinished. Returns None, without changes, if the fetch position
+        was not at `expected`.
         """
         with self._driver.write(durable=False) as tx:
             lost_records, changes = 0, LeaseChanges(tx, self.id)
@@ -217,7 +218,8 @@ class ChannelState:
                 lease = parse_lease(row)
                 old_pending = lease.pending_count
                 lease.end = max(lease.start, target.offset)
-                lease.done_bits &= (1 << (lease.end - lease.start)) - 1
+                remaining_range_mask = (1 << (lease.end - lease.start)) - 1
+                lease.done_bits &= remaining_range_mask
                 lease.pending_count = lease.pending_bits.bit_count()
                 lost_records += old_pending - lease.pending_count
                 changes.save(lease)
@@ -271,6 +273,11 @@ class ChannelState:
     def _reschedule_all(
         self, bitmaps: Sequence[LeaseBitmap], due_at: int, reason: str | None, now: int, count: str | None = None
     ) -> tuple[list[tuple[LeaseBitmap, Lease]], list[LeaseBitmap]]:
+        """Makes leased records due at `due_at`, in one transaction.
+
+        `count` names the counter to increase, and is None for a touch. Returns two lists: the rescheduled records
+        paired with their leases, and the records that the consumer no longer held.
+        """
         moves: list[tuple[LeaseBitmap, Lease]] = []
         late_bitmaps: list[LeaseBitmap] = []
         with self._driver.write(durable=False) as tx:
@@ -307,9 +314,11 @@ class ChannelState:
         reason: str | None,
         counter: str | None,
     ) -> Iterator[tuple[LeaseBitmap, Lease]]:
-        """Changes the due time of records, splitting their lease if necessary. `counter` is None for a touch.
+        """Changes the due time of the records in `bitmap`, and yields each subset of them with its resulting lease.
 
-        Returned records always get a new lease, because the old ID with one attempt less may name an earlier delivery.
+        The lease is split if only some of its records change. `counter` is "requeued", "returned", or None for a touch.
+        Returned records get their attempt back. They always get a new lease, because the old lease ID with one attempt
+        less may identify an earlier delivery.
         """
         is_touch = counter is None
         is_returned = counter == "returned"
@@ -385,7 +394,11 @@ class ChannelState:
         records: Sequence[tuple[int, int, int | None]],
         now: int,
     ) -> bool:
-        """Requeues (partition, offset, key hash) records with no attempts. Returns False if another call won."""
+        """Requeues dead letters, given as (partition, offset, key hash), with their attempts reset to 0.
+
+        The channel's position in its dead-letter topic, a (topic ID, offset) pair, moves from `expected` to `position`.
+        Returns False, without changes, if another call has moved that position first.
+        """
         with self._driver.write(durable=True) as tx:
             if tx.row("channel_dead", channel_id=self.id) != expected:
                 self._check_exists(tx)
@@ -393,7 +406,7 @@ class ChannelState:
             tx.run("set_channel_dead", channel_id=self.id, dead_topic_id=position[0], dead_next=position[1])
             changes = LeaseChanges(tx, self.id)
             for partition, offset, key in records:
-                # A due time of 0 puts it before newer records of its key, whatever a consumer's clock says.
+                # A due time of 0 puts the record before newer ones of its key, whatever a consumer's clock says.
                 changes.add(waiting_lease(partition, offset, offset + 1, 0, key, "revived"))
             changes.flush()
             return True

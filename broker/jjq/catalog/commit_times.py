@@ -32,9 +32,10 @@ def seeks_by_commit(config: Mapping[str, Any]) -> bool:
 
 
 def add_commit(tx: Statements, segments: Mapping[tuple[str, int], Sequence[Segment]], now: int) -> None:
-    """Records a commit of the sealed ones among `segments`, with one time for all topics. The partitions are locked.
+    """Records when the sealed segments of a commit became visible, with the same time for all topics.
 
-    A topic's first commit in each hour also forgets those from before its remaining records.
+    `segments` is keyed by topic ID and partition, and the caller has locked those partitions. A topic's first commit in
+    each hour also deletes the commit times that precede the topic's remaining records.
     """
     staged_segments: dict[str, dict[int, list[Segment]]] = {}
     for (topic_id, partition), new_segments in segments.items():
@@ -45,6 +46,7 @@ def add_commit(tx: Statements, segments: Mapping[tuple[str, int], Sequence[Segme
     for topic_id, partitions in staged_segments.items():
         [(config, last_time)] = tx.rows("commit_time_basis", topic_id=topic_id)
         if has_commit_times(json.loads(config)):
+            # A commit is never dated before the topic's previous commit, or before any of its own records.
             commit_time = max(
                 commit_time, last_time or commit_time, *(files[-1].prefix_max_ts for files in partitions.values())
             )
@@ -59,9 +61,9 @@ def add_commit(tx: Statements, segments: Mapping[tuple[str, int], Sequence[Segme
 
 
 def uncommitted_offsets_at(reads: Driver, topic_id: str, ts: int, *, as_of: bool = False) -> dict[int, int]:
-    """The first offset, by partition, of the commits that have rows from before `ts` but were not visible then.
+    """Returns the first offset, by partition, of the commits that were stamped before `ts` but not yet visible then.
 
-    Without `as_of`, only a topic that `seeks_by_commit` has any.
+    `as_of` marks a TIMESTAMP AS OF read. For other reads, the result is empty unless the topic `seeks_by_commit`.
     """
     first_offsets: dict[int, int] = {}
     for offsets, config in reads.rows("commits_staged_before", topic_id=topic_id, ts=min(max(ts, 0), _LATEST_US)):

@@ -22,8 +22,9 @@ def partition_problems(
             yield "gap", f"no segment holds offsets {offset} to {segment.base - 1}", offset, segment.base
         elif segment.base < offset:
             yield "overlap", f"two segments hold offsets {segment.base} to {offset - 1}", segment.base, offset
-        # A higher value is valid: the record that set it may have expired or been lost.
-        if segment.prefix_max_ts < max(segment.max_ts, segment.max_ts if running_max_ts is None else running_max_ts):
+        # A higher `prefix_max_ts` is valid, because the record that set it may have expired or been lost.
+        expected_max_ts = max(segment.max_ts, segment.max_ts if running_max_ts is None else running_max_ts)
+        if segment.prefix_max_ts < expected_max_ts:
             yield "row", f"segment {segment.uuid} has an incorrect maximum timestamp", segment.base, segment.end
         offset = segment.end
         running_max_ts = segment.prefix_max_ts
@@ -32,5 +33,6 @@ def partition_problems(
         yield "gap", f"the segments end at offset {offset}, but the partition ends at {row.end_offset}", low, high
     if running_max_ts is not None and row.prefix_max_ts < running_max_ts:
         yield "row", "the partition has an incorrect maximum timestamp", row.start_offset, row.end_offset
-    if max(dict(catalog.lineages(row.topic_id, row.partition, -1)), default=0) != row.lineage:
+    last_recorded_lineage = max(dict(catalog.lineages(row.topic_id, row.partition, -1)), default=0)
+    if last_recorded_lineage != row.lineage:
         yield "row", f"lineage {row.lineage} has no start offset", None, None

@@ -23,9 +23,9 @@ REVIVAL_GUARD = 1 << 62
 
 
 def successor(reads: Statements | Driver, topic_id: str, name: str | None = None) -> TopicRow | None:
-    """Returns the current topic that continues the one with this ID.
+    """Returns the topic that a correction has put in place of the topic with this ID, or None.
 
-    Without `name`, the earlier topic must still be retained.
+    The successor is looked up by `name`. Without `name`, the earlier topic must still be in the catalog.
     """
     if name is None and (old_row := reads.row("topic_by_id", id=topic_id)):
         _, name, *_ = old_row
@@ -108,6 +108,7 @@ def unfinished_jobs(reads: Statements | Driver, topic: TopicRow, floors: Sequenc
 
 
 def move_writers(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, offsets: Sequence[PartitionOffsets]) -> None:
+    """Transfers a corrected topic's pipes, producer sequences and related write state to its successor."""
     continuation = new_topic.swap.continuation
     assert continuation is not None
     ids = {"old": old_topic.id, "new": new_topic.id}
@@ -123,7 +124,7 @@ def move_writers(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, offse
 def move_consumers(
     tx: Statements, old_topic: TopicRow, new_topic: TopicRow, mappings: Sequence[CopiedPartition]
 ) -> None:
-    """Moves consumers to a successor with the same offsets.
+    """Moves a corrected topic's subscribers, channels and groups to a successor that has the same offsets.
 
     It also moves the positions up to which dead letters have been revived or retried.
     """

@@ -45,7 +45,11 @@ def read_after(reads: Statements | Driver, topic: TopicRow, number: int, count: 
 
 
 def find_last(reads: Driver, topic: TopicRow, matches: Callable[[FeedVersionRow], bool]) -> FeedVersionRow | None:
-    """The last version that passes a test, which all earlier ones must pass too. It searches back from the newest."""
+    """Returns the last version for which `matches` is true, or None.
+
+    If `matches` is true for a version, it must be true for all earlier versions. The search goes back from the newest
+    version in growing steps, and then bisects.
+    """
     recent_versions = read_up_to(reads, topic, MAX_OFFSET, _RECENT_VERSIONS)
     best_match = next(filter(matches, reversed(recent_versions)), None)
     if best_match is not None or len(recent_versions) < _RECENT_VERSIONS:
@@ -73,7 +77,10 @@ def is_within(end_offsets: Sequence[int], offsets: Mapping[int, int]) -> bool:
 
 
 def maintain(driver: Driver) -> None:
-    """Drops the versions before the last one whose records are all gone, and thins out those of unkeyed topics."""
+    """Deletes the versions that change feeds can no longer read, and thins out old versions of unkeyed topics.
+
+    A version has expired when all its records are gone. The newest expired version of each topic is kept.
+    """
     work_rows = driver.rows("feed_version_work", recent=commit_times.RECENT_COMMITS)
     for topic_id, start_sum, second_end_offsets, last_old_number in work_rows:
         may_have_expired = (

@@ -91,23 +91,25 @@ class GroupCatalog:
     def save(
         self, name: str, revision: str, generation: int | None, membership: Membership, lifetime_s: float
     ) -> tuple[str, int] | None:
-        """Saves a group's members.
+        """Saves a group's members, and returns the group's new revision and its generation.
 
-        Returns the new revision and the generation, or None without changes unless `revision` is current.
-
-        Without a `generation` it starts one, creating the group if needed. Earlier ones can then no longer commit.
+        Returns None, without changes, if `revision` is not the stored revision. If `generation` is None, a new
+        generation starts, and the group is created if needed. Earlier generations can then no longer commit.
         """
         now = self._driver.now_us()
         new_revision = uuid.uuid4().hex
         with self._scoped_driver(name).write(durable=True) as tx:
-            if (tx.row("group_state", name=name, now=now) or [""])[0] != revision:
+            stored_revision = (tx.row("group_state", name=name, now=now) or [""])[0]
+            if stored_revision != revision:
                 return None
             if generation is None:
                 tx.run("next_group_generation", name=name, protocol_type=membership.protocol_type)
                 generation = int(tx.rows("group", name=name)[0][0])
             text = json.dumps(membership._asdict() | {"members": [member._asdict() for member in membership.members]})
             values = _renewal_values(name, new_revision, lifetime_s, now) | {"membership": text}
-            if not membership.members:  # only its kind counts, and older versions must not load it
+            # An empty membership is stored only for its kind. It expires at once, so that older releases do not load
+            # it.
+            if not membership.members:
                 values |= {"until": 0, "membership": "" if membership.kind == "classic" else text}
             tx.run("set_group_membership", generation=generation, **values)
         return new_revision, generation

@@ -40,7 +40,10 @@ class HistoryCatalog:
         due_at: int,
         also: Callable[[Statements], None] | None = None,
     ) -> bool:
-        """Replaces adjacent segments with their rewrites. Returns False, without changes, if an input is gone."""
+        """Replaces adjacent segments with their rewrites. Returns False, without changes, if an input is gone.
+
+        The paths in `garbage` are marked for removal at `due_at`. `also` runs in the same transaction.
+        """
         with contextlib.suppress(_InputGone), self._write(topic_id) as tx:
             if not self._swap_segments(tx, topic_id, partition, inputs, outputs, garbage, due_at):
                 raise _InputGone
@@ -67,9 +70,11 @@ class HistoryCatalog:
         garbage: Sequence[str],
         due_at: int,
     ) -> bool:
+        """Replaces `inputs` with `outputs` in `tx`. Returns False if their offset range now has other segments."""
         partition_key = {"topic_id": topic_id, "partition": partition}
         offset_range = partition_key | {"start_offset": inputs[0].base, "end_offset": inputs[-1].end}
-        if [uuid for uuid, _ in tx.rows("segments_between", **offset_range)] != [segment.uuid for segment in inputs]:
+        stored_uuids = [uuid for uuid, _ in tx.rows("segments_between", **offset_range)]
+        if stored_uuids != [segment.uuid for segment in inputs]:
             return False
         self._drop_segments(tx, [offset_range])
         tx.run_many("add_segment", [partition_key | segment_values(output) for output in outputs])
@@ -132,20 +137,23 @@ class HistoryCatalog:
     ) -> bool:
         """Sets the first offsets of partitions, and drops every segment that begins before them.
 
-        `copies` has each segment that continues beyond its partition's offset, with the files that hold its remainder.
-        Returns False, without changes, if the partitions now have other segments at those offsets.
+        A new first offset may fall inside a segment. `copies` maps each such partition to that segment and to the new
+        segments that hold its remaining records. Returns False, without changes, if the partitions now have other
+        segments at those offsets.
         """
         with contextlib.suppress(_InputGone), self._write(topic_id) as tx:
             tx.run_many("advance_start", _prefix_ranges(topic_id, start_offsets))
-            tx.run_many("note_trim", [{"topic_id": topic_id}])  # a correction tells it from retention by this
+            # This entry lets a correction distinguish a trim from retention.
+            tx.run_many("note_trim", [{"topic_id": topic_id}])
             record_removal(tx, topic_id, self._driver.now_us())
             old_segments = [(p, Segment(*row)) for p, *row in tx.rows("segments_before_start", topic_id=topic_id)]
             cut_uuids = {p: segment.uuid for p, segment in old_segments if segment.end > start_offsets.get(p, 0)}
             if cut_uuids != {p: segment.uuid for p, (segment, _) in copies.items()}:
                 raise _InputGone
+            dropped_end_offsets = {**start_offsets, **{p: segment.end for p, (segment, _) in copies.items()}}
             self._drop_segments(
                 tx,
-                _prefix_ranges(topic_id, {**start_offsets, **{p: segment.end for p, (segment, _) in copies.items()}}),
+                _prefix_ranges(topic_id, dropped_end_offsets),
             )
             remainders = [(p, output) for p, (_, outputs) in copies.items() for output in outputs]
             tx.run_many(
@@ -177,7 +185,8 @@ class HistoryCatalog:
     ) -> list[tuple[int, Segment]]:
         """Drops the segments up to `end_offsets` that pipes and the consumers in `waits` have read.
 
-        Returns them with their partitions. It drops nothing unless `is_due` confirms the limits within the transaction.
+        Returns (partition, segment) for each dropped segment. Nothing is dropped unless `is_due` confirms, within the
+        transaction, that the retention limits still apply.
         """
         with self._write(topic_id) as tx:
             if not is_due(tx):
@@ -193,7 +202,10 @@ class HistoryCatalog:
 def expire_in(
     tx: Statements, topic_id: str, end_offsets: Mapping[int, int], waits: Waits, due_at: int, now: int
 ) -> list[tuple[int, Segment]]:
-    """`HistoryCatalog.expire` within a transaction."""
+    """Drops the segments up to `end_offsets` that pipes and the consumers in `waits` have read.
+
+    Returns (partition, segment) for each dropped segment. Their files are marked for removal at `due_at`.
+    """
     unread_from = floors(tx, {topic_id: waits})
     limits = {
         p: min(end, unread_from[topic_id, p].offset) if (topic_id, p) in unread_from else end
@@ -204,7 +216,8 @@ def expire_in(
     record_removal(tx, topic_id, now)
     rows = tx.rows("segments_before_start", topic_id=topic_id)
     old_segments = [(partition, Segment(*row)) for partition, *row in rows if row[3] <= limits.get(partition, -1)]
-    _drop_segments(tx, _prefix_ranges(topic_id, dict(sorted((p, segment.end) for p, segment in old_segments))), now)
+    dropped_end_offsets = dict(sorted((p, segment.end) for p, segment in old_segments))
+    _drop_segments(tx, _prefix_ranges(topic_id, dropped_end_offsets), now)
     add_garbage(tx, [key for p, segment in old_segments for key in segment_keys(topic_id, p, [segment])], due_at)
     return old_segments
 

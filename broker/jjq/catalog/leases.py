@@ -53,7 +53,7 @@ class ByteBudget:
         return not self.is_full
 
     def admit_due(self, address: RecordAddress) -> bool:
-        """Calls `admit` for a due record.
+        """Charges a due record to the budget, and returns whether the record fits.
 
         If the first size is unknown, the transaction becomes a dry run that fills `unmeasured_addresses`.
         """
@@ -210,6 +210,7 @@ class Leasing:
     # Due records
 
     def _lease_due_records(self) -> None:
+        """Delivers due leases in the order of each key, and collects those that have no attempts left."""
         leased_ids: set[int] = set()
         rows = self._tx.rows("leases_due", channel_id=self._channel_id, now=self._now, most=self.room)
         due_leases = list(map(parse_lease, rows))
@@ -280,7 +281,7 @@ class Leasing:
     def _find_first_of_keys(self, keys: Iterable[int]) -> None:
         """Reads the next waiting record of each key.
 
-        A request changes these answers only by taking a key, so they can all be read first.
+        Only leasing a key changes its next record during a request, so all keys can be looked up in advance.
         """
         parameters = self._key_parameters(keys)
         holders = self._tx.row_each("key_is_held", parameters)
@@ -293,6 +294,7 @@ class Leasing:
         return [{"channel_id": self._channel_id, "key_hash": key, "now": self._now, "never": NEVER} for key in keys]
 
     def _redeliver_lease(self, lease: Lease, count: int) -> None:
+        """Leases the first `count` unfinished records to the consumer. A suspect record is delivered alone."""
         if is_suspect := self._is_suspect(lease):
             self.room = count = 1  # it ends the request
         if lease.pending_count > count:
@@ -354,6 +356,7 @@ class Leasing:
         return self._budget is None or self._budget.admit(offer.size(offset))
 
     def _lease_offer(self, offer: Offer, offers: Sequence[Offer], next_index: int) -> None:
+        """Leases records that the consumer has read ahead, and advances their partition's fetch position."""
         fetch_offset, lineage = self._grant.state.positions[offer.partition]
         if not offer.covers(self._grant.state.positions):
             self._grant.should_retry = True
@@ -431,9 +434,9 @@ class Leasing:
         return self._parking_room >= 0
 
     def _is_busy(self, key: int, offer: Offer, offset: int, later_offers: Sequence[Offer]) -> bool:
-        """Returns whether an earlier record has this key.
+        """Returns whether an earlier, unfinished record has this ordering key.
 
-        Each lookup also covers the keys that follow in the offers, and twice as many as the previous lookup.
+        To save round trips, a query also looks up the next records' keys. Each query covers twice as many records.
         """
         if key in self._leased_keys:
             return True
@@ -536,7 +539,7 @@ class LeaseChanges:
 
 
 def flush_all(tx: Statements, channels: Iterable[LeaseChanges], *, counters: bool = True) -> None:
-    """Writes the changes of several channels. Without `counters`, those and the fetch positions stay pending."""
+    """Writes several channels' lease changes. Counters and fetch positions are written only with `counters`."""
     writes: dict[str, list[dict[str, Any]]] = {"drop_lease": [], "set_lease": [], "wake_key": [], "count_channel": []}
     inserts: list[tuple[Lease, dict[str, Any]]] = []
     for changes in channels:

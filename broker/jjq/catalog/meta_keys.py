@@ -96,7 +96,7 @@ def _is_owned_sql(kind: Meta, ids: str) -> str:
 
 
 def statements() -> dict[str, str]:
-    """The named statements that carry out the fates."""
+    """Returns the SQL statements, by name, that keep or drop `meta` entries as the members of `Meta` declare."""
     is_kind = {kind: f"key LIKE '{kind.key('%', '%')}'" for kind in Meta}
     ids = {owner: f"SELECT id FROM {owner.value}s" for owner in (TOPIC, SUBSCRIBER, CHANNEL, WRITER)}  # noqa: S608
     in_topic = {owner: f"{ids[owner]} WHERE topic_id = :topic_id" for owner in (SUBSCRIBER, CHANNEL)}

@@ -72,7 +72,10 @@ class ObjectCatalog:
 
     @transaction
     def restore(self, sizes: Mapping[str, int], records: Sequence[Mapping[str, Any]], now: int) -> None:
-        """Adds objects, and replaces the placeholders with references to `records`, which also have `topic_id`."""
+        """Adds large objects, and replaces all placeholder references with references from `records`.
+
+        `sizes` maps hashes to bytes. Each record has `topic_id`, `hash`, `partition` and `record_offset`.
+        """
         with self._write() as tx:
             tx.run_many(
                 "add_object", [{"hash": digest, "bytes": size, "created_at": now} for digest, size in sizes.items()]
@@ -155,9 +158,10 @@ def object_scope(subject: str) -> str:
 def copy_references(
     tx: Statements, source_id: str, topic_id: str, partition: int, start: int, digests: Sequence[str | None], now: int
 ) -> None:
-    """Adds references for the records that `tx` has just copied to the offsets from `start` on, given each one's hash.
+    """Adds references to large objects for the records that `tx` has just copied from another topic.
 
-    A hash counts only if the source topic has a reference to it, because any writer can forge the header.
+    `digests` has the object's hash, or None, for each offset from `start` on. A hash counts only if the source topic
+    has a reference to that object, because any writer can forge the header that carries the hash.
     """
     tx.run_many("lock_object", [{"hash": digest} for digest in sorted(set(filter(None, digests)))])
     if any(digests) and (successor_topic := successor(tx, topic_id)) is not None:

@@ -141,7 +141,7 @@ class PipeCatalog:
         return _read_progress(self._driver, f"{source_id} {target_id}")
 
     def inherited_positions(self, source_id: str, target_id: str) -> dict[int, PipeProgress]:
-        """Like `deleted_pipe_positions`, for the topics that the target has replaced."""
+        """Returns the positions of the last deleted pipe from the source into a topic that the target has replaced."""
         return _read_progress(self._driver, f"{source_id}>{target_id}")
 
     def progress(self) -> dict[str, dict[int, PipeProgress]]:
@@ -179,6 +179,7 @@ class PipeCatalog:
 
     @transaction
     def set_paused(self, pipe: PipeRow, paused: bool, skip: bool) -> None:
+        """Pauses or resumes a pipe, and clears its problem. With `skip`, blocked partitions may skip their record."""
         with self._driver.scoped(pipe.scope).write(durable=True) as tx:
             tx.run(
                 "set_pipe_state",
@@ -186,7 +187,8 @@ class PipeCatalog:
                 state="paused" if paused else _running_state(pipe.settings, pipe.rebuild),
                 problem=None,
             )
-            tx.run("unblock_pipe", id=pipe.id, blocked=MAY_SKIP if skip else BLOCKED if paused else 0)
+            blocked_state = MAY_SKIP if skip else BLOCKED if paused else 0
+            tx.run("unblock_pipe", id=pipe.id, blocked=blocked_state)
 
     @transaction
     def set_settings(self, pipe: PipeRow, settings: PipeSettings, notes: Mapping[str, Any] | None = None) -> None:
@@ -265,10 +267,11 @@ def adopt_rebuild(
     Raises PipeConflict if the hidden pipe has moved.
     """
     assert hidden_pipe.rebuild is not None
-    if (
+    has_changed = (
         tx.row("pipe_revision", id=hidden_pipe.id) != (hidden_pipe.revision, hidden_pipe.target_id)
         or _read_progress(tx, hidden_pipe.id) != expected_progress
-    ):
+    )
+    if has_changed:
         raise PipeConflict
     pipe_id = hidden_pipe.rebuild.pipe_id
     settings = _encode_settings(hidden_pipe.settings, hidden_pipe.notes | {"rebuilt": report}, None)
@@ -299,7 +302,10 @@ def inherit_positions(tx: Statements, old_id: str, new_id: str) -> None:
 def copy_positions(
     tx: Statements, old_id: str, new_id: str, translate: Callable[[int, PipeProgress], PipeProgress]
 ) -> None:
-    """Lets deleted pipes continue from or into a copy of a topic. `translate` gives a partition's position in it."""
+    """Copies the saved positions of deleted pipes from a topic to its copy, so that new pipes can continue there.
+
+    Where the topic was a pipe's source, `translate` converts each partition's position to the copy's offsets.
+    """
     for route, progress in _group_by_pipe(tx.rows("all_pipe_positions")).items():
         if old_id in route:
             positions = {

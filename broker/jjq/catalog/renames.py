@@ -43,6 +43,7 @@ def _uses_of(reads: Statements | Driver, name: str, except_table_id: str | None 
     quoted_name = json.dumps(name)
     entries = []
     for topic_id, text in reads.rows("freed_names", key=Meta.DELETED_NAMES.key()):
+        # The row without a topic ID lists the names of deleted topics. Its last line may have been cut short.
         if topic_id is None:
             complete_lines = text.split("\n")[:-1]
             entries += [json.loads(line) for line in complete_lines if quoted_name in line]
@@ -79,7 +80,7 @@ def first_lineage(topic: TopicRow) -> int:
 
 
 def record_deletion(tx: Statements, topic: TopicRow, now: int) -> None:
-    """Keeps the present and former names of a topic that is being deleted."""
+    """Records the current and former names of a topic that is being deleted, so that their reuse can be detected."""
     if is_hidden(topic.name) or topic.config.get("ephemeral"):
         return
     last_version = versions.find_latest(tx, topic.table_id)
@@ -104,7 +105,11 @@ def record_rename(
     before: versions.VersionState,
     after: versions.VersionState,
 ) -> TopicRow:
-    """Records the version of a rename, and returns the topic to save."""
+    """Records the table version of a rename, and returns `new_topic` with its updated list of former names.
+
+    If another table has had the new name since this topic last did, the version numbers continue after that table's,
+    and the topic records when it took the name.
+    """
     own_names = _former_names(old_topic)
     never_used = _FormerName(0, 0, new_topic.name)
     last_use = max((use for use in own_names if use.name == new_topic.name), default=never_used)

@@ -27,9 +27,10 @@ class GroupPosition(NamedTuple):
 
 
 def awaited_groups(reads: Statements | Driver, waits: Mapping[str, Waits]) -> list[GroupPosition]:
-    """The positions of the Kafka groups that `waits` names, in every partition of the topics where they have an offset.
+    """Returns the positions of the Kafka groups that retention waits for. `waits` has their names by topic ID.
 
-    Tools leave many groups behind, so `True` does not include them.
+    A group with any offset in a topic gets a position in every partition. A `waits` value of True includes no groups,
+    because tools leave many unused groups behind.
     """
     by_topic = {topic_id: names for topic_id, names in waits.items() if names and not isinstance(names, bool)}
     rows = (
@@ -45,7 +46,8 @@ def floors(
 ) -> dict[tuple[str, int], RetentionFloor]:
     """Returns the position of the slowest consumer that retention waits for, by topic ID and partition.
 
-    With `pipes`, those count too, whatever a topic's `waits`. Names of consumers that do not exist are ignored.
+    `waits` has each topic's `retention_waits` setting, by topic ID. Names of consumers that do not exist are ignored.
+    With `pipes`, the topics' pipes count as consumers too, regardless of that setting.
     """
     waiting_ids = [topic_id for topic_id, names in waits.items() if names]
     rows = []

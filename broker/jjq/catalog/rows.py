@@ -218,7 +218,11 @@ def check_current(
     name: str | None = None,
     name_of: Callable[[str], str | None] = lambda _: None,
 ) -> int:
-    """Returns a topic's partition count. Raises TopicDeleted, also if it was replaced or no longer has this name."""
+    """Returns a topic's partition count.
+
+    Raises TopicDeleted if the topic was deleted or replaced, or is no longer called `name`. `name_of` looks up a
+    deleted topic's name for the error message.
+    """
     row = reads.row("partition_count", topic_id=topic_id)
     if row is None:
         raise topic_deleted_error(topic_id, name or name_of(topic_id))

@@ -42,6 +42,7 @@ def drop_with_references(tx: Statements, snapshots: Sequence[TableSnapshot], due
 
 
 def drop_snapshot_rows(tx: Statements, snapshots: Sequence[TableSnapshot], due_at: int | None, now: int) -> None:
+    """Drops snapshots and retires their uploads. With `due_at`, also marks their files for removal at that time."""
     if snapshots:
         tx.run_many("retire_upload", [{"subject": snapshot.uuid, "now": now} for snapshot in snapshots])
         tx.run_many("drop_snapshot", [{"uuid": snapshot.uuid} for snapshot in snapshots])
@@ -57,6 +58,10 @@ def drop_snapshot_rows(tx: Statements, snapshots: Sequence[TableSnapshot], due_a
 def snapshot_rows(
     reads: Statements | Driver, topic_id: str | None, partitions: Sequence[int] = ()
 ) -> list[tuple[TableSnapshot, bool]]:
+    """Returns (snapshot, whether it is usable) for one topic, or for all topics if `topic_id` is None.
+
+    The result covers the whole range from the lowest to the highest of `partitions`, or all if none is given.
+    """
     rows = reads.rows(
         "snapshots",
         first_topic=topic_id or "",

@@ -36,7 +36,7 @@ class SnapshotCatalog:
         return list(newest_snapshots.values())
 
     def list_usable(self, topic_id: str | None, partitions: Sequence[int] = ()) -> list[TableSnapshot]:
-        """Like `list_current`, with the earlier caches too. A partition's snapshots are in order of end offset."""
+        """Returns the bases and all usable caches. A partition's snapshots are in order of end offset."""
         return [snapshot for snapshot, is_current in snapshot_rows(self._driver, topic_id, partitions) if is_current]
 
     def base_snapshots(self, topic_id: str | None = None) -> list[TableSnapshot]:
@@ -78,11 +78,13 @@ class SnapshotCatalog:
         due_at: int,
         is_due: Callable[[Statements], bool],
     ) -> list[tuple[int, Segment]] | None:
-        """Drops the segments below new bases of a topic, and returns them with their partitions.
+        """Adds base snapshots of a topic, and drops the segments whose records they replace.
 
-        Returns None, without changes, if a log no longer begins at its offset in `start_offsets`, a consumer in `waits`
-        needs those segments, or `is_due` fails. `references` says which references to large objects the bases keep.
-        The files of the segments and of the replaced snapshots stay until `due_at`.
+        Returns (partition, segment) for each dropped segment. Returns None, without changes, if a partition no longer
+        begins at its offset in `start_offsets`, a consumer in `waits` needs those segments, or `is_due` returns False.
+
+        `references` maps the IDs of references to large objects to whether the bases still need them. The files of the
+        segments and of the replaced snapshots stay until `due_at`.
         """
         topic_id = base_snapshots[0].topic_id
         end_offsets = {snapshot.partition: snapshot.end for snapshot in base_snapshots}
@@ -104,7 +106,8 @@ class SnapshotCatalog:
     def _replace_snapshots(self, tx: Statements, snapshots: Sequence[TableSnapshot], due_at: int) -> None:
         """Adds snapshots and drops those that they replace.
 
-        That includes the caches that a new base has passed, which may hold erased values.
+        A new base replaces the old base, and also the cache snapshots that end at or before it, because those may hold
+        erased values. A new cache snapshot replaces the caches that end at or after it.
         """
         by_partition = {snapshot.partition: snapshot for snapshot in snapshots}
         obsolete_snapshots = [

@@ -59,9 +59,10 @@ class TransactionConflict(Exception):
 
 
 def save(tx: Statements, row: TransactionRow, now: int) -> TransactionRow:
-    """Replaces the row that has this revision. Raises TransactionConflict.
+    """Saves a Kafka transaction's row, and returns the row with its new revision.
 
-    If the transaction has ended, its pending records, offsets and objects are released.
+    Raises TransactionConflict if the stored revision differs from `row.revision`. If the transaction has ended, its
+    pending records, offsets and objects are released.
     """
     if row.phase != Phase.OPEN:
         row = row._replace(due_at=now + (STALLED_US if row.is_open else LIFETIME_US))
@@ -77,10 +78,11 @@ def save(tx: Statements, row: TransactionRow, now: int) -> TransactionRow:
 
 
 def cancel_undecided(tx: Statements, now: int) -> None:
-    """Aborts the transactions in a copy of the catalog that may lack some of their records, and fences all producers.
+    """Aborts the open Kafka transactions in a copy of the catalog, and fences all transactional producers.
 
-    Even an idle producer may begin a transaction after the copy, and continue it after a restore. Its epoch therefore
-    counts as begun on another server, as after a failover.
+    The copy may lack some records of those transactions. Even an idle producer may begin a transaction after the copy
+    is made, and continue it after a restore. Every producer's epoch is therefore marked as begun on another server, as
+    after a failover.
     """
     for row in (TransactionRow(*fields) for fields in tx.rows("open_transactions")):
         if row.phase == Phase.OPEN:
@@ -92,9 +94,10 @@ def cancel_undecided(tx: Statements, now: int) -> None:
 
 
 def check_committable(tx: Statements, old_topic: TopicRow, new_topic: TopicRow | None, now: int) -> None:
-    """Raises TopicInUse if records are pending for `old_topic` that `new_topic`, which takes its name, cannot store.
+    """Raises TopicInUse if replacing `old_topic` with `new_topic` would keep a Kafka transaction from committing.
 
-    Without `new_topic`, the topic is being deleted or renamed. `tx` must be unscoped, so that it excludes new records.
+    Transactions that have timed out are aborted instead. Without `new_topic`, the topic is being deleted or renamed.
+    `tx` must be unscoped, so that no transaction can add records meanwhile.
     """
     if new_topic is not None and accepts_records(new_topic, old_topic):
         return

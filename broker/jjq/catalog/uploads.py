@@ -102,7 +102,7 @@ class UploadCatalog:
         return [LocalObject(*row) for row in self._driver.rows("local_objects")]
 
     def objects_of(self, topic_ids: Iterable[str]) -> list[LocalObject]:
-        """Like `local_objects`, for some topics and including the evicted ones."""
+        """Returns the large objects of some topics, including the evicted objects."""
         return [LocalObject(*row) for key in topic_ids for row in self._driver.rows("topic_objects", topic_id=key)]
 
     def tiers(self, topic_id: str | None) -> Tiers:

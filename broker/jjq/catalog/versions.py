@@ -115,6 +115,7 @@ def record_commit(
     writer: str | None,
     now: int,
 ) -> None:
+    """Records the table version of a commit. In a keyed topic, deletion records do not count as added rows."""
     removed_rows = change.removed if topic.config.get("key") else 0
     added_rows = max(0, after.records - before.records - (removed_rows or 0))
     _record_version(tx, topic, before, after, VersionSummary(change.operation, added_rows, removed_rows, writer), now)
@@ -127,7 +128,10 @@ def record_swap(
     change: Change,
     writer: str | None,
 ) -> None:
-    """Records the version of a swap. Unless the change has a count, it removed all rows of the old topic."""
+    """Records the table version in which the topic `new` replaces `old`, or is created if `old` is None.
+
+    If `change.removed` is None, all rows of the old topic count as removed.
+    """
     (topic, after) = new
     before = old and old[1]
     summary = VersionSummary(change.operation if old else "create", after.records, None if old else 0, writer)
@@ -157,13 +161,15 @@ def record_observed_state(
     for_feed: bool = False,
     time: int | None = None,
 ) -> bool:
-    """Records a state that was read after `last_version`. Returns False, without changes, if there is a later version.
+    """Records a table version for a state that the caller read after `last_version`.
 
-    A feed's versions leave the list early, or a polling reader would soon displace all others. `time` is for a
-    state that is no longer the current one.
+    Returns False, without changes, if a later version has been recorded since. `for_feed` marks a version that only a
+    change feed needs. Such versions leave the table's history early, because a polling reader would otherwise displace
+    all others. `time` backdates a state that is no longer the current one.
     """
     newest_version = find_latest(tx, topic.table_id)
-    if (newest_version and newest_version.number) != (last_version and last_version.number):
+    has_later_version = (newest_version and newest_version.number) != (last_version and last_version.number)
+    if has_later_version:
         return False
     row = _catch_up_version(topic, last_version, state, now)
     if last_version and time:
@@ -176,7 +182,10 @@ def record_observed_state(
 
 
 def save_alteration(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, update: dict[str, Any], now: int) -> None:
-    """Updates a topic. The same round trip records a version if it gains columns or partitions, or is emptied."""
+    """Runs the statement `update_topic` with the values in `update`.
+
+    The same round trip records a table version if the topic's schema or partition count changes, or it is emptied.
+    """
     is_emptied = old_topic.config.get(EMPTIED) != new_topic.config.get(EMPTIED)
     is_altered = (old_topic.schema_version, old_topic.partitions) != (new_topic.schema_version, new_topic.partitions)
     if is_hidden(new_topic.name) or not (is_emptied or is_altered):
@@ -187,7 +196,8 @@ def save_alteration(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, up
     last_version = _version_row(rows[0][5:]) if rows[0][4] else None
     before = VersionState.of(old_topic, offsets[: old_topic.partitions])
     summary = VersionSummary("alter")
-    if is_emptied:  # the starts have moved already
+    # Emptying has already moved the start offsets, so their earlier sum comes from the topic's settings.
+    if is_emptied:
         before = before._replace(starts=new_topic.config[EMPTIED]["removed_before"])
         now = new_topic.config[EMPTIED]["at"]
         summary = VersionSummary("empty", 0, before.records if _counts_rows(new_topic) else None)
@@ -211,6 +221,11 @@ def _add_version(
     update: dict[str, Any] | None = None,
     min_number: int = 0,
 ) -> int:
+    """Records the table version for a change from `before` to `after`, and returns its number.
+
+    If `before` differs from the last recorded state, it first gets a version of its own. `update` has the values of an
+    `update_topic` statement to send in the same round trip.
+    """
     rows = []
     if before is not None and (last_version is None or last_version.state != before):
         rows.append(last_version := _catch_up_version(topic, last_version, before, now - 1))
@@ -221,13 +236,14 @@ def _add_version(
 
 
 def _catch_up_version(topic: TopicRow, last_version: VersionRow | None, state: VersionState, now: int) -> VersionRow:
-    """The version of whatever has happened since `last_version` without recording one."""
+    """Builds a table version for the changes since `last_version` that recorded no version, such as pushes."""
     number = last_version.number + 1 if last_version else 0
     min_time = last_version.recorded_at if last_version else 0
     earlier_state = last_version.state if last_version and last_version.state.topic_id == state.topic_id else None
     earlier_lineage = earlier_state.lineages[0] if earlier_state else 0
     if may_have_lost_versions(earlier_lineage, state.lineages[0]):
-        number = max(number, now // 1000)  # the clock is ahead of every number that was given out
+        # The time in milliseconds is higher than any lost version's number, so no number is used twice.
+        number = max(number, now // 1000)
     if last_version and not earlier_state:  # the last version is that of another topic
         summary = VersionSummary(UNKNOWN, state.records, None)
     else:
@@ -240,7 +256,8 @@ def _save(tx: Statements, topic: TopicRow, rows: Sequence[VersionRow], update: d
         tx.run_many("add_version", [_values(topic, row) for row in rows])
     else:  # both statements take `schema_version`, and the last row has the new one
         tx.run_both("update_topic", "add_version", [update | _values(topic, row) for row in rows])
-    if rows[-1].number % _THIN_EVERY < len(rows) < rows[-1].number:
+    is_thinning_due = rows[-1].number % _THIN_EVERY < len(rows) < rows[-1].number
+    if is_thinning_due:
         tx.run("thin_versions", origin=topic.table_id)
 
 

@@ -44,6 +44,10 @@ class ViewCatalog:
 
     @transaction
     def put(self, name: str, definition: dict[str, Any], mode: str) -> bool:
+        """Stores a view. Returns False, without changes, if a topic has the name or `mode` forbids the write.
+
+        The mode "create" forbids replacing a view, and "replace" forbids creating one.
+        """
         if mode not in ("create", "replace", "create_or_replace"):
             raise InvalidArgument(f"mode must be 'create', 'replace' or 'create_or_replace', not {short_repr(mode)}")
         try:
@@ -52,7 +56,8 @@ class ViewCatalog:
             raise InvalidArgument(f"a view's definition must be a JSON object: {error}") from None
         key = _view_key(name)
         with self._driver.write(durable=True) as tx:
-            if tx.row("topic_by_name", name=name) or mode == ("create" if is_view(tx, name) else "replace"):
+            is_refused = tx.row("topic_by_name", name=name) or mode == ("create" if is_view(tx, name) else "replace")
+            if is_refused:
                 return False
             tx.run("set_meta", key=key, value=text)
             return True

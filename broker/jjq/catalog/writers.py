@@ -122,7 +122,11 @@ def last_batch(reads: Driver, writer_id: str) -> int | None:
 
 
 def known_batch(reads: Statements | Driver, writer_id: str, batch_id: int, query_id: str | None) -> Positions | None:
-    """Returns the positions of a committed batch, or None for a new one. Raises WriterConflict if ambiguous."""
+    """Returns the positions of a committed batch, or None for a new batch.
+
+    Raises WriterConflict if the writer has reached this batch number, but for another query or without a record of the
+    batch.
+    """
     row = reads.row("writer_batch", writer_id=writer_id, batch_id=batch_id)
     if row is None:
         return None
@@ -148,7 +152,10 @@ def known_batch(reads: Statements | Driver, writer_id: str, batch_id: int, query
 
 
 def reset_advice(writer_id: str, lead: str, **leads: str) -> Hint:
-    """Advice that starts with `lead`, or an interface's own lead, and ends with the reset of a writer."""
+    """Builds the hint that tells a user how to reset a writer.
+
+    `lead` is the start of the sentence. `leads` overrides that start for particular interfaces, such as `spark`.
+    """
 
     def advice_for(interface: str) -> str:
         command = (
@@ -198,7 +205,7 @@ def add_batch(
     """Records a writer's latest batch and forgets those beyond REMEMBERED_BATCHES."""
     writer_id, batch_id, query_id = writer
     tx.run("set_writer", id=writer_id, query_id=query_id, last_batch=batch_id, updated_at=now)
-    # Older versions read only the first two elements of a range.
+    # Older releases read only the first two elements of a range, so they ignore the topic ID.
     stored_ranges = {
         name: {p: (*pair, topic_ids[name]) for p, pair in ranges.items()} for name, ranges in positions.items()
     }

@@ -67,6 +67,11 @@ class DirectoryAppender:
             return self.partitions.setdefault(key, log)
 
     def append(self, topic_id: str, requests: Sequence[tuple[int, Append]], partition_count: int) -> None:
+        """Appends (partition, request) pairs to a topic, and sets each request's offset or error.
+
+        Partitions are written one at a time. Once one of several partitions needs a sync, it and all remaining
+        partitions are written together, so that they share their syncs.
+        """
         self._admit(topic_id, requests)
         requests_by_partition: dict[int, list[Request]] = {}
         for partition, request in requests:
@@ -90,7 +95,8 @@ class DirectoryAppender:
                 for queued_request in group:
                     queued_request.error = error if queued_request.offset < 0 else None
                 raise
-            partition_count = 0  # a push that has started precedes any new partitions
+            # Once part of a push is written, it no longer checks whether the topic has gained partitions.
+            partition_count = 0
         else:
             return
         requests_by_log = {self.partitions[topic_id, partition]: group for partition, group in groups[number:]}

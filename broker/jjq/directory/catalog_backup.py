@@ -19,9 +19,10 @@ _COPYING_US = 30_000_000  # how much older than its file a copy's contents may b
 
 
 def refresh(root: Path, catalog: Catalog, redacted_at: int = 0) -> bool:
-    """Brings the copy up to date if it is an hour old, and returns whether it was. Needs the maintenance lock.
+    """Updates the spare copy of the catalog if it is missing or an hour old, and returns whether it did so.
 
-    A copy from before the last redaction is replaced at once, because a stopped pipe's problem may quote a value.
+    The caller holds the maintenance lock. A copy from before `redacted_at` is replaced at once, because a stopped
+    pipe's error message may quote a redacted value.
     """
     target = root / layout.BACKUP
     now = now_us()
@@ -29,7 +30,8 @@ def refresh(root: Path, catalog: Catalog, redacted_at: int = 0) -> bool:
     with contextlib.suppress(FileNotFoundError):
         saved_at = layout.modified_us(target)
         if redacted_at and saved_at - _COPYING_US < redacted_at:
-            saved_at = None  # an update would leave the value in a free page
+            # Replace the whole file, because an update in place would leave the value in a free page.
+            saved_at = None
         elif 0 <= now - saved_at < _INTERVAL_US:
             return False
     with files.translate_errors("back up the catalog to", target):
@@ -45,12 +47,16 @@ def refresh(root: Path, catalog: Catalog, redacted_at: int = 0) -> bool:
 
 
 def _update_copy(root: Path, *, check: bool) -> bool:
-    """Writes only the rows that differ, in one transaction. Returns False if the copy must be replaced instead."""
+    """Updates the spare catalog in place, writing only the rows that differ, in one transaction.
+
+    Returns False if the copy must be replaced instead. `check` first runs SQLite's integrity check on the copy.
+    """
     source = SqliteDriver(root / layout.CATALOG, root / layout.CATALOG_LOCK, read_only=True)
     uri = (root / layout.BACKUP).as_uri()
     with (
         contextlib.closing(source),
-        source.snapshot() as source_tx,  # forks wait for this driver, while the store's own stays available
+        # A fork waits until this snapshot ends. Using a separate driver keeps the store's own driver available.
+        source.snapshot() as source_tx,
         contextlib.suppress(sqlite3.Error, UnicodeError, PermissionError),
         contextlib.closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as copy,
     ):
@@ -67,7 +73,8 @@ def _update_copy(root: Path, *, check: bool) -> bool:
             if table not in NOT_BACKED_UP:
                 _update_table(copy, f'"{table}"')
         copy.execute("COMMIT")
-        os.utime(root / layout.BACKUP)  # also if nothing has changed
+        # The file's time records the last refresh, so set it even if no row has changed.
+        os.utime(root / layout.BACKUP)
         return True
     return False
 
@@ -78,6 +85,7 @@ def _read_schema(connection: sqlite3.Connection) -> list[object]:
 
 
 def _update_table(copy: sqlite3.Connection, table: str) -> None:
+    """Makes a table in the `main` database equal to the one in the attached `live` database."""
     columns = [f'"{row[1]}"' for row in copy.execute(f"PRAGMA main.table_info({table})")]
     equality_sql = " AND ".join(f"new.{name} IS {table}.{name}" for name in columns)
     names = ", ".join(columns)

@@ -32,7 +32,10 @@ class CommitVersions:
         self._end_cache: dict[str, tuple[tuple[int, int], int]] = {}
 
     def recover(self, batch: CommitBatch) -> None:
-        """Checks the active files from before a reboot, whose indexes may be wrong. Call it without any lock."""
+        """Recovers the active files that a commit's topics have from before a reboot, whose indexes may be wrong.
+
+        The caller must hold no partition lock.
+        """
         if len(self._recovered_topics) > _MAX_REMEMBERED:
             self._recovered_topics.clear()
         for topic_id in batch.changes.keys() - self._recovered_topics:
@@ -68,6 +71,11 @@ class CommitVersions:
             )
 
     def _read_state(self, tx: Statements, topic: TopicRow, base_offsets: _BaseOffsets) -> versions.VersionState:
+        """Returns a topic's state before a commit. The state is marked as DAMAGED if some end offset is unknown.
+
+        `base_offsets` has the ends of the partitions that the commit has locked. Other active files' ends are read from
+        their indexes.
+        """
         rows = tx.rows("partitions", topic_id=topic.id)
         _, _, start_offsets, closed_end_offsets, active_ids, _, lineages, *_ = zip(*rows, strict=True)
         state = versions.VersionState(
@@ -82,6 +90,7 @@ class CommitVersions:
         return state
 
     def _active_end(self, row: PartitionRow) -> int | None:
+        """Returns the end offset in an active file's index, or None if the index is unreadable or predates a reboot."""
         index = f"{self._root}/{layout.partition_key(row.topic_id, row.partition)}/{row.active}{layout.INDEX}"
         if row.boot_id != self._boot_id:
             return None
@@ -90,7 +99,8 @@ class CommitVersions:
             size_and_time = status.st_size, status.st_mtime_ns
             if (cache_entry := self._end_cache.get(index)) and cache_entry[0] == size_and_time:
                 return cache_entry[1]
-            if entry := last_entry(index) or last_entry(index):  # the first read may overlap the write of an entry
+            # Read again after a failure, because the first read may have overlapped the write of an entry.
+            if entry := last_entry(index) or last_entry(index):
                 if len(self._end_cache) > _MAX_REMEMBERED:
                     self._end_cache.clear()
                 self._end_cache[index] = size_and_time, entry.end

@@ -74,12 +74,14 @@ class FileWatchLock:
         _watch_locks.add(self)
 
     def acquire(self) -> bool:
+        """Returns whether this process holds the lock. If not, a thread waits for it and then calls `_on_acquired`."""
         with self._mutex:
             self._is_wanted = not self._is_closed
             if self._is_wanted and not (self.is_held or self._is_queued):
                 try:
                     self.is_held = files.try_fair_lock(self._file.fd)
-                except OSError:  # watching without the lock only costs more
+                except OSError:
+                    # Proceed as the holder. The lock only saves work, so several watchers are harmless.
                     self.is_held = True
                 if not self.is_held:
                     self._is_queued = True
@@ -98,6 +100,7 @@ class FileWatchLock:
                 self.is_held = False
 
     def _run(self) -> None:
+        """Waits for the file lock whenever `acquire` has queued for it. The thread ends when idle or closed."""
         while True:
             with contextlib.suppress(OSError):
                 files.lock_fairly(self._file.fd)
@@ -194,13 +197,15 @@ class FileHold:
             self._lock = LivenessLock(root, directory / uuid.uuid4().hex, private=publish)
 
     def advance(self, positions: Mapping[int, int], *, publish: bool) -> None:
+        """Records this holder's next offset in each partition. With `publish`, other processes can see it."""
         with contextlib.suppress(OSError):  # at worst, the topic appears fuller than it is
             lock = self._lock
             if lock.shared and lock.fd >= 0:
                 self._positions.update(positions)
                 if not publish:
                     return
-                # The topic's policy has changed, and a shared file cannot hold positions.
+                # The topic's policy now needs published positions. A lock file that several holders share cannot store
+                # them, so switch to a private file.
                 self._lock = LivenessLock(self._root, lock.path.with_name(uuid.uuid4().hex), private=True)
                 positions = self._positions
                 lock.close(remove=True)
@@ -279,7 +284,10 @@ class LocalCoordinator:
             return LivenessLock(self._root, directory / f"{consumer}.lock")
 
     def _remove_dead_consumers(self, channel_id: int) -> None:
-        """Removes the files of consumers that died before reaching the catalog. A large pool does so less often."""
+        """Removes the lock files of consumers that died before they were registered in the catalog.
+
+        Every join calls this method. The more files a channel has, the more calls skip the scan.
+        """
         joins_left = self._joins_until_sweep[channel_id] = self._joins_until_sweep.get(channel_id, 0) - 1
         if joins_left > 0:
             return
@@ -313,9 +321,11 @@ class LocalCoordinator:
         return FileRegistration(self._root, self._check_store)
 
     def subscriptions(self) -> list[Subscription]:
+        """Returns the live subscriptions of all processes, and removes the files of dead ones."""
         subscriptions = []
         for path in [path for path in _list_directory(self._root / "pubsub") if path.suffix == ".json"]:
-            with contextlib.suppress(OSError, ValueError, RecursionError):  # it is being changed or withdrawn
+            # Skip a subscription whose files are being changed or removed.
+            with contextlib.suppress(OSError, ValueError, RecursionError):
                 if is_locked(path.with_suffix(".lock")):
                     body = json.loads(path.read_text(encoding="utf-8"))
                     subscriptions.append(

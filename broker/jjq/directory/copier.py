@@ -33,6 +33,10 @@ class DirectoryCopier:
         self._cold = cold_store
 
     def copy(self, source_id: str, reused_files: Sequence[ReusedFile]) -> list[ReusedFile]:
+        """Copies sealed files from the topic `source_id` for a draft, and returns the copies that succeeded.
+
+        Local files are hard-linked if possible, and evicted files are copied within the bucket.
+        """
         linked_files = list[ReusedFile]()
         evicted_files = list[ReusedFile]()
         try:
@@ -53,7 +57,10 @@ class DirectoryCopier:
         return sealed_path(self._sink.location(file.topic_id, file.partition), file.uuid)
 
     def _link(self, source: Path, file: ReusedFile) -> bool:
-        """Links or copies a file. Returns False if the source is missing or has the wrong length."""
+        """Stages `source` as `file`, with a marker file and a hard link or copy.
+
+        Returns False if the source is missing or has the wrong length.
+        """
         path = self._path(file)
         marker = {"staged": file.uuid, "topic": file.topic_id, "partition": file.partition, "owner": None}
         with files.translate_errors("stage records in", path.parent):
@@ -75,9 +82,11 @@ class DirectoryCopier:
         return True
 
     def _copy_evicted(self, evicted_files: list[ReusedFile]) -> list[ReusedFile]:
+        """Copies the objects of evicted files within the bucket, and returns the files whose copies are complete."""
         if not evicted_files or self._cold.ownership_problem():
             return []
         with self._catalog.driver.write(durable=True) as tx:
+            # Date the uploads in the future, because maintenance aborts all other pending uploads.
             _add_uploads(tx, evicted_files, "pending", now_us() + _COPY_US)
         objects = self._cold.objects()
         sources = {str(file.key): str(file.source.key) for file in evicted_files}
@@ -86,7 +95,7 @@ class DirectoryCopier:
         return [file for file in evicted_files if sizes.get(str(file.key)) == file.length]
 
     def record_committed(self, copies: Sequence[ReusedFile]) -> None:
-        """Gives each evicted copy the two sidecars of an archived segment."""
+        """Writes a local sidecar and one in the bucket for each committed copy that exists only in the bucket."""
         from jjq.directory.archive.archiver import bucket_sidecar, encode_with_time  # slow to import
 
         bucket_sidecars = {}
@@ -108,6 +117,7 @@ class DirectoryCopier:
                 _add_uploads(tx, evicted_files, "dead", now_us())  # a copy may have arrived after its row was collected
 
     def shared_bytes(self, topic_ids: Sequence[str]) -> dict[str, int]:
+        """Returns, by topic, the bytes of sealed files that are hard links to files of earlier `topic_ids`."""
         bytes_by_topic = dict.fromkeys(topic_ids, 0)
         seen_inodes = set[tuple[int, int]]()
         for topic_id in topic_ids:
@@ -115,7 +125,8 @@ class DirectoryCopier:
                 for path in (self._root / layout.TOPICS / topic_id).glob(f"[0-9]*/*{layout.SEALED}"):
                     with contextlib.suppress(OSError):
                         status = path.stat()
-                        bytes_by_topic[topic_id] += status.st_size * ((status.st_dev, status.st_ino) in seen_inodes)
+                        is_shared = (status.st_dev, status.st_ino) in seen_inodes
+                        bytes_by_topic[topic_id] += status.st_size * is_shared
                         seen_inodes.add((status.st_dev, status.st_ino))
         return bytes_by_topic
 

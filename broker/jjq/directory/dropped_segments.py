@@ -12,7 +12,10 @@ from jjq.model import Segment
 
 
 def find_dropped(catalog: Catalog, directory: Path, topic_id: str, partition: int, offset: int) -> Segment | None:
-    """Implements `SegmentSource.find_dropped`. `directory` is the partition's."""
+    """Returns the newest dropped segment that contains `offset` and whose file is still in `directory`, or None.
+
+    `directory` is the partition's directory. This implements `SegmentSource.find_dropped`.
+    """
     key = partition_key(topic_id, partition)
     written_at = {}
     for (garbage_key,) in catalog.driver.rows("garbage_between", after=f"{key}/", before=f"{key}/~"):

@@ -21,7 +21,14 @@ LastEntry = Callable[[PartitionRow, int | None], IndexEntry | None]
 def consistent_end_offsets(
     read_rows: Callable[[], Sequence[PartitionRow]], last_entry: LastEntry
 ) -> list[tuple[str, PartitionOffsets]]:
-    """Returns the topic ID and offsets of each row. `read_rows` must take one snapshot of the catalog."""
+    """Returns the topic ID and offsets of each partition, as one consistent state of the store, without locks.
+
+    `read_rows` must read the partitions from one snapshot of the catalog. `last_entry` returns an active file's last
+    index entry, optionally up to a time, or None if the row is stale; the read then starts again.
+
+    If the first pass sees a push that began during that pass, it may have missed an earlier push elsewhere. A second
+    pass then reads each index up to its own start time, but never returns less than the first pass saw.
+    """
     first_pass_offsets: dict[str | None, int] = {}  # the ends of the active files in the first pass
     while True:
         started_at = now_us()

@@ -84,6 +84,7 @@ class DirectoryHousekeeping:
         return [row for row in ephemeral_channels if self._catalog.channel_state(row).consumers(now_us())]
 
     def steps(self, topics: list[TopicRow], *, thorough: bool) -> Iterator[tuple[str, Callable[[], None]]]:
+        """Yields a label and a function for each housekeeping step of this maintenance run, in order."""
         if self._run.stop is None or not self._run.stop.is_set():
             yield "cold store", partial(self._archiver.run, self._now(), self._run.grace_us, thorough)
         yield "catalog backup", partial(self._back_up_catalog, topics)
@@ -104,7 +105,7 @@ class DirectoryHousekeeping:
         if topic_file.differs(self._root, self._catalog, topic):
             if newer_definition(self._root, self._catalog, topic.id):
                 raise StoreError(f"the catalog is older than the files of topic {topic.name!r}; run `jjq repair`")
-            # Changes to a topic hold all of its partition locks, so one lock excludes them.
+            # A change to a topic holds all of its partition locks, so locking partition 0 excludes any change.
             with self._logs[topic.id, 0].exclusive_lock():
                 if row := self._catalog.topic_by_id(topic.id):
                     topic_file.write(self._root, self._catalog, row)
@@ -135,12 +136,14 @@ class DirectoryHousekeeping:
     # Garbage
 
     def was_staged(self, key: str) -> bool:
+        """Returns whether a sealed file came from a staged write rather than from a rewrite such as compaction."""
         path = self._root / key
         if path.suffix != layout.SEALED or not os.path.exists(path):
             return False
         body = layout.read_json(path.with_suffix(layout.JSON))
         sidecar = sidecars.read_sidecar(body)
-        if sidecar is not None:  # archiving gives a committed file one
+        # A staged file also gets a sidecar when it is archived, but that sidecar replaces no segments.
+        if sidecar is not None:
             return not sidecar.replaces
         return body is None or sidecars.is_staged(body)
 
@@ -196,8 +199,10 @@ class DirectoryHousekeeping:
                 if not layout.is_segment_file(path.name):
                     continue
                 if path.suffix == layout.UNFINISHED:
-                    if not topic.name.startswith(DRAFT_PREFIX):  # a correction may be writing the sidecar of a copy
-                        files.unlink(path)  # otherwise only the holder of the maintenance lock writes these
+                    # A correction may still be writing a draft's sidecar. In other topics, only the holder of the
+                    # maintenance lock writes unfinished files.
+                    if not topic.name.startswith(DRAFT_PREFIX):
+                        files.unlink(path)
                 elif path.suffix == layout.JSON:
                     self._remove_if_leftover(topic, partition, path)
                 elif path.suffix != layout.SEALED and self._is_old(path) and self._is_unused_stream(path):
@@ -215,6 +220,11 @@ class DirectoryHousekeeping:
         )
 
     def _remove_if_leftover(self, topic: TopicRow, partition: int, path: Path) -> None:
+        """Removes a segment's JSON file, and its data file if that is unused, if a dead process left them behind.
+
+        The JSON file at `path` is either the marker of a staged file or the sidecar of a rewrite. Raises StoreError if
+        the rewrite may hold records that an outdated catalog lacks.
+        """
         body = layout.read_json(path)
         # A power cut can erase a marker, because only sidecars are synced. Its file may still be awaiting a commit.
         is_staged = sidecars.is_staged(body) or (body is None and layout.is_blank(path))

@@ -47,6 +47,7 @@ class DirectoryInspection:
         return True
 
     def check_topic(self, topic: TopicRow, rows: Sequence[PartitionRow]) -> None:
+        """Reports a missing or outdated topic file, and any missing partition directory."""
         path = str(topic_file.path_of(self._root, topic.id))
         if topic_file.read(self._root, topic.id) is None:
             advice = "Run `jjq maintain` to rewrite it"
@@ -59,7 +60,8 @@ class DirectoryInspection:
             self._report.notes.append(f"{path} is older than the catalog; `jjq maintain` brings it up to date")
         for row in rows:
             directory = self._root / layout.partition_key(topic.id, row.partition)
-            if not directory.is_dir():  # it is created before the row and removed after it
+            # A partition's directory is created before its catalog row and removed after it, so it must exist.
+            if not directory.is_dir():
                 self._catalog.partition(topic.id, row.partition)  # raises if the topic was just deleted
                 message = f"the directory {directory} of topic {topic.name!r} is missing"
                 self._add_problem(

@@ -63,7 +63,8 @@ def unknown_files(root: Path, catalog: Catalog) -> list[str]:
 def _is_known(root: Path, catalog: Catalog, key: str) -> bool:
     """Whether the catalog, the store's layout or an unfinished write accounts for a file."""
     if match := layout.TOPIC_METADATA_PATH.fullmatch(key):
-        # Maintenance removes a topic whose creator died. A creator that is running may add its row at any moment.
+        # Maintenance removes an unused topic whose creator died. The catalog is checked a second time, because a
+        # running creator may have added the topic's row meanwhile.
         return (
             knows_topic(catalog, match["topic"])
             or is_unused_topic(root / layout.topic_key(match["topic"]))

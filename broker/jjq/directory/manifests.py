@@ -38,9 +38,10 @@ class ManifestSweep:
         self._last_batch = functools.cache(functools.partial(last_batch, catalog.driver))
 
     def run_if_many(self) -> None:
-        """Runs the sweep if many manifests have accumulated.
+        """Runs the sweep early if many commit manifests have accumulated.
 
-        Frequent commits, such as Kafka's transactions, leave thousands in an hour. Live ones delay the next pass.
+        Frequent commits, such as Kafka's transactions, leave thousands in an hour. The threshold grows with the number
+        of manifests that the last such sweep had to keep.
         """
         count = self._count_manifests()
         if count >= SWEEP_AFTER and count >= SWEEP_AFTER + 2 * int(self._catalog.meta(_REMAINING_COUNT) or 0):
@@ -51,9 +52,15 @@ class ManifestSweep:
         return len(layout.entries(self._root / layout.MANIFESTS))
 
     def run(self) -> None:
+        """Removes the commit manifests that repair no longer needs.
+
+        A manifest is needed while its files are live or its writer remembers its batch. Manifests with only the second
+        reason move to a folder for their writer, which is swept only after that writer commits or is reset.
+        """
         reset = self._catalog.meta(Meta.WRITER_RESET.key())
         folders = set[Path]()
-        folder_by_path: dict[Path, Path] = {}  # with their writers' folders
+        # Maps each manifest of a remembered batch to its writer's folder.
+        folder_by_path: dict[Path, Path] = {}
         for path, manifest in sidecars.manifests_in(self._root / layout.MANIFESTS):
             if not is_id(path.stem):
                 continue
@@ -66,7 +73,8 @@ class ManifestSweep:
             if self._is_spent(manifest) and (manifest.segments or now_us() - layout.modified_us(path) >= GRACE_US):
                 self._remove(path)
         for path in layout.entries(self._root / layout.MANIFESTS):
-            with contextlib.suppress(FileNotFoundError):  # a commit begins only once its manifest is durable
+            # A blank manifest never led to a commit, because a commit begins only once its manifest is durable.
+            with contextlib.suppress(FileNotFoundError):
                 if is_id(path.stem) and now_us() - layout.modified_us(path) >= GRACE_US and layout.is_blank(path):
                     self._remove(path)
         if was_reset := reset != self._catalog.meta(_SWEPT_RESET):
@@ -76,7 +84,8 @@ class ManifestSweep:
             self._sweep_folder(folder)
         if was_reset and reset is not None:
             self._catalog.set_meta(_SWEPT_RESET, reset, durable=False)
-        if len(folder_by_path) > REMEMBERED_BATCHES:  # fewer cost less to read than to move
+        # With only a few manifests, reading them in each sweep costs less than moving them.
+        if len(folder_by_path) > REMEMBERED_BATCHES:
             self._move_to_folders({path: folder for path, folder in folder_by_path.items() if self._can_move(path)})
 
     def _writer_folder(self, writer_id: str) -> Path:
@@ -94,6 +103,7 @@ class ManifestSweep:
         return (manifest := sidecars.read_manifest(path)) is not None and self._is_spent(manifest)
 
     def _move_to_folders(self, folders: dict[Path, Path]) -> None:
+        """Durably moves manifests. `folders` maps each manifest's path to its destination."""
         if not (targets := sorted(set(folders.values()))):
             return
         for folder in targets:

@@ -60,6 +60,7 @@ class ObjectFiles:
             self._space.disk_of(self._directory).admit(self._directory, size)
 
     def _store_object(self, upload: ObjectUpload) -> None:
+        """Moves an upload to the path for its hash, unless an intact copy is already there."""
         path = self.location(upload.digest)
         with files.translate_errors("write", path):
             try:
@@ -68,7 +69,8 @@ class ObjectFiles:
                 files.datasync(upload.fd)
                 files.make_dirs(path.parent)
                 files.replace(upload.path, path)
-            for directory in path.parents[:3]:  # also for an existing copy, which its writer may not have synced yet
+            # Sync the directories even for an existing copy, whose writer may not have synced them yet.
+            for directory in path.parents[:3]:
                 files.sync_dir(directory)
 
     def open(self, digest: str) -> IO[bytes]:

@@ -41,6 +41,10 @@ def newer_files(root: Path, catalog: Catalog) -> Iterator[Problem]:
 def _find_topic_problems(
     root: Path, catalog: Catalog, topic: TopicRow, committed_end_offsets: Callable[[], dict[str, int]]
 ) -> Iterator[Problem]:
+    """Yields a problem for each sign that a topic's files are newer than the catalog.
+
+    The signs are additional partitions, a later name or schema, and later records.
+    """
     path = topic_file.path_of(root, topic.id)
     newer_row = newer_definition(root, catalog, topic.id)
     counts = [0 if newer_row is None else newer_row.partitions]
@@ -72,7 +76,8 @@ def _find_newer_file(
 ) -> Path | None:
     """Returns a file of the partition that has records which the catalog lacks.
 
-    A writer waits for this, so known files are ruled out by name, without a query or a `Path` for each.
+    The first write to a partition waits for this check. Known files are therefore ruled out by name, without a query or
+    a `Path` object for each.
     """
     key = layout.partition_key(topic_id, partition)
     try:
@@ -144,7 +149,8 @@ def is_newer(root: Path, catalog: Catalog, path: Path, end_offsets: Callable[[],
     if path.suffix == layout.STREAM:
         index = read_index(path.with_suffix(layout.INDEX))
         end = index.end if any(entry.kind == BATCH for entry in index.entries) else 0
-    elif path.suffix == layout.SEALED and not path.with_suffix(layout.JSON).exists():  # a commit removes the marker
+    elif path.suffix == layout.SEALED and not path.with_suffix(layout.JSON).exists():
+        # A sealed file without a JSON marker has been committed, so a manifest has its end offset.
         end = end_offsets().get(path.stem, 0)
     elif path.suffix == layout.JSON:
         body = layout.read_json(path)
@@ -156,7 +162,7 @@ def is_newer(root: Path, catalog: Catalog, path: Path, end_offsets: Callable[[],
     if not end:
         return False
     row = catalog.partition(path.parent.parent.name, int(path.parent.name))
-    # An interrupted repair or recovery leaves a copy of the active file.
+    # A copy of the active file does not count, because an interrupted repair or recovery leaves one.
     if end <= row.end_offset or replaces == [row.active] or end <= read_end_offset(root, catalog, row):
         return False
     return not in_use(catalog, key) and not catalog.is_garbage(key) and path.exists()
@@ -175,7 +181,7 @@ def read_end_offset(root: Path, catalog: Catalog, row: PartitionRow, *, recover:
 
 
 def recovered_entries(root: Path, catalog: Catalog, row: PartitionRow) -> list[IndexEntry]:
-    """The index that recovery will give an active file after a reboot, or [] if its own is right."""
+    """Returns the index entries that recovery would give an active file after a reboot, or [] if none is needed."""
     if row.boot_id == platform.boot_id():
         return []
     directory = root / layout.partition_key(row.topic_id, row.partition)

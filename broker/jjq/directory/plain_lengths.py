@@ -27,7 +27,7 @@ class PlainLengths:
         self._cache: dict[str, int] = {}
 
     def of(self, topic_id: str, partition: int, segments: Sequence[Segment]) -> list[int]:
-        """Return the plain length of each segment, or its stored length if that is all that is known."""
+        """Return each segment's uncompressed length, or its stored length if the uncompressed one is unknown."""
         if len(self._cache) > _MAX_CACHED:
             self._cache = {}
         lengths = self._cache
@@ -50,7 +50,7 @@ class PlainLengths:
             self._driver.run("add_plain_length", durable=False, **_catalog_row(segment, length))
 
     def update_catalog(self) -> None:
-        """Add the rows of new files and drop those of removed ones, once there are more than a few."""
+        """Save the uncompressed lengths of new files and drop those of removed files, unless there are only a few."""
         missing_rows = self._driver.rows("segments_without_plain_length")
         unused_rows = self._driver.rows("unused_plain_lengths")
         if len(missing_rows) + len(unused_rows) <= FEW_FILES:

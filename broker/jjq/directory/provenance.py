@@ -60,7 +60,11 @@ def record_copy(source: Path, catalog: Catalog) -> None:
 
 
 def record_rebuild(root: Path, catalog: Catalog, older_catalog: Catalog | None, *, is_current: bool) -> None:
-    """Records a rebuild. Whatever `catalog` lacks counts as lost, unless `older_catalog` shows that it was deleted."""
+    """Records provenance events for a rebuilt catalog, so that a later backup can tell lost records from deleted ones.
+
+    Records that `catalog` lacks count as lost, unless `older_catalog` shows that they had been deleted. `is_current`
+    means that `older_catalog` was up to date.
+    """
     now = catalog.driver.now_us()
     new_events = set[ProvenanceEvent]()
     old_start_offsets = {}

@@ -97,9 +97,10 @@ class Reserve:
             self.fill()
 
     def fill(self) -> None:
-        """Create or restore the file, if the disk has room for it."""
+        """Allocate the reserve file at its full size, if the disk has room."""
         room = measure(self._root)
-        if not 0 < room.reserve - self._size() <= room.for_records:
+        missing_bytes = room.reserve - self._size()
+        if not 0 < missing_bytes <= room.for_records:
             return
         with contextlib.suppress(OSError), self._path.open("wb") as file:
             if hasattr(os, "posix_fallocate"):
@@ -108,7 +109,7 @@ class Reserve:
                 file.write(os.urandom(room.reserve))  # the file system might compress zeros
 
     def make_room(self) -> bool:
-        """Release a part of the file if a small write might not fit. Return whether the disk is nearly full."""
+        """Shrink the reserve file if a small write might not fit. Return whether the disk is nearly full."""
         if time.monotonic() < self._ample_until:
             return False
         room = measure(self._root)

@@ -75,7 +75,10 @@ def store_not_found(path: Path) -> StoreNotFound:
 
 
 def prepare(path: Path, create: bool, read_only: bool | None) -> bool:
-    """Ensures that a store exists at `path`, and returns whether it is read-only. See `Store` for the errors."""
+    """Checks that a store exists at `path`, or creates one with `create`. Returns whether to open it read-only.
+
+    If `read_only` is None, the directory's permissions decide. See `Store` for the errors.
+    """
     if (path / layout.IDENTITY).exists():
         read_only = not _can_write(path) if read_only is None else read_only
         if not read_only:
@@ -180,14 +183,16 @@ def _find_foreign_file(path: Path) -> str | None:
 
 
 def _initialise(path: Path) -> None:
-    # Uses the catalog lock, because a concurrent open fails instead of waiting for the store lock.
+    """Creates a new store's directories and identity file, unless another process already has."""
+    # Use the catalog lock, because a concurrent open would fail instead of waiting for the store lock.
     fd = files.open_lock(path / layout.CATALOG_LOCK)
     try:
         files.lock(fd)
         if not (path / layout.IDENTITY).exists():
             for name in layout.DIRECTORIES:
                 files.make_dirs(path / name)
-            files.sync_dir(path)  # an identity file without the topics directory means that topics were lost
+            # Make the directories durable first, because an identity file without them means that topics were lost.
+            files.sync_dir(path)
             files.write_small(path / layout.IDENTITY, json.dumps(new_identity(), indent=1).encode())
     finally:
         files.close(fd)

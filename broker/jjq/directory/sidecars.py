@@ -55,7 +55,10 @@ def write_marker(path: Path, topic_id: str, partition: int) -> None:
 
 
 def persist(sidecars_by_path: Mapping[Path, dict[str, Any] | None]) -> None:
-    """Makes finished files durable, then replaces the writing marker of each with its sidecar, unless that is None."""
+    """Makes finished sealed files durable, and then atomically replaces their writing markers with sidecars.
+
+    `sidecars_by_path` maps each marker's path to the sidecar's contents, or to None to keep the marker.
+    """
     bodies = {path: body for path, body in sidecars_by_path.items() if body is not None}
     temporary_paths = {path: path.with_name(path.name + layout.UNFINISHED) for path in bodies}
     try:

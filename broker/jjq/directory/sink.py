@@ -66,11 +66,16 @@ class DirectorySink:
     def create(
         self, topic_id: str, partition: int, schema: pa.Schema, compression: str | None, owner: tuple[str, int] | None
     ) -> SealedWriter:
+        """Starts a staged file, after writing the marker by which maintenance recognises an uncommitted file.
+
+        `owner` is the writer and batch number that the file belongs to, if any.
+        """
         name = uuid.uuid4().hex
         directory = self.location(topic_id, partition)
         marker = {"staged": name, "topic": topic_id, "partition": partition, "owner": owner}
         marker_path = directory / f"{name}{layout.JSON}"
         admit = partial(self._space.disk_of(directory).admit, directory)
+        # Fail before creating any file if the disk is already full.
         admit(0)
         try:
             fd = files.create(marker_path)
@@ -85,7 +90,8 @@ class DirectorySink:
                 files.close(fd)
             return LocalWriter(directory, name, schema, compression, admit)
         except BaseException:
-            for path in (sealed_path(directory, name), marker_path):  # the marker last, as it identifies the file
+            # Remove the marker last, because maintenance needs it to identify the data file.
+            for path in (sealed_path(directory, name), marker_path):
                 with contextlib.suppress(OSError):
                     files.unlink(path)
             raise
@@ -110,7 +116,8 @@ class DirectorySink:
     def _check_file(self, file: StagedFile, *, checksum: bool) -> None:
         """Raises StagedFileMissing if the file is gone or, with `checksum`, has changed."""
         if isinstance(file, ReusedFile):
-            if file.key is not None:  # the commit checks that its upload is pending
+            # This copy exists only in the bucket, and the commit itself checks that its upload is still pending.
+            if file.key is not None:
                 return
             checksum = False
         path = self._path(file)
@@ -121,7 +128,8 @@ class DirectorySink:
                 return
             problem = "has changed since it was written"
         key = str(path.relative_to(self._root))
-        if self._catalog.is_garbage(key):  # compaction has replaced it
+        # A file that is marked as garbage was committed earlier, and compaction has replaced it.
+        if self._catalog.is_garbage(key):
             raise already_committed_error(file.uuid, key)
         raise StagedFileMissing(f"{path}: the staged file {problem}; write the batch again", path=str(path))
 
@@ -144,6 +152,11 @@ class DirectorySink:
             self._check_file(file, checksum=True)
 
     def commit(self, batch: CommitBatch) -> CommitResult:
+        """Atomically appends a batch's staged files to their partitions, and returns their offsets.
+
+        Under the partition locks, it closes the active files, writes a manifest for repair, and then commits to the
+        catalog. If the writer has already committed this batch, the result has the earlier offsets and no transaction.
+        """
         if not batch.is_checked:
             self.check(batch.staged)
         files_by_partition: dict[tuple[str, int], list[StagedFile]] = {}
@@ -175,7 +188,8 @@ class DirectorySink:
                 prefix_max_ts = (closed_segment or rows[key]).prefix_max_ts
                 appended_at = max(now, closed_segment.appended_at if closed_segment else 0)
                 segments[key] = [closed_segment] if closed_segment else []
-                for file in files_by_partition.get(key, ()):  # none if it is closed only because the schema changes
+                # A partition has no staged files if it was closed only because its topic's schema changes.
+                for file in files_by_partition.get(key, ()):
                     segment = staged_segment(
                         changes.with_final_version(file), offset, prefix_max_ts, times.get(file.uuid, appended_at)
                     )
@@ -198,7 +212,8 @@ class DirectorySink:
                     also=batch.also,
                     alter=alter,
                 )
-            except WriterConflict:  # a repair would take this later manifest instead of the winner's
+            except WriterConflict:
+                # Remove this manifest, or a repair would prefer it to the earlier manifest of the commit that won.
                 with contextlib.suppress(OSError):
                     files.unlink(self._root / layout.MANIFESTS / f"{transaction}{layout.JSON}")
                     files.sync_dir(self._root / layout.MANIFESTS)
@@ -213,7 +228,10 @@ class DirectorySink:
         return CommitResult(positions, transaction)
 
     def _lock(self, locks: LockedPartitions, partitions: Iterable[tuple[str, int]], changes: SchemaChanges) -> None:
-        """Locks the written partitions and all partitions of changing topics. Raises SchemaMismatch."""
+        """Locks the written partitions, and all partitions of the topics whose schemas change, in ascending order.
+
+        It also plans those schema changes, and raises SchemaMismatch if one is impossible.
+        """
         locked_partitions = []
         first_locks = {(topic, 0 if topic in changes.topic_ids else number) for topic, number in partitions}
         for topic_id, partition in sorted(first_locks):
@@ -292,9 +310,9 @@ class DirectorySink:
         return [list(rewrite.outputs) for rewrite in rewrites]
 
     def persist_snapshots(self, snapshots: Sequence[TableSnapshot]) -> list[TableSnapshot]:
-        """Makes snapshots durable.
+        """Makes snapshot files durable, and gives each base snapshot a sidecar.
 
-        A cache keeps its writing marker, so that older versions know the file and may remove it.
+        A cache snapshot keeps its writing marker instead, so that older releases recognise the file and may remove it.
         """
         snapshots_by_path = {
             self.location(snapshot.topic_id, snapshot.partition) / f"{snapshot.uuid}{layout.JSON}": snapshot

@@ -96,13 +96,15 @@ class DirectorySource:
         return [offsets for _, offsets in consistent_end_offsets(read_rows, self.last_entry)]
 
     def state(self, partitions: Sequence[int]) -> TopicEndOffsets:
+        """Return the topic's definition and the offsets of `partitions`, which are sorted, as one consistent state."""
         first = partitions[0]
         last = partitions[-1]
         definitions = []  # one for each attempt
 
         def read_rows() -> list[PartitionRow]:
             rows = self._catalog.driver.rows("partitions_and_topic", topic_id=self.topic_id, first=first, last=last)
-            if len(rows) <= last - first:
+            lacks_partitions = len(rows) <= last - first
+            if lacks_partitions:
                 raise self._catalog.deleted_error(self.topic_id)
             definitions.append(self._definitions.parse(rows[0][_PARTITION_COLUMNS:]))
             return [PartitionRow(*rows[partition - first][:_PARTITION_COLUMNS]) for partition in partitions]
@@ -111,7 +113,11 @@ class DirectorySource:
         return TopicEndOffsets(definitions[-1], offsets)
 
     def last_entry(self, row: PartitionRow, until_us: int | None = None) -> IndexEntry | None:
-        """Implements `ends.LastEntry`."""
+        """Return the last index entry of a row's active file, or the last entry up to `until_us`.
+
+        None means that the row is out of date, so the caller must read it again. That includes a file from before a
+        reboot, which this call recovers.
+        """
         if row.boot_id != self._boot_id and self._recover is not None:
             self._recover(row.partition)
             return None
@@ -158,6 +164,10 @@ class DirectorySource:
         return [self._cover(*offset_range) for offset_range in ranges]
 
     def _cover(self, partition: int, start: int, end: int) -> Coverage:
+        """Return the partition's offsets and the segments for `[start, end)`, including the active file if needed.
+
+        The lookup starts again if the partition rolls meanwhile.
+        """
         while True:
             row, segments = self._catalog.segments(self.topic_id, partition, start, end)
             visible_end = row.end_offset
@@ -187,7 +197,8 @@ class DirectorySource:
     def _first_with(self, partition: int, ts: int, closed: bool) -> Segment | None:
         """Return the first segment that may have a timestamp of at least `ts`.
 
-        Timestamps can go backwards, so files are searched by their running maximum.
+        With `closed`, the active file is not considered. Timestamps can go backwards, so files are searched by their
+        running maximum.
         """
         row, end, _ = (None, 0, False) if closed else self._read_end(partition)
         segment = self._catalog.first_segment_reaching(self.topic_id, partition, ts)
@@ -199,9 +210,9 @@ class DirectorySource:
         return active_segment(row, end, 0)
 
     def await_writes(self, partitions: Sequence[int], ts: int) -> None:
-        """Wait for the writes that may get a time up to `ts`.
+        """Wait until no running write can still add records at or before `ts`.
 
-        Writers read the clock while they hold the partition's lock.
+        Writers read the clock while they hold the partition's lock, so briefly taking each lock waits for them.
         """
         for partition in partitions if await_instant(ts, now_us()) else ():
             path = self._partition_dir(partition) / "lock"
@@ -230,6 +241,7 @@ class DirectorySource:
         return [self._list_segments(partition) for partition in partitions]
 
     def _list_segments(self, partition: int) -> tuple[list[Segment], str | None]:
+        """Return a partition's segments, including the active file, and that file's ID if it is still open."""
         row, end, is_closed = self._read_end(partition)
         _, segments = self._catalog.segments(self.topic_id, partition, 0, row.end_offset)
         if row.active is None:
@@ -237,6 +249,7 @@ class DirectorySource:
         with self.live.reader(row) as reader:
             entry = reader.last_entry()
             min_ts = reader.lowest_ts()
+        # Start again if the active file has just been replaced.
         if self._active_length(row) is None:
             return self._list_segments(partition)
         active = replace(
@@ -288,10 +301,12 @@ class DirectorySource:
         return StreamReader(directory, uuid, schema, self._metadata.template(version), entries)
 
     def scan_stream(self, log_slice: Slice, segment: Segment, start: int, end: int, cache: StreamCache) -> Batches:
+        """Yield the batches of an active or rolled file for `[start, end)`. The known active file is not cached."""
         self._check_same_machine(log_slice)
         row = None
         open_stream = partial(self._open_stream, log_slice.partition, segment.uuid, segment.schema_version)
-        if self._recover is None:  # a read-only store: is this the active file of another boot?
+        # A read-only store cannot recover an active file after a reboot, so its reader needs the catalog row.
+        if self._recover is None:
             current_row = self._catalog.partition(self.topic_id, log_slice.partition)
             row = current_row if current_row.active == segment.uuid else None
         if row is None and self.live.mapped_bytes(log_slice.partition, segment.uuid) is None:
@@ -302,6 +317,7 @@ class DirectorySource:
 
     def _check_same_machine(self, log_slice: Slice) -> None:
         """Refuse to read an unsealed file from another machine, which may not see all of its pages yet."""
+        # `planned_on` is "HOST BOOT_ID". The machine counts as another only if both parts differ.
         planner = log_slice.planned_on.split()
         reader = self.planned_on.split()
         if len(planner) == 2 and all(own_id != other_id for own_id, other_id in zip(reader, planner, strict=True)):
@@ -337,6 +353,10 @@ class DirectorySource:
             return stream.ranges_within(log_slice.start, log_slice.end, since, until)
 
     def find_append(self, partition: int, producer: bytes, sequence: int, since: int) -> tuple[int, int] | None:
+        """Search from offset `since` for a producer's append, and return its offset and timestamp, or None.
+
+        Raises InconclusiveSearch if some of those records are gone or no longer carry producer IDs.
+        """
         offsets, segments = self._cover(partition, since, MAX_OFFSET)
         if since < offsets.start:
             raise InconclusiveSearch

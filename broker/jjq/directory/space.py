@@ -83,9 +83,9 @@ class DiskSpace:
             self.reclaim(lambda: False, stop)
 
     def wait_for_room(self, has_room: Callable[[], bool]) -> bool:
-        """Have space reclaimed for a limited time, and return whether there is room.
+        """Reclaim disk space in a background thread for a limited time, and return whether `has_room` became true.
 
-        Reclaiming stops as soon as one write fits. If another writer takes that space, it starts again.
+        Reclaiming stops as soon as one write fits, and starts again if another writer takes that space.
         """
         before_blocking()
         deadline = time.monotonic() + _WAIT_S
@@ -126,7 +126,10 @@ class Disk:
         self._unchecked_until = 0.0
 
     def admit(self, directory: Path, size: int) -> None:
-        """Return if `size` bytes of new records fit in a directory. Raises StoreError otherwise."""
+        """Raise StoreError unless `size` bytes of new records fit in a directory, after reclaiming space if needed.
+
+        While the disk has ample room, most calls skip the measurement.
+        """
         self._written_bytes += size
         if self._written_bytes < self._unchecked_to and time.monotonic() < self._unchecked_until:
             return
@@ -138,6 +141,7 @@ class Disk:
             self._unchecked_to = self._written_bytes + _UNCHECKED_BYTES
             self._unchecked_until = time.monotonic() + reserve.RECHECK_S
             return
+        # The purpose of the write decides which fraction of the safety margin it must leave free.
         reserved_bytes = int(room.margin * PURPOSE.get(WritePurpose.GROWTH).value)
 
         def has_room() -> bool:
@@ -148,7 +152,7 @@ class Disk:
 
 
 def admit_rewrite(directory: Path, size: int) -> None:
-    """Like `Disk.admit` for a file that replaces others, which may use most of the margin."""
+    """Raise StoreError unless `size` bytes fit for a file that replaces others. It may use most of the margin."""
     room = reserve.measure(directory)
     reserved_bytes = int(room.margin * PURPOSE.get(WritePurpose.REWRITE).value)
     if size > room.free - reserved_bytes:

@@ -234,7 +234,8 @@ class SqliteDriver:
         with self._mutex, self._translate_errors():
             connection = self._idle_connection()
             tx = SqliteTransaction(self, connection)
-            try:  # covers BEGIN, so that an interrupt cannot leave the transaction open
+            # The `try` includes BEGIN, so that an interrupt cannot leave the transaction open.
+            try:
                 self._transaction = tx
                 connection.execute("BEGIN")
                 yield tx
@@ -256,7 +257,8 @@ class SqliteDriver:
         with self._mutex, self._translate_errors():
             connection = self._idle_connection()
             tx = SqliteTransaction(self, connection)
-            try:  # covers the lock and BEGIN, as in `snapshot`
+            # The `try` includes the lock and BEGIN, so that an interrupt cannot leave either in place.
+            try:
                 self._transaction = tx
                 self._lock_for_write(connection, durable)
                 connection.execute("BEGIN IMMEDIATE")
@@ -277,7 +279,8 @@ class SqliteDriver:
         self._check_writable()
         with self._mutex, self._translate_errors():
             connection = self._idle_connection()
-            try:  # no context manager: after an interrupt, its traceback could keep the lock held
+            # Avoid a context manager here, because after an interrupt the traceback could keep its lock held.
+            try:
                 self._lock_for_write(connection, durable)
                 return _execute(connection, name, values).rowcount
             finally:
@@ -292,7 +295,8 @@ class SqliteDriver:
         """Takes the writer lock. The caller releases it, even if this call is interrupted."""
         files.lock(self._lock_fd)
         self.check_not_replaced()
-        log_pages = 1 if self.make_room() else _LOG_PAGES  # on a full disk, the log must not grow
+        # On a nearly full disk, checkpoint after every commit, so that the write-ahead log does not grow.
+        log_pages = 1 if self.make_room() else _LOG_PAGES
         if log_pages != self._log_pages:
             connection.execute(f"PRAGMA wal_autocheckpoint = {log_pages}")
             self._log_pages = log_pages
@@ -415,6 +419,7 @@ class SqliteDriver:
         return connection
 
     def _open(self) -> sqlite3.Connection:
+        """Returns the connection, which is opened and configured on first use and after a fork."""
         if self._connection is None:
             if self._closed:
                 raise StoreClosed(f"the store at {self.path.parent} was closed; open it again")
@@ -428,7 +433,8 @@ class SqliteDriver:
                 if self.read_only:
                     self._check_version(connection)  # `migrate` checks writable catalogs
                     if missing_tables := [sql for sql in _missing_additions(connection) if "CREATE TABLE" in sql]:
-                        # Empty stand-ins. SQLite prefers a real table as soon as a writer has created it.
+                        # Create empty in-memory stand-ins for the missing tables. SQLite prefers a real table as soon
+                        # as a writer has created it.
                         connection.execute("ATTACH ':memory:' AS fallback")
                         _run_script(connection, ";".join(missing_tables).replace("EXISTS ", "EXISTS fallback."))
                 else:
@@ -487,7 +493,8 @@ class SqliteDriver:
                     connection.execute("SELECT COUNT(*) FROM meta").fetchone()
                     connection.execute(f"PRAGMA {full_wait}")
                 return connection
-            # SQLite also reports a file system without locks as busy. A backup that is really in use has a log.
+            # SQLite also reports a file system without locks as busy. A backup without a write-ahead log is not really
+            # in use, so copy it instead of waiting.
             if self.path.with_name(BACKUP_MARKER).exists() and not os.path.exists(f"{self.path}-wal"):
                 break
         with files.translate_errors(USE_TEMPORARY, "TMPDIR"):
@@ -537,7 +544,8 @@ class SqliteDriver:
         self._mutex = threading.RLock()
         self._transaction = None
         if self._connection is not None:
-            # Leak it: on close, SQLite would assume that it is the last user and delete the parent's log.
+            # Leak the connection. Closing it would make SQLite assume that it is the last user, and delete the parent's
+            # write-ahead log.
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._connection))
             self._connection = None
         if self._lock_fd >= 0:

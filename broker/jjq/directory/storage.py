@@ -80,6 +80,10 @@ class DirectoryStorage:
         self.tail_caches = TailCaches(self._watch)
 
     def _open(self, create: bool, read_only: bool | None, lock_fd: int | None) -> None:
+        """Takes the store lock, opens the catalog, and upgrades the catalog if the store is writable.
+
+        `lock_fd` is a descriptor on which the caller already holds the store lock exclusively, if it does.
+        """
         self._lock_fd = -1 if lock_fd is None else lock_fd
         driver: SqliteDriver | None = None
         try:

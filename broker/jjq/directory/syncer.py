@@ -35,6 +35,7 @@ class Syncer:
                     self._wake.notify()
 
     def _run(self) -> None:
+        """Waits for the next deadline, and then syncs all pending partitions of each topic that is due."""
         while True:
             with self._mutex:
                 while not self._stopping:

@@ -65,6 +65,7 @@ def _without_end_offsets(body: dict[str, Any]) -> dict[str, Any]:
 
 
 def _build_body(catalog: Catalog, row: TopicRow, deleted: bool) -> dict[str, Any]:
+    """Returns the contents of a topic's `topic.json`, from its row and the catalog."""
     try:
         partitions = [] if deleted else catalog.partitions(row.id)
         offsets = {str(state.partition): [state.start_offset, state.end_offset] for state in partitions}

@@ -73,9 +73,12 @@ class DirectoryTopics:
 
     @contextlib.contextmanager
     def lock(self, topic_id: str, *, deleting: bool = False) -> Iterator[_TopicLock]:
+        """Locks all partitions of a topic, and yields the object through which the topic can be changed."""
         metadata = self._metadata.of(topic_id)
-        Reserve(self._root).make_room()  # closing the active files comes before any transaction
-        if deleting:  # a missing directory cannot be locked
+        # Make disk space available now, because the active files are closed before any transaction would do so.
+        Reserve(self._root).make_room()
+        # Recreate missing partition directories, which could not be locked otherwise.
+        if deleting:
             _add_partitions(self._root, self._catalog, topic_id, range(metadata.row().partitions))
         with LockedPartitions(self._logs) as locks:
             locks.acquire(topic_id, 0)  # guards the topic's definition
@@ -101,6 +104,10 @@ class DirectoryTopics:
             _log.warning("could not update the metadata file of topic %s: %s", topic_id, error)
 
     def offsets(self, names: Sequence[str] | None, matching: Callable[[str], bool] | None) -> dict[str, TopicOffsets]:
+        """Returns the offsets of the topics that are in `names` and pass `matching`, as one consistent state.
+
+        Either filter may be None. The result is keyed by topic name.
+        """
         wanted_names = None if names is None else frozenset(names)
         name_of = dict[str, str]()
 
@@ -123,7 +130,10 @@ class DirectoryTopics:
         }
 
     def _last_entry(self, name: str, row: PartitionRow, until_us: int | None) -> IndexEntry | None:
-        """Like `DirectorySource.last_entry`, but leaves no file open."""
+        """Returns the last index entry of a row's active file, optionally up to a time, and leaves no file open.
+
+        None means that the row is out of date, so the caller must read it again.
+        """
         # Building the path with pathlib would cost more than reading the index.
         index = f"{self._topics_dir}/{row.topic_id}/{row.partition}/{row.active}.index"
         if until_us is None and row.boot_id == self._boot_id and (entry := last_entry(index)):
@@ -133,7 +143,8 @@ class DirectoryTopics:
                 return source.last_entry(row, until_us)
         except TopicDeleted:
             return None
-        except DamagedSegment as error:  # omitting it would look like a deletion
+        except DamagedSegment as error:
+            # Raise instead of leaving the topic out, which would look like a deletion.
             raise DamagedSegment(f"topic {name!r} is damaged: {error.message}", **error.details) from error
 
     def used_bytes(self, topic_ids: Sequence[str]) -> dict[str, int]:
@@ -182,7 +193,8 @@ class _TopicLock:
     def renaming(self) -> Iterator[None]:
         """Surrounds a transaction that renames the topic, and then updates its file.
 
-        A hidden topic may be visible after a crash, so its file first tells repair not to let it expire.
+        The transaction may make a hidden topic visible just before a crash. The topic's file is therefore marked as
+        MOVING first, so that repair does not let the topic expire.
         """
         row = self._row
         try:
@@ -194,7 +206,8 @@ class _TopicLock:
             self._locks.notify_changed()
             try:
                 topic_file.write(self._root, self._catalog, self._catalog.topic_by_id(row.id) or row)
-            except (JjqError, OSError) as error:  # the transaction has decided, and maintenance tries again
+            except (JjqError, OSError) as error:
+                # The transaction's outcome stands, and maintenance rewrites the file later.
                 _log.warning("could not update the metadata file of topic %r: %s", row.name, error)
 
     def drop(self, due_at: int) -> None:

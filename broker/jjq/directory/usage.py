@@ -59,6 +59,7 @@ class DiskUsage:
         self._reuse_until = 0.0
 
     def measure(self) -> Usage:
+        """Return the store's disk usage. A store with many directories reuses a recent result, to limit CPU time."""
         if self._last_usage is not None and time.monotonic() < self._reuse_until:
             return self._last_usage
         if time.monotonic() >= self._forget_at:
@@ -94,6 +95,7 @@ class DiskUsage:
             yield from self._visit(child, listings)
 
     def _divide_by_purpose(self, directories: dict[str, dict[str, _File]]) -> Usage:
+        """Sum the files' sizes by purpose. `directories` has each directory's files by name, and is modified."""
         names = dict(self._catalog.driver.rows("topic_names_by_id"))
         visible_ids = {topic_id for topic_id, name in names.items() if not is_hidden(name)}
         garbage = set(self._catalog.garbage())
@@ -132,7 +134,9 @@ class DiskUsage:
 
 
 def _list_directory(path: str, key: str, modified_ns: int, old_listing: _Listing) -> _Listing:
+    """List a directory as subdirectories, finished files and growing files, reusing the sizes in `old_listing`."""
     listing = _Listing()
+    # Do not trust a very recent modification time, because another change could still get the same time.
     if time.time_ns() - modified_ns > _TICK_NS:
         listing.modified_ns = modified_ns
     with os.scandir(path) as scan:

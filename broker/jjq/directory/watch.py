@@ -80,6 +80,7 @@ class _WatchedPartition:
         return is_current
 
     def on_append(self, uuid: str, entries: bytes, data: bytes) -> None:
+        """Adds the messages that this process has just appended to the tail cache, without reading the file."""
         if (row := self.row) is None or row.active != uuid:
             return self.on_missed_append()
         batches = []
@@ -138,6 +139,10 @@ class DirectoryWatch:
         return not self._read_only and self._polled_caches.isdisjoint(caches)
 
     def check(self, caches: Sequence[TailCache], *, with_starts: bool) -> list[Tail | None]:
+        """Returns the current end of each cache's partition, or None where readers must ask the store themselves.
+
+        Recent catalog rows are reused, unless `with_starts` asks for current start offsets.
+        """
         if self._read_only:  # another machine may be writing
             return [None] * len(caches)
         now = time.monotonic()
@@ -164,12 +169,14 @@ class DirectoryWatch:
         )
 
     def _watch_partition(self, cache: TailCache) -> _WatchedPartition:
+        """Returns the watch state of a cache's partition, and starts watching its `lock` file if necessary."""
         if (partition := self._partitions.get(cache)) is None:
             metadata = self._metadata.of(cache.key[0])
             source = self._open_source(cache.key[0], "")
             partition = _WatchedPartition(self._tail_caches, cache, metadata, source, self._unwatched)
             self._partitions[cache] = partition
-        if not partition.lock.path:  # before the catalog is read, so that no later change is missed
+        # Start watching before the catalog is read, so that no later change is missed.
+        if not partition.lock.path:
             lock = partition.directory / "lock"
             with contextlib.suppress(OSError):
                 if not lock.exists():
@@ -203,6 +210,11 @@ class DirectoryWatch:
             partition.catalog_columns = columns
 
     def _read_tail(self, partition: _WatchedPartition, now: float) -> Tail | None:
+        """Returns a partition's current end, reading its index only after a notification or the polling interval.
+
+        Returns None if the partition is deleted or cannot be watched, or its active file is closed, unreadable or not
+        yet recovered after a reboot.
+        """
         cache = partition.cache
         row = partition.row
         if row is None or cache in self._polled_caches or (row.active is not None and row.boot_id != self._boot_id):
@@ -219,7 +231,8 @@ class DirectoryWatch:
             try:
                 with partition.files.reader(row) as reader:
                     entry = reader.last_entry()
-                partition.metadata.row_codec(row.active_schema)  # so that an append needs no query
+                # Cache the codec now, so that handing over an append needs no catalog query.
+                partition.metadata.row_codec(row.active_schema)
             except (FileNotFoundError, JjqError):
                 return None
             if entry.kind == CLOSE:
@@ -265,7 +278,8 @@ class DirectoryWatch:
     def _release_ended(self, partitions: Sequence[_WatchedPartition]) -> None:
         """Releases the files of the tail caches that have no listeners.
 
-        A check or load calls this too, because it may have reopened the files of a cache that ended meanwhile.
+        `check` and `load` call this too, because they may have reopened the files of a cache whose last listener left
+        meanwhile.
         """
         for partition in partitions:
             if not (cache := partition.cache).listeners:

@@ -122,6 +122,11 @@ class PostgresAppender:
         return int(self._driver.call("close_tails", topic_id=topic.id, due=now)["closed"])
 
     def append(self, topic_id: str, requests: Sequence[tuple[int, Request]], partition_count: int) -> None:
+        """Appends (partition, request) pairs: small requests as database rows, and large ones as uploaded objects.
+
+        `partition_count` is the count that the caller used to choose partitions. It is checked only by the first write,
+        and 0 turns the check off.
+        """
         self._lifecycle.check_open(write=True)
         while requests:
             # Each statement takes only small or only large requests, and keeps the order within each partition.
@@ -195,12 +200,14 @@ class PostgresAppender:
                 routed_pushes = [push for push in pending_pushes if self._check_routing(push, definition.row)]
                 self._send(definition, routed_pushes, may_roll)
                 for push in routed_pushes:
+                    # An offset of 0 marks a push as complete, and -1 as still pending.
                     push.offset = 0 if all(request.offset >= 0 for _, request in push.requests) else -1
                 may_roll = True
         except JjqError as error:
             if pushes[0].offset < 0:
                 raise
-            for push in pushes:  # this thread's own push was written by an earlier statement
+            # This thread's own push, the first, was already written, so the error is passed on instead of raised.
+            for push in pushes:
                 push.error = push.error or error
 
     def _writable_definition(self, topic_id: str) -> TopicDefinition:
@@ -214,8 +221,13 @@ class PostgresAppender:
         return definition
 
     def _check_routing(self, push: _InlinePush, topic: TopicRow) -> bool:
-        """Returns False, after setting its error, if partitions were added before any of the push was written."""
-        if not 0 < push.partition_count < topic.partitions:
+        """Returns whether a push may be written to the partitions that were chosen for it.
+
+        If the topic has gained partitions since, the push gets the error MorePartitions, unless some of it is already
+        written. Receipts reveal the requests that an earlier attempt wrote.
+        """
+        has_gained_partitions = 0 < push.partition_count < topic.partitions
+        if not has_gained_partitions:
             return True
         requests_by_receipt = {
             receipt_id(topic.id, partition, request.producer, request.sequence): request
@@ -231,7 +243,10 @@ class PostgresAppender:
         return push.error is None
 
     def _send(self, definition: TopicDefinition, pushes: list[_InlinePush], may_roll: bool) -> None:
-        """Appends in one statement. Requests stay unwritten if the definition is stale or a segment has filled up."""
+        """Appends the unwritten requests of `pushes` in one statement, sets their offsets, and notifies readers.
+
+        Requests stay unwritten if the cached topic definition is stale or a segment has filled up.
+        """
         topic = definition.row
         requests_by_partition = dict[int, list[Request]]()
         for push in pushes:
@@ -267,7 +282,7 @@ class PostgresAppender:
                 new_receipts.discard(batch.receipt)  # a resend may be in the same statement as its original
                 _acknowledge_batch(batch, result[0], result[1])
                 appended_partitions.add(batch.partition)
-                # For a resend, the log holds an earlier copy, which may differ.
+                # A resent batch is not cached, because the log holds its earlier copy, which may differ.
                 if not (is_new and self._add_to_tail_cache(definition, batch, sent_at)):
                     uncached_partitions.add(batch.partition)
         self._backlog.may_have_grown |= reply["rolled"] and not definition.is_ephemeral
@@ -300,6 +315,10 @@ class PostgresAppender:
     # Large appends
 
     def _append_objects(self, topic_id: str, requests: list[tuple[int, Append]], partition_count: int) -> None:
+        """Uploads large requests as segment files, appends the files in one statement, and sets each request's result.
+
+        Raises MorePartitions if the topic has outgrown `partition_count`. A failure discards the uploads.
+        """
         requests = sorted(requests, key=lambda routed_request: routed_request[0])
         topic = self._metadata.of(topic_id).row()
         staged_files = list[StagedFile]()
@@ -345,7 +364,7 @@ class PostgresAppender:
         self._notifications.announce(topic_id, {partition for partition, _ in requests})
 
     def _build_physical_batch(self, topic: TopicRow, request: Append, prefix_max_ts: int) -> pa.RecordBatch:
-        """The request's physical columns. Also sets its timestamp."""
+        """Returns a request's records in the stored schema, with the timestamp column, and sets `request.timestamp`."""
         if request.stamps is None:
             request.timestamp = max(self._driver.now_us(), prefix_max_ts)
             timestamps = pa.repeat(integer_array([request.timestamp], pa.int64())[0], request.rows)

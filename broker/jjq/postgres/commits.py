@@ -47,7 +47,10 @@ class Commits:
         self._notify = notify
 
     def commit(self, batch: CommitBatch) -> CommitResult:
-        """See `SegmentSink.commit`. The caller has checked that the uploaded files exist."""
+        """Commits staged files and rows atomically, and notifies readers; see `SegmentSink.commit`.
+
+        The caller has checked that the uploaded files exist.
+        """
         seen_ids: set[str] = set()
         for file in batch.staged:
             if file.uuid in seen_ids:
@@ -66,9 +69,11 @@ class Commits:
         return commit
 
     def _commit_with_changes(self, batch: CommitBatch) -> CommitResult:
+        """Commits a batch in one transaction with its check, schema changes, append times and `also` callback."""
         changes = SchemaChanges(self._catalog, batch.staged)
         scope = batch.scope if batch.also is not None else batch.staged[0].uuid
-        if changes.topic_ids:  # like any change to a topic, a new schema is unscoped
+        # A schema change, like any change to a topic, must exclude all other writes, so it has no scope.
+        if changes.topic_ids:
             scope = None
         with (self._driver if scope is None else self._driver.scoped(scope)).enclose() as tx:
             if batch.check is not None:
@@ -94,6 +99,10 @@ class Commits:
     def _send(
         self, batch: CommitBatch, staged: Sequence[StagedFile], altered_topics: Sequence[TopicRow] = ()
     ) -> CommitResult:
+        """Commits files with the SQL function `commit_files`, and retries if a cached topic definition was stale.
+
+        If the writer has already committed this batch, the result has the earlier positions and no transaction ID.
+        """
         staged = sorted(staged, key=lambda file: (file.topic_id, file.partition))  # stable, so files keep their order
         inline_topics = {file.topic_id for file in staged if isinstance(file, StagedRows)}
         transaction = uuid.uuid4().hex
@@ -123,19 +132,24 @@ class Commits:
             elif refusal != "known":
                 raise self._refusal_error(refusal, next(file for file in staged if file.uuid == reply["uuid"]))
             elif batch.writer is not None and (positions := self._catalog.find_batch(*batch.writer)) is not None:
-                return CommitResult(positions, None)  # otherwise the writer has just been reset
+                # If the known batch is not found, its writer has just been reset, and the loop tries again.
+                return CommitResult(positions, None)
 
     def _describe_file(
         self, file: StagedFile, definitions: dict[str, TopicDefinition], bodies: bytearray
     ) -> dict[str, object]:
-        """A file's entry for the SQL function `commit_files`. Rows are added to `bodies`, in the current schema."""
+        """Returns a staged file's entry for the SQL function `commit_files`.
+
+        Rows that were staged in memory are converted to the current schema and appended to `bodies`.
+        """
         entry: dict[str, object] = {name: getattr(file, name) for name in _FIELDS} | {"path": _garbage_key(file)}
         if not isinstance(file, StagedRows):
             return entry | {"key": staged_key(file)}
         metadata = self._metadata.of(file.topic_id)
         version = definitions[file.topic_id].row.schema_version
         rows = decode_rows(file, metadata)
-        if file.schema_version < version:  # if it is newer, the definition is stale and the statement says so
+        # If the file's schema is newer instead, the cached definition is stale, and `commit_files` reports that.
+        if file.schema_version < version:
             schema = metadata.physical_schema(version)
             columns_by_name = dict(zip(rows.schema.names, rows.columns, strict=True))
             columns = [
@@ -174,7 +188,7 @@ class Commits:
 
 
 def _encode_changes(batch: CommitBatch, altered_topics: Sequence[TopicRow]) -> str:
-    """The argument from which the SQL function records versions."""
+    """Returns the JSON argument from which the SQL function `commit_files` records table versions."""
     schemas = {topic.id: topic.schema_version for topic in altered_topics}
     return json.dumps(
         {

@@ -31,7 +31,8 @@ class Connection(psycopg.Connection[tuple[Any, ...]]):
         self._cancelled_waits = cancelled_waits
 
         def on_notice(notice: psycopg.errors.Diagnostic) -> None:
-            # PostgreSQL reports success with a warning. That has no code of its own, and its text may be translated.
+            # If the wait for a standby is cancelled, PostgreSQL reports success with a warning. The warning has no code
+            # of its own, and its text may be translated, so it is recognised by its source function.
             if notice.source_function == "SyncRepWaitForLSN":
                 cancelled_waits.append(None)
 
@@ -66,7 +67,10 @@ class Connection(psycopg.Connection[tuple[Any, ...]]):
 
 
 def _limit_silence(exchange: Generator[Any, Any, Any], seconds: float) -> Generator[Any, Any, Any]:
-    """Wraps one of psycopg's generators, which is resumed with a false value while its socket is not ready."""
+    """Wraps one of psycopg's I/O generators, and raises NoReply if its socket is not ready for `seconds`.
+
+    psycopg resumes the generator with a false value while the socket is not ready.
+    """
     try:
         awaited_events, heard_at = next(exchange), time.monotonic()
         while True:

@@ -95,7 +95,11 @@ class PostgresCoordinator:
 
     @contextlib.contextmanager
     def objects_lock(self, *, shared: bool) -> Iterator[bool]:
-        # Each side registers before it looks for the other, so at least one of them sees the conflict.
+        """Keeps uploads of large objects apart from their cleanup, and yields whether the caller may proceed.
+
+        An upload passes `shared=True` and waits for a running cleanup. A cleanup never waits.
+        """
+        # Uploads and cleanups each register before checking for the other, so at least one sees the conflict.
         if shared:
             with contextlib.closing(self.heartbeats.join("uploads")):
                 while self.heartbeats.members("upload cleanup"):

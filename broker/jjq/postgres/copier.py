@@ -21,6 +21,10 @@ class PostgresCopier:
         self._bucket = bucket
 
     def copy(self, source_id: str, reused_files: Sequence[ReusedFile]) -> list[ReusedFile]:
+        """Copies files within the bucket, and returns the copies that succeeded, as pending uploads.
+
+        A pack is one object that holds several files. It is copied only if all of its files are reused.
+        """
         unpacked_files = [file for file in reused_files if packs.locate_member(file.source.key) is None]
         copies = unpacked_files + self._members_of_complete_packs(reused_files)
         if not copies:
@@ -42,7 +46,10 @@ class PostgresCopier:
         return [file for file in copies if packs.object_of(staged_key(file)) not in refused_keys]
 
     def _members_of_complete_packs(self, files: Sequence[ReusedFile]) -> list[ReusedFile]:
-        """Returns the files that fill a pack, as members of new packs. Other packs may hold removed values."""
+        """Returns the files whose pack is reused in full, as members of new packs.
+
+        A pack that is only partly reused is left out, because its other members may hold removed values.
+        """
         members_by_pack: dict[str, dict[int, ReusedFile]] = {}
         for file in files:
             if (member := packs.locate_member(file.source.key)) is not None:

@@ -97,21 +97,25 @@ class _Connector:
         self.behind_pooler = False
 
     def connect(self, *_: object, **__: object) -> Connection:
+        """Opens a connection, measures the server's clock and detects a pooler. The pool's arguments are ignored."""
         started_at = time.monotonic()
         try:
             connection = Connection.connect(autocommit=True, prepare_threshold=None, **self._url.parameters)
             backend_pid = self.read_clock(connection, self._keepalive_columns(connection))
         except psycopg.Error as error:
-            self.failure = started_at, error.with_traceback(None)  # its frames hold the password
+            # Drop the traceback, because its frames hold the password.
+            self.failure = started_at, error.with_traceback(None)
             raise
+        # A pooler such as PgBouncer reports a process ID of its own instead of the server's.
         self.behind_pooler = backend_pid != connection.info.backend_pid
-        connection.adapters.register_loader("numeric", IntLoader)  # the type of a sum of integers
+        # PostgreSQL returns a sum of integers as `numeric`.
+        connection.adapters.register_loader("numeric", IntLoader)
         return connection
 
     def _keepalive_columns(self, connection: Connection) -> str:
-        """Returns SELECT expressions that set the server's keepalives.
+        """Returns SELECT expressions that set the server's TCP keepalive settings to those of the client.
 
-        They do nothing behind a pooler, which shares sessions.
+        The expressions do nothing behind a connection pooler, where other clients share the session.
         """
         options = {name: str(value) for name, value in self._url.parameters.items()}
         is_direct = f"pg_backend_pid() = {connection.info.backend_pid}"
@@ -152,6 +156,10 @@ class Database:
         return now_us() + self.connector.clock_offset_us
 
     def _open_pool(self, reserved: bool) -> _Pool:
+        """Returns the main pool, or the `reserved` pool of one connection.
+
+        The pool is created on first use, and is replaced if an interrupt has leaked one of its connections.
+        """
         with self._mutex:
             if self.closed:
                 raise StoreClosed(f"the store at {self.url.location} was closed; open it again with jjq.open")
@@ -171,11 +179,16 @@ class Database:
                 finalizer.atexit = False  # producers still flush at exit
                 self._pools[reserved] = pool, finalizer
                 if old_entry is not None and old_entry[1].detach():
-                    # Its waiters move to the new pool. Closing may block if the interrupt left one of its locks held.
+                    # Closing the old pool sends its waiters to the new one. It runs in a thread, because it may block
+                    # if the interrupt left one of the pool's locks held.
                     threading.Thread(target=old_entry[0].close, name="jjq-database-close", daemon=True).start()
             return self._pools[reserved][0]
 
     def _acquire(self, reserved: bool, loan: _Loan) -> Connection:
+        """Waits for a pooled connection and records it in `loan`. Raises OperationalError if connecting fails.
+
+        Connections that were opened before a suspected failover are closed instead of returned.
+        """
         requested_at = time.monotonic()
         earlier_failure = self.connector.failure
         wait_s = _POOL_WAIT_S
@@ -196,7 +209,7 @@ class Database:
                 self.release(connection)
             if (failure := self.connector.failure) is not None and failure is not earlier_failure:
                 started_at, error = failure
-                # An older attempt may have had an older password.
+                # Ignore a rejected login that began before this call, because it may have used an older password.
                 if started_at >= requested_at or _is_transient(error):
                     raise psycopg.OperationalError(str(error))
             # A timeout sends the caller to the back of the pool's queue, so it waits longer while that queue moves.
@@ -235,7 +248,8 @@ class Database:
         """Runs idempotent work, and repeats it for up to `retry_s` while the server is unavailable.
 
         With `keep_connection`, the caller releases the connection after a success. With `writes`, an error has the
-        outcome "unknown" if an attempt may have taken effect. `reserved` uses a connection outside the pool.
+        outcome "unknown" if an attempt may have taken effect. Without `retry`, stale connections are still replaced,
+        but the call does not wait for the server. `reserved` uses a connection outside the main pool.
         """
         backoff = None
         deadline = 0.0
@@ -259,7 +273,8 @@ class Database:
                 is_broken = connection is not None and connection.broken
                 may_be_written = may_be_written or (writes and (is_broken or isinstance(error, Unconfirmed)))
                 if self._distrust_connections(error):
-                    if not (has_reconnected or is_broken):  # a new connection may be writable
+                    # The server has become read-only. Retry once, because a new connection may reach a new primary.
+                    if not (has_reconnected or is_broken):
                         has_reconnected = True
                         continue
                 # After a restart, every pooled connection fails once.
@@ -278,13 +293,15 @@ class Database:
             time.sleep(backoff.next())
 
     def translate(self, error: psycopg.Error, *, unknown: bool = False) -> JjqError:
+        """Converts a psycopg error to jjq's. `unknown` means that a write may have taken effect."""
         location = self.url.location
         state = error.sqlstate
         reason = " ".join((error.diag.message_primary or str(error)).split())
         message = f"cannot use the store at {location}: {reason}"
         if unknown:
             return StoreError(f"{message}; check whether the write took effect before repeating it", outcome="unknown")
-        if state == "22JQ1":  # from the trigger on replaced topics
+        # A trigger raises this code for a write to a replaced topic.
+        if state == "22JQ1":
             return TopicDeleted(reason)
         if state == NEW_FORMAT:
             return StoreFormat(message)
@@ -298,7 +315,8 @@ class Database:
                 "needs USAGE on that schema and privileges on its tables and sequences"
             )
             return StoreError(f"{message}; {advice}", path=location, errno=errno.EACCES)
-        if state in (NEW_STORE, "3F000", "42P01"):
+        is_store_gone = state in (NEW_STORE, "3F000", "42P01")
+        if is_store_gone:
             return StoreError(f"{message}; it was removed or replaced", path=location, errno=errno.ENOTDIR)
         if state is None and any(phrase in reason for phrase in _REJECTION_PHRASES):
             return StoreError(f"{message}; check the URL and the password", path=location, errno=errno.EACCES)

@@ -83,7 +83,10 @@ class Backlog:
 
         Raises ObjectStoreUnavailable if the backlog stays above its limit.
         """
-        if self.may_have_grown and self.size() > (self.limit if self.is_scheduled() else self.limit * URGENT_BACKLOG):
+        needs_maintenance = self.may_have_grown and self.size() > (
+            self.limit if self.is_scheduled() else self.limit * URGENT_BACKLOG
+        )
+        if needs_maintenance:
             errors = self.maintain()
             if (backlog := self.size()) > self.limit:
                 raise ObjectStoreUnavailable(

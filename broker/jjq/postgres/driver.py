@@ -117,7 +117,10 @@ class PostgresTransaction:
     def _execute_each(
         self, name: str, values: Iterable[dict[str, Any]], suffix: str = ""
     ) -> Iterator[psycopg.Cursor[Row]]:
-        """Yields a cursor at the result of each execution in turn. Not for `replication.PROOFS`."""
+        """Runs a query once for each set of values, and yields a cursor at each result in turn.
+
+        Do not use it for the queries in `replication.PROOFS`, because their results would not be confirmed.
+        """
         text = sql.query(self._database.url.schema, name) + suffix
         parameter_sets = map(_encode_parameters, values)
         while chunk := list(itertools.islice(parameter_sets, _STATEMENTS_AT_ONCE)):
@@ -167,6 +170,7 @@ class PostgresDriver:
         return self.database.call(self._open)
 
     def _open(self, connection: Connection) -> bool:
+        """Checks the server and the store's format, and reads the store's ID. Returns False for an empty schema."""
         if (version := connection.info.server_version // 10_000) < MIN_SERVER:
             raise StoreFormat(f"{self._location} is PostgreSQL {version}, but jjq needs {MIN_SERVER} or later")
         cursor = connection.execute("SELECT tablename FROM pg_tables WHERE schemaname = %s", [self.schema])
@@ -208,7 +212,10 @@ class PostgresDriver:
         self.open()
 
     def upgrade(self) -> None:
-        """Runs the additions that the store lacks. Raises StoreReadOnly, or StoreError without the privileges."""
+        """Runs the scripts in `sql.ADDITIONS` that this store has not run yet.
+
+        Raises StoreReadOnly, or StoreError if the role lacks the privileges.
+        """
 
         def transaction() -> None:
             with self.write() as tx:
@@ -237,12 +244,17 @@ class PostgresDriver:
     # Single statements
 
     def rows(self, name: str, /, **values: Any) -> list[Row]:
-        """Runs a read, or an idempotent write that needs no lock."""
+        """Runs a read, or an idempotent write that needs no lock.
+
+        If the rows show that an earlier request succeeded, the query is repeated with a write that waits for the
+        synchronous standbys; see `replication`.
+        """
         tx = self._enclosing.transaction
         if tx is not None:
             if name in _SEPARATELY_COMMITTED:
                 return self.urgent_rows(name, **values)
             return tx.rows(name, **values)
+        # `open` refreshes the list of missing tables, in case another process has upgraded the store.
         if self._lacks_table_of(name) and self.open() and self._lacks_table_of(name):
             return []  # a reader cannot upgrade the store
         rows = self._fetch(name, values)
@@ -254,7 +266,7 @@ class PostgresDriver:
         return any(sql.reads_addition(query, addition) for addition in tuple(self._missing_additions))
 
     def urgent_rows(self, name: str, /, **values: Any) -> list[Row]:
-        """Like `rows`, on a connection that other calls cannot occupy. It never joins a transaction."""
+        """Runs a query on a reserved connection, which ordinary calls cannot occupy. It never joins a transaction."""
         return self._fetch(name, values, reserved=True)
 
     def _fetch(self, name: str, values: dict[str, Any], *, confirm: bool = False, reserved: bool = False) -> list[Row]:
@@ -279,9 +291,10 @@ class PostgresDriver:
         return self.retry(transaction)
 
     def call(self, name: str, /, **values: Any) -> dict[str, Any]:
-        """Runs a function that takes its own locks, is safe to repeat and returns a JSON object. One round trip.
+        """Calls one of the store's SQL functions in one round trip, and returns its JSON object.
 
-        The result's `attempts` is above 1 if the statement was repeated, so that it may have taken effect earlier.
+        The function must take its own locks and be safe to repeat. The result's `attempts` is above 1 if the statement
+        was repeated, in which case an earlier attempt may have taken effect.
         """
         self._check_writable()
         checks = f"check_store('{self.store_id}', {sql.FORMAT}), {replication.SHOW_WARNINGS} || {_USE_INDEXES}"
@@ -305,7 +318,10 @@ class PostgresDriver:
     def _execute_checked(
         self, connection: Connection, text: str, values: dict[str, Any] | None = None
     ) -> psycopg.Cursor[Row]:
-        """Runs a statement that calls `check_store`, after starting new lineages if the server has changed."""
+        """Runs a statement that calls the SQL function `check_store`.
+
+        If that function reports a different server, the failover is recorded and the statement runs again.
+        """
         try:
             return connection.execute(text, values)
         except psycopg.Error as error:
@@ -335,6 +351,7 @@ class PostgresDriver:
 
     @contextlib.contextmanager
     def snapshot(self) -> Iterator[PostgresTransaction]:
+        """Yields a read-only transaction that sees one snapshot, or this thread's enclosing transaction."""
         if (tx := self._enclosing.transaction) is not None:
             yield tx
             return
@@ -350,12 +367,18 @@ class PostgresDriver:
             yield tx
         finally:
             self.database.release(connection)
+        # Reads that found an earlier commit count only once the synchronous standbys have confirmed that commit.
         if not all(self._fetch(name, values, confirm=True) for name, values in tx.proofs):
             message = f"an earlier commit to {self._location} was lost in a failover; repeat the call"
             raise StoreError(message, path=self._location, interrupted=True)
 
     @contextlib.contextmanager
     def write(self, *, durable: bool = True) -> Iterator[PostgresTransaction]:
+        """Yields a write transaction and commits it afterwards, or joins this thread's enclosing transaction.
+
+        The transaction inserts a receipt row. If the reply to COMMIT is lost, that row shows whether it committed.
+        `durable` is ignored, because every commit is durable.
+        """
         self._check_writable()
         if (tx := self._enclosing.transaction) is not None:
             yield tx
@@ -365,7 +388,7 @@ class PostgresDriver:
         begin = functools.partial(
             self.database.call, functools.partial(self._begin_write, receipt), keep_connection=True
         )
-        # A channel has many more consumers than the pool has connections.
+        # A channel can have more consumers than the pool has connections, so they queue before taking a connection.
         connection = queue_for((self.database, self._scope)).wait(begin) if self._is_channel else begin()
         try:
             yield PostgresTransaction(self.database, connection)
@@ -386,11 +409,15 @@ class PostgresDriver:
         raise self.database.rollback_error(failure)
 
     def _begin_write(self, receipt: str, connection: Connection) -> Connection:
+        """Begins a transaction on `connection`, takes this scope's writer lock, and inserts the receipt.
+
+        Each wait for the lock is short and is repeated, so that a frozen client's sessions leave the lock's queue.
+        """
         arguments = f"'{self.store_id}', {sql.FORMAT}, {self._scope}, '{receipt}'"
         text = (
             f'{_BEGIN}; SET LOCAL lock_timeout = {QUEUE_MS}; SELECT "{self.schema}".begin_write({arguments}), '
             f"{replication.SHOW_WARNINGS}; SET LOCAL lock_timeout TO DEFAULT; "
-            # The second limit is for a client that freezes while it receives a large result.
+            # `tcp_user_timeout` ends the session of a client that freezes while it receives a large result.
             f"SET LOCAL idle_in_transaction_session_timeout = {IDLE_MS}; SET LOCAL tcp_user_timeout = {IDLE_MS}"
         )
         deadline = time.monotonic() + _LOCK_REPLIES * self.database.reply_s
@@ -428,9 +455,10 @@ class PostgresDriver:
     # Administration
 
     def server_identity(self, *, retry: bool = True) -> str:
-        """The result of the SQL function `server_identity`. Raises StoreError if the store was removed or replaced.
+        """Returns a string that identifies the database server. Raises StoreError if the store is gone or replaced.
 
-        Without `retry` it is a health check, which also fails while the server refuses this store's writes.
+        With `retry=False` the call is a health check. It then also fails if the server is read-only, unless the store
+        was opened read-only.
         """
         text = sql.qualify(self.schema, _SERVER)
 
@@ -442,7 +470,8 @@ class PostgresDriver:
 
         try:
             server_row = self.database.call(work, retry=retry)
-        except StoreReadOnly as error:  # an outage, which a failover may end
+        except StoreReadOnly as error:
+            # A read-only server is reported as an outage, because a failover may end it.
             raise StoreError(error.message, path=self._location) from None
         if server_row is None or server_row[0] != self.store_id:
             raise StoreError(

@@ -88,7 +88,10 @@ class Heartbeats:
 
     @contextlib.contextmanager
     def claim(self, scope: str, members: Collection[str]) -> Iterator[set[str]]:
-        """Locks those members of a scope that are free, in one statement, and yields them."""
+        """Locks those members of a scope that are free, in one statement, and yields them.
+
+        Some maintenance scopes also need the joint lock. While an older release holds that lock, no member is yielded.
+        """
         rows: list[_HeartbeatRow] = []
         try:
             with self._mutex:
@@ -162,6 +165,7 @@ class Heartbeats:
         return {holder for (holder,) in written_rows}
 
     def _run(self) -> None:
+        """Renews this process's heartbeat rows in a background thread, until no row is left."""
         renewed_at = time.monotonic()
         while True:
             with contextlib.suppress(queue.Empty):

@@ -47,7 +47,7 @@ class StoreImport:
 
     def begin(self, source_id: str, data: str) -> None:
         """Creates the store, or resumes an import from the same source."""
-        # An ID of its own keeps the objects apart from those of the source's cold store, even under one prefix.
+        # The new store gets a different ID from the source, so that their objects stay apart even under one prefix.
         store_id = hashlib.sha256(source_id.encode()).hexdigest()[:32]
         self._driver.create(store_id)
         self._driver.database.retries = True
@@ -81,7 +81,10 @@ class StoreImport:
             self._execute(tx, "UPDATE uploads SET state = 'live' WHERE key = %s AND state = 'pending'", key)
 
     def copy_catalog(self, source: sqlite3.Connection, tokens: str | None) -> str:
-        """Replaces the catalog's rows with the source's in one transaction. Returns a receipt."""
+        """Replaces the catalog's rows with those of a SQLite catalog, in one transaction.
+
+        Returns a receipt, with which `has_catalog` can later recognise this copy.
+        """
         tables = {name for (name,) in source.execute("SELECT name FROM sqlite_master WHERE type = 'table'")}
         receipt = uuid.uuid4().hex
         with self._driver.enclose() as tx:
@@ -94,7 +97,8 @@ class StoreImport:
                 table = f'"{self._driver.schema}".{name}'
                 self._execute(tx, "SELECT setval(pg_get_serial_sequence(%s, 'id'), %s)", table, last_id)
             self._execute(tx, _ADJUSTMENTS)
-            tx.run("drop_migrated_meta")  # an interrupted migration may have left some
+            # An interrupted migration may have left entries in `meta`.
+            tx.run("drop_migrated_meta")
             entries = source.execute(QUERIES["migrated_meta"])
             tx.run_many("set_meta", [{"key": key, "value": value} for key, value in entries])
             if tokens is not None:
@@ -107,7 +111,8 @@ class StoreImport:
         rows = source.execute(f"SELECT * FROM {name}")  # noqa: S608 - one of our own tables
         names = [column[0] for column in rows.description]
         columns = ", ".join(f'"{column}"' for column in names)
-        if "reason" in names:  # stored as bytes
+        # PostgreSQL stores a lease's reason as bytes, whereas SQLite stores it as text.
+        if "reason" in names:
             select_list = columns.replace('"reason"', "CAST(reason AS BLOB)")
             rows = source.execute(f"SELECT {select_list} FROM {name}")  # noqa: S608
         tx.connection.execute(f"DELETE FROM {table}")  # noqa: S608

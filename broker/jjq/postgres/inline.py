@@ -38,7 +38,11 @@ class InlineReader:
         yield from self.decode(rows, start, thorough=thorough)
 
     def decode(self, rows: Sequence[Row], start: int, *, thorough: bool = False) -> Batches:
-        """Like `scan`, for rows that have been fetched."""
+        """Decodes database rows that each hold one Arrow batch, and yields (first offset, batch) pairs.
+
+        The batches are not trimmed to `start`. At a gap or a damaged batch, the intact batches before it are yielded,
+        and then DamagedSegment is raised. `thorough` also checks the columns' contents, which is slower.
+        """
         if not rows:
             raise self._missing_error()
         first_offset = next_offset = min(rows[0][0], start)
@@ -50,7 +54,8 @@ class InlineReader:
                 break
             if timestamp is None:
                 buffers.append(body)
-            else:  # the timestamps follow the message's metadata
+            else:
+                # The database chose the timestamp. Write it into the first column, which follows the metadata.
                 head_length = flatbuffers.PREFIX_BYTES + flatbuffers.metadata_length(body[: flatbuffers.PREFIX_BYTES])
                 timestamps = struct.pack("<q", timestamp) * (end_offset - base_offset)
                 buffers += (body[:head_length], timestamps, memoryview(body)[head_length + len(timestamps) :])
@@ -59,6 +64,7 @@ class InlineReader:
         try:
             table.validate()
         except pa.ArrowInvalid:
+            # Check the batches one by one, to find the first damaged one.
             thorough = True
         batches = table.to_batches() if thorough else []
         for number, batch in enumerate(batches):
@@ -80,7 +86,7 @@ class InlineReader:
         return self.seek_in([row[1:] for row in rows], ts)
 
     def seek_in(self, rows: Sequence[Row], ts: int) -> int:
-        """Like `seek_time`, for rows that have been fetched."""
+        """Returns the first offset in the fetched `rows` whose timestamp is at least `ts`."""
         for base_offset, batch in self.decode(rows, rows[0][0]) if rows else ():
             if (row := first_row_since(batch, ts)) is not None:
                 return base_offset + row

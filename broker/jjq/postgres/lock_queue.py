@@ -22,7 +22,8 @@ class LockQueue:
     def wait(self, take_lock: Callable[[], Result]) -> Result:
         """Calls `take_lock` once the earlier waiters have finished.
 
-        If it fails, so do the calls that queued behind it. Otherwise each would wait out an outage in turn.
+        If `take_lock` fails, the calls that are queued behind it raise the same error. Otherwise each of them would
+        wait for its own timeout during an outage.
         """
         earlier_failure = self._failure
         with self._mutex:

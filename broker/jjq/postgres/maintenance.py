@@ -71,6 +71,7 @@ class PostgresHousekeeping:
     def find_compactable(
         self, partitions: Sequence[tuple[PartitionRow, TopicConfig]], *, bucket_is_down: bool
     ) -> Iterable[CompactableSegments]:
+        """Returns the segments that are due for compaction, grouped by partition, from one query."""
         rows = {}
         requests = []
         for row, config in partitions:
@@ -134,7 +135,10 @@ class PostgresHousekeeping:
         self._cold.set_warning(self._cold.find_problem(renew=True) or failover_warning(self._driver))
 
     def _collect(self) -> None:
-        """Deletes the objects whose grace period is over. With an explicit period, it goes on until none is left."""
+        """Deletes the dead objects whose grace period is over.
+
+        The number of passes is limited, unless the caller of maintenance gave an explicit grace period.
+        """
         grace_us = self._cold.grace_us() if self._grace_us is None else self._grace_us
         dead_before = self._now() - grace_us
         passes = range(_COLLECT_PASSES) if self._grace_us is None else itertools.count()

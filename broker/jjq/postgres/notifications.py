@@ -95,6 +95,10 @@ class Notifications:
         self.announce_to_others(subject, partitions)
 
     def announce_to_others(self, subject: str, partitions: Collection[int] | None) -> None:
+        """Queues a notification for other processes, and starts the sending thread if necessary.
+
+        Notifications for one subject are merged. None instead of partitions means that anything may have changed.
+        """
         with self._mutex:
             if not self._pending_subjects:
                 self._has_pending.set()
@@ -172,7 +176,7 @@ class Notifications:
     def _must_listen(self) -> bool:
         """Whether any listener needs notifications.
 
-        A channel's does not while another process is first in its queue.
+        A channel's listener needs none while another process is first in that channel's queue of watchers.
         """
         muted_subjects = self._muted_subjects = {lock.subject for lock in self._open_locks() if not lock.is_first}
         return not muted_subjects or any(
@@ -181,6 +185,10 @@ class Notifications:
         )
 
     def _receive(self) -> None:
+        """Runs the listening thread, which reconnects after a failure until no listener is left.
+
+        Each disconnection wakes all listeners, which then poll frequently until notifications arrive again.
+        """
         while True:
             with contextlib.suppress(psycopg.Error, OSError), self._database.connector.connect() as connection:
                 alarm_writer, alarm_reader = socket.socketpair()
@@ -201,6 +209,10 @@ class Notifications:
             time.sleep(_IDLE_S)
 
     def _receive_on(self, connection: Connection, alarm_reader: socket.socket) -> None:
+        """Dispatches a connection's notifications and maintains the watch locks, for as long as either is needed.
+
+        Other threads interrupt the wait by making `alarm_reader` readable.
+        """
         inbox: deque[tuple[str, str]] = deque()
         # This handler gets the notifications that arrive during a statement.
         connection.add_notify_handler(lambda notice: inbox.append((notice.channel, notice.payload)))
@@ -224,6 +236,7 @@ class Notifications:
                 inbox.append((notification.relname.decode(), notification.extra.decode()))
 
     def _dispatch(self, channel: str, payload: str) -> None:
+        """Handles a notification: another process's change, or a new position in a watch lock's queue."""
         if channel == self._channel:
             sender_id, _, subject = payload.partition(" ")
             sender_id, _, partitions = sender_id.partition(":")
@@ -235,7 +248,10 @@ class Notifications:
                 lock.advance(member, int(position), int(length))
 
     def _update(self, connection: Connection, session: WatchSession | None, is_listening: bool) -> tuple[bool, float]:
-        """Sends the statements that are due. Returns whether the connection listens, and when to call this again."""
+        """Updates the watch locks in the database, and sends LISTEN or UNLISTEN as needed.
+
+        Returns whether the connection is now listening, and the monotonic time at which to call this again.
+        """
         changed_locks = [self._changed_locks.pop() for _ in range(len(self._changed_locks))]
         locks = {*changed_locks, *self._open_locks()}
         locks_to_wake = [lock for lock in locks if session is not None and lock.update(session)]
@@ -243,7 +259,8 @@ class Notifications:
             connection.execute(f"{'LISTEN' if must_listen else 'UNLISTEN'} {self._channel}")
         self.poll_s = SAFETY_POLL_S
         if not is_listening and (must_listen or locks_to_wake):
-            self._wake()  # for changes that were made while it did not listen
+            # Listeners may have missed changes while the connection was not listening.
+            self._wake()
         for lock in locks_to_wake:
             lock.wake()
         return must_listen, min([monotonic() + _IDLE_S, *(lock.renew_at for lock in locks)])

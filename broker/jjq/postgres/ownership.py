@@ -63,8 +63,9 @@ class _OwnershipRecord(NamedTuple):
         return is_same_server and self.nonces[-1:] == [bucket_nonce] and 0 <= server.now_us - self.renewed_at < RENEW_US
 
     def renewed(self, server: _Server, bucket_nonce: str | None) -> _OwnershipRecord:
+        """Returns this record with a new nonce and the server's current address, dropping the oldest of each."""
         addresses = [*(address for address in self.addresses if address != server.address), server.address]
-        # The nonce in the bucket stays known, however often replacing it fails.
+        # Always keep the nonce that is in the bucket, because attempts to replace it may keep failing.
         nonces = [nonce for nonce in self.nonces if nonce == bucket_nonce or nonce in self.nonces[-_MAX_NONCES:]]
         return _OwnershipRecord(
             self.token,
@@ -84,7 +85,12 @@ class CloneDetector:
         self._has_renewed = False  # a process that runs maintenance only once must also leave a nonce
 
     def detect_copy(self, objects: ObjectStore, token: str, *, renew: bool) -> str | None:
-        bucket_nonce = _read_nonce(objects, token)  # first, because the catalog is never behind the bucket
+        """Returns the reason why this database may be a copy that shares its bucket with another, or None.
+
+        With `renew`, also saves a new nonce in the catalog and the bucket when one is due.
+        """
+        # Read the bucket first. A nonce is saved in the catalog before the bucket, so the catalog then has it too.
+        bucket_nonce = _read_nonce(objects, token)
         text, server = self._driver.database.call(self._read_state)
         record = _parse_record(text, token, server)
         if not record.knows(server):

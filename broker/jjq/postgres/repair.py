@@ -44,6 +44,7 @@ def _repair(storage: PostgresStorage, progress: Progress | None) -> RepairReport
 def _repair_partition(
     storage: PostgresStorage, files: PostgresSegments, report: RepairReport, meter: ProgressMeter
 ) -> None:
+    """Checks a partition's segments and base snapshot, and replaces the damaged ones with their intact batches."""
     catalog = storage.catalog
     key = (files.topic.id, files.partition)
     prefix_max_ts = NO_TS
@@ -69,6 +70,7 @@ def _repair_partition(
 def _repair_base_snapshot(
     storage: PostgresStorage, files: PostgresSegments, snapshot: TableSnapshot, report: RepairReport
 ) -> None:
+    """Checks a base snapshot. If it is damaged, quarantines it and replaces it with its intact batches."""
     report.bytes += snapshot.length
     try:
         files.check(snapshot.file, lambda _: None)
@@ -83,6 +85,10 @@ def _repair_base_snapshot(
 def _replace_segment(
     storage: PostgresStorage, files: PostgresSegments, segment: Segment, prefix_max_ts: int, report: RepairReport
 ) -> None:
+    """Quarantines a damaged segment, and replaces it with copies of its intact ranges and LOST entries for the rest.
+
+    `prefix_max_ts` is the highest timestamp before the segment.
+    """
     replacements: list[Segment] = []
     for start, end, is_intact in _split_by_damage(files, segment):
         if is_intact:
@@ -108,7 +114,7 @@ def _replace_segment(
 
 
 def _split_by_damage(files: PostgresSegments, segment: Segment) -> Iterator[tuple[int, int, bool]]:
-    """Splits a segment into (start, end, whether the range is intact)."""
+    """Reads a segment, and yields (start, end, is_intact) for each of its intact and damaged offset ranges."""
     start = segment.base
     while start < segment.end:
         read_end = start

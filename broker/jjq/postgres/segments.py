@@ -50,7 +50,7 @@ class PostgresSegments:
         return self.scan_range(segment, segment.base, segment.end)
 
     def scan_range(self, segment: Segment, start: int, end: int) -> Batches:
-        """Reads between two batch boundaries."""
+        """Yields verified (first offset, batch) pairs for `[start, end)`. Both offsets must be batch boundaries."""
         if segment.key is not None:
             reader = self._source.open_sealed(self.partition, segment)
             yield from refuse_shifted(reader.scan(start, end), self.location(segment))

@@ -66,7 +66,10 @@ class SharedAppends:
         self._groups: GroupCommit[_TopicRequest] = GroupCommit(_ExpiringLock(), _MAX_TOPICS)
 
     def send(self, fields: dict[str, Any], bodies: bytearray) -> dict[str, Any]:
-        """Returns the committed result of the SQL function `append_topic`."""
+        """Commits one topic's append, and returns the result of the SQL function `append_topic`.
+
+        A small append first tries to share a statement with other topics. If that gives no result, it is sent alone.
+        """
         request = _TopicRequest(fields, bodies)
         if len(bodies) <= _MAX_BYTES:
             self._groups.submit(request, self._send_together)
@@ -82,13 +85,18 @@ class SharedAppends:
         return self._driver.call("append_topic", part=json.dumps(request.fields), bodies=request.bodies)
 
     def _send_together(self, requests: list[_TopicRequest]) -> None:
+        """Sends several topics' appends in one statement, and sets each request's result.
+
+        An `offset` of 0 tells `GroupCommit` that a request has been handled, and -1 that it has not.
+        """
         if len(requests) == 1:
             requests[0].result = self._send_alone(requests[0])
             requests[0].offset = 0
             return
         # All processes lock the topics in this order.
         requests = sorted(requests, key=lambda request: request.fields["definition"]["id"])
-        for request in requests:  # if this thread is interrupted, the others send their requests again
+        # Mark the requests first. If this thread is interrupted, the other threads then resend their own requests.
+        for request in requests:
             request.offset = 0
             request.may_be_written = True
         try:
@@ -97,7 +105,8 @@ class SharedAppends:
                 parts=json.dumps([request.fields | {"length": len(request.bodies)} for request in requests]),
                 bodies=b"".join(request.bodies for request in requests),
             )
-        except JjqError:  # it concerns the whole store, and the driver has already retried
+        except JjqError:
+            # The error concerns the whole store, and the driver has already retried, so all requests fail with it.
             for request in requests:
                 request.offset = -1
             raise

@@ -64,9 +64,9 @@ class Bucket:
             self.remove_scratch(name)
 
     def upload_packed(self, staged: Sequence[StagedFile]) -> dict[str, StagedFile]:
-        """Like `upload`, but small files share packs if the store's format allows.
+        """Uploads staged files, and joins small ones into shared objects (packs) if the store's format allows.
 
-        Returns the pack members by their former IDs.
+        A packed file gets a new ID. Returns the packed files, keyed by their former IDs.
         """
         groups = packs.group_into_packs(staged)
         members = {
@@ -86,7 +86,8 @@ class Bucket:
             }
             self.objects().put_many(sources)
         except BaseException:
-            with contextlib.suppress(JjqError):  # the caller knows only the former IDs
+            # Discard the uploads here, because the caller does not know their new IDs.
+            with contextlib.suppress(JjqError):
                 self.discard(keys)
             raise
         for file in staged:

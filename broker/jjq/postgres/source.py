@@ -101,10 +101,14 @@ class PostgresSource:
         ]
 
     def await_writes(self, partitions: Sequence[int], ts: int) -> None:
-        """Waits for the running writes to all topics, because their locks do not name a partition."""
+        """Waits until no running write can still add records at or before `ts`. Raises StoreError after a timeout.
+
+        It waits for the writes to all topics, because a write's database lock does not identify its partition.
+        """
         [(clock, writers)] = self._driver.rows("clock_and_writers")
         if not await_instant(ts, clock):
             return
+        # `ts` was still in the future, so more writes may have begun during the wait.
         if clock <= ts:
             [(_, writers)] = self._driver.rows("clock_and_writers")
         pauses = Backoff(0.001, 0.1)

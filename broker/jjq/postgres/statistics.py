@@ -23,9 +23,10 @@ def run_survey(driver: PostgresDriver, queries: Mapping[str, Mapping[str, object
 
 
 def figures(driver: PostgresDriver, topic_id: str | None) -> StoreFigures | None:
-    """Implements `Storage.figures`. Returns None if the segment totals cannot be read.
+    """Returns the statistics of one topic, or of all topics, with their subscribers and channels.
 
-    A reader may have opened a store of version 0.2.0, or lack the right to its totals.
+    Returns None if the table of segment totals cannot be read. That happens if a reader has opened a store of release
+    0.2.0, or lacks the privilege for that table.
     """
     if not driver.rows("has_segment_totals"):
         return None
@@ -72,7 +73,8 @@ def _parse_topic_figures(row: Row) -> TopicFigures:
 
 def _parse_lag(row: Row, now: int) -> PartitionLag:
     partition, position, start, end, records, size, lost, min_ts, max_ts, timestamp, ts_bytes = row
-    if ts_bytes:  # these bytes have not been verified, so an impossible time counts as damage
+    # These bytes come from a batch whose checksum was not verified, so an impossible time is treated as unknown.
+    if ts_bytes:
         timestamp = int.from_bytes(ts_bytes, "little", signed=True)
         timestamp = timestamp if min_ts <= timestamp <= max_ts else None
     seconds = 0.0 if not records else None if timestamp is None else max(0, now - timestamp) / 1_000_000

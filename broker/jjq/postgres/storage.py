@@ -100,6 +100,10 @@ class PostgresStorage:
         self.database.retries = True
 
     def _open(self, data: str | None, create: bool) -> None:
+        """Opens the catalog and the bucket. With `create`, creates a missing store if a bucket URL is known.
+
+        `data` is the bucket's URL. For an existing store, a given URL must match the stored one.
+        """
         location = self.lifecycle.location
         missing_error = StoreNotFound(f"there is no store at {location}", hint=_CREATE_HINT)
         data_url = create and (data or os.environ.get("JJQ_DATA"))
@@ -115,7 +119,8 @@ class PostgresStorage:
         with contextlib.suppress(StoreError, StoreReadOnly):  # reads need no upgrade, and the first write tries again
             self.driver.upgrade()
         self.cold = ColdStore(self.catalog, self.id, self.driver.server_identity, CloneDetector(self.driver))
-        if (settings := self.cold.settings()) is None:  # the store exists once its bucket has proved usable
+        # A store counts as created only once its bucket has proved usable and has been recorded.
+        if (settings := self.cold.settings()) is None:
             if not data_url:
                 raise missing_error
             self.cold.configure(data_url)

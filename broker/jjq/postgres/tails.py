@@ -64,7 +64,10 @@ class Tails:
         return list(filter(None, coverages))
 
     def cover_all(self, ranges: Sequence[tuple[str, OffsetRange]]) -> list[tuple[PartitionEnd, list[Segment]] | None]:
-        """Like `cover`, for ranges of any topics. Those of a deleted topic give None."""
+        """Returns the partition's end and the overlapping closed segments for each (topic ID, offset range).
+
+        The result is None for a range of a deleted topic.
+        """
         if not ranges:
             return []
         topic_ids, partitions, start_offsets, end_offsets = map(
@@ -74,6 +77,7 @@ class Tails:
         for row in self._driver.rows(
             "covering_segments", topic_ids=topic_ids, partitions=partitions, starts=start_offsets, ends=end_offsets
         ):
+            # `number` is the position of the row's range in `ranges`, counted from 1.
             number, name, *segment = row[_END_COLUMNS:]
             if number not in coverages:
                 coverages[number] = self._parse_end(row)._replace(name=name), []
@@ -92,6 +96,7 @@ class Tails:
         return list(map(tails.get, keys))
 
     def _fetch_by_partition(self, query: str, topic_id: str, partitions: Sequence[int], **values: int) -> list[Row]:
+        """Runs a query and returns one row for each of `partitions`, in that order. Raises TopicDeleted."""
         rows = (
             self._driver.rows(query, topic_id=topic_id, partitions=array_literal(partitions), **values)
             if partitions

@@ -31,9 +31,9 @@ class _MemberMove(NamedTuple):
 
 
 def _wait_us(topic: TopicRow, grace_us: int | None) -> int:
-    """Returns how long a topic's members may wait to be unpacked.
+    """Returns how long a topic's segments may wait before they are moved out of a shared object (a pack).
 
-    No record leaves a topic before its history or retention has passed, so this wait delays no deletion.
+    The wait never exceeds the topic's history or retention, before which no record expires, so it delays no deletion.
     """
     try:
         config = TopicConfig.from_dict(topic.config)
@@ -51,7 +51,7 @@ class Unpacker:
         self._run = run
 
     def unpack(self, topics: Sequence[TopicRow]) -> None:
-        """Copies each member that is due to an object of its own, and swaps the copy in as compaction would."""
+        """Moves the segments that are due out of their packs, each into an object of its own."""
         now = self._run.now()
         limits = {topic.id: now - _wait_us(topic, self._run.grace_us) for topic in topics}
         moves = []
@@ -66,6 +66,7 @@ class Unpacker:
             self._move_members(self._cold.objects(), moves[start : start + _MOVES_AT_ONCE])
 
     def _move_members(self, objects: ObjectStore, moves: Sequence[_MemberMove]) -> None:
+        """Downloads packed segments, uploads each intact one separately, and swaps the copies into the catalog."""
         bytes_by_key = objects.get_many(str(move.member.key) for move in moves)
         contents = {}
         for move in moves:
@@ -88,5 +89,6 @@ class Unpacker:
                     self._run.report.bytes_read += member.length
                     self._run.report.bytes_written += member.length
         finally:
-            if keys:  # only those that are still pending change
+            # Abort the uploads that were not swapped in. The statement leaves any that did become live unchanged.
+            if keys:
                 self._driver.scoped(keys[0]).run("abort_uploads", durable=True, keys=keys)

@@ -10,7 +10,10 @@ from jjq.postgres.storage import PostgresStorage
 
 
 def upgrade(url: str) -> tuple[int, int]:
-    """Returns the format before and after. Raises InvalidArgument while a broker of an older version is running."""
+    """Upgrades a store to the latest format, and returns its old and new format numbers.
+
+    Raises InvalidArgument while a broker of an older release is running.
+    """
     with contextlib.closing(PostgresStorage(url, None, create=False, read_only=False)) as storage:
         ((old_format,),) = storage.driver.rows("store_format")
         if old_format < sql.FORMAT:

@@ -32,11 +32,12 @@ class DatabaseUrl:
 
     @classmethod
     def parse(cls, url: str) -> DatabaseUrl:
-        """Parses a URL.
+        """Parses a URL into jjq's own options and libpq's parameters. Raises InvalidArgument.
 
-        Raises InvalidArgument. The URL is never repeated, because a password cannot be located in an invalid one.
+        Errors never quote the URL, because the password in an invalid URL cannot be found and hidden.
         """
-        if re.search("[/@?]", url.partition("://")[2].rpartition("@")[0]) or not url.isprintable():
+        credentials = url.partition("://")[2].rpartition("@")[0]
+        if re.search("[/@?]", credentials) or not url.isprintable():
             raise InvalidArgument(
                 "invalid database URL: percent-encode special characters in names and passwords "
                 "(@ as %40, / as %2F, ? as %3F), or set PGPASSWORD"
@@ -52,6 +53,7 @@ class DatabaseUrl:
             elif name in libpq_names:
                 libpq_options.append(option)
             else:
+                # The unknown name could be the rest of a password that contains an unescaped "&".
                 shown_name = "" if "password" in query else f" {name!r}"
                 raise InvalidArgument(
                     f"unknown option{shown_name} in the database URL; use libpq's, or {', '.join(own_options)}"
@@ -77,7 +79,8 @@ def _parse_libpq_parameters(url: str) -> dict[str, Any]:
     try:
         parameters = psycopg.conninfo.conninfo_to_dict(url)
     except (psycopg.Error, UnicodeError):
-        parameters = None  # raised below, so that libpq's message, which quotes the URL, is not chained
+        # Raise outside this handler, so that libpq's error, which quotes the URL, is not chained.
+        parameters = None
     if parameters is None or not re.fullmatch(r"[\d,]*", str(parameters.get("port", ""))):
         raise InvalidArgument(f"invalid database URL: {_FORM}, with % written as %25")
     return {

@@ -39,6 +39,10 @@ class PostgresWatch:
         notifications.on_change = self._on_change
 
     def _on_change(self, topic_id: str | None, partitions: Collection[int] | None) -> None:
+        """Notifies the tail caches of appends to `partitions`, or of any kind of change if that is None.
+
+        A `topic_id` of None stands for all topics.
+        """
         if topic_id is None or partitions is None:
             for cache in self._tail_caches.all(topic_id):
                 cache.notify(is_append=False)
@@ -49,7 +53,8 @@ class PostgresWatch:
                 continue
             first_cache = self._tail_caches.get(topic_id, 0)
             if first_cache and not (first_cache.tail and partition < first_cache.tail.partitions):
-                first_cache.notify(is_append=False)  # the topic's readers may not know of this partition yet
+                # The partition may be new, so prompt the topic's readers to check its partition count.
+                first_cache.notify(is_append=False)
 
     @property
     def poll_s(self) -> float:

@@ -38,9 +38,9 @@ class WatchSession:
         self._cursor.execute(f"{sql.query(schema, 'begin_watching')}; LISTEN {self.channel}", {"holder": self._holder})
 
     def move(self, subject: str, former_member: str, member: str, is_new: bool) -> Any:
-        """Removes the row `former_member`, and adds or renews `member`.
+        """Leaves a subject's queue of watchers as `former_member`, and joins it or renews the row as `member`.
 
-        Returns the member's position and the queue's length.
+        Either name may be empty. Returns the position of `member` and the queue's length.
         """
         values = {"scope": f"watchers of {subject}", "former": former_member, "member": member, "is_new": is_new}
         lifetimes = {"first_lifetime": RENEW_S, "lifetime": _MAX_AHEAD * STANDBY_S}
@@ -99,7 +99,8 @@ class QueuedWatchLock:
     def release(self) -> None:
         """Gives up the lock.
 
-        A process that is alone keeps its row until another arrives, so a single worker sends no statement.
+        If no other process is in the queue, this process keeps its database row until another arrives. A single worker
+        therefore sends no statement to release and retake the lock.
         """
         with self._mutex:
             if self._is_wanted:
@@ -119,7 +120,11 @@ class QueuedWatchLock:
     # In the listening thread
 
     def update(self, session: WatchSession) -> bool:
-        """Joins or leaves the queue, or renews the row. Returns whether the caller must then call `wake`."""
+        """Joins or leaves the database's queue of watchers, or renews this process's row in it.
+
+        Returns whether the caller must then call `wake`: either this process has become first, or it is further back
+        and its periodic check of the channel is due.
+        """
         with self._mutex:
             is_leaving = self._must_leave or not (self._is_wanted or self._is_alone)
             former_member = self._member if is_leaving else ""
@@ -130,7 +135,8 @@ class QueuedWatchLock:
                 self._member = uuid.uuid4().hex
                 self._position = 1
             is_due = monotonic() >= self.renew_at
-        if former_member or is_new or is_due:  # a process that was alone may have let its row expire
+        # A process that was alone may have let its row expire, so its row is written as if it were new.
+        if former_member or is_new or is_due:
             position, length = session.move(self.subject, former_member, self._member, is_new or self._is_alone)
             if self._member:
                 self._set_position(position, length)

@@ -116,11 +116,14 @@ class Archiver:
         self._cold.set_warning(next(iter(errors[earlier_error_count:]), None))
 
     def _run_as_owner(self, settings: cold.ColdSettings, now: int, grace_us: int, thorough: bool) -> None:
+        """Uploads due files, saves the topic files, evicts local copies, and deletes dead objects from the bucket."""
         self._abort_interrupted_uploads()
-        # Both are fixed before the topic files are saved, which must cover every schema and every deletion.
+        # Choose the uploads and the deletion cutoff first, so that the topic files saved below cover every uploaded
+        # schema and every deletion.
         uploads = self._plan_uploads(now, thorough)
         dead_before = max(now, now_us()) - grace_us
-        # A topic file says where the log starts, so a restore needs the base that ends there.
+        # Upload base snapshots first. A topic file says where the log starts, and a restore needs the base that ends
+        # there.
         self._run_phase("archive", [self._plan_base_uploads()], self._archive)
         topics = [topic for topic, _ in self._load_topics().values()]
         topic_files = TopicFiles(self._root, self._catalog, settings, topics)
@@ -128,6 +131,7 @@ class Archiver:
         is_complete = self._archive_swapped_topics([topic for topic in topics if topic.id in topic_files.incoming_ids])
         topic_files.save(thorough=thorough, with_swaps=is_complete)
         if not is_complete or self._plan_base_uploads():
+            # A restore may still need dead objects, so delete none in this run.
             dead_before = 0
         self._run_phase("archive", uploads, self._archive)
         self._run_phase("evict", [list(self._plan_evictions(now))], self._evict)
@@ -151,7 +155,10 @@ class Archiver:
             self._uploads.expire(now_us())
 
     def _archive_swapped_topics(self, topics: Sequence[TopicRow]) -> bool:
-        """Uploads the topics that have a new name, without waiting for merges. Returns whether they are complete."""
+        """Uploads the files of topics that a swap has renamed, without waiting for compaction.
+
+        Returns whether the bucket now has all of their segments, large objects and base snapshots.
+        """
         topic_ids = {topic.id for topic in topics}
         if not topic_ids:
             return True
@@ -178,10 +185,11 @@ class Archiver:
         for file in objects:
             if not self._uploads.live_key(file.digest) or file.topic_id not in self._read_sidecar_topics(file):
                 return False
-        if any(
+        has_unarchived_base = any(
             snapshot.key is None and snapshot.topic_id in topic_ids
             for snapshot in self._catalog.snapshots.base_snapshots()
-        ):
+        )
+        if has_unarchived_base:
             return False
         return topic_ids <= self._load_topics().keys()  # a topic that was deleted meanwhile only seems complete
 
@@ -220,6 +228,7 @@ class Archiver:
         return {topic.id: (topic, config) for topic, config in topic_configs if not config.ephemeral}
 
     def _plan_uploads(self, now: int, thorough: bool) -> list[list[_ArchiveJob]]:
+        """Returns two groups of upload jobs: those of large objects, and then those of segments."""
         topics = self._load_topics()
         settled_before = None if self._stop is None else now - _SETTLE_US
         local_objects = {file.digest: file for file in self._uploads.local_objects() if file.topic_id in topics}
@@ -250,7 +259,8 @@ class Archiver:
     ) -> list[_ArchiveJob]:
         """Returns the jobs that archive these segments.
 
-        Only a first upload may be a copy. A later one replaces a damaged object, whose duplicates may be damaged too.
+        With `may_copy`, a job copies an identical object within the bucket instead of uploading. Allow that only for a
+        first upload: a later upload replaces a damaged object, whose duplicates may be damaged too.
         """
         duplicates = archived_duplicates(
             self._catalog, self._objects, topic.id, [segment for _, segment in segments if may_copy]
@@ -275,6 +285,7 @@ class Archiver:
         ]
 
     def _plan_evictions(self, now: int) -> Iterator[_EvictionJob]:
+        """Yields a job for each archived segment or large object whose local copy is beyond the local retention."""
         objects_by_topic: dict[str, list[LocalObject]] = {}
         for file in (local_objects := self._uploads.local_objects()):
             objects_by_topic.setdefault(file.topic_id, []).append(file)
@@ -288,7 +299,8 @@ class Archiver:
                 for segment in policy.select_evictions(self._uploads.local_segments(topic.id, partition), config, now):
                     lengths.save_before_eviction(topic.id, partition, segment)
                     yield self._segment_eviction(topic, partition, segment)
-        retained_digests = {file.digest for file in local_objects if file not in evictable_objects}  # by any topic
+        # A large object stays on disk as long as any of its topics retains it.
+        retained_digests = {file.digest for file in local_objects if file not in evictable_objects}
         for file in {file.digest: file for file in local_objects if file.digest not in retained_digests}.values():
             yield self._object_eviction(file)
 
@@ -328,7 +340,13 @@ class Archiver:
     def _prepare_segment(
         self, topic_id: str, partition: int, segment: Segment, duplicates: Sequence[str]
     ) -> _Upload | None:
-        if self._uploads.live_key(segment.uuid):  # it went first, as part of a swap
+        """Describes a segment's upload, or returns None if the segment is already archived.
+
+        `duplicates` has the keys of identical objects. If there is one, the bucket copies it, and the local file is
+        verified only if that copy fails.
+        """
+        # This run may already have uploaded the segment with a swapped topic.
+        if self._uploads.live_key(segment.uuid):
             return None
         path = self._segment_path(topic_id, partition, segment)
         key = cold.segment_key(topic_id, partition, uuid.uuid4().hex)
@@ -368,6 +386,7 @@ class Archiver:
         return _Upload(key, file.digest, objects.location(file.digest), sidecar, write_sidecar)
 
     def _archive(self, jobs: list[_ArchiveJob]) -> None:
+        """Uploads a batch of files and then their sidecars, and marks the uploads as live in the catalog."""
         uploads: list[tuple[_ArchiveJob, _Upload]] = []
         for job in jobs:
             with self._report_errors(job.label):
@@ -381,13 +400,14 @@ class Archiver:
             )
             for job, upload in uploads:
                 with self._report_errors(job.label):
-                    if self._uploads.finish(upload.key):  # otherwise it was dropped, and the next run aborts the upload
+                    # `finish` returns False if the file was dropped meanwhile. The next run then aborts the upload.
+                    if self._uploads.finish(upload.key):
                         self._report.archived += 1
                         self._report.archived_bytes += job.size
                         upload.record_key()
 
     def _transfer(self, uploads: list[tuple[_ArchiveJob, _Upload]]) -> list[tuple[_ArchiveJob, _Upload]]:
-        """Copies objects on the server where possible, and uploads the other files. Returns those that arrived."""
+        """Copies duplicates within the bucket, uploads the other files, and returns the entries that succeeded."""
         sources = {upload.key: upload.duplicate_key for _, upload in uploads if upload.duplicate_key}
         copied_sizes = self._objects.sizes(sources.keys() - copy_objects(self._objects, sources)) if sources else {}
         finished_uploads = []

@@ -20,7 +20,8 @@ def archived_duplicates(
 ) -> dict[str, list[str]]:
     """The keys of objects with the same contents as a topic's unarchived segments, by segment ID.
 
-    Dead objects count too, because maintenance deletes none of them until a swapped topic is archived.
+    Objects that await deletion count too, because maintenance deletes none of them until a swapped topic is archived.
+    The catalog no longer has their checksums, so those are read from their sidecars in the bucket.
     """
     keys_by_fingerprint: dict[Fingerprint, list[str]] = {}
     rows = catalog.driver.rows("uploads_of_equal_length", topic_id=topic_id) if segments else []

@@ -17,9 +17,10 @@ _BATCH_BYTES = 256 << 20
 
 
 def select_uploads(segments: Sequence[Segment], config: TopicConfig, settled_before: int | None) -> list[Segment]:
-    """Returns the sealed segments of a partition that have no object.
+    """Returns a partition's sealed segments that have not been uploaded yet.
 
-    With `settled_before`, newer small segments at the end wait, because compaction is likely to merge them.
+    Small segments at the end that were appended after `settled_before` are left out, because compaction is likely to
+    merge them.
     """
     due_segments = [segment for segment in segments if segment.kind == "arrow" and segment.key is None]
     if settled_before is not None:

@@ -23,14 +23,18 @@ from jjq.system import files
 
 
 def describe(root: Path, catalog: Catalog, topics: Collection[TopicRow]) -> dict[str, dict[str, Any]]:
-    """Returns the fields to add to each archived topic file, by topic ID."""
+    """Returns the fields to add to each archived topic file, by topic ID.
+
+    The fields say whether the store has access tokens, and which consumers and groups retention waits for.
+    """
     has_tokens = (root / layout.TOKENS).exists()
     waits_by_topic = {topic.id: _retention_waits(topic) for topic in topics}
     consumers: dict[str, list[dict[str, Any]]] = {topic_id: [] for topic_id in waits_by_topic}
     groups: dict[str, list[str]] = {}
     for row in catalog.subscribers() + catalog.channels() if any(waits_by_topic.values()) else ():
         names = waits_by_topic.get(row.topic_id, False)
-        if (names if isinstance(names, bool) else row.name in names) and not row.name.endswith(EPHEMERAL):
+        is_awaited = names if isinstance(names, bool) else row.name in names
+        if is_awaited and not row.name.endswith(EPHEMERAL):
             consumers[row.topic_id].append(asdict(row) | {"is_channel": isinstance(row, ChannelRow)})
     fields_by_topic = {topic_id: {"has_tokens": has_tokens, "awaited": rows} for topic_id, rows in consumers.items()}
     for group in awaited_groups(catalog.driver, waits_by_topic):
@@ -80,14 +84,16 @@ def recreate_awaited(catalog: Catalog, topic: TopicRow, topic_file: Mapping[str,
 
 
 def _placeholder_consumers(catalog: Catalog, topic: TopicRow) -> list[dict[str, Any]]:
-    """Returns placeholders for a topic file that lists no consumers: a local one, or one that 0.2.0 archived.
+    """Returns stand-ins for the missing consumers that a restored topic's retention waits for.
 
-    A name that no subscriber can take must have been a channel's.
+    They are needed if the topic file lists no consumers, as in a local file or one archived by release 0.2.0. Each is a
+    subscriber, unless its name is invalid or taken for a subscriber, in which case it must have been a channel.
     """
     waits = _retention_waits(topic)
     consumers = catalog.subscribers() + catalog.channels() if waits else []
     existing_names = {consumer.name for consumer in consumers if consumer.topic_id == topic.id}
     existing_names |= {group.name for group in awaited_groups(catalog.driver, {topic.id: waits})}
+    # A topic that waits for all consumers, but has none, gets one stand-in with a generated name.
     names = [f"restored-{topic.id}"] * (waits and not existing_names) if isinstance(waits, bool) else waits
     placeholders = []
     dead_topic = f"restored-{topic.id}.dead"

@@ -46,7 +46,11 @@ class TopicFiles:
         }
 
     def save(self, *, thorough: bool, with_swaps: bool) -> None:
-        """Uploads the files that have changed or are missing, and deletes those of deleted topics."""
+        """Uploads the topic files that have changed, and deletes those of deleted topics.
+
+        `thorough` also lists the bucket to find missing files. A topic is deferred while one of its base snapshots is
+        unarchived. Without `with_swaps`, so are renamed and deleted topics, and the topics that took their names.
+        """
         topics = self._topics
         saved_crcs = dict(self.saved_crcs)
         extra_fields = safeguards.describe(self._root, self._catalog, topics.values())

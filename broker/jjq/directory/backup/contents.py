@@ -52,10 +52,10 @@ def shared_lock(path: Path) -> Iterator[None]:
 
 
 def capture(root: Path, copy: Path) -> dict[str, int]:
-    """Copies the catalog, and returns the size that each active index had at the same moment, by segment ID.
+    """Copies the catalog to `copy`, and returns the size of each active index at that moment, by segment ID.
 
-    Transactions wait while the sizes are read. No cursor is therefore beyond the captured records, and no record is
-    newer than a missing commit or large object.
+    Catalog transactions wait while the sizes are read. The copy therefore has no cursor beyond the captured records,
+    and has every commit and large object that precedes those records.
     """
     with contextlib.ExitStack() as stack:
         driver = SqliteDriver(root / layout.CATALOG, root / layout.CATALOG_LOCK, read_only=True)
@@ -73,9 +73,10 @@ def capture(root: Path, copy: Path) -> dict[str, int]:
 
 
 def _sizes_at_one_moment(indexes: dict[str, Path]) -> dict[str, int]:
-    """Returns sizes that include no push without those that finished before it, in the way of `directory/end_offset_reads.py`.
+    """Returns index sizes that are consistent: if they include a push, they include all that finished before it.
 
-    A second pass adds the pushes that began before the first pass ended.
+    The first pass reads each size. A second pass adds the pushes that began before the first pass ended.
+    `directory/end_offset_reads.py` uses the same method.
     """
     sizes = {name: _size(path) for name, path in indexes.items()}
     moment = now_us()
@@ -155,6 +156,7 @@ class BackupContents:
             self.evicted_count += 1
 
     def _add_segment(self, label: str, row: PartitionRow, segment: Segment) -> None:
+        """Adds a closed segment's files to the backup: a sealed file ("arrow"), or a stream file with its index."""
         path = self._root / _file_key(row, segment.uuid, f".{segment.kind}")
         if segment.kind == "arrow":
             self._add_unless_evicted(path, segment.length, segment.crc, label)
@@ -162,7 +164,8 @@ class BackupContents:
             name = segment.uuid
             index = path.with_suffix(layout.INDEX)
             previous_row = self._previous_catalog.segment(name) if self._previous_catalog else None
-            # A store that was restored from this backup has appended to the backup's active file.
+            # A store that was restored from this backup may have appended to the backup's active file. Files in a
+            # backup must never change, so the longer file gets a new ID.
             previous_active_id = self._previous_active_ids.get((row.topic_id, row.partition))
             if name == previous_active_id or (previous_row and previous_row[2] != segment):
                 name = uuid.uuid4().hex
@@ -173,7 +176,10 @@ class BackupContents:
                 raise damaged_source_error(index)
 
     def _add_active_file(self, label: str, row: PartitionRow, index_sizes: dict[str, int]) -> tuple[PartitionRow, int]:
-        """Returns the partition's row in the backup, and its end offset."""
+        """Adds a partition's active file and index to the backup, up to their captured lengths.
+
+        Returns the partition's row for the backup's catalog, and its end offset.
+        """
         if row.active is None:
             return row, row.end_offset
         path = self._root / _file_key(row, row.active, layout.INDEX)
@@ -185,7 +191,8 @@ class BackupContents:
             final_entry = last_entry(path, index.length)
             stream_path = path.with_suffix(layout.STREAM)
             has_more = final_entry.kind != CLOSE and lacks_entries(stream_path, final_entry.end_position)
-            if has_more and _size(path) == index.length:  # otherwise they were appended after the capture
+            # Batches beyond the index mean damage, unless the index has grown since the capture.
+            if has_more and _size(path) == index.length:
                 raise damaged_source_error(path)
         name = self._find_unchanged_copy(row, final_entry) or uuid.uuid4().hex
         stream = DataFile(path.with_suffix(layout.STREAM), final_entry.end_position, final_entry.file_crc, label)
@@ -200,10 +207,10 @@ class BackupContents:
         return None
 
     def _start_lineages(self, end_offsets: list[tuple[PartitionRow, int]]) -> None:
-        """Starts a lineage at each end, which tells checkpoints beyond it that a restored store reuses their offsets.
+        """Starts a new lineage at each partition's end, so that readers notice when a restored store reuses offsets.
 
-        The lineage is the time in seconds, as in a shared store, so that separate restores of one backup get different
-        lineages. With a counter, a checkpoint of the first restore would skip records of the second.
+        The lineage number is the time in seconds, as in a shared store, so that separate restores of one backup get
+        different lineages. With a counter, a checkpoint from the first restore would skip records of the second.
         """
         now_s = self._catalog.driver.now_us() // 1_000_000
         with self._catalog.driver.write(durable=False) as tx:

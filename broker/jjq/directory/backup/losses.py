@@ -22,7 +22,10 @@ _OffsetRange = tuple[int, int]
 
 
 def refuse_losses(path: Path, backup: Catalog, catalog: Catalog, end_offsets: dict[str, int]) -> None:
-    """Raises DataLoss if the new `catalog`, which ends at `end_offsets`, must not replace the backup at `path`."""
+    """Raises DataLoss if the backup at `path` has records that the store has lost, so it must not be replaced.
+
+    `backup` is that backup's catalog. `catalog` and `end_offsets` describe the new backup.
+    """
     if losses := [*_find_losses(backup, catalog, end_offsets), *_find_correction_losses(path, backup, catalog)]:
         topic, partition, start, end = losses[0]
         names = sorted({name for name, *_ in losses})
@@ -42,12 +45,18 @@ def refuse_losses(path: Path, backup: Catalog, catalog: Catalog, end_offsets: di
 
 
 def _find_losses(backup: Catalog, catalog: Catalog, end_offsets: dict[str, int]) -> Iterator[tuple[str, int, int, int]]:
+    """Yields (topic name, partition, start, end) for each range that the backup has and the store has lost.
+
+    Deliberate deletions and retention do not count. The catalogs' provenance events distinguish those from repairs and
+    restores. `end_offsets` has the store's end offsets by partition key.
+    """
     backup_events = provenance.events(backup)
     events = provenance.events(catalog)
     backup_end_offsets = provenance.copied_end_offsets(backup)
     gaps: dict[str, list[_OffsetRange]] = {}
     resume_offsets: dict[str, int] = {}  # where the store continued after an accident
-    if _was_restored(events - backup_events):  # the store's later records are not those of the backup
+    # After a restore, the store reuses offsets for records that differ from the backup's.
+    if _was_restored(events - backup_events):
         resume_offsets = provenance.copied_end_offsets(catalog)
         end_offsets = {key: min(end, resume_offsets.get(key, 0)) for key, end in end_offsets.items()}
     for event in events - backup_events:
@@ -63,17 +72,19 @@ def _find_losses(backup: Catalog, catalog: Catalog, end_offsets: dict[str, int])
     for topic in backup.topics():
         current_topic = catalog.topic_by_id(topic.id)
         is_deleted = current_topic is None and not _is_forgotten(topic, backup_events, events)
-        if (
+        is_disposable = (
             (is_deleted and topic.table_id not in table_ids)
             or topic.name.startswith(DRAFT_PREFIX)
             or topic.name in ephemeral_names
-        ):
+        )
+        if is_disposable:
             continue
         for row in backup.partitions(topic.id):
             key = layout.partition_key(topic.id, row.partition)
             end = backup_end_offsets.get(key, 0)
             lost_ranges = gaps.get(key, [])
-            if is_deleted:  # a correction has replaced it, and could not copy what was already lost
+            # A correction that replaced the topic could not copy the records that were already lost.
+            if is_deleted:
                 lost_ranges.append((resume_offsets.get(key, end), end))
             elif current_topic is None or current_topic.name.startswith(DRAFT_PREFIX) or key not in end_offsets:
                 lost_ranges.append((0, end))
@@ -87,9 +98,9 @@ def _find_losses(backup: Catalog, catalog: Catalog, end_offsets: dict[str, int])
 
 
 def _find_correction_losses(path: Path, backup: Catalog, catalog: Catalog) -> Iterator[tuple[str, int, int, int]]:
-    """Finds the backup's copies of records that a newer, corrected topic has lost.
+    """Yields (topic name, partition, start, end) for backed-up records that a corrected topic has since lost.
 
-    They are in the topics that it replaced, and are matched by their timestamps.
+    The backup has those records only in the topic that the correction replaced, so they are matched by timestamp.
     """
     topics = {topic.id: topic for topic in backup.topics() if not topic.name.startswith(DRAFT_PREFIX)}
     for event in sorted(provenance.events(catalog) - provenance.events(backup)):
@@ -104,7 +115,10 @@ def _find_correction_losses(path: Path, backup: Catalog, catalog: Catalog) -> It
 
 
 def _time_ranges(path: Path, backup: Catalog, topic_id: str, partition: int) -> Iterator[tuple[int, int, int, int]]:
-    """The offsets of each file of a partition in the backup, and bounds for its timestamps."""
+    """Yields (start offset, end offset, min timestamp, max timestamp) for each file of a partition in the backup.
+
+    The minimum is NO_TS where it is unknown.
+    """
     row, segments = backup.segments(topic_id, partition)
     base_snapshots = (
         snapshot for snapshot in backup.snapshots.base_snapshots(topic_id) if snapshot.partition == partition
@@ -125,6 +139,7 @@ def _records_without_objects(backup: Catalog, catalog: Catalog) -> Iterator[tupl
     for digest, *_ in backup.objects.all():
         if not catalog.objects.has(digest):
             for topic_id, partition, offset in backup.driver.rows("records_of_object", hash=digest):
+                # The remainder removes the flag that marks a reference from a base snapshot.
                 if offset % BASE_REFERENCE_FLAG >= start_offsets.get((topic_id, partition), 0):
                     yield layout.partition_key(topic_id, partition), offset % BASE_REFERENCE_FLAG
 
@@ -153,7 +168,7 @@ def _missing_ranges(backup: Catalog, catalog: Catalog, row: PartitionRow, new_en
 
 
 def _backed_up_ranges(backup: Catalog, row: PartitionRow, end: int) -> Iterator[_OffsetRange]:
-    """The offsets that a backup has, as records or in a base."""
+    """Yields the offset ranges of a partition that a backup has in segments or a base snapshot, up to `end`."""
     base_starts = (
         snapshot.start
         for snapshot in backup.snapshots.base_snapshots(row.topic_id)

@@ -25,6 +25,7 @@ def current_until(source: Path, catalog: Catalog, *, is_restore: bool) -> int | 
 
 
 def _last_write_time(source: Path, catalog: Catalog) -> int:
+    """Returns the time of the latest append to any topic, or of the latest naming of a topic if that is later."""
     times = [topic.named_at for topic in catalog.topics()]
     for _, row in catalog.partitions_by_topic():
         _, segments = catalog.segments(row.topic_id, row.partition, max(0, row.end_offset - 1), row.end_offset)

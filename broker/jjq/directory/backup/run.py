@@ -23,7 +23,7 @@ _PreparedBackup = tuple[BackupContents, list[str]]  # the new backup's contents,
 
 
 def restore(backup: Path, path: Path, progress: Progress | None) -> BackupReport:
-    """Copies a backup to `path`. It works like `back_up`, but never replaces a store."""
+    """Copies a backup to `path`. Raises InvalidArgument if `path` already has a store or a backup."""
     if (path / layout.IDENTITY).exists():
         raise InvalidArgument(
             f"{path} already has a store or a backup, so nothing was restored; restore to a new or empty directory, "
@@ -49,6 +49,11 @@ def back_up(
     accept_loss: bool = False,
     is_restore: bool = False,
 ) -> BackupReport:
+    """Creates or updates a backup at `path` of the store at `root`, copying only the files that the backup lacks.
+
+    `check` also verifies the files that the backup already has. `accept_loss` allows replacing a backup that has
+    records which the store has lost. `is_restore` means that `root` is the backup and `path` the new store.
+    """
     target = BackupTarget(path, root, check=check)
     report = BackupReport(str(path))
     with DirectoryStorage(root, create=False, read_only=True) as source, target.claim(source.id):
@@ -64,9 +69,9 @@ def back_up(
 
 
 def _copy_with_retries(root: Path, copy: Callable[[], _PreparedBackup]) -> _PreparedBackup:
-    """Calls `copy` up to three times.
+    """Calls `copy`, and retries up to twice if a file of the store disappears before it is copied.
 
-    If maintenance removes a file before it is copied, captures the store again with maintenance paused.
+    Maintenance can remove files, so it is paused for the retries. A third failure counts as damage to the store.
     """
     with contextlib.suppress(FileNotFoundError):
         return copy()
@@ -87,6 +92,10 @@ def _copy_store(
     accept_loss: bool,
     is_restore: bool,
 ) -> _PreparedBackup:
+    """Captures the store's catalog, and copies or links the files that the target lacks, without committing.
+
+    Returns the new backup's contents, and the keys of the target's files that become obsolete.
+    """
     root = source.path
     target.remove_temporary_files()
     with target.open_previous() as previous_catalog, contextlib.ExitStack() as stack:
@@ -97,7 +106,8 @@ def _copy_store(
         provenance.record_copy(root, catalog)
         if backed_up_at is not None:
             rollback.record(catalog, backed_up_at)
-        for topic_id, _ in catalog.driver.rows("retired_topics", count=MAX_OFFSET):  # only running reads need them
+        # Leave out retired topics, which only reads that are still running need.
+        for topic_id, _ in catalog.driver.rows("retired_topics", count=MAX_OFFSET):
             if (topic := catalog.topic_by_id(topic_id)) is not None and is_replaced(topic.name):
                 catalog.drop_topic(topic_id, [], 0)
         contents = BackupContents(root, catalog, index_sizes, target.path, previous_catalog)
@@ -132,7 +142,8 @@ def _copy_store(
             report.copied_bytes += length
         report.topics = len(topics)
         report.evicted = contents.evicted_count
-        report.bytes = sum(
-            {fingerprint_by_key.get(key, key): file.length for key, file in contents.data_files.items()}.values()
-        )
+        lengths_of_distinct_files = {
+            fingerprint_by_key.get(key, key): file.length for key, file in contents.data_files.items()
+        }
+        report.bytes = sum(lengths_of_distinct_files.values())
         return contents, target.prepare(contents, catalog, previous_catalog)

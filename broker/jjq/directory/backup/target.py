@@ -53,7 +53,8 @@ class BackupTarget:
             files.make_dirs(self.path.parent)
             self.path.mkdir(stat.S_IMODE(self._source.stat().st_mode) | stat.S_IRWXU, exist_ok=True)
             files.sync_dir(self.path.parent)
-        if {path.name for path in self.path.iterdir()} <= {marker.name + layout.UNFINISHED, layout.LOST_AND_FOUND}:
+        entry_names = {path.name for path in self.path.iterdir()}
+        if entry_names <= {marker.name + layout.UNFINISHED, layout.LOST_AND_FOUND}:
             layout.write_json(marker, {"store": store_id})
         if (layout.read_json(marker) or {}).get("store") != store_id or self.path.samefile(self._source):
             raise InvalidArgument(f"{self.path} is not a backup of {self._source}; {_ADVICE}")
@@ -98,6 +99,7 @@ class BackupTarget:
             yield catalog
 
     def _refuse_own_records(self, catalog: Catalog) -> None:
+        """Raises InvalidArgument if the backup has changes of its own, which a new backup would undo."""
         if name := provenance.written_topic(self.path, catalog):
             raise InvalidArgument(
                 f"{self.path} was written to or repaired after its last backup, and another would delete its own "
@@ -147,7 +149,8 @@ class BackupTarget:
     def has_file(self, key: str, file: DataFile) -> bool:
         """Returns whether the backup has an intact copy of a file.
 
-        A file gets its name only when it is complete and verified, so it is read only if a check was asked for.
+        A copy gets its final name only when it is complete and verified, so comparing its size is normally enough. Its
+        contents are read only if the user asked for a check. A damaged copy is added to `damaged_keys`.
         """
         path = self.path / key
         if not path.is_file():
@@ -161,7 +164,7 @@ class BackupTarget:
         return False
 
     def link(self, key: str, file: DataFile, duplicate_key: str) -> bool:
-        """Shares a file of the backup that has the same contents. Returns False if the caller must copy it."""
+        """Hard-links `key` to the backup's identical file `duplicate_key`. Returns False if it must be copied."""
         if not self.has_file(duplicate_key, file):
             return False
         temporary_path = self.path / layout.BACKUP_TEMPORARY
@@ -189,7 +192,10 @@ class BackupTarget:
         files.replace(temporary_path, self.path / key)
 
     def prepare(self, contents: BackupContents, catalog: Catalog, previous_catalog: Catalog | None) -> list[str]:
-        """Completes and syncs all that the new catalog needs. Returns the keys of the files that it makes obsolete."""
+        """Writes and syncs the directories and metadata files that the new catalog needs before it is committed.
+
+        Returns the keys of the backup's files that the new catalog no longer uses.
+        """
         keys = [*contents.data_files, *contents.metadata]
         leaves = {*map(Path, (*layout.DIRECTORIES, *contents.end_offsets)), *(Path(key).parent for key in keys)}
         for directory in sorted({path for leaf in leaves for path in (leaf, *leaf.parents)}, reverse=True):
@@ -216,7 +222,8 @@ class BackupTarget:
     def _replace_catalog(self, replacement: str) -> None:
         """Moves a new catalog into place.
 
-        Both catalogs must be closed. SQLite would apply a remaining write-ahead log to the new one.
+        The old and new catalogs must be closed. The old write-ahead log is removed first, because SQLite would apply it
+        to the new catalog.
         """
         self._check_closed(replacement)
         layout.sync_file(self.path / replacement)
@@ -231,7 +238,7 @@ class BackupTarget:
             raise StoreError(f"cannot write the catalog to {self.path}{files.FULL_DISK_ADVICE}", path=str(self.path))
 
     def finish(self, contents: BackupContents, obsolete_keys: list[str]) -> None:
-        """Updates the files that repair relies on, and removes the obsolete ones."""
+        """Completes a committed backup: updates its metadata, removes obsolete files, and saves a spare catalog."""
         with self.catalog() as catalog:
             for key, data in contents.metadata.items():
                 self._write_if_changed(key, data)
@@ -301,7 +308,7 @@ def _is_obsolete(catalog: Catalog, key: str) -> bool:
 
 
 def _verified_chunks(file: DataFile) -> Iterator[bytes]:
-    """Yields a file's bytes.
+    """Yields a file's bytes in chunks, and verifies them by CRC, SHA-256 or, for an index, each entry's checksum.
 
     Raises DamagedSegment, so that a damaged file never replaces intact records in the backup.
     """

@@ -219,7 +219,7 @@ class ActiveFile:
             self.sync_failed = True
 
     def _apply_packed_entries(self, entries: bytes) -> None:
-        """Apply the entries that follow the known ones."""
+        """Update the in-memory state from packed index entries that follow those already read."""
         # Other processes are waiting for the lock, so the common case avoids building an `IndexEntry` for each.
         kind, flags, _, _, base_offset, rows, position, length, _, _, run_max, appended_at, crc = fmt.ENTRY.unpack_from(
             entries, len(entries) - ENTRY_SIZE
@@ -257,9 +257,9 @@ class ActiveFile:
         return files.pread(self._index_fd, len(entry), position) == entry
 
     def catch_up_locked(self) -> bool:
-        """Catch up with other processes and return whether the file accepts records.
+        """Read the index entries that other processes have added, and return whether the file accepts records.
 
-        This handles only the common case. After False, call `refresh_locked` to find the cause.
+        This handles only the common case. If it returns False, call `refresh_locked` to find the cause.
         """
         known_size = self._entry_count * ENTRY_SIZE
         size = files.size(self._index_fd)
@@ -281,7 +281,7 @@ class ActiveFile:
         )
 
     def is_at_path(self, *, force_stat: bool) -> bool:
-        """Whether both files are still at their paths.
+        """Return whether the open data file and index have not been moved, removed or replaced.
 
         `force_stat` forces a stat, which also detects a changed symbolic link in the path.
         """
@@ -402,7 +402,7 @@ class ActiveFile:
         key: bytes | None = None,
         push_id: tuple[bytes, int] = fmt.NO_PRODUCER,
     ) -> tuple[int, int]:
-        """Append one value at broker time, twice as fast as `append_locked`. Returns its offset and timestamp."""
+        """Append one value at broker time and return its offset and timestamp. Twice as fast as `append_locked`."""
         offset = self.end
         position = self.length
         ts = max(now, self.run_max_ts, self.floor_ts)
@@ -439,7 +439,7 @@ class ActiveFile:
         return offset, ts
 
     def _write_entries(self, entries: bytes, messages: Sequence[Any] | None) -> None:
-        """Extend the index, and hand `messages` to any observer. If that is None, the observer reads the file."""
+        """Append index entries, and pass their `messages` to live readers. Given None, readers use the file."""
         position = self._entry_count * ENTRY_SIZE
         if (observer := self._observers.get(self.uuid)) is None:
             files.pwrite(self._index_fd, entries, position)
@@ -548,6 +548,7 @@ class ActiveFile:
             raise
 
     def _build_close_entry(self, reason: str, end: int) -> IndexEntry:
+        """Build the CLOSE index entry that ends the file at offset `end`."""
         position = self.length
         crc = self.crc
         run_max = self.run_max_ts

@@ -83,7 +83,7 @@ def check_active(
     boot_id: str,
     tick: ProgressCallback = ignore_bytes,
 ) -> ActiveEnd:
-    """Check a partition's active file."""
+    """Verify a partition's active file against its index and catalog row, and return where the file ends."""
     assert row.active is not None
     schema = metadata.physical_schema(row.active_schema)
     topic = bytes.fromhex(topic_id)
@@ -106,7 +106,8 @@ def check_active(
             )
         last_entry = reader.entries(count - 1, count)[0]
         is_truncated = last_entry.kind != CLOSE and entries is None and lacks_entries(reader.path, totals.position)
-        if is_truncated and reader.count_entries() == count:  # otherwise they were appended during the check
+        # Unindexed messages mean a truncated index, unless the index has grown during this check.
+        if is_truncated and reader.count_entries() == count:
             raise truncated_index_error(reader.index_path, totals.end)
     return ActiveEnd(totals.end, totals.position, last_entry.kind == CLOSE, entries is not None)
 
@@ -132,7 +133,10 @@ def check_stream(
     partition: int,
     tick: ProgressCallback = ignore_bytes,
 ) -> StreamTotals:
-    """Check the first `count` index entries against their messages."""
+    """Verify a stream file's header and its first `count` index entries against their messages.
+
+    Returns the totals over those entries, and reports the verified bytes to `tick`. Raises DamagedSegment.
+    """
     head = reader.entries(0, 1)[0]
     stream = map_file(reader.path)
     if head.kind != OPEN or head.base_offset != base_offset:
@@ -177,6 +181,7 @@ def check_stream(
 def _check_entry(
     reader: StreamReader, entry: IndexEntry, stream: pa.Buffer, totals: StreamTotals, topic: bytes, partition: int
 ) -> None:
+    """Verify that an index entry agrees with its message and continues `totals`, then add the entry to `totals`."""
     try:
         message, field = message_at(stream, entry.position)
     except flatbuffers.NotAMessage as error:
@@ -207,8 +212,10 @@ def _check_entry(
         raise segment_damage_error(
             reader.index_path, entry.position, (entry.base_offset, entry.end), "append times are out of order"
         )
-    if not entry.layout:  # otherwise a template wrote it, not pyarrow
-        with contextlib.suppress(pa.ArrowInvalid, OSError):  # the scan reports these
+    # Only messages that pyarrow wrote need this check. A message from one of jjq's templates has a `layout`.
+    if not entry.layout:
+        # The caller's scan of the file reports decoding errors.
+        with contextlib.suppress(pa.ArrowInvalid, OSError):
             if reason := find_damage(pa.ipc.read_record_batch(message, reader.schema)):
                 raise segment_damage_error(reader.path, entry.position, (entry.base_offset, entry.end), reason)
     totals.end, totals.position, totals.appended_at = entry.end, entry.end_position, entry.appended_at
@@ -222,12 +229,14 @@ def has_no_records(directory: Path, uuid: str) -> bool:
     except FileNotFoundError:
         return True
     try:
+        # An empty file's index has at most an OPEN and a CLOSE entry. None stands for a longer index.
         entries = fmt.valid_prefix(files.read(index_path)) if index_path.stat().st_size <= 2 * fmt.ENTRY_SIZE else None
     except FileNotFoundError:
         entries = []
     if entries is None or any(entry.kind == BATCH for entry in entries):
         return False
-    if not entries:  # its creator died after writing at most the schema
+    # The file's creator died before writing the index. The file is empty if it holds at most the schema message.
+    if not entries:
         prefix = bytes(map_file(path)[: flatbuffers.PREFIX_BYTES])
         if not any(prefix) and layout.is_blank(path):
             return True

@@ -19,9 +19,10 @@ _POSITION = 8  # writing the first byte wakes readers
 
 
 def save(stream: Path, end_position: int, appended_at: int) -> None:
-    """Record that a message of a stream file has its index entry. Raises OSError.
+    """Note in the partition's `lock` file that a message of `stream` has its index entry. Raises OSError.
 
-    The record of a later message in that file stays, because the caller may have read a truncated index.
+    An existing note about a later message of the same stream is kept, because the caller may have read a truncated
+    index.
     """
     fd = files.open_rw(stream.with_name("lock"))
     try:

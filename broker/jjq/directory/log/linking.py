@@ -43,9 +43,11 @@ def roll_in(
     garbage: Sequence[str] = (),
     due_at: int = 0,
 ) -> PartitionRow:
-    """Adds the closed segment (None if it was empty) and sets the next active file (None to create it later).
+    """Records in `tx` that a partition has rolled to a new active file, and returns the partition's new row.
 
-    `before` is the row read under the partition lock. `lineage_start` starts a new lineage at that offset.
+    `before` is the row that was read under the partition lock. `closed` is the closed segment, or None if it was empty.
+    `active` is the next file's ID, or None to create that file later. `lineage_start` starts a new lineage at that
+    offset.
     """
     row = _extend_partition(catalog, tx, before, [] if closed is None else [closed])
     if lineage_start is not None:
@@ -112,7 +114,10 @@ def link(
 
 @contextlib.contextmanager
 def _link_transaction(catalog: Catalog, *, idempotent: bool) -> Iterator[Statements]:
-    """A durable transaction. An I/O error in its commit leaves the outcome unknown; a full disk rolls it back."""
+    """Yields a durable transaction, and marks an error during its commit as having an unknown outcome.
+
+    The mark is left out if the write is `idempotent`, or if the disk was full, which always rolls the commit back.
+    """
     is_committing = False
     try:
         with catalog.driver.write(durable=True) as tx:

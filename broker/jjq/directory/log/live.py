@@ -57,7 +57,8 @@ class LiveFiles:
                 row.boot_id != self._boot_id,
             ):
                 if reader is not None:
-                    self._readers.pop(row.partition, None)  # first, so that an interrupt leaves no closed reader
+                    # Remove the reader before closing it, so that an interrupt leaves no closed reader in the cache.
+                    self._readers.pop(row.partition, None)
                     reader.close()
                 reader = self._open_stream(row.partition, row.active, row.active_schema, row)
                 self._readers[row.partition] = reader
@@ -65,7 +66,7 @@ class LiveFiles:
             yield reader
 
     def last_entry(self, row: PartitionRow) -> IndexEntry:
-        """Return the last index entry of an active file. Raises DamagedSegment if later ones have been cut off."""
+        """Return the last index entry of an active file. Raises DamagedSegment if the index has been truncated."""
         with self.reader(row) as reader:
             entry = reader.last_entry()
             if entry.kind == CLOSE or reader.has_supplied_entries or self._checked_entries.get(row.partition) == entry:
@@ -73,7 +74,8 @@ class LiveFiles:
             if reader.has_data_at(entry.end_position):
                 with files.translate_read_errors(reader.path):
                     has_later_writes = lacks_entries(reader.path, entry.end_position)
-                if has_later_writes and reader.last_entry() == entry:  # otherwise they were appended during the check
+                # Unindexed writes mean a truncated index, unless the index has grown during this check.
+                if has_later_writes and reader.last_entry() == entry:
                     raise truncated_index_error(reader.index_path, entry.end)
                 if not has_later_writes:
                     self._checked_entries[row.partition] = entry
@@ -106,7 +108,8 @@ class LiveFiles:
     ) -> pa.RecordBatch | None:
         """Read up to `rows` records at `offset` from the last known active file.
 
-        None means that the caller must use `offsets` and `plan`; there may still be records.
+        Returns None if this shortcut does not apply. There may still be records, so the caller must then plan an
+        ordinary read through the catalog.
         """
         with self._mutex:
             reader = self._readers.get(partition)
@@ -130,8 +133,9 @@ class LiveFiles:
                     if size >= target_bytes:
                         break
             except JjqError:
+                # If some batches were read, return them. The next read then raises the error.
                 if not scanned_batches:
-                    raise  # otherwise the next read raises it
+                    raise
             physical_schema = reader.schema
         offset_range = Slice(self._topic_id, self._topic, partition, offset, stop, 0, 0)
         output = output_schema(user_schema, metadata)
@@ -149,13 +153,17 @@ class LiveFiles:
     def read_single_rows(
         self, partition: int, offset: int
     ) -> tuple[list[tuple[int, bytes | None, bytes | None]], bool]:
-        """Call `StreamReader.read_single_rows` on the active file. If it returns no records, use `tail`."""
+        """Read one-record messages at `offset` from the active file, without building Arrow batches.
+
+        Returns the records and whether they reach the end. If there are no records, the caller falls back to `tail`.
+        """
         with self._mutex:
             reader = self._readers.get(partition)
             if reader is None:
                 return [], False
             rows, at_end = reader.read_single_rows(offset)
-            is_closed = rows and not at_end and reader.end()[1]  # a redaction may have replaced such a file
+            # Do not serve records from a closed file, because a redaction may have replaced it.
+            is_closed = rows and not at_end and reader.end()[1]
             return ([], False) if is_closed else (rows, at_end)
 
     def close(self) -> None:

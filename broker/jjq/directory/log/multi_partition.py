@@ -42,7 +42,11 @@ def _translate_error(error: rounds.Failure, operation: str, log: Partition) -> J
 def lock_and_run(
     logs: Sequence[Log], steps: Callable[[Log], rounds.Steps[Result]], operation: str
 ) -> tuple[dict[Log, Result], dict[Log, JjqError]]:
-    """Lock partitions, which must be in ascending order, and run the steps of each."""
+    """Lock partitions and run `steps(log)` for each, sharing their syncs. Returns the results and errors by partition.
+
+    `logs` must be in ascending order. They are locked in groups, to limit the number of open files. `operation` names
+    the work in error messages.
+    """
     results: dict[Log, Result] = {}
     failures: dict[Log, JjqError] = {}
 
@@ -89,10 +93,11 @@ class WideAppends:
         self._groups: GroupCommit[_WidePush] = GroupCommit(threading.Lock())
 
     def append(self, requests_by_log: Mapping[PartitionLog, list[Request]], partition_count: int) -> None:
-        """See `Appender.append`."""
+        """Append requests to several partitions, sharing the write with other threads; see `Appender.append`."""
         requests = [request for log_requests in requests_by_log.values() for request in log_requests]
         for request in requests:
-            request.partition_count = 0  # it is checked once for the push
+            # Turn off each request's check for added partitions, because the push checks that once.
+            request.partition_count = 0
         push = _WidePush(requests_by_log, partition_count, sum(request.size for request in requests))
         try:
             self._groups.submit(push, _write)
@@ -114,10 +119,11 @@ def _write(pushes: list[_WidePush]) -> None:
 def append_to_unlocked(
     writes: Sequence[TopicAppend], open_logs: Mapping[tuple[str, int], PartitionLog]
 ) -> set[TopicAppend]:
-    """Append with one round of syncs to the synced topics whose partitions are free. Returns those writes.
+    """Append to several topics with one shared round of syncs, and return the writes that were handled.
 
-    It waits for no lock, so a busy topic never blocks the writers of another. An interrupt could leak a lock, so only
-    producers' and brokers' threads may call it.
+    A write is skipped unless its topic syncs every append and all of its partitions are open and unlocked. No lock is
+    awaited, so a busy topic never blocks the writers of another. An interrupt could leak a lock, so only producers' and
+    brokers' threads may call this function.
     """
     pushes = dict[TopicAppend, _WidePush]()
     finished_writes = set[TopicAppend]()
@@ -174,6 +180,7 @@ class _GroupWrite:
             self.write_locked()
 
     def write_locked(self) -> None:
+        """Prepare each locked partition's active file, then append to all of them with shared syncs."""
         now = now_us()
         steps = {log: log.writable_file_steps(now) for log in self._encodings if log not in self._failures}
         active_files, failures = run_locked(steps, "append to")
@@ -181,10 +188,15 @@ class _GroupWrite:
         _, errors = run_locked(
             {log: self._append_steps(log, active_files.get(log), now) for log in self._logs}, "append to"
         )
-        for error in errors.values():  # from a signal handler
+        # `_append_steps` records its own errors in the pushes, so any error here came from a signal handler.
+        for error in errors.values():
             raise error
 
     def _append_steps(self, log: PartitionLog, active: ActiveFile | None, now: int) -> rounds.Steps[None]:
+        """Append all pushes' requests for one partition, and record any error in the affected pushes.
+
+        `active` is None if the partition could not be prepared for writing.
+        """
         pushes = []
         for push in (push for push in self._pushes if push.error is None and log in push.requests_by_log):
             if active is None:
@@ -192,7 +204,8 @@ class _GroupWrite:
             elif log.has_more_partitions_locked(push.partition_count):
                 push.error = MorePartitions()
             else:
-                push.partition_count = 0  # a push that has started precedes any new partitions
+                # Once part of a push is written, it no longer checks whether the topic has gained partitions.
+                push.partition_count = 0
                 pushes.append(push)
         if active is None or not pushes:
             return

@@ -106,7 +106,10 @@ class PartitionLog(Partition):
         _raise_first_error(requests)
 
     def append_now(self, requests: list[Request]) -> None:
-        """`append_all` under `without_blocking`. After WouldBlock, nothing was written."""
+        """Append requests without waiting for a lock, a sync or the catalog. Call it under `without_blocking`.
+
+        Raises WouldBlock, with nothing written, if it would have to wait.
+        """
         if not self._mutex.acquire(blocking=False):
             raise WouldBlock
         try:
@@ -119,7 +122,7 @@ class PartitionLog(Partition):
         _raise_first_error(requests)
 
     def append_unsynced(self, requests: list[Request]) -> bool:
-        """`append_all`, unless that needs a sync or the catalog. After False, nothing was written."""
+        """Append requests and return True, or write nothing and return False if that needs a sync or the catalog."""
         settings = self._settings
         request = requests[0]
         if settings is None or settings.sync == "always":
@@ -135,22 +138,27 @@ class PartitionLog(Partition):
         return True
 
     def try_lock_for_sync(self, locks: contextlib.ExitStack) -> bool:
-        """Lock the partition until `locks` closes, if it is open, syncs every append and has no other writer."""
+        """Try to lock the partition until `locks` closes, without waiting. Returns whether it is locked.
+
+        It fails unless the partition's files are open, its topic syncs every append, and no other writer has the lock.
+        """
         if self._settings is None or self._settings.sync != "always" or not self._mutex.acquire(blocking=False):
             return False
         locks.callback(self._mutex.release)
         if self._lock_fd < 0 or self._suspended is not None:
             return False
-        locks.callback(self._run_write, lambda: None)  # unlocks the file
+        # `_run_write` always ends by unlocking the file, so an empty write serves as the unlock.
+        locks.callback(self._run_write, lambda: None)
         try:
             if (is_locked := files.try_fair_lock(self._lock_fd)) and self._peer_sync is not None:
                 self._peer_sync.begin_round_locked()
-        except OSError:  # an ordinary append reports it
+        except OSError:
+            # The caller falls back to an ordinary append, which reports the error.
             return False
         return is_locked
 
     def _template_for(self, request: Append) -> SingleRowTemplate | None:
-        """The template for one small row at broker time."""
+        """Return the template that encodes a single small row quickly, or None if the request does not qualify."""
         settings = self._settings
         if request.rows != 1 or request.size > MAX_ROW_BYTES or request.batch is not None or request.stamps is not None:
             return None
@@ -161,7 +169,10 @@ class PartitionLog(Partition):
         return self._metadata.row_template(request.version)
 
     def _write_row(self, request: Append, template: SingleRowTemplate) -> bool:
-        """Write a request without forming a group. Returns False, without writing, if the topic has changed."""
+        """Write a one-row request directly, without batching it with other threads' requests.
+
+        Returns False, without writing, if the topic's schema, sync mode or partition count no longer allows that.
+        """
         self._lock()
         now = now_us()
         active = self._writable_file_locked(now)
@@ -236,7 +247,11 @@ class PartitionLog(Partition):
     def _write_value(
         self, value: bytes, partition_count: int, key: bytes | None, push_id: tuple[bytes, int]
     ) -> tuple[int, int]:
-        """Write one value along with those of waiting processes, or have the lock holder write it."""
+        """Write one value, and return its offset and timestamp.
+
+        If the topic syncs every append, processes share a sync: the one that holds the partition lock also writes the
+        values of those that are waiting.
+        """
         if self._settings is None or self._settings.sync != "always":
             self._lock()
         elif (answer := self._lock_or_ask(value, partition_count, key, push_id)) is not None:
@@ -282,7 +297,11 @@ class PartitionLog(Partition):
     def append_steps(
         self, requests: list[Request], encoding: EncodedRequests, active: ActiveFile, now: int
     ) -> Steps[None]:
-        """Append to a ready file, and set the result of each request. `encoding` is of these requests, or of more."""
+        """Append requests to a writable active file, and set the offset or error of each.
+
+        Batches that an idempotent producer has resent are acknowledged without being written again. `encoding` was made
+        before locking, and is redone if some requests are left out or the schema has changed.
+        """
         settings = self._settings
         assert settings is not None
         sync = settings.sync == "always"
@@ -313,7 +332,11 @@ class PartitionLog(Partition):
     def _lock_or_ask(
         self, value: bytes, partition_count: int, key: bytes | None, push_id: tuple[bytes, int]
     ) -> PeerAnswer | None:
-        """Take the lock and return None, or have its holder write the value. The caller unlocks."""
+        """Take the partition lock, or ask the process that holds it to write the value.
+
+        Returns that process's answer if it wrote the value, or None once this process has the lock. In both cases the
+        caller must unlock.
+        """
         fd = self._lock_fd
         peer_sync = self._peer_sync
         if not files.try_fair_lock(fd):
@@ -329,7 +352,11 @@ class PartitionLog(Partition):
         return None
 
     def _await_answer(self, peer_sync: PeerSync) -> PeerAnswer | None:
-        """Wait for the answer to this process's request, or return None with the lock held."""
+        """Wait for the process that holds the partition lock to write this process's value, and return its answer.
+
+        If this process gets the lock first, it withdraws the request and returns None. After too many polls, or too
+        many writes (rounds) by others without an answer, it queues for the lock.
+        """
         fd = self._lock_fd
         seen_rounds = set()
         for _ in range(_MAX_POLLS):
@@ -349,9 +376,10 @@ class PartitionLog(Partition):
         return answer
 
     def _confirmed_answer(self, peer_sync: PeerSync) -> PeerAnswer | None:
-        """Return the answer to this process's request if the index confirms it.
+        """Return another process's answer that it wrote this process's value, if the index confirms the write.
 
-        Under the lock, None is final. Raises StoreError if the outcome cannot be read.
+        None means that the value is not written yet. While this process holds the partition lock, that cannot change.
+        Raises StoreError if the outcome cannot be read.
         """
         active = self._active
         try:
@@ -383,7 +411,10 @@ class PartitionLog(Partition):
     def _build_reply(
         self, peers: list[PeerRequest], active: ActiveFile, offset: int, timestamp: int
     ) -> EntriesCallback:
-        """Build the callback that answers requests whose records end the last message, starting at `offset`."""
+        """Build the callback that tells other processes their offsets, just before the index entries are written.
+
+        The records of `peers` start at `offset` and are in the last message, so the last index entry commits them.
+        """
 
         def reply(position: int, entries: list[bytes]) -> None:
             assert self._peer_sync is not None
@@ -428,7 +459,7 @@ class PartitionLog(Partition):
     ) -> list[Request]:
         """Return the requests whose index entries were written before an append at `end` failed.
 
-        The other requests get the error. It is raised if none succeeded.
+        The other requests get `error` as their result. If no request was written, `error` is raised instead.
         """
         try:
             active.refresh_locked()

@@ -97,13 +97,17 @@ class PeerSync:
             if platform.byte_is_locked(self.fd, slot):
                 continue
             with contextlib.suppress(OSError):
-                self._set_request_number(slot, 0)  # first, or claiming the slot would revive its last owner's request
+                # Clear the slot before claiming it, or its previous owner's request would become valid again.
+                self._set_request_number(slot, 0)
                 fcntl.fcntl(self.fd, platform.LOCK_TRY, _SLOT_LOCKS[slot])
                 self._slot = slot
             return
 
     def ask(self, value: bytes, partition_count: int, key: bytes | None = None) -> bool:
-        """Publish a request. Returns False if there is no slot, the value does not fit or the write fails."""
+        """Ask the lock holder to write a value, by putting it in this process's slot of the `waiting` file.
+
+        Returns False if this process has no slot, the value does not fit, or the write fails.
+        """
         payload = value if key is None else key + value
         if self._slot < 0 or len(payload) > MAX_REQUEST_BYTES:
             return False
@@ -115,7 +119,8 @@ class PeerSync:
         except OSError:
             return False
         self._has_pending_request = True
-        with contextlib.suppress(OSError):  # a signal handler may raise this after the write succeeded
+        # Count the request as published even after an OSError, which a signal handler may raise after the write.
+        with contextlib.suppress(OSError):
             self._set_request_number(self._slot, self._request_number)
         return True
 
@@ -141,9 +146,9 @@ class PeerSync:
         files.pwrite(self.fd, _NUMBER.pack(number), slot * _NUMBER.size)
 
     def await_round(self) -> int:
-        """Wait for the last announced round to end, and return its number or -1.
+        """Wait for the lock holder's current write (its round) to end. Returns the round's number, or -1 if none.
 
-        The caller must apply END_ROUND, even after an interrupt.
+        Waiting takes a byte lock, which the caller must release with END_ROUND even after an interrupt.
         """
         number = self._last_round()
         if number >= 0:
@@ -180,8 +185,12 @@ class PeerSync:
             files.close(fd)
 
     def begin_round_locked(self) -> None:
-        """Announce a round for other processes to wait on. The caller ends it with END_ROUND."""
-        self.withdraw()  # needed only after repeated interrupts
+        """Announce this process's write (a round) by locking a byte on which other processes can wait.
+
+        The caller ends the round by releasing that lock with END_ROUND.
+        """
+        # A request of this process can still be pending here only after repeated interrupts.
+        self.withdraw()
         # Use a new byte, because waiters on the last round may not have run yet. Skip bytes held by stopped processes.
         last_round = self._last_round()
         for number in (round_number % SLOTS for round_number in range(last_round + 1, last_round + SLOTS)):
@@ -205,6 +214,7 @@ class PeerSync:
         return requests
 
     def _read_request(self, slot: int, number: int) -> PeerRequest | None:
+        """Return request `number` from a slot, or None if it is answered, incomplete or from a dead process."""
         slot_bytes = self._read(SLOT_BYTES, _slot_position(slot))
         if len(slot_bytes) < _KEY_AT or _NUMBER.unpack_from(slot_bytes)[0] == number:
             return None  # already answered

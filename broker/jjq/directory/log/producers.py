@@ -59,7 +59,10 @@ class PartitionProducers:
         self._scanned_to = 0
 
     def screen_steps(self, active: ActiveFile, requests: Sequence[Request], now: int) -> Steps[Screening]:
-        """Check requests in the order in which they would be appended, and settle the refused ones."""
+        """Sort requests into new and resent batches by their producers' sequence numbers, in append order.
+
+        A request that is out of sequence is refused at once.
+        """
         if self._file_id != active.uuid and not self._is_enrolled():
             yield CatalogWrite(self._catalog, lambda tx: tx.run("add_sequenced", **self._key))
             self._begin_file(active)
@@ -88,7 +91,10 @@ class PartitionProducers:
         return Screening(new_requests, resent_requests, updated_batches, active.end)
 
     def settle(self, screening: Screening, written_requests: Sequence[Request]) -> None:
-        """Answer the resent requests after an append. If that was partial, the next check reads the file."""
+        """After an append, give each resent request the result of its original, and remember the new batches.
+
+        If only some requests were written, nothing is remembered, so the next screening reads them from the file.
+        """
         failed_requests = screening.new_requests[len(written_requests) :]
         end = screening.start_offset + sum(request.rows for request in written_requests)
         for request, original_batch in screening.resent_requests:
@@ -112,6 +118,7 @@ class PartitionProducers:
         return self._catalog.driver.row("is_sequenced", **self._key) is not None
 
     def _catch_up(self, active: ActiveFile) -> None:
+        """Read the producers' sequence numbers from the active file's messages that have not been scanned yet."""
         if self._scanned_to > active.end:  # a failed sync has discarded records
             self._file_id, self._unsaved_producers = "", set()
         if self._file_id != active.uuid:
@@ -150,7 +157,11 @@ class PartitionProducers:
         return [ProducerBatch(*row) for row in rows]
 
     def _begin_file(self, active: ActiveFile) -> None:
-        """Forget the previous file's producers, after saving those that version 0.2.0 left out when it closed it."""
+        """Start tracking a new active file, and forget the previous file's producers.
+
+        Release 0.2.0 closes a file without saving its producers' batches, so any that the catalog lacks are saved
+        first.
+        """
         lineage = self._catalog.partition(self._topic_id, self._partition).lineage
         self._unsaved_producers = {
             producer
@@ -169,6 +180,7 @@ class PartitionProducers:
         self._file_id, self._lineage, self._scanned_to = active.uuid, lineage, active.base_offset
 
     def _save_steps(self, now: int) -> Steps[None]:
+        """Replace the catalog's recent batches of each unsaved producer, and delete expired batches."""
         if not self._unsaved_producers:
             return
         keys = [self._key | {"producer": producer} for producer in self._unsaved_producers]

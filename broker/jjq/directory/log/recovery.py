@@ -36,7 +36,10 @@ class FileSurvey:
 
 
 def survey(directory: Path, row: PartitionRow, schema: pa.Schema, topic: bytes, partition: int) -> FileSurvey:
-    """Scan all messages of an active file. Raises DamagedSegment if durable records are damaged."""
+    """Scan an active file after a reboot, and return its intact messages and whether the index agrees with them.
+
+    Unsynced records may be missing. Raises DamagedSegment if records that had been synced are damaged.
+    """
     assert row.active is not None
     path, index_path = stream_paths(directory, row.active)
     with files.translate_errors("recover", path):
@@ -63,7 +66,10 @@ def survey(directory: Path, row: PartitionRow, schema: pa.Schema, topic: bytes, 
             end = entries[-1].end
             position = entries[-1].end_position
     sync_proof = proof_of_sync(path, position) if stop_reason else None
-    if entries[0].base_offset != row.end_offset or end < synced_end or (sync_proof is not None and close_entry is None):
+    has_lost_synced_records = (
+        entries[0].base_offset != row.end_offset or end < synced_end or (sync_proof is not None and close_entry is None)
+    )
+    if has_lost_synced_records:
         lost = (end, max(synced_end, sync_proof.base_offset if sync_proof else end))
         raise DamagedSegment(
             f"{path}: damaged at byte {position} ({stop_reason or 'records are missing'}): offsets {lost[0]} to {lost[1] - 1} were "
@@ -96,11 +102,12 @@ def copy_intact(
     assert row.active is not None
     entries = [entry for entry in file_survey.entries if entry.kind == BATCH]
     opened_at = entries[0].appended_at if entries else now_us()  # no message can be older than its file
-    # Every attempt uses the same name, so that it replaces the copy of one that was interrupted.
+    # Every attempt uses the same file name, so that it replaces the copy left by an interrupted attempt.
     name = uuid.uuid5(uuid.UUID(row.active), "recovered").hex
     path, index_path = stream_paths(directory, name)
     if path.exists() and any(entry.end > file_survey.end for entry in scan_messages(path, schema, topic, partition)[0]):
-        name = uuid.uuid4().hex  # that copy has been appended to, so the catalog is outdated and repair needs the file
+        # The earlier copy has been appended to, so the catalog is outdated. Keep that file for repair.
+        name = uuid.uuid4().hex
     else:
         files.unlink(path)
         files.unlink(index_path)
@@ -173,7 +180,7 @@ def scan_messages(path: Path, schema: pa.Schema, topic: bytes, partition: int) -
 
 
 def message_at(stream: pa.Buffer, position: int) -> tuple[pa.Buffer, ActiveField]:
-    """Verify and return the message at a position, with its field. Raises NotAMessage."""
+    """Verify the Arrow message at a byte position, and return it with jjq's metadata field. Raises NotAMessage."""
     if position + flatbuffers.PREFIX_BYTES > len(stream):
         raise flatbuffers.NotAMessage("the file ends inside a message")
     head_length = flatbuffers.PREFIX_BYTES + flatbuffers.metadata_length(
@@ -198,10 +205,11 @@ def fields_of(reader: StreamReader, entries: Sequence[IndexEntry]) -> Iterator[A
 
 
 def lacks_entries(path: Path, position: int) -> bool:
-    """Whether an index that covers the data up to `position` has been truncated.
+    """Return whether the messages after byte `position`, where the index ends, prove that the index was truncated.
 
-    A writer that dies leaves at most one unindexed group of messages. A second group, or one that reports the first as
-    synced, is written only after the first was indexed. For a single group, only `last_write.py` can tell.
+    A writer that dies leaves at most one unindexed write, whose messages share one append time. A second write, or a
+    message that reports the first write as synced, is written only after the first was indexed. A single write counts
+    only if `last_write` has recorded that it was indexed.
     """
     append_times: set[int] = set()
     for field, end_position in _messages_from(path, position):

@@ -131,8 +131,8 @@ class Partition:
     def exclusive_lock(self) -> Iterator[None]:
         """Lock the partition against other threads and processes."""
         with self._mutex, files.translate_errors("lock", self.directory):
-            # One generator holds both locks. After an interrupt it may be finalised at any later time, and must not
-            # unlock the file while another thread is using it.
+            # Keep the mutex and the file lock in one generator. After an interrupt, the generator may be finalised at
+            # any later time, and the mutex keeps it from unlocking the file under another thread.
             try:
                 self._lock()
                 yield
@@ -150,9 +150,10 @@ class Partition:
         failures: dict[Partition, JjqError],
         action: Callable[[dict[Partition, JjqError]], None],
     ) -> None:
-        """Call `action(failures)` with this and later partitions locked, except those that it adds to `failures`.
+        """Lock this partition and then `later_partitions`, and call `action(failures)`.
 
-        Each lock is held by its own frame, so that no interrupt can leak it.
+        A partition that cannot be locked is added to `failures`. The method recurses so that each lock has its own
+        `finally` block, and no interrupt can leak it.
         """
         with self._mutex:
             try:
@@ -175,7 +176,10 @@ class Partition:
 
     @contextlib.contextmanager
     def exclusive_lock_in(self, locks: LockSet) -> Iterator[None]:
-        """Like `exclusive_lock`, but `locks` holds the file lock and this object keeps no descriptor for it."""
+        """Lock the partition against other threads and processes, with the file lock held by `locks`.
+
+        The partition's own files are closed, so that many partitions can be locked with few descriptors.
+        """
         with self._mutex:
             self._suspend()
             with self._opening_lock() as path:
@@ -235,7 +239,7 @@ class Partition:
             files.close(fd)
 
     def _writable_file_locked(self, now: int) -> ActiveFile:
-        """`writable_file_steps`, with a shortcut for unsynced appends."""
+        """Return an active file that accepts records. Unsynced appends skip the path and roll checks until due."""
         active = self._active
         if (
             active is not None
@@ -328,6 +332,7 @@ class Partition:
             )
 
     def _load_active_steps(self, now: int) -> Steps[ActiveFile]:
+        """Open the active file that the catalog lists, after any recovery from a reboot, or create one."""
         self._check_lock_at_path()
         row = self._read_row()
         settings = self._metadata.settings(appending=True)
@@ -352,7 +357,7 @@ class Partition:
     def _start_file_steps(
         self, row: PartitionRow, closed_file: ActiveFile | None, settings: LogSettings, now: int
     ) -> Steps[ActiveFile]:
-        """Create the next active file, and record it and the closed one in one transaction."""
+        """Create the next active file, and record that file and `closed_file` in one catalog transaction."""
         base_offset, floor_ts = (
             (row.end_offset, row.prefix_max_ts) if closed_file is None else (closed_file.end, closed_file.last_ts)
         )
@@ -424,7 +429,8 @@ class Partition:
             return (yield from self.close_active_steps(reason))
         yield from self._producers.save_steps(active)
         segment = active.segment(row.active_schema) if active.rows else None
-        self.forget_active()  # the caller may go on to close thousands more
+        # Release the descriptors now, because the caller may go on to close thousands of partitions.
+        self.forget_active()
         return row, segment
 
     def _close_steps(self, active: ActiveFile, reason: str) -> Steps[None]:
@@ -432,7 +438,8 @@ class Partition:
         if active.sync_failed:
             reason = "failed"
         elif reason not in _DISCARDING_REASONS and active.is_torn_locked():
-            before_blocking()  # so that only the attempt that closes the file logs a warning
+            # A non-blocking attempt stops here, so that its retry does not log the warning a second time.
+            before_blocking()
             if lacks_entries(active.path, active.length):
                 raise truncated_index_error(active.index_path, active.end)
             discarded_write = unindexed_write(active.path, active.length)

@@ -33,7 +33,10 @@ Failure = OSError | JjqError
 
 
 def run(steps: Steps[Result]) -> Result:
-    """Run the steps of one partition."""
+    """Run a generator of steps to its end, and return its result.
+
+    Each step is a catalog write or a list of files to sync. If a step fails, its error is thrown into the generator.
+    """
     try:
         step = next(steps)
         while True:
@@ -55,7 +58,10 @@ def run(steps: Steps[Result]) -> Result:
 
 
 def run_together(work: Mapping[Key, Steps[Result]]) -> tuple[dict[Key, Result], dict[Key, Failure]]:
-    """Run the steps of several partitions of one store. Returns the results, and the errors of those that failed."""
+    """Run several partitions' generators of steps, combining their syncs and their catalog transactions.
+
+    Returns the results of the generators that finished, and the errors of those that failed.
+    """
     results: dict[Key, Result] = {}
     failures: dict[Key, Failure] = {}
     waiting_steps: dict[Key, Step] = {}

@@ -33,7 +33,8 @@ def find_base_snapshot(
     """
     sidecar_bodies = (layout.read_json(path) for path in layout.segment_files(directory) if path.suffix == layout.JSON)
     snapshots = list(filter(None, map(sidecars.read_base_sidecar, sidecar_bodies)))
-    for catalog in older_catalogs:  # in case its sidecar is damaged
+    # Older catalogs may list a base snapshot whose sidecar is damaged.
+    for catalog in older_catalogs:
         catalog_snapshots = (
             snapshot for snapshot in catalog.snapshots.base_snapshots(topic.row.id) if snapshot.partition == partition
         )

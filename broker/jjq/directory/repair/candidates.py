@@ -53,7 +53,10 @@ class RecoveredTopic:
 
 
 def build_chain(candidates: Sequence[Candidate], start: int, exists: Callable[[Candidate], bool]) -> list[Candidate]:
-    """Chains the best candidates from `start` onwards, and fills gaps with lost ranges."""
+    """Returns consecutive segments from offset `start` on, choosing the best candidate that begins at each offset.
+
+    Gaps between candidates become lost ranges. `exists` tells whether a candidate's file is present.
+    """
     candidates_by_offset: dict[int, list[Candidate]] = {}
     replaced_ids = {uuid for candidate in candidates for uuid in candidate.replaces}
     # The first of equal candidates wins. A redacted copy has the same offsets as its original, and must precede it.
@@ -95,7 +98,10 @@ def lost_segment(start: int, end: int, version: int, prefix_max_ts: int, appende
 
 
 def stream_candidate(directory: Path, uuid: str, topic: RecoveredTopic, partition: int) -> Candidate | None:
-    """Describes a stream file from its index, if intact and closed, or else from its messages. None if it is empty."""
+    """Infers a segment from a stream file. Returns None if the file has no records or matches no schema.
+
+    An intact, closed index is enough to describe the file. Otherwise its messages are scanned.
+    """
     path, index_path = stream_paths(directory, uuid)
     file = DamagedFile(path)
     version = schema_version(file, topic.schemas, sealed=False)
@@ -131,7 +137,7 @@ def stream_candidate(directory: Path, uuid: str, topic: RecoveredTopic, partitio
     end = max([index.end, *(message.end for message in messages)]) if close_entry is None else index.end
     if not base_offsets or end <= min(base_offsets):
         return None
-    # The final row of an unclosed file is written later, by recovery or salvage.
+    # This segment is provisional. Recovery or salvage writes the file's final catalog row later.
     appended_at = max(
         [entry.appended_at for entry in index.entries] + [message.appended_at for message in messages], default=0
     )

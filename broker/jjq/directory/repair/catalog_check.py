@@ -53,7 +53,10 @@ def _is_damage(error: StoreFormat | StoreError) -> bool:
 
 
 def _find_contradiction(root: Path, catalog: Catalog) -> str | None:
-    """Describes the first conflict within the catalog or with the files. Missing files suggest an outdated copy."""
+    """Describes the first conflict within the catalog or between it and the files, or returns None.
+
+    A missing file counts as a conflict, because it suggests that the catalog is an outdated copy.
+    """
     for topic_id in catalog.ids_without_topic():
         return f"it has rows for the unknown topic {topic_id}"
     for topic in catalog.topics():
@@ -96,6 +99,7 @@ def open_backup(root: Path) -> Catalog | None:
     try:
         driver.migrate()
         if not catalog.problems():
+            # Read each topic's rows, so that any damage raises an error now.
             for topic in catalog.topics():
                 catalog.partitions(topic.id)
                 catalog.schemas(topic.id)

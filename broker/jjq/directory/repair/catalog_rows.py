@@ -102,6 +102,7 @@ def restore_writer(catalog: Catalog, writer: WriterInfo, batches: Mapping[int, K
         for batch, (positions, topic_ids, run_id) in batches.items():
             if batch <= writer.last_batch - REMEMBERED_BATCHES:
                 continue
+            # Older releases recorded no topic IDs, so their batches are stored with only their positions.
             if topic_ids.keys() >= positions.keys():
                 add_batch(tx, (writer.id, batch, writer.query_id), positions, run_id, writer.updated_at, topic_ids)
             else:
@@ -127,9 +128,10 @@ _STALE_PIPE = (
 
 
 def carry_over(older_catalog: Catalog, catalog: Catalog, move: Callable[[Statements], None]) -> None:
-    """Copies the channels and objects of existing topics from an older catalog. In-flight records are redelivered.
+    """Copies what no file records, such as channels, pipes and object references, from an older catalog.
 
-    `move` gives the copied rows of corrected topics to their successors.
+    `move` transfers the copied rows of corrected topics to their successors. Rows of topics that no longer exist are
+    then dropped, in-flight records are released for redelivery, and pipes are stopped.
     """
     for name in _COPIED_TABLES:
         cast(SqliteDriver, catalog.driver).fill_table(name, *cast(SqliteDriver, older_catalog.driver).table(name))

@@ -15,7 +15,7 @@ from jjq.model import LogPosition, TopicRow, is_hidden
 
 
 def restore_consumers(older_catalog: Catalog, catalog: Catalog) -> list[str]:
-    """Restores the consumers.
+    """Copies subscribers, groups, channels and pipes from an older catalog into a rebuilt one.
 
     Returns a warning for each consumer that cannot be restored, because its topic is gone or has other offsets.
     """
@@ -91,9 +91,10 @@ def _resume_offset(topic: TopicRow, old_id: str, partition: int, offset: int) ->
 
 
 def _move_to_successor(tx: Statements, old_id: str, topic: TopicRow, pipes: Sequence[PipeRow]) -> None:
-    """Moves the rows that `carry_over` has copied to a corrected topic's successor.
+    """Moves restored channels, pipes and metadata from the topic `old_id` to `topic`, which a correction made from it.
 
-    Unlike the catalog during a correction, the backup may have positions before removed rows.
+    The positions come from an older catalog and may precede rows that the correction removed, so they are translated.
+    If `topic` has other offsets, its consumers are not moved.
     """
     ids = {"old": old_id, "new": topic.id}
     tx.run("copy_topic_meta", **ids)

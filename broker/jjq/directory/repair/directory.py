@@ -53,7 +53,8 @@ class DirectoryRepair:
         if not (self.root / layout.IDENTITY).exists() and not (self.root / layout.TOPICS).is_dir():
             raise store_not_found(self.root)
         lock = self.root / layout.STORE_LOCK
-        if lock in layout.misplaced_entries(self.root):  # no process can have the store open in that state
+        # While the lock file has the wrong file type, no process can have the store open, so moving it is safe.
+        if lock in layout.misplaced_entries(self.root):
             self.quarantine(lock, _WRONG_TYPE)
         fd = files.open_lock(lock)
         try:
@@ -111,7 +112,11 @@ class DirectoryRepair:
             catalog.close()
 
     def _rebuild(self, readable_catalogs: list[Catalog], topics_lost: bool) -> None:
-        """Builds a new catalog beside the old one and swaps it in. `readable_catalogs` has the old one, if usable."""
+        """Builds a new catalog from the store's files, quarantines the old catalog, and moves the new one into place.
+
+        `readable_catalogs` has the old catalog if that is usable. `topics_lost` means that the whole topics directory
+        was missing.
+        """
         rebuilt_path = self.root / layout.REBUILT
         self._remove_temporary_catalogs()
         backup = open_backup(self.root)
@@ -138,8 +143,8 @@ class DirectoryRepair:
             for catalog in older_catalogs:
                 catalog.close()
         layout.sync_file(rebuilt_path)
-        # The database goes first, so that a rerun sees no catalog. Its write-ahead log must go before the rename, or
-        # SQLite would replay it into the new database.
+        # Quarantine the database file first, so that a rerun sees no catalog. Quarantine its write-ahead log before the
+        # rename, or SQLite would replay the log into the new database.
         for name in layout.CATALOG_FILES:
             self.quarantine(name, f"the catalog was rebuilt: {self.report.rebuilt}")
         files.replace(rebuilt_path, self.root / layout.CATALOG)
@@ -149,7 +154,7 @@ class DirectoryRepair:
     def _recreate_awaited_consumers(self, catalog: Catalog) -> None:
         """Recreates the consumers that retention waits for.
 
-        Retention ignores consumers that do not exist, and would drop the records that the lost ones held.
+        Retention ignores consumers that do not exist, so it would drop records that the lost consumers had not read.
         """
         for topic in catalog.topics():
             self.report.notes += [
@@ -159,6 +164,7 @@ class DirectoryRepair:
             ]
 
     def _restore_cold_store(self, catalog: Catalog, older_catalogs: list[Catalog]) -> None:
+        """Gives a rebuilt catalog the cold store's settings and upload rows, from files and older catalogs."""
         settings_copy = read_identity(self.root).get(cold.SETTINGS)
         saved_settings = [
             settings_copy and json.dumps(settings_copy),
@@ -170,7 +176,8 @@ class DirectoryRepair:
             read_identity(self.root).get(cold.GRACE),
             *(older_catalog.meta(cold.GRACE) for older_catalog in older_catalogs),
         ]
-        if any(grace_periods):  # any of them may be outdated, and the longest deletes the least
+        # Any saved grace period may be outdated. The longest is the safest, because it deletes the fewest objects.
+        if any(grace_periods):
             catalog.set_meta(cold.GRACE, str(max(int(period) for period in grace_periods if period)))
         local_ids = [path.stem for path in map(Path, layout.walk(self.root)) if path.suffix in (layout.SEALED, "")]
         restore_archive(catalog, ObjectFiles(self.root).sidecars(), local_ids)
@@ -202,7 +209,7 @@ class DirectoryRepair:
             topic_file.write(self.root, catalog, topic)
 
     def finish(self, catalog: Catalog) -> None:
-        """Unmarks garbage that is in use, quarantines stray files and saves the reasons beside them."""
+        """Ends a repair: takes live files off the garbage list, quarantines stray files, and saves the reasons."""
         record_cold_store(self.root, catalog)
         if live_keys := [key for key in catalog.garbage() if in_use(catalog, key)]:
             catalog.history.drop_garbage(live_keys)

@@ -12,7 +12,10 @@ from jjq.model import SWAP, is_hidden, is_replaced, replaced_name, visible_name
 
 
 def assign_names(topics: Collection[RecoveredTopic], has_records: Callable[[RecoveredTopic], bool]) -> list[str]:
-    """Makes the names unique, and keeps every topic visible that may have been. Returns the report's warnings."""
+    """Gives the recovered topics unique names, and returns warnings for the report.
+
+    A hidden topic that an interrupted swap may have made visible gets a visible name.
+    """
     warnings = []
 
     def set_aside(topic: RecoveredTopic, reason: str) -> None:
@@ -22,7 +25,8 @@ def assign_names(topics: Collection[RecoveredTopic], has_records: Callable[[Reco
 
     _finish_swaps({topic.row.id: topic for topic in topics})
     used_names = set()
-    # A process may also have died while creating or deleting a topic. The one with records, or else the older, wins.
+    # A crash while creating or deleting a topic can also leave two topics with one name. The latest swapped topic keeps
+    # the name, then the topic with records, then the older topic.
     for topic in sorted(topics, key=lambda topic: (-topic.row.swap.at, not has_records(topic), topic.row.created_at)):
         if topic.row.config.pop(MOVING, False) and is_hidden(topic.row.name):
             set_aside(topic, "was being swapped, with an unknown outcome")
@@ -35,9 +39,9 @@ def assign_names(topics: Collection[RecoveredTopic], has_records: Callable[[Reco
 
 
 def _finish_swaps(topics_by_id: dict[str, RecoveredTopic]) -> None:
-    """Renames the topics whose files missed a swap.
+    """Completes the renames of swaps that reached only some of their topics' files.
 
-    Each topic records all the names that its last swap gave out, so one saved file proves the whole swap.
+    Each topic file records all the names that its last swap assigned, so one saved file proves the whole swap.
     """
     for swap in sorted((topic.row.swap for topic in topics_by_id.values()), key=lambda swap: swap.at):
         for topic_id, name in swap.names.items():

@@ -13,9 +13,10 @@ from jjq.errors import ObjectStoreUnavailable
 def restore_objects(
     store: DirectoryStorage, repair: DirectoryRepair, find: Callable[[set[str]], list[dict[str, Any]]]
 ) -> None:
-    """Adds the missing objects and their references.
+    """Adds the large objects that are on disk but not in the catalog, and rebuilds the references to objects.
 
-    `find` searches the records for references to the given hashes. Maintenance erases objects that have none.
+    `find` searches the records for references to the given hashes. Maintenance erases objects without a reference, so
+    if records were lost, unlisted objects without one are quarantined instead.
     """
     rows = store.catalog.objects
     report = repair.report

@@ -22,6 +22,10 @@ class OffsetClaims:
         bisect.insort(self._stream_starts.setdefault(partition_id, []), base_offset)
 
     def conflicts(self, linked_files: Sequence[sidecars.CommittedSegment]) -> bool:
+        """Returns whether any of a commit's files conflicts with what has been claimed.
+
+        A file conflicts if its ID is claimed, a stream file begins within its offsets, or it overlaps another commit.
+        """
         for file in linked_files:
             partition_id = (file.topic_id, file.partition)
             segment = file.segment
@@ -31,7 +35,8 @@ class OffsetClaims:
             if segment.uuid in self._file_ids or (index < len(stream_starts) and stream_starts[index] < segment.end):
                 return True
             index = bisect.bisect_left(ranges, (segment.end, 0))
-            if index and ranges[index - 1][1] > segment.base:
+            overlaps_commit = index and ranges[index - 1][1] > segment.base
+            if overlaps_commit:
                 return True
         return False
 

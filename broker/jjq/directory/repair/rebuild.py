@@ -105,6 +105,7 @@ class CatalogRebuild:
     # Topics
 
     def _find_topics(self) -> None:
+        """Recovers the topics that have a directory, and those that a trusted catalog lists without one."""
         for directory in layout.topic_directories(self._root):
             file = topic_file.read(self._root, directory.name)
             if file is not None and file.deleted:
@@ -183,7 +184,8 @@ class CatalogRebuild:
                     (staged_counts if _has_staging_marker(path) else schema_counts)[schema] += 1
         if not topic.schemas and not schema_counts:
             schema_counts = staged_counts
-        # Schemas only grow, so a header that is neither an earlier nor a later form may be damaged.
+        # Schemas only grow, so ignore a header that is neither an earlier nor a later form of the known schema: it may
+        # be damaged.
         known_schema = (
             topic.row.schema
             if topic.schemas
@@ -200,6 +202,7 @@ class CatalogRebuild:
     # Candidates
 
     def _find_candidates(self, topic: RecoveredTopic, partition: int) -> None:
+        """Collects the segments that may belong to a partition, from its files and then from older catalogs."""
         partition_id = (topic.row.id, partition)
         candidates = self._candidates[partition_id] = []
         directory = self._directory(partition_id)
@@ -274,8 +277,8 @@ class CatalogRebuild:
         later_batches: set[tuple[str, int]] = set()
         for manifest in possible_commits:
             batch = None if manifest.writer is None else manifest.writer[:2]
-            # If a batch was committed again, its first attempt failed. Evidence to the contrary means that the
-            # writer was reset in between.
+            # If a writer committed the same batch again later, this attempt is assumed to have failed. If it provably
+            # succeeded, the writer must have been reset in between.
             if self._has_succeeded(manifest, claims) or (batch not in later_batches and self._is_complete(manifest)):
                 accepted_commits.append(manifest)
                 if batch is not None:
@@ -289,7 +292,8 @@ class CatalogRebuild:
         }
         for manifest in accepted_commits:
             for file in self._linked_files(manifest):
-                if file.segment.uuid in archived_ids:  # the manifest lacks its key
+                # Keep an archived segment's existing candidate, because the manifest lacks its key in the bucket.
+                if file.segment.uuid in archived_ids:
                     continue
                 partition_id = (file.topic_id, file.partition)
                 is_clean = self._exists(self._directory(partition_id), file.segment)
@@ -338,6 +342,10 @@ class CatalogRebuild:
     # Partitions
 
     def _rebuild_partition(self, topic: RecoveredTopic, partition: int) -> RebuiltPartition:
+        """Builds a partition's catalog row, segments and lineages from its candidate files, and reports its losses.
+
+        A new lineage starts at the recovered end, because any offsets that were lost beyond it will be reused.
+        """
         partition_id = (topic.row.id, partition)
         directory = self._directory(partition_id)
         files.make_dirs(directory)
@@ -444,6 +452,7 @@ class CatalogRebuild:
         self._appended_at[topic.row.id] = max([self._appended_at.get(topic.row.id, 0), *times])
 
     def _build_segment_rows(self, chain: Sequence[Candidate], version: int) -> list[Segment]:
+        """Returns the chain's segments with running maximum timestamps. Lost ranges get the schema `version`."""
         rows: list[Segment] = []
         for candidate in chain:
             last_row = rows[-1] if rows else None
@@ -478,6 +487,7 @@ class CatalogRebuild:
     # Writers and subscribers
 
     def _restore_writers(self, catalog: Catalog, manifests: Sequence[sidecars.Manifest]) -> None:
+        """Restores the exactly-once writers and their batches from older catalogs, and then from later manifests."""
         writers: dict[str, WriterInfo] = {}
         batches: dict[str, dict[int, KnownBatch]] = {}
         for older_catalog in reversed(self._older_catalogs):
@@ -507,7 +517,7 @@ class CatalogRebuild:
             restore_writer(catalog, writer, batches[writer.id])
 
     def _restore_consumers(self, catalog: Catalog) -> None:
-        """Copies consumer state, which exists only in the catalog and its backup."""
+        """Copies views, consumers and the tables' stable-offset flags from the older catalogs and topic files."""
         for older_catalog in self._older_catalogs[:1]:
             for key, definition in older_catalog.driver.rows("view_entries"):
                 if catalog.topic(key.partition(" ")[2]) is None:  # a topic may have taken the name since
@@ -534,7 +544,10 @@ def _same_header(schema: pa.Schema, other_schema: pa.Schema | None) -> bool:
 
 
 def _add_schema(topic: RecoveredTopic, schema: pa.Schema) -> None:
-    """Adds a version for a file's schema and, if necessary, a later one that also holds the earlier versions."""
+    """Adds a data file's schema to a topic as a new schema version.
+
+    If that schema does not cover the topic's current one, their merged schema is added as a further version.
+    """
     try:
         merged_schema = (
             schema if topic.row.schema is None else merge_schemas(adopt_replacements(topic.row.schema, schema), schema)

@@ -62,6 +62,7 @@ class SegmentRepair:
         self._report.subscribers = len(self._catalog.subscribers())
 
     def _repair_partition(self, files: PartitionFiles, base_snapshot: TableSnapshot | None) -> None:
+        """Repairs a partition's closed segments, active file and base snapshot, and records what was lost."""
         key = (files.topic.id, files.partition)
         prefix_max_ts = NO_TS
         for segment in self._catalog.segments(*key)[1]:
@@ -88,7 +89,8 @@ class SegmentRepair:
     def _record_lost_times(self, files: PartitionFiles, gap: Segment, min_ts: int, max_ts: int) -> None:
         """Records the timestamps of a corrected topic's lost records.
 
-        A backup may have the records in a topic that this one has replaced, at other offsets.
+        A backup may still have those records, at other offsets, in the topic that the correction replaced. The
+        timestamps let the next backup find them there.
         """
         topic = files.topic
         key = partition_key(files.topic.id, files.partition)
@@ -101,6 +103,7 @@ class SegmentRepair:
             )
 
     def _repair_base_snapshot(self, files: PartitionFiles, snapshot: TableSnapshot) -> None:
+        """Checks a base snapshot. If no copy is intact, replaces it with its intact batches and quarantines it."""
         self._report.bytes += snapshot.length
         try:
             if snapshot.key is None:
@@ -146,9 +149,10 @@ class SegmentRepair:
         return updated_segment.prefix_max_ts
 
     def _check_unarchived(self, files: PartitionFiles, segment: Segment) -> None:
-        """Checks a file that has no object, and raises if it is damaged.
+        """Checks a segment that has not been archived, and raises if it is damaged and cannot be replaced.
 
-        If it was archived before a correction reused it, it is replaced with that copy instead.
+        A file that a correction has reused may have been archived under the replaced topic. A damaged file is then
+        quarantined, and that archived copy is downloaded.
         """
         try:
             files.check(segment, self._meter.advance)
@@ -166,7 +170,10 @@ class SegmentRepair:
             raise
 
     def _keep_intact_copies(self, files: PartitionFiles, segment: Segment) -> None:
-        """Drops the damaged copy of an archived segment. If no copy is intact, it raises with one on local disk."""
+        """Checks the archived and local copies of a segment, and drops a damaged copy if the other is intact.
+
+        If neither is intact, the error is raised. Any surviving bytes are then on local disk, ready to be salvaged.
+        """
         try:
             files.check_archived(segment, self._meter.advance)
         except (DamagedSegment, FileNotFoundError):

@@ -29,7 +29,11 @@ Body = dict[str, Any]
 
 
 def restore(url: object, root: Path, progress: Progress | None, adopt: bool) -> RestoreReport:
-    """See `jjq.recovery.restore`."""
+    """Recreates a store at `root` from the cold store at `url`; see `jjq.recovery.restore`.
+
+    It writes the topic files and sidecars, from which repair builds the catalog. The records stay in the bucket. With
+    `adopt`, the new store becomes the bucket's owner.
+    """
     if root.exists() and (not root.is_dir() or any(path.name != layout.LOST_AND_FOUND for path in root.iterdir())):
         raise InvalidArgument(f"{root} is not an empty directory; restore to a new one")
     settings = _find_store(object_url.check_url(url))
@@ -47,7 +51,8 @@ def restore(url: object, root: Path, progress: Progress | None, adopt: bool) -> 
     for topic_id, body in topics.items():
         _write_topic(root, body, segments.get(topic_id, []))
     for snapshot in filter(None, map(sidecars.read_base_sidecar, metadata[cold.DATA])):
-        if topics.get(snapshot.topic_id, {}).get("offsets", {}).get(str(snapshot.partition), [None])[0] == snapshot.end:
+        partition_start = topics.get(snapshot.topic_id, {}).get("offsets", {}).get(str(snapshot.partition), [None])[0]
+        if partition_start == snapshot.end:
             sidecars.write_base_sidecar(root / layout.partition_key(snapshot.topic_id, snapshot.partition), snapshot)
     for body in metadata[cold.OBJECTS]:
         path = ObjectFiles(root).sidecar(body["object"])
@@ -154,7 +159,11 @@ def _fetch_abandoned_keys(objects: ObjectStore, report: RestoreReport) -> set[st
 
 
 def _drop_superseded_uploads(uploads: list[Body], abandoned_keys: set[str]) -> list[Body]:
-    """Drops an earlier owner's abandoned segments from the first offset that was archived again. Oldest first."""
+    """Returns the sidecars in `uploads`, without those of abandoned segments that later uploads have superseded.
+
+    `abandoned_keys` has the objects of the bucket's earlier owner. Such a segment is superseded if a later upload to
+    its partition begins before the segment's end. Both lists are ordered oldest first.
+    """
     valid_uploads = []
     rewrite_starts: dict[tuple[str, int], int] = {}  # the lowest offset of the later uploads, by topic ID and partition
     for body in reversed(uploads):
@@ -170,20 +179,27 @@ def _drop_superseded_uploads(uploads: list[Body], abandoned_keys: set[str]) -> l
 
 
 def _write_topic(root: Path, topic: Body, uploads: list[Body]) -> None:
+    """Writes a restored topic's file, and a local sidecar for each archived segment that belongs in its log.
+
+    `topic` is the archived topic file, which is updated in place. `uploads` has the segments' archived sidecars.
+    """
     by_partition: dict[int, dict[str, Segment]] = {partition: {} for partition in range(topic["partitions"])}
     for body in uploads:  # a later upload of a segment replaces an earlier one
         segment = segment_from_json(body["segment"])
         lineages = topic["lineages"].get(str(body["partition"]), [])
         if body["partition"] not in by_partition or str(segment.schema_version) not in topic["schemas"]:
-            continue  # it is newer than the topic file, which was waiting for other uploads
-        # After an earlier restore, its offsets may have been given to other records.
-        if not any(number > body["lineage"] and start < segment.end for number, start in lineages):
+            # The segment is newer than the topic file, whose update was waiting for other uploads.
+            continue
+        # An earlier restore may have given this segment's offsets to other records, in a later lineage.
+        were_offsets_reused = any(number > body["lineage"] and start < segment.end for number, start in lineages)
+        if not were_offsets_reused:
             by_partition[body["partition"]][segment.uuid] = segment
     for partition, segments in by_partition.items():
         folder = root / layout.partition_key(topic["id"], partition)
         files.make_dirs(folder)
         end = topic["offsets"][str(partition)][0]
-        # After a trim, the remainder of a segment may not have been archived yet. The original then takes its place.
+        # After a trim, a segment's remainder may not have been archived yet. The log then starts with the untrimmed
+        # segment.
         end = max((segment.base for segment in segments.values() if segment.base <= end < segment.end), default=end)
         topic["offsets"][str(partition)] = [end, end]
         # The inputs of a compaction overlap its output until they are deleted. The newest of equal ranges wins.

@@ -69,6 +69,11 @@ def _copy_messages(
     messages: Sequence[IntactMessage],
     prefix_max_ts: int,
 ) -> list[Segment]:
+    """Copies a damaged segment's intact `messages` into new sealed files, and returns the replacement segments.
+
+    Placeholders cover the lost offsets. `file` is None if the segment's file is missing. `prefix_max_ts` is the highest
+    timestamp before the segment.
+    """
     replacements: list[Segment] = []
     outputs: list[SegmentWriter] = []
     next_offset = segment.base

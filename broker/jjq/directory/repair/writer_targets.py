@@ -18,7 +18,10 @@ class RebuiltTable(NamedTuple):
 
 
 def flag_changed_target(batch: KnownBatch, committed_at: int, tables: Mapping[str, RebuiltTable]) -> KnownBatch:
-    """Return a writer's last batch, with `changed_target` set if it has such a target. `tables` are by table ID."""
+    """Return a writer's last batch, flagged if a table that it wrote to may have been restored since the commit.
+
+    The flag is `changed_target` in the batch's run ID. `tables` is keyed by table ID.
+    """
     run = RunId.parse(batch.run_id)
     if run.query is None or not run.query.is_sink:
         return batch

@@ -55,6 +55,10 @@ class AwaitedEndOffsets:
         self._watches: dict[_Partitions, _PartitionWatch] = {}
 
     def wait(self, end_offsets: Sequence[tuple[str, int, int]], seconds: float) -> bool:
+        """Waits up to `seconds` for any partition's end offset to change, and returns whether one has changed.
+
+        Each entry of `end_offsets` is a topic ID, a partition and the end offset that the caller knows.
+        """
         self.release_unused()
         partitions = tuple((topic_id, partition) for topic_id, partition, _ in end_offsets)
         watch = self._watches.get(partitions) or _PartitionWatch(self._context, partitions)

@@ -44,7 +44,8 @@ class BackgroundWork:
 
     def __init__(self, context: Context, *, pipes: bool) -> None:
         self.runs_here: Callable[[str], bool] = lambda duty: True
-        self.inherited_share: PipeShare | None = None  # that of the broker, in one of its children
+        # In a broker's child process, this is the broker's share of the pipes.
+        self.inherited_share: PipeShare | None = None
         self._context = context
         self._runs_pipes = pipes and not context.read_only
         self._runner: PipeRunner | None = None
@@ -56,7 +57,7 @@ class BackgroundWork:
         scheduler = self._context.scheduler
         if isinstance(scheduler, MaintenanceScheduler):
             scheduler.is_delegated = lambda: not self.runs_here(MAINTENANCE)
-            # Maintenance also works in other threads, so its own CPU time would be too low.
+            # Measure elapsed time, because this thread's CPU time omits the other threads of maintenance.
             scheduler.measure_run = lambda: self._measure_duty(MAINTENANCE, time.monotonic)
         if self._runs_pipes:
             self._runner = PipeRunner(self._context, self._owns)
@@ -85,7 +86,7 @@ class BackgroundWork:
     def take_seconds(self) -> dict[str, float]:
         """Returns the time that each duty has taken since the last call.
 
-        A long step counts before it ends, or its process would look idle and be stopped.
+        A long step is counted while it still runs. Otherwise its process would look idle and be stopped.
         """
         now = time.monotonic()
         with self._mutex:
@@ -109,7 +110,7 @@ class BackgroundWork:
 
     @contextlib.contextmanager
     def _measure_duty(self, duty: str, clock: Callable[[], float]) -> Iterator[None]:
-        """Adds the time of the block to a duty, unless it fails, as it does during an outage."""
+        """Adds the duration of the `with` block to a duty's total, unless the block raises, as in an outage."""
         step = _RunningStep(duty, time.monotonic())
         started_at = clock()
         with self._mutex:
@@ -120,4 +121,5 @@ class BackgroundWork:
             with self._mutex:
                 self._steps.remove(step)
         with self._mutex:
-            self._seconds_by_duty[duty] += max(0.0, clock() - started_at - step.counted_s)
+            uncounted_s = clock() - started_at - step.counted_s
+            self._seconds_by_duty[duty] += max(0.0, uncounted_s)

@@ -61,7 +61,7 @@ def _open_base(topic: Topic, base_snapshot: TableSnapshot) -> Iterator[SnapshotF
 def read_base_rows(
     topic: Topic, base_snapshot: TableSnapshot, offset: int, user_schema: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[pa.RecordBatch]:
-    """The rows from an offset on. `_offset` is added to `metadata`. Raises BaseReplaced or DamagedSegment."""
+    """Yields a base snapshot's rows from `offset` on, always with `_offset`. Raises BaseReplaced or DamagedSegment."""
     with _open_base(topic, base_snapshot) as file:
         metadata = tuple(dict.fromkeys((*metadata, "_offset")))
         yield from _drop_hashed_deletes(
@@ -75,7 +75,11 @@ def _drop_hashed_deletes(topic: Topic, batches: Iterator[pa.RecordBatch]) -> Ite
 
 
 def _query_bases(topic: Topic, partitions: Sequence[int], query: Callable[[SnapshotFile], Result]) -> dict[int, Result]:
-    """Calls `query` with the base of each of the partitions that has one. Requests to object storage overlap."""
+    """Calls `query` on each partition's base snapshot, and returns the results by partition.
+
+    Partitions without a base are omitted. Bases in object storage are queried concurrently. If a base is replaced
+    meanwhile, all queries start again.
+    """
 
     def query_base(base_snapshot: TableSnapshot) -> tuple[int, Result]:
         with _open_base(topic, base_snapshot) as file:
@@ -93,7 +97,10 @@ def _query_bases(topic: Topic, partitions: Sequence[int], query: Callable[[Snaps
 
 
 def seek_in_bases(topic: Topic, times: Mapping[int, int]) -> dict[int, tuple[int, int]]:
-    """The offset and timestamp of the first row at or after its partition's time, in each base that has one."""
+    """Finds the first row at or after `times[partition]` in each partition's base snapshot.
+
+    Returns that row's offset and timestamp by partition, and omits the partitions that have no such row.
+    """
     user_schema = topic.select(topic._with_deleted([]))
 
     def seek(file: SnapshotFile) -> tuple[int, int] | None:

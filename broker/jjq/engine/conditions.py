@@ -49,7 +49,7 @@ class _TooMuchToCompare(Exception):
 
 
 def commit(context: Context, request: CommitRequest) -> Commit:
-    """See `Store.commit`."""
+    """Commits staged files, unless they conflict with changes since `request.read_at`. See `Store.commit`."""
     if not request.read_at:
         return staging.commit(context, request)
     if (earlier_commit := repeats.find_repeat(context, request)) is not None:
@@ -61,22 +61,27 @@ def commit(context: Context, request: CommitRequest) -> Commit:
             return staging.commit_moved(context, request, successors, functools.partial(_commit_if_unchanged, context))
         return _commit_if_unchanged(context, request)
     except (CommitConflict, StaleChange, StagedFileMissing) as error:
-        # The changes may be those of another attempt at this commit.
+        # The conflicting changes may come from another attempt at this same commit.
         if (earlier_commit := repeats.find_repeat(context, request)) is not None:
             return earlier_commit
         if request.staged and context.sink.are_committed(request.staged):
             raise already_committed_error(request.staged[0].uuid, request.staged[0].uuid) from None
-        if "spans" not in error.details:  # otherwise the writer compares those, and may commit the files again
+        # If the error lists offset ranges, the writer compares their rows and may commit the same files again.
+        if "spans" not in error.details:
             context.sink.discard(request.staged)
         raise
 
 
 def _commit_if_unchanged(context: Context, request: CommitRequest) -> Commit:
+    """Checks each read point for conflicts, first without locks and then under the partition locks, and commits.
+
+    If too much has arrived between the two checks, the commit starts again. The last attempt has no such limit.
+    """
     all_conditions = [_CommitCondition(context, point, request.staged) for point in request.read_at]
     conditions = [condition for condition in all_conditions if condition.files]
     empty_loads = [condition for condition in all_conditions if condition.is_empty_load]
     scope = next(filter(None, [condition.scope() for condition in conditions]), None)
-    # An empty load gets a version too, so that a revert does not undo the overwrite before it.
+    # An overwrite without rows gets a table version too, so that a revert does not undo the overwrite before it.
     changes = dict(condition.change(request.change) for condition in (*conditions, *empty_loads))
 
     def record(tx: Statements, positions: Positions) -> None:
@@ -135,7 +140,10 @@ class _CommitCondition:
         return f"objects of {self._topic.id}" if self._has_objects else None
 
     def record(self, tx: Statements, positions: Positions) -> None:
-        """Records an overwrite, and lets large objects outlive the records whose headers the commit has copied."""
+        """Records an overwrite, and adds references from the new records to the large objects in their headers.
+
+        The references let an object outlive the record from which the header was copied.
+        """
         written_ranges = positions[self.files[0].topic]
         topic_id = self._topic.id
         if isinstance(self._point, OverwritePoint):
@@ -184,6 +192,7 @@ class _CommitCondition:
         self._validated_end_offsets.update({log_slice.partition: log_slice.end for log_slice in slices})
 
     def _plan_new_records(self) -> list[Slice]:
+        """Returns the slices that remain to be compared. Raises CommitConflict if the topic was emptied or rewound."""
         if last_emptied(self._context.topic_row(self._topic.id)) != self._point.emptied_at:
             raise Precondition.NOT_EMPTIED.conflict(self._topic.name)
         reader = log_reader(self._topic)
@@ -225,7 +234,7 @@ class _CommitCondition:
                 )
 
     def _table_parts(self) -> list[TablePart]:
-        """The parts of the current table that have the staged keys."""
+        """Returns what to read for the staged keys' current rows: lookups for few keys, or else whole partitions."""
         parts = [
             TablePart(p, emptied_at(self._topic.row, p), NOW, None, ()) for p in sorted(self._validated_end_offsets)
         ]
@@ -243,7 +252,10 @@ def _are_quick_to_read(slices: Sequence[Slice]) -> bool:
 
 
 def _group_by_partition(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, pa.Table]]:
-    """Regroups rows that come in partition order into large tables, because each comparison visits all staged keys."""
+    """Regroups batches that arrive in partition order into tables of one partition and up to about `_CHUNK_BYTES`.
+
+    Large tables save time, because each comparison with a table visits all staged keys.
+    """
 
     def runs() -> Iterator[tuple[tuple[int, int], pa.RecordBatch]]:
         size = 0

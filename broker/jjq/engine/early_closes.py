@@ -17,7 +17,11 @@ WEIGHTS = "retention_weights"  # likewise, the partition and `Weight` of segment
 
 
 def close_early(context: Context, lock: TopicLock, topic: TopicRow) -> TopicRow:
-    """Closes a locked topic's active segments without bringing any expiry forward. Returns the topic's updated row."""
+    """Closes a locked topic's active segments, and returns the topic's updated row.
+
+    The segments are recorded as closed early. Otherwise `retention_segments` would count them, and older segments would
+    expire too soon.
+    """
     if topic.config.get("retention_segments") is None:
         lock.close_active("altered")
         return topic
@@ -49,7 +53,10 @@ def weighting_of(topic: TopicRow, partition: int) -> Weighting:
 def shorten_expired_prefixes(
     context: Context, topic: TopicRow, expired_prefixes: Sequence[ExpiredSegments], now: int
 ) -> Sequence[ExpiredSegments]:
-    """Shortens the expired prefixes that a backend has found by counting every segment."""
+    """Returns the expired segments of each partition, allowing for segments that were closed early or corrected.
+
+    The backend found `expired_prefixes` by counting every segment in full, so they may include too many.
+    """
     config = TopicConfig.from_dict(topic.config)
     if not (config.retention_segments or config.retention_bytes) or CLOSED_EARLY not in topic.config:
         return expired_prefixes

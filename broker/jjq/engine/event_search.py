@@ -18,10 +18,10 @@ _NEAR_ROWS = 4096  # matches this close are read together
 def read_matching(
     partition_read: PartitionRead, column: str, matches: Matcher, max_bytes: int
 ) -> tuple[list[pa.RecordBatch], int] | ReadLoss:
-    """The matching records with METADATA, and the offset at which the search stopped.
+    """Returns the records whose `column` satisfies `matches`, with METADATA, and the offset where the search ended.
 
-    Sealed batches without a match are skipped, and away from the matches only `column` is read. An error is raised only
-    if nothing precedes it.
+    A first pass reads only `column`, and skips sealed batches without a match. A second pass reads whole rows near the
+    matches. If a pass fails after some progress, the search ends there instead of raising the error.
     """
 
     def search(plan: list[Slice]) -> tuple[list[pa.RecordBatch], int]:

@@ -48,7 +48,11 @@ class FeedCommits:
         return row.number == previous.number + 1 or row.ends == previous.ends
 
     def page(self, after: int | Mapping[int, int], count: int, record: bool, with_times: bool) -> FeedPage:
-        """See `TopicLog.feed_versions`."""
+        """Returns up to `count` table versions that follow `after`, a version number or offsets by partition.
+
+        With `record`, the latest pushes get a version first. With `with_times`, the page includes commit times. See
+        `TopicLog.feed_versions`.
+        """
         driver = self._driver
         topic = self._topic
         if record:
@@ -86,6 +90,7 @@ class FeedCommits:
         return commit_times.thinned_until(self._driver, self._topic.id) or -1
 
     def _commit_times(self, since: int, end_offsets: Sequence[int]) -> list[tuple[int, int, int]]:
+        """Returns the partition, offset and time of each commit from the time `since` on and before `end_offsets`."""
         count = _TIMES_AT_ONCE
         while True:
             rows = self._driver.rows("commit_times_since", topic_id=self._topic.id, ts=since, count=count)
@@ -93,12 +98,17 @@ class FeedCommits:
             needed_commits = [
                 commit for commit in commits if commit[0] < len(end_offsets) and commit[1] < end_offsets[commit[0]]
             ]
+            # Stop if no more commits exist, or if the last one fetched is already beyond `end_offsets`.
             if len(rows) < count or needed_commits[-1:] != commits[-1:]:
                 return needed_commits
             count *= 4
 
     def end_offsets_before(self, ts: int) -> tuple[list[int], bool]:
-        """See `TopicLog.visible_ends`."""
+        """Returns each partition's end offset just before the time `ts`, and whether those offsets are exact.
+
+        Commit times give the answer if the topic has them. Otherwise the table's versions give lower and upper limits,
+        and the records' timestamps decide in between. See `TopicLog.visible_ends`.
+        """
         partitions = range(self._topic.partitions)
         if ts <= visible_from(self._topic):
             return [0] * len(partitions), True
@@ -132,9 +142,9 @@ class FeedCommits:
         return max_offsets, is_exact and (has_times or max_offsets == min_offsets)
 
     def _end_offset_limits(self, ts: int) -> tuple[list[int], list[int], bool]:
-        """Returns the lowest and highest end offsets that the versions allow at a past time.
+        """Returns lower and upper limits of the end offsets at a past time, from the table versions around it.
 
-        The third value says whether they rule out a change that arrives late.
+        The third value is True if the versions also rule out that a change arrives late for that time.
         """
         driver = self._driver
         topic = self._topic

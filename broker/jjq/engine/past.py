@@ -28,7 +28,11 @@ from jjq.storage.context import Context
 
 
 def state_before(context: Context, topic: TopicState, ts_us: int) -> PastState:
-    """See `TopicLog.past_state`. The limits are fetched last, so that they cover any concurrent maintenance."""
+    """Returns a topic's end offsets at `ts_us`, and the limits of its history; see `TopicLog.past_state`.
+
+    Without commit times, the current end offsets are returned. The last removal and the thinning of commit times are
+    fetched after the offsets, so that they cover any concurrent maintenance.
+    """
     topic.refresh()
     reader = context.reader(topic.id, topic.name)
     partitions = range(topic.partitions)
@@ -57,7 +61,8 @@ def check_end(context: Context, topic: TopicState, ts_us: int) -> None:
     reader = context.reader(topic.id, topic.name)
     partitions = range(topic.partitions)
     seeks = list(zip(reader.source.offsets(partitions), reader.seek_times(partitions, ts_us), strict=True))
-    if any(offsets.start != (offsets.end if end is None else end) for offsets, end in seeks):
+    has_earlier_records = any(offsets.start != (offsets.end if end is None else end) for offsets, end in seeks)
+    if has_earlier_records:
         return
     start_offsets = {offsets.partition: offsets.start for offsets, _ in seeks}
     if topic.row.swap.backdated and count_older_rows(cast(TableSource, topic), format_iso(ts_us), start_offsets):
@@ -66,7 +71,7 @@ def check_end(context: Context, topic: TopicState, ts_us: int) -> None:
 
 
 def list_versions(context: Context, topic: TopicRow, count: int | None, newest_version: int | None) -> list[Version]:
-    """See `TopicLog.versions`."""
+    """Returns a table's versions, and marks those that can still be read. See `TopicLog.versions`."""
     if newest_version is None:
         record_current_version(context, topic)  # the caller warns of a failure
     rows = versions.find(context.catalog.driver, topic.table_id, count, newest_version)
@@ -90,7 +95,10 @@ def list_versions(context: Context, topic: TopicRow, count: int | None, newest_v
 
 
 def _state_in(topic: TopicRow, state: versions.VersionState, recorded_at: int) -> versions.VersionState | None:
-    """Returns a state in the offsets of a topic, if it is of that topic or a revert has copied it there."""
+    """Translates a version's state into the offsets of `topic`.
+
+    Returns None unless the version belongs to `topic`, or a revert has copied its records there.
+    """
     if state.topic_id == topic.id:
         return state
     reverted_topic = topic.swap.reverted_topic(state.topic_id)
@@ -109,9 +117,13 @@ def _state_in(topic: TopicRow, state: versions.VersionState, recorded_at: int) -
 def record_current_version(
     context: Context, topic: TopicRow, *, for_feed: bool = False, end_offsets: Mapping[int, int] | None = None
 ) -> bool:
-    """Gives a version to any latest pushes, or to those before `end_offsets`. Returns False if it cannot."""
+    """Records a table version for the pushes that have none yet. Returns False if the store cannot record it.
+
+    With `end_offsets`, the version covers only the pushes before those offsets.
+    """
     try:
-        # A concurrent listing can win with an earlier state. A second winner has read the table after this call began.
+        # A concurrent caller may record an older state first. One retry is enough: a caller that wins again has read
+        # the table after this call began.
         if not _try_record_version(context, topic, for_feed, end_offsets or {}):
             _try_record_version(context, topic, for_feed, end_offsets or {})
     except (StoreReadOnly, StoreError, TopicDeleted, DamagedSegment):
@@ -120,7 +132,11 @@ def record_current_version(
 
 
 def _try_record_version(context: Context, topic: TopicRow, for_feed: bool, end_offsets: Mapping[int, int]) -> bool:
-    """Gives a version to the pushes and trims since the last one. Returns False if another version came first."""
+    """Records a table version for the pushes and trims since the last version.
+
+    The version ends at `end_offsets` if they lie between the last version and the end of the log. Returns False if a
+    concurrent caller recorded a version first.
+    """
     context.check_open(write=True)
     catalog = context.catalog
     last_version = versions.find_latest(catalog.driver, topic.table_id)
@@ -167,7 +183,10 @@ def _time_before(context: Context, topic: TopicRow, offsets: dict[int, int]) -> 
 
 
 def _completeness_test(context: Context, topic: TopicRow) -> Callable[[versions.VersionState, int], bool]:
-    """Returns a test of whether the topic has all records of a state from a given time. It makes no requests."""
+    """Returns a function that tests whether the topic still has all records of a version.
+
+    That function takes the version's state and the time at which it was recorded, and does no I/O.
+    """
     try:
         offsets = context.reader(topic.id, topic.name).source.offsets(range(context.catalog.partition_count(topic.id)))
     except (TopicDeleted, DamagedSegment):
@@ -183,7 +202,8 @@ def _completeness_test(context: Context, topic: TopicRow) -> Callable[[versions.
         return min((start for number, start in lineages[partition] if number > lineage and start < end), default=None)
 
     def is_complete(state: versions.VersionState, recorded_at: int) -> bool:
-        if recorded_at < last_emptied(topic) and any(state.ends):  # no offset moves if all rows were in the base
+        # Compare times, because emptying a topic moves no offset if all of its rows were in the base snapshot.
+        if recorded_at < last_emptied(topic) and any(state.ends):
             return False
         return find_gap(topic, intact_offsets, state.end_positions, state.starts, find_reused_offset)[1] is None
 

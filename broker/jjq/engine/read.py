@@ -114,7 +114,7 @@ class PartitionRead:
         if not self.request.with_base or offset >= self.offsets.start:
             return None
         snapshot = self._base_snapshots.get(topic.id, {}).get(partition)
-        # A directory's offsets may have been read after another partition's read looked up the bases.
+        # A directory reads each partition's offsets lazily, so the cached bases may be older than these offsets.
         if topic.id not in self._base_snapshots or not (self.reader.is_remote or (snapshot and offset < snapshot.end)):
             self._base_snapshots[topic.id] = base_snapshots_of(topic)
             snapshot = self._base_snapshots[topic.id].get(partition)
@@ -135,10 +135,11 @@ class PartitionRead:
             return True
 
     def check_name(self) -> None:
-        """Raises TopicDeleted if there is news, but the topic has lost the name by which the reader was authorized."""
+        """Raises TopicDeleted if there are new records, but the topic has lost the name that authorized the reader."""
         topic = self.request.topic
         if self.offsets.end != self.request.offset and self._checked_name != topic.name and not is_replaced(topic.name):
-            try:  # only after the offsets have been read
+            # Check the name after reading the offsets, so that the check covers all records before them.
+            try:
                 context_of(topic).catalog.check_current(self.reader.topic_id, topic.name)
             except TopicDeleted:
                 if not self._switch_to_successor():
@@ -157,9 +158,13 @@ class PartitionRead:
         return has_moved
 
     def find_loss(self) -> ReadLoss | None:
-        """Returns the loss if the position has expired or its offset was reused. Only `read` finds missing records."""
+        """Returns a `ReadLoss` if the position has expired or the log was rewound past it, and otherwise None.
+
+        Records that a repair has given up are not detected here, but only when they are read.
+        """
         topic, partition, offset, lineage, *_ = self.request
-        if not self.offsets.start <= offset <= self.offsets.end:  # another consumer may have gone on in a successor
+        # Another consumer may have advanced the position in a topic that has replaced this one.
+        if not self.offsets.start <= offset <= self.offsets.end:
             self._switch_to_successor()
         bounds = self.offsets
         resume_offset = None
@@ -216,12 +221,13 @@ class PartitionRead:
         max_objects: int = MAX_INT,
         pins: SegmentPins | None = None,
     ) -> Iterator[pa.RecordBatch] | ReadLoss:
-        """Consecutive records from the position on, in batches of about `max_bytes`. The caller may stop at any.
+        """Returns consecutive records from the position on, in batches of about `max_bytes`, or a `ReadLoss`.
 
-        The first is read now. An error after it ends the batches, and is left to the next read. The topic's handle is
-        refreshed if the records have a newer schema. `max_objects` limits the segments, if any of them is archived.
+        The first batch is read at once, and the caller may stop after any batch. A later error only ends the iterator;
+        the next read raises it. The topic's handle is refreshed if the records have a newer schema. If any segment is
+        archived, at most `max_objects` segments are read.
 
-        The rows of a base snapshot always have `_offset`. Once they are exhausted, `next_offset` is its end.
+        The rows of a base snapshot always have `_offset`. After the last of them, `next_offset` is the snapshot's end.
         """
 
         def start(slices: list[Slice]) -> Iterator[pa.RecordBatch]:
@@ -250,6 +256,10 @@ class PartitionRead:
         later_batches: Iterator[pa.RecordBatch],
         snapshot: TableSnapshot | None,
     ) -> Iterator[pa.RecordBatch]:
+        """Yields the batches, advancing `next_offset` past each.
+
+        A read error ends them, and recurs in the next read.
+        """
         with contextlib.suppress(JjqError, BaseReplaced):
             for batch in itertools.chain(() if first_batch is None else (first_batch,), later_batches):
                 self.next_offset = (
@@ -266,7 +276,7 @@ class PartitionRead:
         return topic.select(topic._with_deleted(columns))
 
     def read_or_loss(self, read: Callable[[list[Slice]], Result]) -> Result | ReadLoss:
-        """Calls `read` with the plan, unless the position is lost. In a base, the plan is empty."""
+        """Returns `read(slices)`, or a `ReadLoss` if the position is lost. In a base snapshot, `slices` is empty."""
         while (loss := self.find_loss()) is None:
             self.check_name()
             lineage = self.offsets.lineage
@@ -334,11 +344,11 @@ def rewind_loss(topic: Topic, partition: int, offset: int, resume_offset: int) -
 def read(
     requests: Sequence[PartitionRequest], max_bytes: int = MAX_INT, *, max_rows: int = MAX_INT, wait: Wait | None = None
 ) -> list[PartitionRead]:
-    """Returns a `PartitionRead` for each request. All must be for one store. Raises StoreError.
+    """Returns a `PartitionRead` for each request. All requests must be for one store. Raises StoreError.
 
-    Where records are fetched at once, the reads that have any share `max_bytes`, and those after the first `max_rows`
-    records are left until they are read. With `wait`, the tail cache answers from memory where it can. The
-    end offsets are then not those of one moment.
+    A shared store fetches records in advance, for as many requests as it takes to reach `max_rows`. Those requests
+    share `max_bytes`, and the others fetch when they are used. With `wait`, the tail cache answers from memory where it
+    can, so the partitions' end offsets may be from different moments.
     """
     live_reads = {} if wait is None else _live_reads(requests, wait)
     store_requests = [request for number, request in enumerate(requests) if number not in live_reads]
@@ -352,12 +362,14 @@ def read(
     checked_handles = set()
     for partition_read in reads:
         topic = partition_read.request.topic
-        if partition_read._checked_name != topic.name and (
+        should_check_successor = partition_read._checked_name != topic.name and (
             id(topic) not in checked_handles or topic.id != partition_read.reader.topic_id
-        ):
+        )
+        if should_check_successor:
             checked_handles.add(id(topic))
             with contextlib.suppress(TopicDeleted):  # it is raised when the read is used
-                partition_read._switch_to_successor()  # even without news, which a corrected topic never has again
+                # Switch even without new records, because a topic that a correction has replaced never gets any.
+                partition_read._switch_to_successor()
         partition_read._base_snapshots = reads[0]._base_snapshots
         if partition_read.known_rows and max_rows > 0:
             due_reads.append(partition_read)
@@ -368,12 +380,10 @@ def read(
         if partition_read.is_live:
             continue
         with contextlib.suppress(DataLoss):  # it is reported when the read is used
-            plans.append(
-                (
-                    partition_read.reader,
-                    list(itertools.takewhile(lambda log_slice: not log_slice.cold_url, partition_read.slices)),
-                )
+            unarchived_slices = list(
+                itertools.takewhile(lambda log_slice: not log_slice.cold_url, partition_read.slices)
             )
+            plans.append((partition_read.reader, unarchived_slices))
     fetch_streams(plans)
     return reads
 

@@ -67,7 +67,10 @@ class RedactionWatch:
         return time.monotonic() >= self._due_at
 
     def must_drop_buffers(self, has_buffers: bool) -> bool:
-        """Returns whether the buffers must be dropped. It queries the catalog only if `has_buffers` is set."""
+        """Returns whether a redaction or correction since the last check requires the reader to drop its buffers.
+
+        The catalog is queried only with `has_buffers`.
+        """
         started_at = time.monotonic()
         previous_state = self.last_state
         if has_buffers:

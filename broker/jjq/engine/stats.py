@@ -47,7 +47,7 @@ def stats(context: Context, topic: str | None = None) -> dict[str, Any]:
     figures = context.storage.figures(None if topic is None else next(iter(handles)))
     bulk_figures = figures or StoreFigures({}, {}, {})
 
-    # Some stores report no figures in bulk, and the others omit what a concurrent correction has just moved.
+    # Measure an item singly if the store has no bulk figures, or they omit it because a correction has just moved it.
     def measure_topic(handle: Topic) -> tuple[Topic, TopicFigures]:
         return handle, bulk_figures.topics.get(handle.id) or _topic_figures(context, handle)
 

@@ -167,6 +167,10 @@ class EngineTopicLog(TopicLog):
     def resolve(
         self, topic: TopicState, position: Any, end: bool, partitions: Sequence[int] | None, closed: bool
     ) -> dict[int, int]:
+        """Resolves a start position, or with `end` an end position, to an offset in each of the `partitions`.
+
+        With `closed`, only closed segments count.
+        """
         if partitions is None:
             topic.catch_up()
         reader = self.reader

@@ -120,7 +120,8 @@ def create(
         requested_fields = list(user_columns(requested_schema))
         versions = context.catalog.schemas(existing_row.id).values()
         if any(version is not None and has_fields(version, requested_fields) for version in versions):
-            requested_schema = None  # the program that created the topic keeps working after schema changes
+            # Any earlier schema is accepted, so that the topic's creator keeps working after schema changes.
+            requested_schema = None
     requested_settings = {setting: getattr(config, setting) for setting in normalise_settings(settings)}
     asks_for_plain_files = "compression" in requested_settings and config.compression is None
     if asks_for_plain_files and existing_row.config.get("compression") == DEFAULT_COMPRESSION:
@@ -192,7 +193,8 @@ def alter(
             schema = change_columns(schema, changed_columns)
         if schema is not None:
             schema = with_declarations(topic.schema, schema)
-            version += not schema.equals(topic.schema, check_metadata=changed_columns is not None)
+            has_schema_changed = not schema.equals(topic.schema, check_metadata=changed_columns is not None)
+            version += has_schema_changed
         count = partitions or topic.partitions
         if count < topic.partitions:
             raise InvalidArgument(
@@ -211,7 +213,8 @@ def alter(
             )
         row = topic.row
         if config.retention_segments and config.retention_segments < (topic.config.retention_segments or 0):
-            lock.close_active("altered")  # like a new limit, a lower one is meant to remove records
+            # A lower limit is meant to remove records, so the segments that are closed here count towards it.
+            lock.close_active("altered")
         else:
             row = close_early(context, lock, row)
         stored_config = row.config | config.to_dict()
@@ -264,7 +267,7 @@ def empty(context: Context, topic: TopicState) -> None:
         ]
         end_offsets = {offsets.partition: offsets.end for offsets in ranges}
         now = context.now_us()
-        # Lets a latest-by-key read tell this from expiry, so it must be committed with the removal.
+        # This entry lets a latest-by-key read tell emptying from expiry, so it is committed with the removal.
         emptying = {"at": now, "offsets": [end_offsets[partition] for partition in sorted(end_offsets)]}
         emptying["removed_before"] = sum(row.start_offset for row in rows)  # for the row count of its version
         lock.save(

@@ -83,7 +83,8 @@ class Verifier:
         try:
             if not self._storage.check_catalog() or not self._check_catalog():
                 return self._report
-            # Partition counts, positions and end offsets only grow, so this order gives no false alarms.
+            # Read the topics, then the positions, and the end offsets last. Partition counts, positions and end offsets
+            # only grow, so in this order concurrent writes cause no false alarms.
             topics = self._catalog.topics()
             consumers = self._list_consumers()
             self._meter.total = self._catalog.stored_bytes()
@@ -206,6 +207,7 @@ class Verifier:
             self._report_outage(error)
 
     def _check_partition(self, files: PartitionSegments) -> None:
+        """Checks a partition's segments, and repeats the check for offsets whose segments were replaced meanwhile."""
         self._report.partitions += 1
         unchecked_ranges = [(0, MAX_OFFSET)]
         for attempt in range(_MAX_PASSES):
@@ -237,7 +239,7 @@ class Verifier:
         self._add_problem(code, message, topic=files.topic.name, partition=files.partition, start=start, end=end)
 
     def _check_segment(self, files: PartitionSegments, segment: Segment) -> bool:
-        """Returns False if the segment was dropped or archived in the meantime, so that it needs another check."""
+        """Checks a closed segment. Returns False if it was dropped or archived meanwhile, and needs another check."""
         bytes_before = self._meter.done
         try:
             if segment.kind == LOST:
@@ -286,7 +288,7 @@ class Verifier:
         self._report.problems.append(Problem(*finding, files.topic.name, files.partition, path, start, end))
 
     def _check_active(self, files: PartitionSegments, row: PartitionRow) -> bool:
-        """Returns False if the active file was replaced in the meantime."""
+        """Checks a partition's active file and lineages. Returns False if the file was replaced meanwhile."""
         end = row.end_offset
         if row.active is not None:
             try:
@@ -310,7 +312,10 @@ class Verifier:
         return True
 
     def _list_consumers(self) -> list[_ConsumerPositions]:
-        """Lists the subscribers and channels. One without any position is damaged, unless it was just deleted."""
+        """Lists the subscribers and channels with their positions.
+
+        A consumer without positions is either damaged or just deleted, so it is listed only if it still exists.
+        """
         catalog = self._catalog
         return [
             _ConsumerPositions(f"subscriber {subscriber.name!r}", subscriber.topic_id, positions)

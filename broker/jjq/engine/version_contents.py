@@ -12,7 +12,10 @@ _BATCH_ROWS = 4096
 
 
 def have_same_rows(topic: Topic, earlier_version: int, later_version: int) -> bool:
-    """Compare the columns that both versions have, in any order of rows. Raises DataLoss if one is no longer readable."""
+    """Return whether two table versions have the same rows, in any order, in the columns that both have.
+
+    Raises DataLoss if either version is no longer readable.
+    """
     is_keyed = bool(topic.key)
     with (
         topic.read(version=earlier_version, latest_by_key=is_keyed, metadata=()) as earlier_rows,

@@ -35,7 +35,10 @@ class EngineWriterPositions:
         acceptances.accept(self._context, check_name(writer_id, "writer"))
 
     def rewind(self, writer_id: str, version: int) -> None:
-        """Commit an empty batch that has the earlier offsets, as if another query had resumed the writer."""
+        """Move a writer back to the source offsets that it had at a `version` of its restored target.
+
+        This commits an empty batch with those offsets, as if another query had resumed the writer.
+        """
         check_int(version, "version")
         batches = remembered_batches(self._context.catalog.driver, check_name(writer_id, "writer"))
         if not batches:

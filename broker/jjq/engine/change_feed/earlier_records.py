@@ -51,9 +51,11 @@ class EarlierRecords:
         self._current_index: dict[int, TailIndex] = {}
 
     def find(self, parts: Sequence[TablePart], records: Mapping[int, pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        """The records with these keys in the parts' snapshots, and then the winners in their tails, including deletes.
+        """Yields the earlier records that have the same keys as `records`, which holds one batch for each partition.
 
-        Raises DataLoss and UnusableSnapshot.
+        `parts` describes the table just before `records`. Matches in the snapshots come first, and then each key's
+        winning record in the log after the snapshot (the tail). Deletes are included. Raises DataLoss and
+        UnusableSnapshot.
         """
         context = self._locator.context
         keys = pa.concat_arrays([batch["_key"] for batch in records.values()])
@@ -103,6 +105,10 @@ class EarlierRecords:
         return file
 
     def _find_in_snapshot(self, file: SnapshotFile, key_rows: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
+        """Yields the snapshot's rows whose keys are in `key_rows`, using either the snapshot's index or a scan.
+
+        With `sequence_by`, a snapshot stores only a digest of a deleted key. Such rows get their plain key back.
+        """
         snapshot = file.snapshot
         keys = key_rows[self.key_column].unique()
 
@@ -110,7 +116,10 @@ class EarlierRecords:
         def keys_and_digests() -> pa.Array:
             return pa.concat_arrays([keys, pa.array(map(digest_deleted_key, keys.to_pylist()), keys.type)])
 
-        if len(keys) * _LOOKUP_ROWS < snapshot.rows and (snapshot.key is None or snapshot.length > _AHEAD_BYTES):
+        should_use_index = len(keys) * _LOOKUP_ROWS < snapshot.rows and (
+            snapshot.key is None or snapshot.length > _AHEAD_BYTES
+        )
+        if should_use_index:
             stored_keys = key_rows["_key"] if self._sequence_by is None else keys_and_digests()
             batches = file.rows_with(set(stored_keys.to_pylist()), self._user_schema, self._metadata)
         else:
@@ -128,7 +137,10 @@ class EarlierRecords:
     def _find_in_tails(
         self, tails: Mapping[int, list[Slice]], records: Mapping[int, pa.RecordBatch]
     ) -> Iterator[tuple[int, latest.Changes]]:
-        """The winning changes of the keys in each tail that has any. Only the records after its index are read."""
+        """Yields each partition whose tail has keys of `records`, with the winning change of each such key.
+
+        Only the records that the tail's cached index lacks are read. They extend the index while it has room.
+        """
         indexes = {p: self._starting_index(p, tail) for p, tail in tails.items()}
         unread_slices = {p: intersect(tail, [(indexes[p][0].end, tail[-1].end)]) for p, tail in tails.items()}
         slices = [log_slice for tail in unread_slices.values() for log_slice in tail]
@@ -154,7 +166,10 @@ class EarlierRecords:
                 yield p, matches[0]
 
     def _starting_index(self, partition: int, tail: Sequence[Slice]) -> tuple[TailIndex, int]:
-        """The index to start from, and the size to which it may grow. Sorting would not pay for a single lookup."""
+        """Returns an index of the tail's first records, and the size in bytes to which that index may grow.
+
+        If none is cached, the index is empty and may not grow, because sorting does not pay for a single lookup.
+        """
         name = (self._topic.id, partition)
         start_offsets = [start for start, _ in offset_ranges_of(tail)]
         basis = (start_offsets, tail[-1].lineage, self._key_columns, self._locator.skip)
@@ -175,7 +190,7 @@ def _merge_winners(matches: Sequence[latest.Changes]) -> list[latest.Changes]:
 
 
 def _slices_around(offsets: Sequence[int], slices: Sequence[Slice]) -> Iterator[Slice]:
-    """The parts of slices that hold the sorted offsets."""
+    """Yields sub-slices that cover the sorted `offsets`. Offsets within about `_GAP_BYTES` share a sub-slice."""
     for log_slice in slices:
         gap = 1 + _GAP_BYTES * (log_slice.end - log_slice.start) // max(1, log_slice.bytes)
         first_index = bisect.bisect_left(offsets, log_slice.start)

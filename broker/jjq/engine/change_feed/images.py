@@ -17,11 +17,15 @@ _PREIMAGE = "update_preimage"
 def build_images(
     rows: pa.RecordBatch, first_change: int, key_column: str, sequence_by: str | None, schema: pa.Schema
 ) -> pa.RecordBatch:
-    """Returns the feed of `rows[first_change:]`. The other rows are their keys' earlier records, oldest first."""
+    """Returns the change feed of `rows[first_change:]`: each key's row before and after each change.
+
+    The rows before `first_change` are the earlier records of the same keys, oldest first.
+    """
     slots = rows[key_column].dictionary_encode().indices.cast(pa.int64())
     order = pc.array_sort_indices(slots).cast(pa.int64())  # stable, so each key's records stay in order
     if sequence_by is not None:
-        # Every score of a key exceeds those of the keys before it, so one running maximum serves all keys.
+        # Drop each record whose sequence value is below an earlier one of its key. Every score of a key exceeds the
+        # scores of the keys before it, so one running maximum serves all keys.
         ranks = pc.rank(rows[sequence_by], tiebreaker="dense").cast(pa.int64())
         scores = pc.add(pc.multiply(slots, len(rows)), ranks).take(order)
         order = order.filter(pc.equal(scores, pc.cumulative_max(scores)))
@@ -30,9 +34,8 @@ def build_images(
     is_row = pc.invert(rows[DELETED])
     order = order.filter(is_change)
     previous_rows = previous_rows.filter(is_change)
-    had_row = pc.and_(pc.equal(slots.take(order), slots.take(previous_rows)), is_row.take(previous_rows)).fill_null(
-        False
-    )
+    follows_same_key = pc.equal(slots.take(order), slots.take(previous_rows))
+    had_row = pc.and_(follows_same_key, is_row.take(previous_rows)).fill_null(False)
     has_row = is_row.take(order)
     names = ["change", "values", "type"]
     preimages = pa.record_batch([order, previous_rows, pc.if_else(has_row, _PREIMAGE, "delete")], names).filter(had_row)
@@ -52,7 +55,8 @@ def split_into_batches(feed: pa.RecordBatch, target_bytes: int) -> Iterator[pa.R
     """
     step = max(1, len(feed) * target_bytes // max(1, feed.nbytes))
     while len(feed) > step:
-        count = step + (feed[CHANGE_TYPE][step - 1].as_py() == _PREIMAGE)
+        would_split_update = feed[CHANGE_TYPE][step - 1].as_py() == _PREIMAGE
+        count = step + would_split_update
         yield feed[:count]
         feed = feed[count:]
     yield feed

@@ -55,6 +55,10 @@ class FeedIndexes:
         return tail_index.MAX_BYTES - used_bytes
 
     def keep(self, name: IndexName, index: TailIndex, replaced_index: TailIndex | None) -> None:
+        """Caches `index` in place of `replaced_index` if it fits, and evicts old indexes to stay within the limit.
+
+        Each partition of the same topic keeps its most recently used index.
+        """
         if index.size > self.max_index_bytes(name):
             return
         with self._mutex:
@@ -80,7 +84,10 @@ def indexes_of(context: Context) -> FeedIndexes:
 
 
 def search(runs: Sequence[Changes], keys: pa.Array) -> Iterator[Changes]:
-    """`scan` for the runs of an index. Short runs come last, and are scanned together so that keys are hashed once."""
+    """Yields the changes of `keys` in the sorted runs of an index.
+
+    Long runs get a binary search. Short runs come last, and are scanned together so that the keys are hashed once.
+    """
     low, high = (key.as_py() for key in pc.min_max(keys).values())
     runs = [run for run in runs if run[0][0].as_py() <= high and low <= run[0][-1].as_py()]
     long_runs = [run for run in runs if len(run[0]) >= _SEARCH_FROM + _SEARCH_ROWS * len(keys)]

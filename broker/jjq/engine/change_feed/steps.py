@@ -43,11 +43,12 @@ class FeedRead:
         return (batch for records in steps for batch in self._read_step(records))
 
     def _read_step(self, records: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
+        """Yields the change feed of `records`, and halves the step if the rows that they replace are too large."""
         try:
             rows = self._prepend_earlier_records(records)
         except DataLoss as error:
             self._locator.report_loss(_earlier_values_lost(error))
-            # A base has passed these records since they were planned.
+            # A base snapshot has replaced some of the records since they were planned. Retry without them.
             runs = latest.partition_runs(records)
             remaining_runs = [run if p != error.partition else _records_from(run, error.earliest) for p, run in runs]
             if sum(map(len, remaining_runs)) == len(records):
@@ -67,7 +68,10 @@ class FeedRead:
             yield from self._read_step(step)
 
     def _prepend_earlier_records(self, records: pa.RecordBatch) -> pa.RecordBatch | None:
-        """The earlier records of the keys followed by `records`, or None if those are too large."""
+        """Returns the earlier records of the same keys, followed by `records`.
+
+        Returns None if the earlier records exceed `EARLIER_BYTES` and the caller can still split `records`.
+        """
         runs = dict(latest.partition_runs(records))
         parts = [self._table_before(p, run["_offset"][0].as_py()) for p, run in runs.items()]
         while True:

@@ -31,6 +31,7 @@ def get(context: Context, topic: Topic, name: str, create: bool, settings: Mappi
 
 
 def _find_or_create(context: Context, topic: Topic, name: str, create: bool, settings: Mapping[str, Any]) -> ChannelRow:
+    """Returns a channel's row after applying `settings` to it. With `create`, a missing channel is created."""
     catalog = context.catalog
     stored_row = catalog.channel(topic.id, name)
     append_only = isinstance(settings.get("dead_letter"), dead_letter_topics.AppendOnlyName)

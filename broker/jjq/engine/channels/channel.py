@@ -48,7 +48,10 @@ _thread = _ThreadState()
 
 
 def _call_guarded(call: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
-    """Makes a call that uses locks or a transaction. A signal handler's `close` takes effect after it."""
+    """Runs `call`, and defers any channel `close` in this thread until `call` has returned.
+
+    A signal handler may close a channel while `call` holds locks or a transaction.
+    """
     if _thread.channels_to_close is not None:
         return call(*arguments, **keywords)
     channels_to_close: list[EngineChannel] = []
@@ -122,6 +125,7 @@ class EngineChannel(Channel):
         return owner
 
     def _receive(self, max_records: int, seconds: float | None, max_bytes: int) -> list[Delivery]:
+        """Waits up to `seconds` for deliveries. None waits without a limit, and 0 asks the store without waiting."""
         wakeup = threading.Lock()
         wakeup.acquire()
         receive = Receive(self, max_records, max_bytes, wakeup.release)
@@ -149,10 +153,12 @@ class EngineChannel(Channel):
             if (deliveries := await self._await_dispatch(max_records, seconds, max_bytes, collect_s)) is not None:
                 owner.collections += bool(deliveries)
                 return deliveries
-            # If something other than these jobs keeps blocking the loop, one call at a time keeps its records.
+            # If no coroutine collected records meanwhile, something other than this channel's jobs blocks the loop.
+            # This call then drops its deadline for collecting. Raising the counter stops other calls from doing so too.
             is_starved = owner.collections == collections
             owner.collections += is_starved
-            await in_thread(self._return_unseen)  # or the next dispatch could miss them
+            # Release the uncollected records first, or the next dispatch could miss them.
+            await in_thread(self._return_unseen)
             seconds = None if deadline is None else max(0.0, deadline - time.monotonic())
 
     async def _await_dispatch(
@@ -239,6 +245,7 @@ class EngineChannel(Channel):
     # Settling
 
     def _bury(self, leases: Sequence[Lease], now: int) -> None:
+        """Moves the leased records to the dead-letter topic. If that fails, postpones them by one ack timeout."""
         try:
             with writing_for(WritePurpose.DEAD_LETTERS):
                 dead_letters.bury(self._context, self._topic, self.row, self._state, leases, now)
@@ -277,6 +284,7 @@ class EngineChannel(Channel):
         _call_guarded(self._apply_outcome, deliveries, outcome, **options)
 
     def _apply_outcome(self, deliveries: list[Delivery], outcome: str, **options: Any) -> None:
+        """Stores the outcome of deliveries: "acknowledged", "requeued", "rejected", "released" or "touched"."""
         now = self._clock()
         bitmaps = _lease_bitmaps(deliveries)
         if outcome == "acknowledged":
@@ -292,14 +300,16 @@ class EngineChannel(Channel):
             ]:
                 self._bury(exhausted_leases, now)
         elif outcome == "rejected":
-            # No consumer can take them before they are buried. If that fails, they return after the ack timeout.
+            # Defer the records, so that no consumer takes them before they reach the dead-letter topic. If that move
+            # fails, they are delivered again after the ack timeout.
             leases, late_bitmaps = self._state.requeue(
                 bitmaps, now + self.row.ack_timeout_us, options["reason"] or outcome, now
             )
             if leases:
                 self._bury(leases, now)
         elif outcome == "released":
-            # A job that its handler releases must not become a suspect, or repeating that would block all others.
+            # A separate reason keeps a job that its handler released from being suspected of crashing workers.
+            # Otherwise a job that is released repeatedly would block all others.
             reason = "released by its handler" if all(delivery._is_started for delivery in deliveries) else "released"
             late_bitmaps = self._state.give_back(bitmaps, reason, now)
         else:
@@ -310,13 +320,15 @@ class EngineChannel(Channel):
         self._record_settled(deliveries, outcome, late_bitmaps)
 
     def _record_settled(self, deliveries: list[Delivery], outcome: str, late_bitmaps: Sequence[LeaseBitmap]) -> None:
+        """Marks deliveries as settled, or as expired if they are in `late_bitmaps`, and wakes waiting receives."""
         expired_keys = {key for bitmap in late_bitmaps for key in _keys_in_bitmap(bitmap)}
         state = None if outcome == "touched" else outcome
         for delivery in deliveries:
             delivery._settled = "expired" if expired_keys and _delivery_key(delivery) in expired_keys else state
         if outcome == "touched":
             return
-        if outcome != "acknowledged" or self.ordered:
+        may_unblock_records = outcome != "acknowledged" or self.ordered
+        if may_unblock_records:
             if self._owner is not None:
                 self._owner.leaser.listener.wake()  # at once, since the notification may take a moment
             self._coordinator.notify_channel(self.id)
@@ -416,9 +428,10 @@ class EngineChannel(Channel):
             _call_guarded(self._close if self._context.cluster is None else self._close_in_thread, owner)
 
     def _close_in_thread(self, owner: ChannelOwner) -> None:
-        """Closes the consumer in another thread, and waits at most `_CLOSE_S` for that.
+        """Closes the consumer in another thread, and waits at most `_CLOSE_S` for that thread.
 
-        In an outage, each step would retry for `retry_s`, and so would the threads whose locks it needs.
+        In a database outage, closing could take long: each of its steps retries for `retry_s`, and so do the threads
+        that hold the locks it needs.
         """
         if self._close_future is not None:
             wait([self._close_future], _CLOSE_S)
@@ -478,6 +491,7 @@ def _keys_in_bitmap(bitmap: LeaseBitmap) -> Iterator[tuple[int, int, int]]:
 
 
 def _lease_bitmaps(deliveries: Iterable[Delivery]) -> list[LeaseBitmap]:
+    """Groups deliveries by lease and attempt. Bit `n` of a bitmap stands for offset `lease.start + n`."""
     bitmaps: dict[tuple[int, int], LeaseBitmap] = {}  # keyed by attempt too, since a lease survives redelivery
     for delivery in deliveries:
         lease = delivery._lease

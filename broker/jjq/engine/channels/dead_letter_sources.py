@@ -28,7 +28,7 @@ def source_positions(topic: Topic, channel: ChannelRow, dead_letters: Iterable[R
         topic_id = headers.get("topic-id", "")
         is_own = topic_id == topic.id
         if continuation and not is_own:
-            # Release 0.10.0 keeps only the latest IDs of a series.
+            # Release 0.10.0 remembers only the latest topic IDs of a series of corrections, so match by name too.
             may_be_forgotten = continuation.kept > len(continuation.earlier) and headers.get("topic") == topic.name
             is_own = continuation.keeps_offsets_of(topic_id) or may_be_forgotten or topic_id in continuation.originals
         if is_own and headers.get("channel") == channel.name:
@@ -43,23 +43,24 @@ def source_positions(topic: Topic, channel: ChannelRow, dead_letters: Iterable[R
 def find_surviving(topic: Topic, candidates: Sequence[SourcePosition]) -> list[SourcePosition]:
     """Returns the positions whose records the topic still has, with their current offsets.
 
-    A record before a removed one has a higher offset now, and is found by its timestamp, key and value.
+    A correction raises the offsets of the records that precede a removed one. Such a moved record is found by its
+    timestamp, key and value.
     """
     bounds = {offsets.partition: offsets for offsets in topic.offsets()}
     surviving_positions = list[SourcePosition]()
     moved_positions = dict[tuple[int, int], list[SourcePosition]]()
     for position in (position for position in candidates if position.partition in bounds):
         _, topic_id, partition, offset, timestamp = position
-        if topic_id in topic.row.swap.reverted_topic_ids:  # its offset says nothing in the copy
+        # A revert copied the records, so the old offset is meaningless and the search starts at 0.
+        if topic_id in topic.row.swap.reverted_topic_ids:
             moved_positions.setdefault((partition, timestamp), []).append(position._replace(offset=0))
         elif not translate(topic.row, topic_id, partition, offset).is_past_removals:
             moved_positions.setdefault((partition, timestamp), []).append(position)
         elif offset >= bounds[partition].start:
             surviving_positions.append(position)
     for (partition, timestamp), sought_positions in moved_positions.items():
-        start = min(
-            max(bounds[partition].start, min(position.offset for position in sought_positions)), bounds[partition].end
-        )
+        lowest_offset = min(position.offset for position in sought_positions)
+        start = min(max(bounds[partition].start, lowest_offset), bounds[partition].end)
         slices = topic.plan(partition, start, bounds[partition].end, skip_lost=True)
         for record in topic.records(topic.reader.within(slices, timestamp, timestamp + 1)):
             if match := next((position for position in sought_positions if _is_copy(position, record)), None):

@@ -43,14 +43,14 @@ def source_headers_of(record: Record) -> dict[str, bytes]:
 
 
 def find_owning_channel(context: Context, row: TopicRow) -> tuple[str, str] | None:
-    """The names of the topic and channel for whose dead letters a topic was created."""
+    """Returns the names of the topic and channel for whose dead letters the topic `row` was created, or None."""
     owner = context.catalog.driver.row("meta", key=Meta.DEAD_LETTERS.key(row.id))
     if owner is not None:
         topic, channel = owner[0].split()
         return topic, channel
     if not row.name.endswith(".dead"):
         return None
-    # Version 0.2.0 kept no record, so a topic with a default name is recognised by its oldest dead letter.
+    # Release 0.2.0 did not store the owner, so a topic with a default name is recognised by its oldest dead letter.
     handle = open_topic(context, row)
     with contextlib.suppress(DamagedSegment):
         bounds = handle.offsets()[0]
@@ -79,7 +79,11 @@ def topics_used_by_channels(context: Context) -> set[str]:
 
 
 def default_name(context: Context, topic: str, channel: str, *, unused: bool = False) -> str:
-    """`<topic>.<channel>.dead`, with `-2`, `-3` and so on if a pipe or channel has it or, with `unused`, a topic."""
+    """Returns the first free name among `<topic>.<channel>.dead`, `<topic>.<channel>.dead-2` and so on.
+
+    A name is taken if a pipe or another channel uses it for dead letters. With `unused`, the name of any existing topic
+    is taken too.
+    """
     unnumbered_name = dead_letter_name(topic, channel, None)
     used_names = {row.dead_letter for row in context.catalog.channels() if (row.topic, row.name) != (topic, channel)}
     used_names |= topics_named_by_pipes(context)
@@ -99,15 +103,17 @@ def default_name(context: Context, topic: str, channel: str, *, unused: bool = F
 def newly_used_topic(
     context: Context, topic: str, channel: str, stored_row: ChannelRow | None, settings: Mapping[str, Any]
 ) -> str | None:
-    """The topic to which these settings begin to send dead letters, or that they choose for later, if any."""
+    """Returns the name of the dead-letter topic that `settings` newly choose or enable, or None.
+
+    `stored_row` is None for a new channel. Setting `max_attempts` enables the topic that a channel already names.
+    """
     requested_name: str | None = settings.get("dead_letter")
     if stored_row is None:
         return requested_name or default_name(context, topic, channel)
     if requested_name not in (None, stored_row.dead_letter):
         return requested_name
-    return (
-        stored_row.dead_letter if stored_row.max_attempts is None and settings.get("max_attempts") is not None else None
-    )
+    enables_dead_letters = stored_row.max_attempts is None and settings.get("max_attempts") is not None
+    return stored_row.dead_letter if enables_dead_letters else None
 
 
 def may_alter(context: Context, source: str, target: TopicRow, *, append_only: bool) -> bool:
@@ -134,7 +140,7 @@ def check_fits(context: Context, topic: Topic, name: str, *, append_only: bool) 
 
 
 def find_or_create(context: Context, topic: Topic, channel: ChannelRow) -> Topic:
-    """The dead-letter topic. An existing one may have any settings."""
+    """Returns a channel's dead-letter topic, and creates it if needed. An existing topic keeps its settings."""
     limits = ("max_record_bytes", "max_batch_bytes")
     settings = {limit: max(getattr(topic.config, limit), getattr(TopicConfig(), limit)) for limit in limits}
     try:

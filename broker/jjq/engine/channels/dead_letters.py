@@ -81,7 +81,10 @@ def bury(
 
 
 def _divert_to_new_topic(context: Context, channel: ChannelRow, state: ChannelState, error: Exception) -> ChannelRow:
-    """Gives a channel a new dead-letter topic. Records that the old one refuses would block their keys forever."""
+    """Switches a channel to a new dead-letter topic, and returns the channel's updated row.
+
+    Otherwise the records that the old topic refuses would block their keys forever.
+    """
     if (current_row := state.row()).dead_letter != channel.dead_letter:
         return current_row  # another consumer was first
     name = dead_letter_topics.default_name(context, channel.topic, channel.name, unused=True)
@@ -108,6 +111,7 @@ def _move_records(
     headers: Sequence[HeaderPairs],
     now: int,
 ) -> None:
+    """Appends `table` to the dead-letter topic `target`, and finishes the `leases` in the same transaction."""
     if target.key:
         raise SchemaMismatch("it is keyed")
     merge_schema = topic.schema is not None and target.schema is not None
@@ -200,6 +204,7 @@ def revive(context: Context, topic: Topic, channel: ChannelRow, state: ChannelSt
         except TopicNotFound:
             return count
         bounds = dead_letter_topic.offsets()[0]
+        # The position is the ID of a dead-letter topic and an offset in it, which may carry the REVIVAL_GUARD bit.
         start = max(bounds.start, position[1] & ~REVIVAL_GUARD) if position[0] == dead_letter_topic.id else bounds.start
         end = min(bounds.end, start + _REVIVED_AT_ONCE)
         if start >= end:

@@ -136,13 +136,15 @@ class DispatchState(NamedTuple, Generic[Receive]):
 
 
 def divide_records(limits: Sequence[int], available_count: int) -> list[int]:
-    """Divides the available records evenly among the first receives, which want these numbers.
+    """Divides the available records evenly among the first receives, and returns how many each should request.
 
-    The last one with a share asks for all that it wants, because `available_count` omits records that are due again.
+    `limits` has the most that each receive accepts. The last receive with a share requests its whole limit, because
+    `available_count` omits the records that are due for redelivery.
     """
     count = max(1, min(len(limits), available_count))
     share_sizes = list(limits[:count])
     for served_count, index in enumerate(sorted(range(count), key=limits.__getitem__)):
-        share_sizes[index] = min(limits[index], -(-available_count // (count - served_count)))
+        even_share = -(-available_count // (count - served_count))
+        share_sizes[index] = min(limits[index], even_share)
         available_count -= share_sizes[index]
     return [*share_sizes[:-1], limits[count - 1]]

@@ -38,7 +38,7 @@ class Dispatcher:
         self._sleep: tuple[float, bool] | None = None  # when the current sleep ends, and whether it reads file events
 
     def call_at(self, owner: DispatchOwner, due_at: float, is_watching: bool, has_acks: bool) -> None:
-        """Sets the `time.monotonic` of an owner's next dispatch, or cancels that with infinity."""
+        """Schedules an owner's next dispatch for the monotonic time `due_at`. Infinity cancels the dispatch."""
         with self._mutex:
             (self._watching_owners.add if is_watching else self._watching_owners.discard)(owner)
             (self._owners_with_acks.add if has_acks else self._owners_with_acks.discard)(owner)
@@ -50,6 +50,7 @@ class Dispatcher:
                 self._sleep, self._thread = None, threading.Thread(target=self._run, name="jjq-dealer", daemon=True)
                 self._thread.start()
             elif self._sleep is not None and (due_at < self._sleep[0] or (is_watching and not self._sleep[1])):
+                # The thread would sleep too long, or would not see the file events that this owner needs.
                 self._alarm.wake()
                 self._sleep = None
 
@@ -66,7 +67,8 @@ class Dispatcher:
         with self._mutex:
             now = monotonic()
             token = alarm.token
-            wake_at = min(min(self._due_times.values(), default=now + _IDLE_S), now + _MAX_SLEEP_S)
+            earliest_due_at = min(self._due_times.values(), default=now + _IDLE_S)
+            wake_at = min(earliest_due_at, now + _MAX_SLEEP_S)
             _, is_watching = self._sleep = wake_at, bool(self._watching_owners)
         if wake_at > now and is_watching:
             alarm.sleep(token, wake_at - now)
@@ -81,12 +83,14 @@ class Dispatcher:
         return True
 
     def _dispatch(self) -> None:
+        """Runs the due dispatches and all pending acknowledgements in one transaction."""
         with self._mutex:
             now = monotonic()
             if not (due_owners := [owner for owner, due_at in self._due_times.items() if due_at <= now]):
                 return
             due_owners += self._owners_with_acks.difference(due_owners)
-            for owner in due_owners:  # each calls `call_at` again
+            # Cancel the schedules. Each owner schedules its next dispatch itself.
+            for owner in due_owners:
                 self.call_at(owner, math.inf, False, False)
         requests: list[ChannelRequest] = []
         with contextlib.ExitStack() as end_callbacks:

@@ -111,9 +111,11 @@ class ChannelLeaser:
         topics = self._topics = [topic]
         self.listener = context.listen(lambda: topics, channel=row.id)
         self.reader = ChannelReader(topic, row, self._state, self._open_channels.requests)
-        self.local_consumers: Callable[[], set[str | None]] = set  # those that are known to be alive
+        # Returns the IDs of this process's consumers, which are known to be alive.
+        self.local_consumers: Callable[[], set[str | None]] = set
         self.is_behind = True  # working off a backlog, for which the tail cache would only add cost
-        self.is_outdated = False  # others have probably moved the positions, so reading them saves a transaction
+        # Whether other processes have probably moved the positions. Reading them first then saves a transaction.
+        self.is_outdated = False
         self.next_due = NEVER
         self._cached_state: _CachedState | None = None
         self._before_request = 0, 0.0  # the `token` and `read_at` of the state that the requests will return
@@ -128,7 +130,10 @@ class ChannelLeaser:
         return min(due_in_s, check_in_s if check_in_s > 0 else CHECK_S, poll_s)
 
     def admit(self, topic: Topic, row: ChannelRow) -> None:
-        """Prepares for a new consumer, which must get no record or schema that was buffered before it was opened."""
+        """Prepares for a new consumer, and releases the records of dead consumers.
+
+        The reader is replaced, because the new consumer must get no record or schema that was buffered earlier.
+        """
         reader = ChannelReader(topic, row, self._state, self._open_channels.requests)
         reader.update_positions(self._state.fetch_positions())
         self.reader = reader
@@ -146,7 +151,10 @@ class ChannelLeaser:
     # Before the transaction
 
     def plan(self, dispatch: Dispatch) -> None:
-        """Sets the dispatch's requests or `at_end`. If it sets neither, it has learnt something for the next dispatch."""
+        """Adds lease requests to a dispatch, or sets its `at_end` if there is nothing to lease.
+
+        It does neither if it finds new partitions or releases a dead consumer's records. The next dispatch uses those.
+        """
         is_surveyed = dispatch.wait is not None and self._arm_and_survey(dispatch, dispatch.wait)
         has_checked = not is_surveyed and monotonic() >= self._check_at
         if has_checked:
@@ -174,7 +182,11 @@ class ChannelLeaser:
             self._reach_end(dispatch, state)
 
     def _arm_and_survey(self, dispatch: Dispatch, wait: Wait) -> bool:
-        """Arms the listener and applies the process's latest survey. Returns whether that is recent enough."""
+        """Arms the listener, and updates the cached state from the process's periodic survey of its channels.
+
+        Also releases the records of dead consumers. Returns whether the survey is recent enough: the last attempt of a
+        wait needs a survey that began after the wait did.
+        """
         self.listener.arm()
         surveyed_at, summaries = self._open_channels.survey(self._id, CHECK_S)
         summary = summaries.get(self._id)
@@ -234,6 +246,7 @@ class ChannelLeaser:
         return self.reader.offers(wanted_rows, min(MAX_INT, sum([receive.max_bytes for receive in receives])), wait)
 
     def _add_lease_requests(self, dispatch: Dispatch, offers: list[Offer]) -> None:
+        """Divides the offered records among the dispatch's receives, and adds a lease request for each share."""
         now = self._clock()  # after the read, which must not use up the ack timeout
         limits = [receive.max_records for receive in dispatch.receives]
         counts = divide_records(limits, self.reader.count_unfetched(offers)) if len(limits) > 1 else limits
@@ -274,7 +287,7 @@ class ChannelLeaser:
                         raise WouldBlock
                     self._collect_grant(dispatch, receive, request, measurement[1] if measurement else {})
                 except SizesNeeded as size_request:
-                    # They are read between two transactions, so the catalog is never locked during a read of the log.
+                    # Measure the records between two transactions, so that no read of the log locks the catalog.
                     if not is_blocked:
                         receive.measurement = self.reader.measure(size_request.addresses, receive.max_bytes)
                     is_blocked = True
@@ -290,6 +303,7 @@ class ChannelLeaser:
     def _collect_grant(
         self, dispatch: Dispatch, receive: Receive, request: LeaseRequest, measured_records: dict[RecordAddress, Record]
     ) -> None:
+        """Turns a served lease request into deliveries, or records in `dispatch` why the receive got none."""
         consumer = receive.consumer
         grant = request.grant
         dispatch.at_end = False

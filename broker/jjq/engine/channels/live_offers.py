@@ -27,9 +27,9 @@ class LiveOffer(NamedTuple):
 
 
 def live_offer(topic: Topic, unread: UnreadTail, start: int, wanted_rows: int, *, shared: bool) -> LiveOffer | None:
-    """Offers about `wanted_rows` records from `start` on.
+    """Offers about `wanted_rows` records of the tail cache, from offset `start` on.
 
-    Returns None if they are in a much larger batch, which is better read ahead.
+    Returns None if they are in a much larger batch. The caller then uses its read-ahead buffers, which cost less.
     """
     partition = unread.offsets.partition
     size = 0

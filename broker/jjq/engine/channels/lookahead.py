@@ -115,7 +115,10 @@ def key_hash(key: bytes | None) -> int | None:
 
 
 def rows_at(topic: Topic, runs: Iterable[tuple[int, Sequence[int]]]) -> list[Iterator[pa.RecordBatch]]:
-    """For each partition and its ascending offsets, the rows with METADATA. Missing rows are omitted."""
+    """Returns an iterator of rows with METADATA for each run, which is a partition and ascending offsets in it.
+
+    Missing rows are omitted.
+    """
     grouped_runs = [(partition, list(_group_nearby_offsets(offsets))) for partition, offsets in runs]
     requests = [
         PartitionRequest(topic, p, group[0], max_rows=group[-1] + 1 - group[0])

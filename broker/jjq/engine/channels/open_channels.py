@@ -47,14 +47,18 @@ class OpenChannels:
         self._failure: JjqError | None = None
 
     def survey(self, channel_id: int, max_age_s: float) -> ChannelSurvey:
-        """The summaries of all the channels that have been asked for, except deleted ones."""
+        """Returns recent summaries of this channel and all channels requested earlier, except deleted ones.
+
+        The catalog is queried only if the cached survey is older than `max_age_s` or does not cover `channel_id`.
+        """
         stale_before = monotonic() - max_age_s
         earlier_failure = self._failure
         with self._mutex:
             if self._survey.began_at > stale_before and channel_id in self._ids:
                 return self._survey
             if self._failure is not None and self._failure is not earlier_failure:
-                raise copy.copy(self._failure)  # or each caller would wait out an outage in turn
+                # A query failed while this thread waited. Share its error, or each thread would wait out the outage.
+                raise copy.copy(self._failure)
             bounds = (channel_id, *self._ids[:1], *self._ids[-1:])
             began_at = monotonic()
             try:

@@ -70,13 +70,15 @@ class ChannelOwner:
     def receive(self, receive: Receive, *, is_last: bool, directly: bool = False) -> None:
         """Queues a receive, and runs the dispatches that it needs in this thread.
 
-        With `is_last`, it leaves the queue afterwards, and has seen all earlier changes to the channel. With `directly`,
-        the dispatches ask the store instead of the tail cache.
+        `is_last` marks the final attempt, which sees all earlier changes to the channel and then removes the receive
+        from the queue. With `directly`, the dispatches ask the store instead of the tail cache.
         """
+        # The main thread dispatches only to itself, because a signal handler can interrupt it at any point.
         sole_receive = receive if in_main_thread() else None
         try:
             if not (directly or self.leaser.is_behind):
-                self._context.tail_caches.watch.receive()  # or the first dispatch could return only some of the records
+                # Read pending notifications, or the first dispatch could return only some of the records.
+                self._context.tail_caches.watch.receive()
             with self._mutex:
                 if receive.is_done:
                     return
@@ -84,11 +86,12 @@ class ChannelOwner:
                 self._join_locked(receive)
                 if not is_last and not self._dispatch_state.needs_dispatch(is_watching=self._update_watch_lock()):
                     return
-                if (
+                must_wait_for_turn = (
                     not is_last
                     and sole_receive is not None
                     and self._dispatch_state.ready_receives[0] is not sole_receive
-                ):
+                )
+                if must_wait_for_turn:
                     return  # it waits for its turn
             with self.dispatch_lock:
                 while receive in self._dispatch_state.ready_receives:  # it leaves the queue when it is done
@@ -116,7 +119,7 @@ class ChannelOwner:
                 receive.wake()
 
     def leave(self, receive: Receive) -> list[Delivery]:
-        """Like `interrupt`. The first call returns the deliveries that were dispatched to the receive."""
+        """Ends a receive's wait without blocking, and returns its deliveries. Later calls return an empty list."""
         with self._mutex:
             self.interrupt(receive)
             deliveries = receive.deliveries
@@ -148,7 +151,7 @@ class ChannelOwner:
                 self._serve(Dispatch((), None, may_block=True))
 
     def remove(self, consumer: ChannelConsumer) -> None:
-        """Closes the owner with its last consumer."""
+        """Removes a consumer, and closes the owner if no consumer remains."""
         with self._open_channels.owners_lock:
             self.consumers.discard(consumer)
             if self.consumers or self._open_channels.owners.get((self._id, self._clock)) is not self:
@@ -175,6 +178,7 @@ class ChannelOwner:
                 self._schedule()
 
     def _on_watch_acquired(self) -> None:
+        """Schedules a dispatch when the watch lock calls back, either on acquisition or to request a periodic check."""
         with self._mutex:
             lock = self._watch_lock
             dispatch_state = self._dispatch_state.notify()
@@ -186,7 +190,7 @@ class ChannelOwner:
             self._schedule()
 
     def _update_watch_lock(self) -> bool:
-        """Whether this process is the one that watches the channel. It tries to be while any receive is ready."""
+        """Returns whether this process watches the channel. It seeks the watch lock only while a receive is ready."""
         lock = self._watch_lock
         if not self._dispatch_state.ready_receives:
             if lock is not None:
@@ -217,7 +221,7 @@ class ChannelOwner:
                 self, dispatch_state.wake_at(is_watching=is_watching), is_watching, bool(self._acks)
             )
         elif dispatch_state.needs_thread or (self.leaser.is_behind and dispatch_state.ready_receives):
-            # In this order, an interrupt cannot leave a runner without a thread.
+            # Start the thread before registering the runner, so that an interrupt cannot leave a runner without one.
             in_background(functools.partial(self._run_in_thread, runner := object()))
             self._dispatch_state = self._dispatch_state.start_running(runner)
         else:
@@ -231,7 +235,10 @@ class ChannelOwner:
             self._stop_running(runner, [])
 
     def begin_shared_dispatch(self) -> tuple[list[ChannelRequest], Callable[[], None]] | None:
-        """For the dispatcher: the requests of a dispatch that does not block, and the function that ends it."""
+        """Begins a non-blocking dispatch for the dispatcher, and returns its requests and the function that ends it.
+
+        Returns None if there is no work, or if the work needs a thread of its own.
+        """
         with self._mutex:
             is_watching = self._update_watch_lock()
             dispatch_state = self._dispatch_state = self._dispatch_state.check_if_due(
@@ -280,6 +287,10 @@ class ChannelOwner:
     def _begin_dispatch(
         self, sole_receive: Receive | None = None, *, may_block: bool, is_last: bool = False, directly: bool = False
     ) -> Dispatch:
+        """Chooses the receives of a dispatch, registers their new consumers, and plans their lease requests.
+
+        With `sole_receive`, no other receive is served. An error becomes the result of every chosen receive.
+        """
         leaser = self.leaser
         is_standby = self._watch_lock is not None and not self._watch_lock.is_held
         if leaser.is_outdated or is_standby:  # this process may not have read its notifications for a while
@@ -318,6 +329,7 @@ class ChannelOwner:
         return dispatch
 
     def _end_dispatch(self, dispatch: Dispatch, acks: list[FinishRequest]) -> None:
+        """Hands out the results of a served dispatch, and calls the callbacks of the served acknowledgements."""
         try:
             if dispatch.requests:
                 self.leaser.collect(dispatch)
@@ -337,7 +349,10 @@ class ChannelOwner:
             consumer._return_later(deliveries)
 
     def _must_queue(self, dispatch: Dispatch) -> bool:
-        """Whether to wait for the lock. A pool that keeps racing for each new record can be too slow to reach the end."""
+        """Returns whether this process lost its records to another one, and should now queue for the watch lock.
+
+        Processes that keep racing for each new record can be too slow to reach the end of the channel.
+        """
         lock = self._watch_lock
         return (
             dispatch.is_outrun
@@ -348,7 +363,7 @@ class ChannelOwner:
         )
 
     def _hand_out_locked(self, dispatch: Dispatch) -> list[tuple[ChannelConsumer, list[Delivery]]]:
-        """Gives the receives their results. Returns the deliveries of those that ended during the dispatch."""
+        """Gives the receives their results and wakes them. Returns the deliveries whose receives have already ended."""
         if must_queue := self._must_queue(dispatch):
             self.leaser.is_behind = False  # so the next dispatch arms the listener, whose connection the lock needs
         dispatch_state = self._dispatch_state.end_dispatch(
@@ -358,8 +373,9 @@ class ChannelOwner:
         self._dispatch_state = dispatch_state.notify() if dispatch.wait is None or must_queue else dispatch_state
         now = monotonic()
         orphaned_deliveries = []
+        check_in_s = self.leaser.seconds_until_due(self.leaser.listener.is_notified or dispatch.wait is None)
         self._dispatch_state = self._dispatch_state.check_later(
-            now + self.leaser.seconds_until_due(self.leaser.listener.is_notified or dispatch.wait is None),
+            now + check_in_s,
             math.inf if self._watch_lock is not None and self._watch_lock.schedules_checks else now + STANDBY_S,
         )
         for receive, result in dispatch.results.items():

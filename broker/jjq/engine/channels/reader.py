@@ -94,9 +94,9 @@ class ChannelReader:
         )
 
     def live_offers(self, wanted_rows: int, wait: Wait, *, shared: bool) -> list[Offer] | None:
-        """Like `offers`, but only from the tail cache. Returns None if the channel is catching up.
+        """Returns offers of about `wanted_rows` records from the tail cache, or None if the log must be read.
 
-        See `live_records` for `shared`.
+        With `shared`, all consumers get the same `Record` objects, so none may modify them.
         """
         self._live_offers = {}
         self._end_positions = None
@@ -140,7 +140,8 @@ class ChannelReader:
         count = len(self._lookaheads)
         order = self._lookaheads[self._first_partition :] + self._lookaheads[: self._first_partition]
         reads_by_partition: dict[int, PartitionRead] | None = None
-        if self._channel.ordered:  # it delivers one record of a key at a time
+        # An ordered channel needs surplus records, because it delivers only one record of a key at a time.
+        if self._channel.ordered:
             wanted_rows *= log_reader(self._topic).source.read_ahead.ordered_surplus
         step = 0
         while step < len(self._lookaheads):  # reading may discover new partitions, which go last
@@ -180,7 +181,11 @@ class ChannelReader:
         return offers, error
 
     def _read_ahead(self, lookahead: Lookahead, pending_read: PartitionRead | None, wanted_rows: int) -> bool:
-        """Reads ahead from the channel's position. Returns False at the end of the partition."""
+        """Fills `lookahead` from the channel's position. Returns False at the end of the partition.
+
+        `pending_read` is used if it starts at that position. If records were lost or the lineage has changed, the
+        position is corrected and the read is repeated.
+        """
         partition = lookahead.partition
         while True:
             position = offset, lineage = self._positions[partition]
@@ -239,13 +244,14 @@ class ChannelReader:
     def measure(
         self, addresses: list[RecordAddress], max_bytes: int
     ) -> tuple[dict[RecordAddress, int], dict[RecordAddress, Record]]:
-        """The sizes and records at the first addresses, up to and including the one that exceeds `max_bytes`.
+        """Reads the records at `addresses` until they exceed `max_bytes`, and returns their sizes and the records.
 
-        Missing and unreadable records have size 0; `records` deals with them once they are leased.
+        The record that exceeds the limit is included. Missing and unreadable records have size 0; the `records` method
+        handles them once they are leased.
         """
         sizes: dict[RecordAddress, int] = {}
         records: dict[RecordAddress, Record] = {}
-        # Log order needs the fewest reads, and the order only matters if the records do not all fit.
+        # Try log order first, which needs the fewest reads. If the records do not all fit, use the caller's order.
         in_log_order = sorted(addresses)
         for order in [addresses] if addresses == in_log_order else [in_log_order, addresses]:
             sizes = {}

@@ -24,25 +24,22 @@ from jjq.storage.reader import LogReader
 def resolve_positions(
     topic: Topic, start: Any, on_data_loss: str, *, with_base: bool = False
 ) -> dict[int, LogPosition]:
-    """The offset and lineage of a start in each partition. Raises OffsetOutOfRange, or DataLoss if it has expired.
+    """Returns the offset and lineage that `start` stands for in each partition.
 
-    `with_base` is for a consumer that reads with `PartitionRequest.with_base`.
+    With `with_base`, the rows of a base snapshot count as the beginning of the log, as in `PartitionRequest`. Raises
+    OffsetOutOfRange, or DataLoss if the start has expired.
     """
     bounds = {offsets.partition: offsets for offsets in topic.offsets()}
     offsets = topic.resolve(start, partitions=list(bounds))
-    # Fetch these last, so that they have any records that the log has just dropped.
+    # Fetch the bases after the offsets, so that they contain any records that the log has just dropped.
     base_snapshots = base_snapshots_of(topic) if with_base else {}
     if base_snapshots:
         bounds |= {p: replace(bounds[p], start=snapshot.start) for p, snapshot in base_snapshots.items()}
         requested_starts = parse_for(start, topic.partitions, now=topic._log.now_us())
-        base_hits = seek_in_bases(
-            topic,
-            {
-                p: requested_start.us
-                for p, requested_start in requested_starts.items()
-                if isinstance(requested_start, At)
-            },
-        )
+        start_times = {
+            p: requested_start.us for p, requested_start in requested_starts.items() if isinstance(requested_start, At)
+        }
+        base_hits = seek_in_bases(topic, start_times)
         offsets |= {p: offset for p, (offset, _) in base_hits.items()}
         for p in base_snapshots:
             if not isinstance(requested_start := requested_starts.get(p, Edge.EARLIEST), (At, int)):
@@ -66,7 +63,8 @@ def lags_of(topic: Topic, positions: Mapping[int, LogPosition]) -> list[Partitio
     )
     reader = next(filter(None, pinned_readers), reader)
     if topic._switches == "to consume" and reader.pinned_name != topic.name:
-        topic.catch_up()  # a subscriber asks again if this moves it to a successor
+        # If this switches the handle to the topic's successor, the subscriber repeats the call.
+        topic.catch_up()
     backlogs = [_plan_backlog(reader, partition, position) for partition, position in sorted_positions]
     fetch_streams((reader, _plan_oldest_record(backlog.slices)) for backlog in backlogs)
     return [
@@ -82,18 +80,17 @@ class _Backlog(NamedTuple):
 
 
 def _plan_backlog(reader: LogReader, partition: int, cursor: LogPosition) -> _Backlog:
+    """Returns a partition's offsets, the slices after `cursor`, and the number of records that the cursor has lost."""
     bounds = reader.offsets(partition)
     position = cursor.offset
     reused_offset = reader.check_lineage(partition, position, cursor.lineage)
-    first_offset = min(max(position if reused_offset is None else reused_offset, bounds.start), bounds.end)
+    resume_offset = position if reused_offset is None else reused_offset
+    first_offset = min(max(resume_offset, bounds.start), bounds.end)
     slices = reader.plan(partition, first_offset, bounds.end, skip_lost=True)
     lost_before = max(0, bounds.start - position) if reused_offset is None else position - reused_offset
-    # Includes records that retention removed between reading the offsets and planning.
-    return _Backlog(
-        bounds,
-        slices,
-        lost_before + bounds.end - first_offset - sum(log_slice.end - log_slice.start for log_slice in slices),
-    )
+    planned_count = sum(log_slice.end - log_slice.start for log_slice in slices)
+    # The loss includes records that retention removed between reading the offsets and planning.
+    return _Backlog(bounds, slices, lost_before + bounds.end - first_offset - planned_count)
 
 
 def _plan_oldest_record(slices: list[Slice]) -> list[Slice]:
@@ -101,6 +98,7 @@ def _plan_oldest_record(slices: list[Slice]) -> list[Slice]:
 
 
 def _measure_lag(topic: Topic, reader: LogReader, position: int, backlog: _Backlog) -> PartitionLag:
+    """Returns a partition's lag. The age of its oldest unread record is estimated if that is in object storage."""
     bounds, slices, lost = backlog
     seconds: float | None = 0.0
     if slices and (segment := slices[0].segment) and segment.key:

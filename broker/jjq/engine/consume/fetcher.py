@@ -59,7 +59,10 @@ class _ByteBudget:
         return self._max_bytes - self._counted_bytes - self._others_bytes
 
     def reserve(self, taken_records: list[Record], window: ReadWindow, count: int) -> int:
-        """Reserves space for up to `count` records and returns how many fit. The first of a take always fits."""
+        """Reserves space for up to `count` records of `window`, and returns how many fit.
+
+        If nothing has been taken yet, the first record fits whatever its size.
+        """
         if window.max_bytes <= self.remaining_bytes:
             self._others_bytes += window.max_bytes
             return count
@@ -129,7 +132,8 @@ class Fetcher:
 
     def _add_new_partitions(self) -> bool:
         """Adds the topic's new partitions. Returns whether there were any, or the handle has switched to a successor."""
-        if self._live_partitions:  # the tail cache has shown the topic's name and partitions
+        # If the tail cache has answered in this call, it has already confirmed the topic's name and partition count.
+        if self._live_partitions:
             return False
         topic_id = self._topic.id
         self._topic.catch_up()  # before clearing the flag, so that a failure is retried
@@ -192,7 +196,7 @@ class Fetcher:
         return not self._postponed_errors and not any(window.has_records() for window in self._windows.values())
 
     def _fill_from_tail_caches(self, wait: Wait) -> bool:
-        """Fills the empty windows from the tail cache. Returns whether the fetcher is known to have nothing."""
+        """Fills the empty windows from the tail cache. Returns True if every partition is known to be at its end."""
         self._context.check_open()
         self._drop_redacted()
         topic = self._topic
@@ -202,9 +206,11 @@ class Fetcher:
             return False
         empty_windows = [window for window in windows if not window.has_records()]
         if not (is_quiet := 0 < len(empty_windows) == len(windows)):
-            if self.recheck_s:  # a refresh costs no more
+            # Where windows are refreshed together, that refresh costs no more than asking the tail cache.
+            if self.recheck_s:
                 return False
-            dispatch_all()  # a busy consumer never sleeps, which is when notifications are read
+            # Notifications are normally read while sleeping, but a busy consumer never sleeps.
+            dispatch_all()
         positions = [(row, window.partition, window.offset, window.lineage) for window in empty_windows]
         for window, unread in zip(
             empty_windows, self._context.tail_caches.find_unread(positions, wait, whole_topic=True), strict=True
@@ -278,7 +284,7 @@ class Fetcher:
         return next((partition for partition in self._rotation() if self._windows[partition].records), None)
 
     def next_buffered_partition(self) -> int | None:
-        """Like `next_partition`, but only among the records that a recent refresh found.
+        """Returns the next partition in which a recent refresh found a record, or None.
 
         After None, use `next_partition` or `take_many`. The cost does not depend on the number of partitions.
         """
@@ -293,9 +299,9 @@ class Fetcher:
         return None
 
     def _refresh(self, end_offsets: dict[int, int]) -> bool:
-        """Refreshes the empty windows together. Returns whether there were any.
+        """Fetches records for all empty windows together, and returns whether any window was refreshed.
 
-        `end_offsets` collects the ends that the caller has seen. A window that has reached its end is not checked again.
+        The end offsets that it finds are added to `end_offsets`. A window that has reached its offset there is skipped.
         """
         self._drop_redacted()
         if not self.recheck_s:  # each window is checked when it is read
@@ -339,7 +345,10 @@ class Fetcher:
         return self._load_window(partition)
 
     def _load_window(self, partition: int, rows: int = DECODE_ROWS) -> bool:
-        """Like `has_record`, without a refresh. `rows` is how many records the caller wants."""
+        """Loads a partition's next records, of which the caller wants `rows`, and returns whether there are any.
+
+        Read errors are postponed. Unlike `has_record`, this does not refresh the other windows.
+        """
         if partition in self._postponed_errors:
             return False
         if partition in self._live_partitions:
@@ -351,7 +360,7 @@ class Fetcher:
             return False
 
     def postpone_error(self, partition: int, error: JjqError) -> bool:
-        """Postpones a partition's error until the current records of the others have been taken.
+        """Postpones a partition's error until the other partitions have been read to their current ends.
 
         Returns False if this error has just been raised after such a postponement.
         """
@@ -370,12 +379,16 @@ class Fetcher:
         return True
 
     def _raise_postponed_error(self, *, nothing_else: bool = False) -> None:
-        """Raises the first postponed error that is due."""
+        """Raises the first postponed error that no longer waits for records of other partitions.
+
+        `nothing_else` says that no partition has a record, which makes every error due.
+        """
         for partition, (error, end_offsets) in self._postponed_errors.items():
-            if nothing_else or all(
+            is_due = nothing_else or all(
                 other in self._postponed_errors or self._windows[other].offset >= end
                 for other, end in end_offsets.items()
-            ):
+            )
+            if is_due:
                 del self._postponed_errors[partition]
                 self._rotate_past(partition)
                 self._raised_error = error if isinstance(error, DataLoss) else None
@@ -413,6 +426,7 @@ class Fetcher:
                 is_batch = (
                     newest_batch and len(records) == len(newest_batch) and all(map(operator.is_, records, newest_batch))
                 )
+                # Return the shared batch itself if possible, because it caches a broker's encoded replies.
                 return newest_batch if newest_batch and is_batch and self._shares_records else records
             finally:
                 self._newest_batch = None
@@ -453,7 +467,8 @@ class Fetcher:
         except JjqError:
             if not records:
                 raise
-            return records  # they have left their windows; the error recurs on the next call
+            # These records have already left their windows, so return them. The error recurs on the next call.
+            return records
         if not records:
             self._raise_postponed_error(nothing_else=True)
         return (

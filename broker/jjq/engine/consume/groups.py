@@ -18,7 +18,7 @@ from jjq.storage.context import Context
 
 
 def find_all(context: Context, topics: Collection[str] | None) -> list[GroupInfo]:
-    """All groups, or the parts of them that concern some topics."""
+    """Describes all groups. With `topics`, describes only the groups that use them, and omits their other topics."""
     catalog = context.catalog.groups
     names = catalog.protocol_types()
     if not names:
@@ -55,7 +55,7 @@ def find(context: Context, name: str) -> GroupInfo:
 
 
 def reset(context: Context, name: str, start: Any, topic: str | None, create: bool) -> GroupInfo:
-    """See `Store.reset_group`."""
+    """Moves an unused group's offsets to `start`, in `topic` or in all of its topics. See `Store.reset_group`."""
     check_unused(name, context.catalog.groups.state(name))
     names = [topic] if topic is not None else find(context, name).topics
     if not names or (isinstance(start, Mapping) and len(names) > 1):
@@ -94,7 +94,7 @@ def _read_topic_offsets(context: Context, topics: set[str]) -> dict[str, TopicOf
 
 
 def _add_bases(context: Context, groups: list[GroupInfo], topic_offsets: dict[str, TopicOffsets | None]) -> None:
-    """Corrects the counts of groups that are behind the start of a log: the rows of its base are lag, not loss."""
+    """Corrects the lag of groups that are before the start of a log: unread rows in its base snapshot are not lost."""
     lags_before_start = []
     for group in groups:
         for index, lag in enumerate(group.partitions):

@@ -20,10 +20,10 @@ class _LiveDeliveryEnded(Exception):
 
 
 def take_live(tail_caches: TailCaches, topic: Topic, listener: Listener, credit: Credit) -> list[LiveRecords] | None:
-    """Waits for batches, and returns all that have queued. Returns None if live delivery has ended.
+    """Waits for batches after the consumer's positions, and returns them. Returns None if an ordinary read is needed.
 
-    The caller has armed the listener and called `read_in_background`.
-    An empty list means that nothing was pushed before the call. Raises StoreError.
+    The caller has armed the listener and called `read_in_background`. An empty list means that nothing was pushed
+    before the call. Raises StoreError.
     """
     row = topic.row
     positions = [(row, partition, offset, lineage) for partition, (offset, lineage) in enumerate(credit.positions)]
@@ -38,7 +38,7 @@ def take_live(tail_caches: TailCaches, topic: Topic, listener: Listener, credit:
         if listener.changes != credit.epoch or listener.is_closed or not listener.is_notified:
             raise _LiveDeliveryEnded
         for unread, (_, partition, offset, _) in zip(tails, positions, strict=True):
-            # An ordinary read shares the limits fairly among the partitions.
+            # If the records exceed the limits, fall back to an ordinary read, which is fair to all partitions.
             if unread is None or (remaining_records := remaining_records - (unread.offsets.end - offset)) < 0:
                 raise _LiveDeliveryEnded
             for batch in unread.batches:

@@ -97,14 +97,19 @@ class EnginePubSub(PubSub):
         self._registration.announce(self._names, self._patterns)
 
     def _update_readings(self, joining: bool = False) -> None:
-        """Updates the fetchers. New topics are read from their start, or from their end if the interest is new."""
+        """Opens a fetcher for each newly matching topic, and drops the fetchers of topics that no longer match.
+
+        A newly created topic is read from its start. With `joining`, a name or pattern has just been subscribed to, so
+        the topics that it adds are read from their end.
+        """
         topics = all_topics(self._context)
         missed_names = set()
         previous_names = dict(self._listed_topics)
         names = {topic.id: topic.name for topic in topics.values()}
-        for topic_id in [
+        departed_topic_ids = [
             topic_id for topic_id, reading in self._readings.items() if names.get(topic_id) != reading.topic.name
-        ]:
+        ]
+        for topic_id in departed_topic_ids:
             self._leave_topic(topic_id)
         for topic_id, topic in topics.items():
             is_named = topic.name in self._names

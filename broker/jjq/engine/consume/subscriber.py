@@ -66,7 +66,11 @@ class EngineSubscriber(Subscriber):
         )
 
     def _must_check_cursor(self, wait: Wait | None, *, pops: bool) -> bool:
-        """Whether an attempt that found nothing must look for a seek or a deletion. Both notify the listener."""
+        """Returns whether an attempt that found no record must query the catalog for a seek or a deleted subscriber.
+
+        Seeks and deletions notify the listener, so the query is needed only after a notification, periodically, and in
+        the last attempt. `pops` selects the schedule of pop, which is separate from that of poll.
+        """
         changes = self._listener.changes
         now = time.monotonic()
         seen_changes, due_at = self._cursor_checks.get(pops, (-1, 0.0))
@@ -121,9 +125,10 @@ class EngineSubscriber(Subscriber):
                 self._skip_loss(fetcher, loss, durable=True)
 
     def _align_with_cursor(self, fetcher: Fetcher) -> bool:
-        """Moves the fetcher to the cursor. Returns whether they differed.
+        """Moves the fetcher to the subscriber's stored cursors, and returns whether any position changed.
 
-        A fetcher that has checked the cursor's offset against a later lineage, as after a restore, stays in that lineage.
+        A position with the cursor's offset and a later lineage, as after a restore, is kept. The fetcher has already
+        checked the offset against that lineage.
         """
         positions = fetcher.positions()
         has_moved = False
@@ -160,6 +165,7 @@ class EngineSubscriber(Subscriber):
         return self._poll(1, None, TAKE_BYTES)[0]
 
     async def _apoll(self, max_records: int, seconds: float | None, max_bytes: int, *, iterating: bool) -> list[Record]:
+        """Waits up to `seconds` for records, which are read in a thread and then taken in the event loop."""
         take = functools.partial(with_lock, self._mutex, lambda: self._take_ready(max_records, max_bytes))
         if iterating and time.monotonic() < self._recheck_at and (records := await take()):
             return records
@@ -172,6 +178,7 @@ class EngineSubscriber(Subscriber):
                     await WaitLoop(self._listener).until_in_thread(read_ahead)
                     if records := await take():
                         return records
+        # The time is up, so make a last attempt that does not wait.
         while await in_thread(lambda: read_ahead(None)):
             if records := await take():
                 return records
@@ -219,6 +226,7 @@ class EngineSubscriber(Subscriber):
         return self._poll_fetcher
 
     def _poll_with(self, read: Callable[[Fetcher], Result], wait: Wait | None) -> Result:
+        """Calls `read` with the polling fetcher. After DataLoss, applies `on_data_loss` and calls it again."""
         with self._mutex:
             fetcher = self._ensure_poll_fetcher()
             if time.monotonic() >= self._recheck_at:
@@ -281,9 +289,9 @@ class EngineSubscriber(Subscriber):
             return {} if self._poll_fetcher is None else self._poll_fetcher.positions()
 
     def poll_from(self, places: Mapping[int, LogPosition], seeks: int | None = None) -> None:
-        """Polls from these positions on, and from the cursors in the other partitions.
+        """Polls from the positions in `places` on, and from the cursors in the other partitions.
 
-        `seeks` is that of the handle that reached the positions. If it is out of date, they are not used.
+        `seeks` is the subscriber's seek count when the positions were reached. After a later seek, they are not used.
         """
         with self._mutex:
             self._check_open()
@@ -294,7 +302,10 @@ class EngineSubscriber(Subscriber):
             self._recheck_at = time.monotonic() + RECHECK_S
 
     def begin_live(self) -> int | None:
-        """The epoch for `poll_live`, or None if the last poll has left records or an error behind."""
+        """Prepares for `poll_live`, and returns the listener's change count, which is the epoch of the live delivery.
+
+        Returns None if the last poll has left records or an error behind, or if notifications are unavailable.
+        """
         with contextlib.suppress(JjqError), self._mutex:  # the next poll meets the error again
             if self._poll_fetcher is not None and self._poll_fetcher.is_drained():
                 epoch = self._listener.changes
@@ -343,7 +354,7 @@ class EngineSubscriber(Subscriber):
             self.hold_lock()
 
     def _reset_if_fenced(self) -> None:
-        """Drops the polling position, and the lock, which may have expired."""
+        """After another handle's seek or takeover, drops the polling position and the lock, which may have expired."""
         if self._is_fenced:
             lock = self._lock
             self._lock = None
@@ -379,7 +390,8 @@ class EngineSubscriber(Subscriber):
                 positions = resolve_positions(self._topic, start, self.on_data_loss)
                 if isinstance(start, Mapping):
                     positions = {partition: position for partition, position in positions.items() if partition in start}
-                self._is_fenced = True  # until the fetcher has moved too, since a seek that fails may have taken effect
+                # A seek that fails may have taken effect, so refuse commits until the fetcher has moved too.
+                self._is_fenced = True
                 self._set_cursors(positions, only_forward=False)
                 if self._poll_fetcher is not None:
                     for partition, position in positions.items():
@@ -405,14 +417,16 @@ class EngineSubscriber(Subscriber):
         return self._topic._on_one_topic(lambda: lags_of(self._topic, self.cursors()))
 
     def _skip_loss(self, fetcher: Fetcher, loss: DataLoss, *, durable: bool) -> None:
-        """Applies `on_data_loss`, unless the cursor has moved, as after `Topic.empty` or a seek.
+        """Handles lost records as `on_data_loss` asks. With `durable`, as for pop, a skip also moves the cursor.
 
-        In that case the fetcher moves to the cursor. A polling fetcher moves only forwards.
+        If the cursor has moved, as after `Topic.empty` or a seek, the fetcher moves to the cursor instead. A polling
+        fetcher moves only forwards.
         """
         partition = loss.partition
         cursor = self.cursors()[partition]
         position = fetcher.position(partition)
-        if (cursor.lineage, cursor.offset) > (position.lineage, position.offset) or (durable and cursor != position):
+        is_cursor_ahead = (cursor.lineage, cursor.offset) > (position.lineage, position.offset)
+        if is_cursor_ahead or (durable and cursor != position):
             fetcher.move(partition, cursor)
             return
         if self.on_data_loss != "skip":
@@ -425,11 +439,12 @@ class EngineSubscriber(Subscriber):
                 raise DataLoss(loss.message, **loss.details | {"hint": hint}) from None
             return
         target = LogPosition(loss.earliest, self._topic.reader.offsets(partition).lineage)
-        if (
+        has_lost_race = (
             durable
             and not self._context.read_only
             and not self._context.catalog.move_cursor(self.id, partition, position.offset, *target)
-        ):
+        )
+        if has_lost_race:
             self._align_with_cursor(fetcher)  # another consumer moved it first
             return
         fetcher.move(partition, target)

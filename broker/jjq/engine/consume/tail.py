@@ -23,11 +23,11 @@ def tail(
     metadata: Sequence[str],
     seconds: float,
 ) -> Iterator[tuple[int, LogPosition, list[Slice], pa.RecordBatch]]:
-    """For `seconds`, yields each batch with its partition, the position after it and its plan.
+    """For `seconds`, yields each new batch as (partition, position after the batch, slices, batch).
 
-    The plan shows the batch's schema, so it is empty for a live batch whose schema an earlier plan has shown.
-
-    It ends early at an error or loss, or if the record before a position is gone. A planned read then gives the reason.
+    The slices tell the caller the batch's schema version. They are omitted for a batch from the tail cache if earlier
+    slices have shown that version. The iterator ends early at an error or loss, or if the record before a position is
+    gone. The caller learns the reason from an ordinary planned read.
     """
     requests = {partition: PartitionRequest(topic, partition, *position) for partition, position in places.items()}
     shown_version = -1

@@ -24,7 +24,10 @@ def set_asleep(context: Context, subscriber_id: str, asleep: bool) -> None:
 
 
 def warm(context: Context) -> None:
-    """Queues the loads and returns, so that an unreachable bucket does not delay the start."""
+    """Starts to prefetch the archived segment at each cursor of each subscriber that is not asleep.
+
+    It does not wait for the downloads, so that an unreachable bucket does not delay the broker's start.
+    """
     catalog = context.catalog
     for subscriber in catalog.subscribers() if context.cold.settings() else ():
         cursors = catalog.cursors(subscriber.id)
@@ -33,7 +36,8 @@ def warm(context: Context) -> None:
         with contextlib.suppress(JjqError):  # the subscriber's next read reports it
             reader = context.reader(subscriber.topic_id, subscriber.topic)
             for partition, (offset, _) in cursors.items():
-                if any(
+                is_archived = any(
                     segment.key for segment in catalog.segments(subscriber.topic_id, partition, offset, offset + 1)[1]
-                ):
+                )
+                if is_archived:
                     context.hot.pins(subscriber.name).prefetch(reader, partition, offset, 1)

@@ -109,7 +109,8 @@ class WindowReader:
         """
         self.may_have_grown = True
         window_bytes = _WINDOW_BYTES[1]
-        budget = max(self.read_ahead.max_bytes - filled_count * window_bytes, self._window_bytes * len(empty_windows))
+        unused_bytes = self.read_ahead.max_bytes - filled_count * window_bytes
+        budget = max(unused_bytes, self._window_bytes * len(empty_windows))
         max_bytes = self._cache.read_ahead_bytes()
         reads = read([self._read_request(window, max_bytes) for window in empty_windows], budget)
         for window, partition_read in zip(empty_windows, reads, strict=True):
@@ -132,14 +133,17 @@ class WindowReader:
         return PartitionRequest(self._topic, window.partition, window.offset, window.lineage, window.rows, max_bytes)
 
     def _decode(self, window: ReadWindow, rows: int) -> bool:
+        """Decodes about `rows` buffered rows into an empty `window.records`. Returns whether it now has a record."""
         while window.batch is not None and not window.records:
             chunk = window.batch.slice(window.decoded_rows, max(rows, DECODE_ROWS))
             size = window.batch_bytes
+            # Shrink the chunk until it fits in `_DECODE_BYTES` or has a single row.
             while size > _DECODE_BYTES and (size := chunk.nbytes) > _DECODE_BYTES and chunk.num_rows > 1:
                 chunk = chunk.slice(0, max(1, min(chunk.num_rows // 2, chunk.num_rows * _DECODE_BYTES // size)))
             records = to_records(self._topic.name, chunk, self._is_raw)
             window.bytes, window.max_bytes = size, size if self._is_raw else self._max_record_bytes(chunk, size)
-            window.decoded_rows += chunk.num_rows  # in one step with the next line, as in `Fetcher.take`
+            # No call may come between the next two statements, so that an interrupt cannot separate them.
+            window.decoded_rows += chunk.num_rows
             window.records.extend(records)
             if window.decoded_rows >= window.batch.num_rows:
                 window.batch = None
@@ -159,7 +163,11 @@ class WindowReader:
         return size + value_count * _VALUE_BYTES
 
     def _fill(self, window: ReadWindow) -> bool:
-        """Reads ahead from the position. Returns False at the end of the partition."""
+        """Buffers the records at a window's position. Returns False at the end of the partition.
+
+        It uses the read that a refresh has prepared, if there is one. Otherwise it tries the active file, and then an
+        ordinary read, which also checks the position against the catalog.
+        """
         window.at_end = False
         if (partition_read := window.partition_read) is not None:
             if partition_read.request.offset != window.offset:
@@ -204,7 +212,7 @@ class WindowReader:
         return self._read(window, partition_read)
 
     def _read(self, window: ReadWindow, partition_read: PartitionRead) -> bool:
-        """Buffers a read's batch. Returns False if there is none, and raises DataLoss."""
+        """Runs a read, buffers its batch, and pins its segments. Returns False without a batch. Raises DataLoss."""
         # Later archived segments are left to prefetching, which a peek does not start.
         outcome = partition_read.read(self._columns, max_objects=1, pins=self._pins)
         if not isinstance(outcome, ReadLoss) or outcome.kind != "rewound":

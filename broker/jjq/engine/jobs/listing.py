@@ -32,7 +32,7 @@ class EngineJobs:
         return [measured_job.job for measured_job in self.measure(topic)]
 
     def measure(self, topic: str | None) -> list[MeasuredJob]:
-        """Like `all`, with the position of each job's unread records."""
+        """Returns the status and backlogs of the listed Spark queries and exports, or only of those using `topic`."""
         entries = self._catalog.entries()
         exports = [export for export in entries.exports if not export.is_retired]
         queries = load_queries(self._context.catalog.driver, entries.progress)

@@ -58,7 +58,10 @@ def load_queries(driver: Driver, reported_progress: Mapping[str, QueryProgress])
 
 
 def _with_shared_progress(queries: list[QueryWriter]) -> list[QueryWriter]:
-    """Gives the writers of one foreachBatch function their latest progress, so that a rare write does not seem stalled."""
+    """Gives every writer of one foreachBatch function the latest progress among that function's writers.
+
+    Otherwise a writer that rarely writes would seem stalled.
+    """
     updated_queries = []
     writers_by_query: dict[str | None, list[QueryWriter]] = {}
     for query in queries:
@@ -102,7 +105,10 @@ def record_progress(
     source_offsets: Sequence[str],
     check_target: Callable[[str | None], None] = lambda _: None,
 ) -> None:
-    """See `Jobs.record_progress`. `check_target` may refuse each target of the query, and gets None if it has none."""
+    """Saves the source offsets that a foreachBatch query has reached since its last write; see `Jobs`.
+
+    `check_target` is called with each target topic of the query, or with None if there is none. It refuses by raising.
+    """
     context.check_open(write=True)
     offsets = tuple(check_list(source_offsets, str, "source_offsets must be a list of strings"))
     if not isinstance(query_id, str) or not query_id.isprintable():
@@ -126,11 +132,15 @@ def record_progress(
         and last_progress.source_offsets == offsets
         and last_progress.finished_at > last_write.updated_at
     )
-    if not is_repeat:  # each restart reports again, even if the query then fails
+    # Each restart reports the same offsets again, which must not make a failing query look active.
+    if not is_repeat:
         catalog.save_progress(last_write.writer, QueryProgress(context.now_us(), offsets))
 
 
 def _is_reportable(batch: BatchRecord, checkpoint: str) -> bool:
-    """Returns whether foreachBatch wrote this from the checkpoint. A trial from a copy must not hide the original's lag."""
+    """Returns whether foreachBatch wrote `batch` in a query with this checkpoint.
+
+    A trial run from a copied checkpoint must not report progress, which would hide the original query's lag.
+    """
     record = batch.run.query
     return record is not None and not record.is_sink and record.checkpoint in ("", checkpoint)

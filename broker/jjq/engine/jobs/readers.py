@@ -179,7 +179,7 @@ def _is_age_conclusive(channel: StatsEntry) -> bool:
 
 
 def _find_backlogs(context: Context, readers: Sequence[_ReaderStatus]) -> None:
-    """Gives each reader of one topic its first unread records. A partition without a position is unread."""
+    """Sets each reader's `backlogs` from its `positions`. A partition without a position counts as wholly unread."""
     if not readers:
         return
     tables = TopicListing(context)

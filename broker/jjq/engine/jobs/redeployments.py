@@ -15,7 +15,7 @@ class Deployment(NamedTuple):
 
 
 def without_superseded(deployments: list[Deployment], now: int) -> list[Deployment]:
-    """Leaves out each query whose work a later one has taken over. It is listed again if it commits."""
+    """Omits each query whose work a later query has taken over. An omitted query reappears if it commits again."""
     current_deployments = []
     later_by_targets: dict[frozenset[str], list[Deployment]] = {}
     for deployment in sorted(deployments, key=_finished_at, reverse=True):

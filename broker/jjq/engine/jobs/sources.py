@@ -85,7 +85,8 @@ def _topic_source(tables: TopicListing, topic: ReadTopic, finished_at: int) -> J
 
 def source_at(row: TopicRow, topic_id: str, positions: dict[int, int]) -> JobSource:
     """Returns an input with these positions, and with the partitions that were added since."""
-    has_gaps = positions.keys() != set(range(len(positions)))  # older versions did not record the option assign
+    # Gaps show that the query uses the option `assign`, which older releases did not record.
+    has_gaps = positions.keys() != set(range(len(positions)))
     if not has_gaps:
         positions = dict.fromkeys(range(row.partitions), 0) | positions
     return JobSource("topic", row.name, row, topic_id, positions)

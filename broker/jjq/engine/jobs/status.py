@@ -38,7 +38,7 @@ class MeasuredJob(NamedTuple):
 
 
 def with_states(context: Context, jobs: list[MeasuredJob]) -> list[MeasuredJob]:
-    """Adds each job's `state`. Only the backlogs of jobs without a recent commit need to be measured for that."""
+    """Returns the jobs with their `state`. A job with a recent commit is active, so its backlog is not measured."""
     backlogs = [backlog for measured_job in jobs if measured_job.is_silent for backlog in measured_job.backlogs]
     waiting_times = iter(waiting_seconds(context, backlogs) if backlogs else ())
     judged_jobs = []
@@ -122,7 +122,10 @@ def query_status(tables: TopicListing, query: QueryWriter, sources: list[JobSour
 
 
 def export_status(tables: TopicListing, export: ExportRecord, now: int) -> MeasuredJob | None:
-    """Describes an export, or returns None if its topic was deleted. It mirrors retention, so it loses no records."""
+    """Describes an export, or returns None if its topic was deleted.
+
+    An export mirrors its topic's retention, so it never counts records as lost.
+    """
     row = tables.find_current(export.origin)
     if row is None:
         return None

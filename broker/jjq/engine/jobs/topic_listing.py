@@ -38,7 +38,8 @@ class TopicListing:
             return self._by_table_id.get(self._rows[topic_id].table_id)
         if topic_id in self._by_table_id:
             return self._by_table_id[topic_id]
-        row = self._by_name.get(name)  # the recorded topic may be one that it has replaced, and that was then erased
+        # The topic with this ID may have been replaced and then erased, so look for its successor by name.
+        row = self._by_name.get(name)
         if row is not None and (row.continues(topic_id) or self._has_replaced(row, topic_id)):
             return row
         return None
@@ -62,7 +63,7 @@ class TopicListing:
         return self._context.catalog.driver.row("table_had_topic", origin=row.table_id, topic_id=topic_id) is not None
 
     def load_offsets(self, names: Collection[str]) -> None:
-        """Reads the offsets that `lag` needs, all at once. A damaged topic gets none, and does not hide the others."""
+        """Loads the topics' offsets for `lag`, in one call if possible. A damaged topic is skipped."""
         names = set(names) - self._offsets.keys()
         if not names:
             return
@@ -77,7 +78,10 @@ class TopicListing:
                     self._offsets |= topics.offsets([name], None)
 
     def lag(self, row: TopicRow, topic_id: str, positions: Mapping[int, int]) -> JobLag:
-        """Counts the records of `row` after positions in the topic `topic_id`, which `row` may have replaced."""
+        """Returns a job's unread and lost records in the topic `row`.
+
+        `positions` are offsets in the topic `topic_id`, which is either `row` or a topic that `row` has replaced.
+        """
         offsets = self._offsets.get(row.name)
         if offsets is None or offsets.id != row.id:
             return JobLag(None)

@@ -72,7 +72,10 @@ def plan_alone(segments: Sequence[Segment], to_rewrite: Sequence[Segment]) -> li
 def plan_partition(
     segments: Sequence[Segment], config: TopicConfig, skipped_ids: frozenset[str], *, fewest_files: bool
 ) -> list[SegmentRun]:
-    """Plans each period separately, because a segment expires only with its last record."""
+    """Plans a partition's rewrites, keeping the segments of different time periods apart.
+
+    A segment expires only with its last record, so merging across periods would keep old records for too long.
+    """
     planner = plan_fewest_files if fewest_files else plan
     segments_by_end = {segment.end: segment for segment in segments}
     return [
@@ -102,9 +105,10 @@ def plan(
     *,
     has_ended: bool = False,
 ) -> list[SegmentRun]:
-    """Returns the next runs to rewrite, in order. Plan again after them.
+    """Returns the next runs of segments to rewrite, in order. The caller plans again after rewriting them.
 
-    The segments in `skipped_ids` are left alone. `has_ended` means that no more will join, so even two are merged.
+    Rolled segments (kind "arrows") are sealed, and small sealed ones (kind "arrow") are merged. The segments in
+    `skipped_ids` are left alone. `has_ended` means that no more segments will be added, so even two are merged.
     """
     seals: list[Sequence[Segment]] = []
     merges: list[Sequence[Segment]] = []
@@ -139,7 +143,7 @@ def plan(
 def plan_fewest_files(
     segments: Sequence[Segment], segment_bytes: int, skipped_ids: frozenset[str], *, has_ended: bool = False
 ) -> list[SegmentRun]:
-    """Like `plan`, but merges small rolled segments directly with their small sealed neighbours where there are enough.
+    """Plans rewrites, and merges small rolled segments directly with small sealed neighbours if there are enough.
 
     Every committed file closes the active segment, so a mix of files and pushes leaves many tiny rolled ones.
     """
@@ -160,9 +164,9 @@ def plan_fewest_files(
 
 
 def _group_by_tier(neighbours: Sequence[Segment]) -> list[list[Segment]]:
-    """Groups files by the highest level among themselves and the later ones.
+    """Splits adjacent segments into tiers. A segment's tier is the highest level among itself and all later ones.
 
-    A file that precedes a higher level can gain no more neighbours of its own level, so it joins the higher one.
+    A segment that precedes a higher level can gain no more neighbours of its own level, so it joins that higher tier.
     """
     tiers: list[list[Segment]] = []
     for segment in reversed(neighbours):

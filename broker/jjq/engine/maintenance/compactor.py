@@ -98,6 +98,7 @@ class Compactor:
     def _plan_jobs(
         self, topics: Mapping[str, TopicRow], rows: Sequence[PartitionRow], merge: bool
     ) -> list[_CompactionJob]:
+        """Plans the next rewrites of the partitions in `rows`. Without `merge`, it only seals rolled segments."""
         configs = {
             topic_id: TopicConfig.from_dict(topics[topic_id].config) for topic_id in {row.topic_id for row in rows}
         }
@@ -113,7 +114,8 @@ class Compactor:
             all_skipped_ids = frozenset(self._skipped_ids | skipped_ids)
             sizes = self._context.storage.counted_bytes(row.topic_id, row.partition, segments)
             runs = compaction.plan_with_sizes(segments, sizes, config, all_skipped_ids, fewest_files=fewest_files)
-            is_requested = merge and self._stop is None  # rewriting a whole topic would hold up a background run
+            # Only an explicit run compresses old segments, because rewriting a topic would hold up a background run.
+            is_requested = merge and self._stop is None
             if not runs and config.compression and is_requested:
                 plain_segments = [
                     segment for segment, size in zip(segments, sizes, strict=True) if size == segment.length
@@ -198,6 +200,7 @@ class Compactor:
         return False
 
     def _rewrite(self, job: _CompactionJob, read_ahead: _InputReadAhead) -> None:
+        """Writes a job's inputs to new segments, and swaps the pending outputs in whenever too many have gathered."""
         context = self._context
         files = job.files
         remaining_inputs = job.run.inputs
@@ -228,6 +231,7 @@ class Compactor:
             self._meter.advance(segment.length * batch.num_rows // segment.rows)
 
     def _has_room(self) -> bool:
+        """Returns whether the pending outputs are few and small enough for another to be written before the swap."""
         sizes = [segment.length for _, output in self._pending_outputs for segment in output.segments]
         if self._housekeeping.writes_to_bucket:
             return len(sizes) < _UPLOAD_FILES and sum(sizes) < _UPLOAD_BYTES
@@ -240,7 +244,7 @@ class Compactor:
         )
 
     def _swap_pending_outputs(self) -> bool:
-        """Makes the waiting outputs durable and swaps them in. Returns False if any was given up."""
+        """Makes the pending outputs durable, and replaces their inputs with them. Returns whether all succeeded."""
         pending_count = len(self._pending_outputs)
         swapped_count = 0
         if pending_count:
@@ -264,7 +268,7 @@ class Compactor:
                 self._pending_outputs.pop()[1].discard()
 
     def _swap(self, outputs: Sequence[SegmentWriter]) -> int:
-        """Swaps outputs in with one transaction, and returns how many were still needed."""
+        """Replaces the outputs' input segments in one transaction. Returns how many outputs were swapped in."""
         catalog = self._context.catalog
         rewrites = [output.rewrite for output in outputs]
         try:
@@ -345,7 +349,7 @@ class _InputReadAhead:
         return segment.uuid, file
 
     def take(self, segment: Segment) -> SealedReader | None:
-        """Returns a segment's open file, if it was fetched ahead, and drops the earlier ones."""
+        """Returns a segment's prefetched file, or None. Prefetched files that precede it in the queue are dropped."""
         while segment.uuid in self._pending_ids:
             uuid, file_or_error = next(self._opened_files)
             self._pending_ids.remove(uuid)

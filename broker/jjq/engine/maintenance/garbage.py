@@ -51,6 +51,7 @@ class GarbageCollector:
         self._collect(None)
 
     def _collect(self, due_by: int | None) -> None:
+        """Removes the obsolete files that are due by the time `due_by`, or all of them if that is None."""
         history = self._context.catalog.history
         due_keys = self._context.catalog.garbage(due_by)
         self._housekeeping.begin_collection()

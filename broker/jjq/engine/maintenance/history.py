@@ -52,7 +52,10 @@ class HistoryMaintenance:
     def find_due_topics(
         self, topics: Sequence[TopicRow]
     ) -> Iterator[tuple[TopicRow, list[ExpiredSegments], Mapping[tuple[str, int], RetentionFloor]]]:
-        """The topics with segments older than their history, and the consumers that those wait for."""
+        """Returns each topic with segments older than its `history`, those segments, and the retention floors.
+
+        A floor is the position of the slowest consumer that a partition's retention waits for.
+        """
         configs = {topic.id: (topic, TopicConfig.from_dict(topic.config)) for topic in topics}
         history_limits = [
             (topic, TopicConfig(retention_us=config.history_us))
@@ -73,7 +76,7 @@ class HistoryMaintenance:
         expired_ranges: Sequence[ExpiredSegments],
         floors: Mapping[tuple[str, int], RetentionFloor],
     ) -> None:
-        """Moves the bases past the expired segments that the awaited consumers have read."""
+        """Replaces expired segments with new base snapshots, as far as the awaited consumers in `floors` have read."""
         config = TopicConfig.from_dict(topic.config)
         ranges = []
         for expired_range in expired_ranges:
@@ -83,13 +86,8 @@ class HistoryMaintenance:
                     f"{topic.name} partition {expired_range.partition}: keeping history for {floor.consumer}, "
                     f"which is at offset {floor.offset}"
                 )
-            ranges.append(
-                OffsetRange(
-                    expired_range.partition,
-                    0,
-                    expired_range.end if floor is None else min(expired_range.end, floor.offset),
-                )
-            )
+            drop_end = expired_range.end if floor is None else min(expired_range.end, floor.offset)
+            ranges.append(OffsetRange(expired_range.partition, 0, drop_end))
         base_snapshots = {snapshot.partition: snapshot for snapshot in self._catalog.snapshots.base_snapshots(topic.id)}
         parts = []
         start_offsets = {}
@@ -114,7 +112,7 @@ class HistoryMaintenance:
             self._build_bases(topic, parts, partial(self._commit_bases, topic, start_offsets))
 
     def _move_singly(self, topic: TopicRow, parts: Sequence[TablePart], start_offsets: Mapping[int, int]) -> None:
-        """Moves one base at a time, so that each can use the space that the earlier ones have freed."""
+        """Advances one base snapshot at a time, so that each can use the disk space that the earlier ones freed."""
         refusal = None
         for part in sorted(parts, key=lambda part: part.end - part.start):
             try:
@@ -127,7 +125,11 @@ class HistoryMaintenance:
             raise refusal
 
     def _move_in_steps(self, topic: TopicRow, part: TablePart, start_offset: int) -> None:
-        """Moves a base to the end of `part`. If it does not fit, drops the topic's caches, and then tries shorter moves."""
+        """Advances a partition's base snapshot from `start_offset` to the end of `part`, while disk space is short.
+
+        If the new base does not fit, the topic's cache snapshots are dropped. If it still does not fit, the base
+        advances in shorter steps.
+        """
         end_offset = part.end
         while start_offset < part.end:
             self._remove_obsolete()
@@ -167,7 +169,7 @@ class HistoryMaintenance:
         return [(topics_by_id[topic_id], snapshots) for topic_id, snapshots in bases_by_topic.items()]
 
     def drop_deletes(self, topic: TopicRow, base_snapshots: Sequence[TableSnapshot]) -> None:
-        """Rewrites those of the bases that have expired deletes, without moving them."""
+        """Rewrites each base snapshot that has expired deletes without those deletes, keeping its offset range."""
 
         def commit(new_bases: list[TableSnapshot]) -> None:
             self._commit_bases(topic, {snapshot.partition: snapshot.end for snapshot in new_bases}, new_bases)
@@ -191,9 +193,11 @@ class HistoryMaintenance:
         *,
         has_deletes: bool = False,
     ) -> None:
+        """Builds a base snapshot for each part and passes them to `commit`, after dropping conflicting caches."""
         deletes_from = self._tombstones.first_retained_offsets(topic)
         if has_deletes or deletes_from or moved_keys.may_have_moved_keys(open_topic(self._context, topic)):
-            # A cache beyond the new base would keep the keys that the base erases. An earlier one may lack its deletes.
+            # A cache snapshot that ends after the new base would keep keys that the base erases. If the base must
+            # retain deletes, earlier caches are dropped too, because they may lack those deletes.
             end_offsets = {part.partition: 0 if deletes_from else part.end for part in parts}
             snapshots = self._catalog.snapshots.list_usable(topic.id, list(end_offsets))
             if caches := [
@@ -210,10 +214,11 @@ class HistoryMaintenance:
         return not self._is_recent(snapshot, config) or end - snapshot.end >= snapshot.rows * TAIL_SHARE
 
     def _is_recent(self, snapshot: TableSnapshot, config: TopicConfig) -> bool:
-        """Whether the base is too new to be rewritten for a small change.
+        """Returns whether a base snapshot is too new to be rewritten for a small change.
 
-        Background maintenance waits for `history_step_us`. A bucket keeps each replaced base for the grace period, so
-        a large base there must also be older than half of the default one. A longer one must not prolong the history.
+        Background maintenance waits for `history_step_us`. A bucket keeps each replaced base for a grace period, so a
+        large base there must also be older than half of the default grace period. A bucket's longer grace period is
+        ignored, because it must not prolong the history.
         """
         min_age_us = 0 if self._run.stop is None else config.history_step_us
         if snapshot.key is not None and snapshot.length > _SMALL_BASE_BYTES:

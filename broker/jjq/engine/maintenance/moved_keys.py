@@ -42,7 +42,10 @@ def base_filter(
 
 
 def _find_keys_with_rows(locator: SnapshotLocator, keys: pa.ChunkedArray) -> pa.ChunkedArray:
-    """Those of the keys that have a row in any partition. A row that is written later is newer than the delete."""
+    """Returns the deleted `keys` that still have a row in some partition.
+
+    A row that is written after this read does not matter, because it is newer than the delete.
+    """
     if not len(keys):
         return keys
     offsets = locator.topic.offsets()

@@ -30,7 +30,10 @@ class _Pause:
 
 
 def reclaimer(context: Context) -> Reclaim:
-    """Return the function that reclaims a store's space. It lets an unclosed store be garbage collected."""
+    """Returns a function that reclaims a store's disk space.
+
+    That function refers to the store weakly, so that an unclosed store can be garbage collected.
+    """
     context_ref = weakref.ref(context)
     pause = _Pause()
 
@@ -48,7 +51,10 @@ def reclaimer(context: Context) -> Reclaim:
 
 
 def _reclaim(context: Context, has_room: Callable[[], bool], stop: threading.Event, pause: _Pause) -> None:
-    """Free space until there is room. During a pause, only remove obsolete files."""
+    """Frees disk space until `has_room` returns True.
+
+    A slow attempt that fails starts a `pause` of the same length, during which only obsolete files are removed.
+    """
     started_at = time.monotonic()
     settings_by_topic = {topic.id: topic.config for topic in context.catalog.topics()}
     is_paused = started_at < pause.until and settings_by_topic == pause.settings_by_topic

@@ -26,9 +26,10 @@ def has_limit(config: TopicConfig) -> bool:
 
 
 def has_same_limits(planned_topic: TopicRow, tx: Statements) -> bool:
-    """Whether a topic still has the settings under which its expired records were chosen.
+    """Returns whether a topic still has the settings under which its expired records were chosen.
 
-    If it has not, the next pass chooses again. A replaced topic also depends on the limits of the current one.
+    After a change, the next pass chooses the records again. A replaced topic is looked up together with its
+    replacement, because it also depends on the replacement's retention limits.
     """
     names = dict.fromkeys([planned_topic.name, visible_name(planned_topic.name)])
     rows = tx.row_each("topic_by_name", [{"name": name} for name in names])
@@ -47,7 +48,11 @@ def drop(
     due_at: int,
     report: MaintenanceReport,
 ) -> bool:
-    """Drops expired segments, and reports those that an awaited consumer has not read. Returns whether any went."""
+    """Drops a topic's expired segments, and returns whether any were dropped.
+
+    `floors` has the slowest awaited consumer by topic ID and partition. Segments that it has not read are kept, and are
+    listed in `report.waiting`.
+    """
     slowest_consumers = {expiry.partition: floors[expiry[:2]] for expiry in expiries if expiry[:2] in floors}
     end_offsets = {
         expiry.partition: min(expiry.end, slowest_consumers[expiry.partition].offset)

@@ -51,8 +51,8 @@ def maintain(
 ) -> MaintenanceReport:
     """Runs all due maintenance. Failed steps are listed in the report. Raises StoreReadOnly and StoreClosed.
 
-    `grace_us` is how long files outlive their catalog rows. `garbage.py` has the defaults, and a bucket stores its own.
-    With 0 they are removed at once, and concurrent readers plan again.
+    `grace_us` is how long an obsolete file stays after it has left the catalog. None selects the defaults in
+    `garbage.py`, or the bucket's stored setting. With 0, files are removed at once, and concurrent readers plan again.
     """
     context.check_open(write=True)
     if grace_us is not None:
@@ -231,7 +231,10 @@ class Maintenance:
             self._collect_at = time.monotonic() + _COLLECT_S
 
     def remove_obsolete(self, has_room: Callable[[], bool]) -> None:
-        """Removes files that only running reads could use, until there is room. This needs no maintenance lock."""
+        """Removes obsolete files early, until there is room. Only reads that are in progress could still use them.
+
+        The caller needs no maintenance lock.
+        """
         steps = (
             self._garbage.collect_rewritten,
             self._snapshots.drop_earlier_caches,
@@ -368,7 +371,10 @@ class Maintenance:
                 self._snapshots.build_caches(topic, parts)
 
     def _run_build_step(self, step: Callable[..., object], topic: TopicRow, *arguments: object) -> None:
-        """Runs a step that writes a topic's snapshots. A cache must not be built while the base below it moves."""
+        """Runs a step that writes a topic's snapshots, unless a recent failure has postponed it, and updates metrics.
+
+        The topic is claimed first, because a cache snapshot must not be built while the base snapshot below it moves.
+        """
         report = self.report
         build_key = (topic.id, step.__name__)
         if earlier_errors := self._failed_builds.errors_if_postponed(build_key):
@@ -392,6 +398,7 @@ class Maintenance:
     # Compaction
 
     def _compact_changed(self, topics: list[TopicRow], compacted_rows: dict[tuple[str, int], object]) -> None:
+        """Compacts the partitions whose catalog rows differ from `compacted_rows`, and records them there."""
         topics_by_id = {topic.id: topic for topic in topics}
         for key in [key for key in compacted_rows if key[0] not in topics_by_id]:
             del compacted_rows[key]

@@ -107,7 +107,7 @@ class MaintenanceScheduler:
             self._run_began_at = None
 
     def _seal(self, context: Context) -> None:
-        """Seals if this process is in a long run, and for as long as the backlog is large."""
+        """Seals segments once if this process's maintenance run is slow, and repeatedly while the backlog is urgent."""
         is_late = (began_at := self._run_began_at) is not None and time.monotonic() - began_at > INTERVAL_S / 2
         while not self._stopped.is_set():
             with Maintenance(context, stop=self._stopped) as maintenance:
@@ -127,7 +127,8 @@ class MaintenanceScheduler:
         now = context.now_us()
         self._has_errors = "errors" in previous_run.get("did", {})
         # A time in the future means that the clock was set back, and is ignored.
-        if 0 <= now - int(previous_run.get("at", 0)) < INTERVAL_S * 1_000_000 * 0.9:
+        has_run_recently = 0 <= now - int(previous_run.get("at", 0)) < INTERVAL_S * 1_000_000 * 0.9
+        if has_run_recently:
             return False
         thorough = not 0 <= now - int(previous_run.get("thorough_at", 0)) < _THOROUGH_US
         with Maintenance(context, stop=self._stopped, failed_builds=self._failed_builds) as maintenance:
@@ -138,7 +139,8 @@ class MaintenanceScheduler:
         _log_errors(context, maintenance)
         self._has_errors = bool(maintenance.report.errors)
         if not maintenance.has_cleaned_up:
-            return True  # the process that cleans up saves its run; if it is stuck, the age of the last run shows that
+            # Only the process that cleans up saves its run, so that the last run's age reveals a stuck clean-up.
+            return True
         ended_at = context.now_us()
         # In a shared store, runs that began later may have finished already.
         latest_run = last_run(context) or {}

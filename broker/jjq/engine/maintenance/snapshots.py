@@ -53,7 +53,7 @@ class SnapshotMaintenance:
         self.dropped_due_at = garbage.dropped_due_at  # for all that a new base replaces, which no read can plan again
 
     def _drop(self, topic: TopicRow | None, snapshots: Sequence[TableSnapshot]) -> None:
-        """Drops snapshots of one topic. Their files go promptly only if readers can still get their rows elsewhere."""
+        """Drops snapshots of one topic. The files are removed promptly only if readers can get the rows elsewhere."""
         due_at = self.dropped_due_at()
         history_us = None if topic is None else TopicConfig.from_dict(topic.config).history_us
         may_leave_history = history_us and any(snapshot.created_at + history_us < due_at for snapshot in snapshots)
@@ -105,7 +105,10 @@ class SnapshotMaintenance:
             self._catalog.snapshots.drop(list(topic_caches), self._rewritten_due_at())
 
     def _find_superseded_caches(self, snapshots: Iterable[TableSnapshot]) -> list[TableSnapshot]:
-        """The earlier caches to drop: old ones, and those too near the next. The kept ones thin out with age."""
+        """Returns the cache snapshots to drop: those superseded long ago, and those too close to their neighbours.
+
+        The permitted gap between retained caches grows with their distance from the partition's newest cache.
+        """
         default_us = RETAINED_IN_BUCKET_US if self._housekeeping.writes_to_bucket else RETAINED_ON_DISK_US
         retention_us = default_us if self._run.grace_us is None else self._run.grace_us
         superseded_caches = []
@@ -125,7 +128,10 @@ class SnapshotMaintenance:
         return superseded_caches
 
     def due_caches(self, topics: Sequence[TopicRow]) -> Iterator[tuple[TopicRow, list[TablePart]]]:
-        """The partitions whose tails have outgrown their snapshots. Two statements answer for all topics."""
+        """Yields each topic with the partitions that need a new cache snapshot, because many records follow the last.
+
+        Two catalog statements serve all topics.
+        """
         tables = {
             topic.name: topic for topic in topics if has_snapshots(topic.config) and not topic.config.get("ephemeral")
         }
@@ -176,9 +182,9 @@ class SnapshotMaintenance:
         is_base: bool = False,
         deletes_from: Mapping[int, int] | None = None,
     ) -> None:
-        """Writes a snapshot of each part, and passes them to `commit`, some at a time. Raises DataLoss.
+        """Writes a snapshot of each part, and passes the snapshots to `commit` in groups. Raises DataLoss.
 
-        A base keeps the deletes from its partition's offset in `deletes_from` on.
+        `deletes_from` has an offset for each partition. A base snapshot keeps the deletes at or after that offset.
         """
         topic = open_topic(self._context, row)
         locator = SnapshotLocator(self._context, topic, skip=False, with_gaps=True)
@@ -200,7 +206,7 @@ class SnapshotMaintenance:
         is_base: bool,
         deletes_from: Mapping[int, int] | None,
     ) -> Iterator[list[TableSnapshot]]:
-        """Yields groups of finished files. Each group is uploaded or synced together."""
+        """Writes a snapshot of each planned part, and yields them in groups to be uploaded or synced together."""
         topic = locator.topic
         group = list[TableSnapshot]()
         max_bytes = _UPLOAD_BYTES if self._housekeeping.writes_to_bucket else SYNC_BYTES
@@ -246,7 +252,10 @@ class SnapshotMaintenance:
 
     @contextlib.contextmanager
     def _discarding_uncommitted(self, snapshots: Sequence[TableSnapshot]) -> Iterator[None]:
-        """Removes the files that the block has not committed. A failed transaction may still have committed."""
+        """After the `with` block, counts the snapshots if they were committed, and otherwise removes their files.
+
+        It asks the catalog, because a transaction that raised an error may still have committed.
+        """
         try:
             yield
         finally:
@@ -274,13 +283,16 @@ class _Stopped(Exception):
 def _describe_snapshot(
     locator: SnapshotLocator, plan: SnapshotPlan, tail: Sequence[Slice], is_base: bool
 ) -> TableSnapshot:
-    """The row of a new snapshot, without what `write` adds."""
+    """Returns the catalog row of a new snapshot. `write` later fills in the file's ID and sizes.
+
+    `intact_from` is the offset after the last gap in the records that the snapshot covers, or 0 without a gap.
+    """
     (part, previous_snapshot, next_offset) = plan
     topic = locator.topic
     now = locator.context.now_us()
 
     def effective_max_ts(max_ts: int, written_at: int) -> int:
-        """A producer timestamp in the future does not limit the times of a base; see `future_rows`."""
+        """Returns `max_ts`, but a base uses `written_at` for a future producer timestamp; see `future_rows`."""
         return written_at if is_base and max_ts > now and topic.config.timestamps == "producer" else max_ts
 
     start = history.emptied_at(topic.row, part.partition) if previous_snapshot is None else previous_snapshot.start

@@ -20,7 +20,10 @@ _BACKGROUND_S = 60  # a background run then leaves the older files to the next o
 
 
 def copy_statistics(context: Context, stop: threading.Event | None) -> None:
-    """Handles the topics that have more than a few new files, newest file first. A background run passes `stop`."""
+    """Copies sealed files' min/max statistics to the catalog, for topics in which more than a few files lack them.
+
+    The newest files come first. A background run passes `stop`, and ends after `_BACKGROUND_S`.
+    """
     driver = context.catalog.driver
     deadline = time.monotonic() + _BACKGROUND_S
     missing_files = driver.rows("segments_without_statistics")

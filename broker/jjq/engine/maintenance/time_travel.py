@@ -14,9 +14,9 @@ from jjq.model import SWAP
 
 
 def maintain(catalog: Catalog) -> None:
-    """Thins out old commit times, and records the removals that older versions or a repair have made.
+    """Thins out old commit times, and records the removals of records that an older release or a repair has made.
 
-    Also drops the versions of the tables that an older version has deleted.
+    Also drops the table versions that were left behind when an older release deleted a table.
     """
 
     def update(topic_id: str, thin_before: int | None) -> None:
@@ -25,7 +25,7 @@ def maintain(catalog: Catalog) -> None:
             if thin_before is not None:
                 tx.run("thin_commit_times", topic_id=topic_id, before=thin_before, minute=MINUTE_US)
 
-    # Read these first, so that no new table is missed.
+    # Read the table IDs before the topics, so that a table created in between is not mistaken for an orphan.
     orphaned_table_ids = {table_id for (table_id,) in catalog.driver.rows("version_origins")}
     topic_rows = catalog.driver.rows("time_travel_work", recent=commit_times.RECENT_COMMITS)
     for topic_id, config, is_unrecorded, last_old_commit in topic_rows:

@@ -65,7 +65,7 @@ class Tombstones:
         }
 
     def update(self, topics: Sequence[TopicRow], now: Callable[[], int]) -> list[TableSnapshot]:
-        """Records the new bases of all topics, and returns the bases that may have expired deletes."""
+        """Updates and saves the ages of the deletes in base snapshots. Returns the bases that may have expired ones."""
         configs = {topic.id: TopicConfig.from_dict(topic.config) for topic in topics if has_bases(topic.config)}
         if not configs:
             return []

@@ -65,6 +65,7 @@ class EnginePipes:
         exist_ok: bool,
         check_dead_letter: Callable[[str, bool], None],
     ) -> PipeInfo:
+        """Validates and stores a new pipe, and prepares an existing target. `create` describes the arguments."""
         from jjq.engine.pipes.target import check_settings, declared_columns, find_source, inherit_settings
 
         settings = with_compiled_proto(settings, declared_columns(settings))
@@ -163,9 +164,9 @@ class EnginePipes:
             return {}
         end_offsets = {partition: progress.offset for partition, progress in last_progress.items()}
         if not last_progress and not twin_pipes and is_earliest and source.row.created_at <= row.created_at:
-            # The pipe was lost, or deleted by version 0.4.0.
+            # No progress remains if the pipe was lost, or deleted by release 0.4.0, so use the target's rows.
             end_offsets = source_end_offsets(self._context, target, source.name)
-            # A replacement by version 0.5.0 inherited no positions, and may have deleted the last rows.
+            # Release 0.5.0 passed no positions on to a replacement, which may also have deleted the last rows.
             if end_offsets:
                 for former_id in {row.table_id, *row.swap.names}:
                     for partition, progress in self._catalog.deleted_pipe_positions(source.id, former_id).items():
@@ -180,7 +181,8 @@ class EnginePipes:
             hint = Hint("pass exist_ok=True to use it", "add --exist-ok to use it", 'set "exist_ok": true to use it')
             raise PipeExists(f"pipe {pipe.name!r} already exists", hint=hint)
         stored_settings = asdict(pipe.settings)
-        if settings.max_columns == Decoding().max_columns:  # not given, so it may have been altered since
+        # The default means that the caller gave no value. Accept the stored one, which may have been altered.
+        if settings.max_columns == Decoding().max_columns:
             settings = replace(settings, max_columns=stored_settings["max_columns"])
         if settings.schema and stored_settings["schema"]:
             declared_fields = list(schema_from_text(stored_settings["schema"]))
@@ -264,7 +266,7 @@ class EnginePipes:
         return self._find(name)
 
     def dead_letter_routes(self) -> dict[str, list[tuple[str, str]]]:
-        """For each dead-letter topic that a pipe creates itself, the source and target of all pipes that write to it."""
+        """Maps each dead-letter topic that a pipe creates itself to the (source, target) of all pipes using it."""
         pipes = self._catalog.all()
         if not pipes:
             return {}
@@ -326,7 +328,7 @@ class EnginePipes:
 
 
 def default_name(pipes: list[PipeRow], settings: PipeSettings) -> str:
-    """The target's name, with `-2`, `-3` and so on while a pipe between other topics has it."""
+    """Returns a pipe's default name: its target's, with `-2`, `-3` and so on if a pipe between other topics has it."""
     route = settings.source, settings.target
     used_names = {pipe.name for pipe in pipes if (pipe.settings.source, pipe.settings.target) != route}
     stem = settings.target.lstrip("._-") or "pipe"

@@ -165,8 +165,8 @@ class RebuildComparison:
     def _may_have_removed_rows(self, old_table: Topic) -> bool:
         """Returns whether anything but the pipe may have removed rows from the old table.
 
-        If not, the new table's extra rows are from before the pipe's `start`, and are no loss. Expired rows count as
-        removed, because a rebuild would give them a new lifetime.
+        If nothing did, any extra rows in the rebuilt table predate the pipe's `start`, so they undo no deletion.
+        Expired rows count as removed, because a rebuild would give them a new lifetime.
         """
         offsets = old_table.offsets()
         start_sum = sum(numbered_from(old_table.row))
@@ -179,7 +179,10 @@ class RebuildComparison:
     def _count_lost_rows(
         self, old_table: Topic, new_table: Topic, missing_rows: pa.Table, rejected_positions: pa.Array
     ) -> int:
-        """Counts the missing rows, except those that a new record or a new `sequence_by` replaced under their key."""
+        """Counts the old table's `missing_rows` that the rebuild really loses.
+
+        A row is not lost if another row took its key, either from a new record or because `sequence_by` changed.
+        """
         if not len(missing_rows) or not new_table.key or old_table.key != new_table.key:
             return len(missing_rows)
         records = stored_rows(self.context, new_table, SOURCE_POSITION, ["_key"])
@@ -189,7 +192,7 @@ class RebuildComparison:
         return len(missing_rows) - _count_true(pc.is_in(missing_rows["_key"], pa.chunked_array(keys, pa.binary())))
 
     def _count_changed_values(self, old_rows: pa.Table, new_rows: pa.Table) -> Counter[str]:
-        """Counts the values that differ, by column, unless the rebuild's own settings ask for that."""
+        """Counts by column the values that differ between matching rows, unless the rebuild's settings explain them."""
         old_settings = self.old.settings
         new_settings = self.new.settings
         change_counts = Counter[str]()
@@ -317,9 +320,10 @@ def _read_in_chunks(*topics: Topic) -> Iterator[list[pa.Table]]:
 
 
 def _keeps_rescued(old_row: dict[str, Any], new_row: dict[str, Any], has_new_fields: bool) -> bool:
-    """Returns whether the rebuilt row has the same rescued values as the old one, apart from harmless differences.
+    """Returns whether the rebuilt row has the same rescued values as the old row, apart from harmless differences.
 
-    A rescued value may move to or from its column. An inexact time may also appear beside its column's value.
+    A value may move between the rescued values and its own column. A time that its column cannot hold exactly may be
+    newly rescued. With `has_new_fields`, an unknown Protobuf field may have become known.
     """
     old_row = {name.lower(): value for name, value in old_row.items()}
     new_row = {name.lower(): value for name, value in new_row.items()}
@@ -400,7 +404,10 @@ def _is_preserved(old: Any, new: Any, was_rescued: bool, changes: _RequestedChan
 
 
 def _parse_like(text: str, like: Any) -> Any:
-    """Reads text as the kind of value that the other table has. Only dates in ISO form are compared, not other times."""
+    """Parses `text` as the same kind of value as `like`, so that the two can be compared.
+
+    Among temporal values, only dates in ISO form are parsed. For the others it returns `like`, so they count as equal.
+    """
     if isinstance(like, date | time | timedelta):
         if not isinstance(like, date) or as_number(text) is not None:
             return like  # counts as equal

@@ -32,10 +32,10 @@ def find_events_after_gaps(
     earlier_gaps: Mapping[str, Sequence[int]],
     target: Topic | None,
 ) -> Iterator[Event]:
-    """Yields the deletes, and the updates with a placeholder, whose row has missed its last change.
+    """Yields the deletes, and the updates with a placeholder, whose stored row has missed its last change.
 
-    `rejected_digests` has the key digests of the batch's other records by index. `earlier_gaps` has the source
-    partition and offset of each key's last gap before the batch.
+    `rejected_digests` maps the index of each rejected record of the batch to its key's digest. `earlier_gaps` maps a
+    key's digest to the source partition and offset of its last missed change before the batch.
     """
     events_by_index = {event.index: event for event in events if event.op != TRUNCATE}
     is_behind = dict[str, bool]()  # by key digest, whether the row has missed its last change within this batch
@@ -65,9 +65,9 @@ def _has_missed_change(target: Topic | None, event: Event, partition: int, offse
 
 
 def flag_stale_events(events: Sequence[Event], losses: Mapping[str, SourceLosses], target: Topic) -> None:
-    """Sets `is_stale` where an event needs a row from before lost records, which may have changed any key.
+    """Sets `is_stale` on each event that depends on a row which predates a loss of source records.
 
-    `losses` are by source topic.
+    The lost records may have changed any key, so such a row may be out of date. `losses` is keyed by source topic.
     """
     affected_events = []
     for event in events:
@@ -110,7 +110,10 @@ def flag_stale_events(events: Sequence[Event], losses: Mapping[str, SourceLosses
 
 
 def without_outdated(events: Sequence[Event], target: Topic | None, source: str) -> list[Event]:
-    """Leaves out the retried events that would hide a newer stored row from a placeholder."""
+    """Omits the retried events that are no newer than their stored row, if another event needs that row.
+
+    An event with a placeholder would otherwise take its unchanged values from the outdated retry.
+    """
     needed_keys = {
         key_of(event.old_key or event.moved_from or event.row, event.key_names) for event in events if event.unchanged
     }

@@ -97,11 +97,11 @@ class Mirror:
         read_dead_letter_positions: Callable[[], _DeadLetterPositions],
         losses: Mapping[str, gaps.SourceLosses],
     ) -> MirroredBatch:
-        """Turns change events into rows and deletes. Raises BlockingEvent if one would make the table wrong.
+        """Turns change events into rows and deletes. Raises BlockingEvent if an event would make the table wrong.
 
-        `records` have the `SOURCE_COLUMNS`, and are ordered if their topic has one partition. `earlier_rejections` has
-        the reasons for those that are rejected already, by index. `state` is from the previous batch.
-        `read_dead_letter_positions` and `losses` show which rows may have missed a change; see `gaps`.
+        `records` has the `SOURCE_COLUMNS`. `is_ordered` is true if the source topic has one partition.
+        `earlier_rejections` maps the index of each record that is already rejected to the reason. `state` is from the
+        previous batch. `read_dead_letter_positions` and `losses` show which rows may have missed a change; see `gaps`.
         """
         if self._decoder is None or self._declared_columns != declared_schema:
             self._decoder = PipeEventDecoder(self._settings, declared_schema, changes.key_schema(target), self._avro)
@@ -172,7 +172,10 @@ class Mirror:
         return MirroredBatch(rows._replace(rejected=rejections), key, state, warnings, log_messages)
 
     def _snapshot_warning(self, repeat: RepeatedSnapshot, *, is_one_sequence: bool) -> str:
-        """Describes the repair. An offset identifies the outdated rows if the source has one table and one partition."""
+        """Returns the warning for a repeated Debezium snapshot, with advice on removing the outdated rows.
+
+        With `is_one_sequence`, the source has one table and one partition, so an offset can identify those rows.
+        """
         problem = "Debezium took another snapshot, so the table may keep rows that the database has deleted"
         if not (is_one_sequence and repeat.is_first_event):
             return f"{problem}; take a new snapshot into a new topic"
@@ -191,10 +194,11 @@ class Mirror:
         skipped_positions: dict[str, list[int]],
         read_dead_letter_positions: Callable[[], _DeadLetterPositions],
     ) -> dict[str, list[int]]:
-        """Finds the events whose stored row has missed a change. Adds such updates to `rejections`, and marks deletes.
+        """Finds the events whose stored row has missed a change. Rejects such updates, and marks such deletes stale.
 
-        A delete matters because it can be half of a changed key. `skipped_positions` has the source position of each
-        key's last skipped record, and outlasts the dead letters. Returns it with this batch's records added.
+        A delete matters because a change of key arrives as a delete and a create. `skipped_positions` has the source
+        position of each key's last skipped record, and outlasts the dead letters. The result is `skipped_positions`
+        with this batch's skipped records added.
         """
 
         def digest(key: bytes | None) -> str:
@@ -226,7 +230,7 @@ class Mirror:
     def _decode_events(
         self, decoder: PipeEventDecoder, records: pa.RecordBatch, rejections: dict[int, str]
     ) -> Iterator[Event]:
-        """Yields the event of each record that is not in `rejections`, and adds to that those that do not decode."""
+        """Yields the event of each record that is not in `rejections`. Adds undecodable records to `rejections`."""
         ids = records["_headers"] if self._avro else None
         columns = [
             prepend_schema_ids(records["_key"], ids, KEY_HEADER),
@@ -307,7 +311,10 @@ class Mirror:
 
 
 def without_placeholders(decoded: DecodedBatch, placeholder: Placeholder) -> DecodedBatch:
-    """For a keyed pipe of another format, rejects the rows that would store Debezium's placeholder over a value."""
+    """Rejects the rows that contain Debezium's placeholder for an unchanged value.
+
+    A keyed pipe whose format is not `debezium` would otherwise overwrite the stored value with the placeholder.
+    """
     for index, name in enumerate(decoded.schema.names):
         column = decoded.columns[index]
         if name == RESCUED.name and column.type == RESCUED.type:
@@ -379,11 +386,12 @@ def _last_columns(
 
 
 def _split_into_queues(events: Sequence[Event], truncates: dict[str, list[int]]) -> list[deque[Event]]:
-    """Splits the events of several partitions into queues: first the truncates, and then one for each partition.
+    """Splits the events of several partitions into queues: one for the truncates, and then one for each partition.
 
     Events that a truncate has removed are left out. A key that is in several partitions stays in one queue.
-    `truncates` has the log position and time of each table's last one, and is updated. The time tells an earlier event
-    from one of a new server, whose log starts again.
+
+    `truncates` has the log position (LSN) and time of each table's last truncate, and is updated. The time is needed
+    because a new database server starts its log again, so a low LSN need not mean an earlier event.
     """
     truncate_queue = deque(event for event in events if event.op == TRUNCATE)
     for event in truncate_queue:
@@ -420,7 +428,7 @@ def _build_rows(
     rescued_values: Mapping[int, str] | None,
     alterations: Alterations,
 ) -> DecodedBatch:
-    """Builds the rows to commit: stored rows that an altered source table corrects, and then one for each event."""
+    """Builds the rows to commit: the stored rows that must change after an ALTER TABLE, and then one for each event."""
     tables = [schema.empty_table()]
     headers = [pa.array([], HEADERS)]
     indices = []

@@ -44,11 +44,13 @@ class SourceBatch(NamedTuple):
 def merge_by_time(
     batch: SourceBatch, unfinished_partitions: Collection[int], earlier_end_offsets: Mapping[int, int] | None
 ) -> SourceBatch:
-    """Merges the partitions by timestamp, keeping the order of each, as far as no unread record can belong in between.
+    """Merges a batch's partitions by timestamp, keeping the order within each partition.
 
-    Each partition's records are adjacent. The `unfinished_partitions` have more. If the end offsets were not all read
-    at one moment, `earlier_end_offsets` has those of a previous pass: a record that arrived since may be newer than one
-    that the second pass has missed.
+    The result ends where an unread record might belong. In `batch`, each partition's records are adjacent. The
+    `unfinished_partitions` have further records that were not read.
+
+    If the partitions' end offsets were not read at one moment, `earlier_end_offsets` has the end offsets of a previous
+    pass. A record that arrived after that pass may be newer than a record which this pass has missed.
     """
     records = batch.records
     if len(batch.end_positions) == 1 and not unfinished_partitions:

@@ -103,7 +103,8 @@ def begin(context: Context, pipe: PipeRow, changes: dict[str, Any], accept_loss:
             }
             if not accept_loss:
                 first_offsets = earliest_offsets
-                if settings.key:  # the source's bases, with the last record of each key, are enough for such a table
+                # A keyed table needs only the last record of each key, which the source's base snapshots have.
+                if settings.key:
                     first_offsets = {partition: progress.offset for partition, progress in initial_progress.items()}
                 _check_source(context, pipe, source, first_offsets)
             with contextlib.suppress(PipeConflict):
@@ -134,7 +135,10 @@ def _top_level_tag(tag: str) -> str:
 
 
 def _new_settings(context: Context, pipe: PipeRow, changes: dict[str, Any]) -> PipeSettings:
-    """Returns the rebuild's settings. They keep what was declared for the present table, also outside the pipe."""
+    """Returns the pipe's settings with `changes` applied, for its rebuild.
+
+    The present table's key, history, partitions and declared columns are kept, even if they were set outside the pipe.
+    """
     if "dead_letter" in changes:
         raise InvalidArgument("a rebuild replaces the pipe's dead letters; to use another topic, alter the pipe first")
     settings = pipe.settings
@@ -184,7 +188,8 @@ def _has_moved_back(context: Context, pipe: PipeRow, source: Topic) -> bool:
     reader = context.reader(source.id, source.name)
     progress_by_partition = PipeCatalog(context.catalog.driver).progress().get(pipe.id, {})
     for partition, progress in progress_by_partition.items():
-        # A pipe with more results than offsets was told to skip such a loss, unless one event can give several rows.
+        # More rows and dead letters than offsets mean that the pipe was told to skip such a loss earlier. That does not
+        # hold for a Debezium pipe, where one event can give several rows.
         if progress.rows + progress.dead > progress.offset and not pipe.settings.is_mirror:
             return True
         has_new_lineage = progress.lineage != offsets[partition].lineage
@@ -202,9 +207,10 @@ def _output_topics(context: Context, settings: PipeSettings) -> Iterator[TopicRo
 
 
 def _check_not_redacted(context: Context, pipe: PipeRow, accept_loss: bool) -> list[str]:
-    """Requires `accept_loss` if the pipe's table or dead letters were redacted, and then returns warnings.
+    """Raises InvalidArgument if the pipe's table or dead letters were redacted, since a rebuild would undo that.
 
-    Comparing the tables is not enough, because that ignores record keys, headers and the values of dead letters.
+    With `accept_loss`, it returns warnings instead. The later comparison of the two tables cannot replace this check,
+    because it ignores record keys, headers and the values of dead letters.
     """
     settings = pipe.settings
     warnings = []
@@ -330,7 +336,7 @@ def finish(context: Context, hidden_pipe: PipeRow) -> None:
     drafts = []
     if hidden_pipe.target_id:
         drafts.append(context.topic_row(hidden_pipe.target_id))
-    # Beside a table, an empty draft of dead letters is swapped in only to replace an existing topic.
+    # An empty dead-letter draft is swapped in only if there is no table draft, or if it replaces an existing topic.
     swaps_dead_letters = (
         not drafts
         or context.catalog.topic(str(settings.dead_letter))
@@ -341,6 +347,7 @@ def finish(context: Context, hidden_pipe: PipeRow) -> None:
     if not all(is_hidden(draft.name) for draft in drafts):
         raise PipeConflict  # another process has finished the rebuild
     hand_over = _compare_outputs(context, hidden_pipe, dead_letter_draft)
+    # The present topics may grow while the drafts are copied, so later attempts leave a larger gap of offsets.
     for gap in _GAPS:
         try:
             with contextlib.ExitStack() as copies:
@@ -363,7 +370,10 @@ def finish(context: Context, hidden_pipe: PipeRow) -> None:
 
 
 def _move_past_used_offsets(context: Context, draft: TopicRow, gap: int, cleanup: contextlib.ExitStack) -> TopicRow:
-    """Returns the draft, or a copy with later offsets if the present topic's readers may have passed the draft's start."""
+    """Returns the draft, or a copy with higher offsets if the draft would reuse offsets that readers may have passed.
+
+    The copy starts `gap` offsets after the present topic's end. `cleanup` deletes it unless it has been swapped in.
+    """
     name = visible_name(draft.name)
     old_topic = context.catalog.topic(name)
     end_offsets = (
@@ -390,7 +400,8 @@ def _move_past_used_offsets(context: Context, draft: TopicRow, gap: int, cleanup
     copy = start_at(context, copy, [end + gap for end in end_offsets])
     records = RecordScan(source, ReadPoint.of(source)._end_positions())
     files = list[StagedFile]()
-    if source._base_snapshots():  # a base is no segment that the copy could take over, so the records are written again
+    # The copy can share the draft's segments but not its base snapshots, so a base requires rewriting the records.
+    if source._base_snapshots():
         stage_records(lambda: EngineStage(context), open_topic(context, copy), records.read_for_copy(), files)
     slices = [log_slice for part in records.plan() for log_slice in part.pieces]
     if slices:
@@ -439,7 +450,8 @@ def _compare_outputs(
     old_output = PipeOutput(pipe.settings, *present_topics)
     new_output = PipeOutput(settings, table, dead_letter_draft)
     report = {"before": old_output.summary(), "after": new_output.summary()}
-    # A rebuild also leaves inherited positions, but the pipe has then written all of its table.
+    # Inherited positions show that the table was replaced. An earlier rebuild leaves them too, but does not count,
+    # because the pipe then wrote the whole table itself.
     was_replaced = "rebuilt" not in pipe.notes and bool(
         old_output.table and catalog.inherited_positions(pipe.source_id, old_output.table.id)
     )

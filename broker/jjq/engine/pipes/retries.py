@@ -29,9 +29,10 @@ _UNMATCHED_DELETE_REASON = (
 def without_superseded(
     context: Context, target: Topic, decoded: DecodedBatch, records: pa.RecordBatch, source: str
 ) -> DecodedBatch:
-    """Leaves out each retried change of a key that has changed since.
+    """Omits each retried dead letter that the target already has, or whose key has changed since.
 
-    With `sequence_by`, two rows with different values in that column are not compared, because the column orders them.
+    A retry is rejected if the target's history no longer shows whether its key was deleted later. With `sequence_by`,
+    two rows with different sequence values are not compared, because that column orders them.
     """
     decoded = without_unsafe_dead_letters(context, target, decoded, records, source)
     is_retry = pc.not_equal(records[SOURCE_TOPIC], pa.scalar(source, pa.string()))
@@ -139,9 +140,10 @@ class DeadLetterKeys:
     def deletes_to_keep(
         self, topic: Topic, records: pa.RecordBatch, unused_indices: Collection[int], rejected_indices: Collection[int]
     ) -> dict[int, str]:
-        """Returns the deletes that must become dead letters too, by index, each with its reason.
+        """Returns the deletes that must become dead letters too, as reasons by index in `records`.
 
-        An unused delete leaves no trace in the table, so retrying its key's earlier dead letter would revive the row.
+        `unused_indices` are the deletes that found no row. Such a delete leaves no trace in the table, so retrying an
+        earlier dead letter of its key in `topic` would bring the row back.
         """
         reasons = {}
         rejected_keys = set()

@@ -101,7 +101,7 @@ class PipeRunner:
         offsets_by_source = None
         while offsets_by_source is None:
             self._refresh()
-            # A correction gives a source another ID but keeps its offsets, so the key is `numbered_by`, which stays.
+            # A correction changes a source's ID but not its offsets or `numbered_by`, so that is used as the key.
             with contextlib.suppress(TopicDeleted):
                 offsets_by_source = {
                     active_pipe.source.row.numbered_by: active_pipe.source.offsets()
@@ -176,7 +176,7 @@ class PipeRunner:
         active_pipes = {}
         pipes = self._catalog.all()
         for pipe in pipes:
-            # An older version can delete a pipe and leave its rebuild behind.
+            # An older release can delete a pipe and leave its rebuild behind.
             if pipe.rebuild and all(other.id != pipe.rebuild.pipe_id for other in pipes):
                 rebuild.cancel(self._context, pipe)
                 continue

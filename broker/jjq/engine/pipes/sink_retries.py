@@ -72,14 +72,17 @@ def _has_dead_letters(headers: pa.Array) -> bool:
 
 
 def _position_in(target: Topic, headers: Mapping[str, bytes | None]) -> TargetPosition | None:
-    """Returns the target's position at the time of a dead letter, or None unless the sink wrote it for this topic."""
+    """Returns the target's end offsets when Spark's sink wrote the dead letter with these headers.
+
+    Returns None unless the record is a dead letter that the sink wrote for `target`.
+    """
     position = TargetPosition.from_header(headers.get(POSITION_HEADER))
     if position is not None and position.origin == target.row.table_id:
         return position
     named_topic = headers.get(PREFIX + "topic")
     was_retried = named_topic is None and PREFIX + "writer" in headers  # a pipe's dead letter loses that header
     if PREFIX + "offset" not in headers and (named_topic == target.name.encode() or was_retried):
-        # The target was recreated, or an older version wrote the dead letter, so any row may be newer.
+        # The target was recreated, or an older release wrote the dead letter, so any row may be newer.
         return TargetPosition(target.row.table_id, target.id, [])
     return None
 
@@ -92,7 +95,10 @@ def _find_conflicts(
     source: str,
     dead_letters: Sequence[_DeadLetter],
 ) -> dict[int, str | None]:
-    """Returns why each unsafe dead letter cannot be applied, by row number. None means that it is outdated."""
+    """Returns the dead letters that must not be applied, as a reason for each row number.
+
+    A reason of None means that a later change has superseded the dead letter, which is then dropped and not rejected.
+    """
     assert target.key
     sequence = target.config.sequence_by
     compared_columns = [name for name in (DELETED, sequence) if name and name not in SOURCE_COLUMNS.names]
@@ -135,7 +141,10 @@ def _stored_changes(
 def _find_rival_changes(
     changes: Sequence[RowChange], dead_letter: RowChange, sequence: str | None
 ) -> Iterator[RowChange]:
-    """Yields each change that is neither the retry of an earlier dead letter nor ordered by `sequence_by`."""
+    """Yields the stored `changes` of a key that conflict with retrying its `dead_letter`.
+
+    A change does not conflict if the `sequence` column orders the two, or if it is the retry of an earlier dead letter.
+    """
     retried_offsets = set()
     for change in changes:
         has_delete = change[DELETED] or dead_letter[DELETED]
@@ -158,7 +167,10 @@ class _CommitTimes:
         self._last_segments: dict[int, Segment] = {}  # by partition
 
     def precedes_any(self, dead_letter: RowChange, changes: Sequence[RowChange]) -> bool:
-        """Whether a change is dated after the dead letter's commit. A pipe's row may itself be a late retry."""
+        """Returns whether a change was written after the dead letter's commit.
+
+        Rows that a pipe wrote do not count, because they may be late retries themselves.
+        """
         segment = self._find_segment(dead_letter["_partition"], dead_letter["_offset"])
         if segment is None or not segment.appended_at:
             return False

@@ -44,10 +44,11 @@ def with_microseconds(batch: pa.RecordBatch) -> list[dict[str, Any]]:
 
 
 def replace_types(context: Context, topic: Topic, new_fields: Mapping[FieldPath, pa.Field]) -> None:
-    """Replaces provisional types, and makes final those that a stored value needs. No file is rewritten.
+    """Replaces provisional column types with those in `new_fields`, without rewriting any file.
 
-    It does nothing if the schema has changed since `topic` was opened. Otherwise the batches in flight of all pipes into
-    the topic are fenced, because their values have not been checked.
+    If a stored value needs a provisional type, that type becomes final instead. The uncommitted batches of all pipes
+    into the topic are fenced, because their values have not been checked. Nothing happens if the schema has changed
+    since `topic` was opened.
     """
     version = topic.schema_version
     columns = list({path[0] for path in new_fields})

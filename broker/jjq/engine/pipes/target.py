@@ -68,7 +68,7 @@ def columns_declared_in(context: Context, settings: PipeSettings, target_id: str
     declared_fields = []
     if before_pipes:
         declared_fields = [field for field in before_pipes[-1] or () if field.name not in (DELETED, RESCUED.name)]
-    # The oldest version comes last and wins, since later ones may have inferred fields inside a declared column.
+    # The oldest schema version comes last and wins, since later ones may have inferred fields in a declared column.
     for schema in reversed(schemas):
         declared_fields += [field for field in schema or () if DECLARED in (field.metadata or ())]
     fields = _override_fields(pa.schema(declared_fields), declared_columns(settings))
@@ -115,7 +115,11 @@ def inherit_settings(context: Context, retry: PipeSettings, original_pipe: PipeR
 
 
 def check_may_leave_dead_letters(context: Context, settings: PipeSettings) -> None:
-    """Raises InvalidArgument if a pipe needs its present dead-letter topic; see `DeadLetterKeys.deletes_to_keep`."""
+    """Raises InvalidArgument if a pipe must not switch to another dead-letter topic yet.
+
+    A delete that finds no row must be stored after the dead letters of its key, in the same topic. See
+    `DeadLetterKeys.deletes_to_keep`.
+    """
     target = context.catalog.topic(settings.target)
     dead_letter_row = context.catalog.topic(str(settings.dead_letter))
     skips_deletes = settings.key if target is None else target.config.get("sequence_by")
@@ -152,7 +156,10 @@ def find_source(context: Context, settings: PipeSettings) -> Topic:
 
 
 def columns_to_decode(settings: PipeSettings, target: Topic | None) -> pa.Schema:
-    """The columns to decode. One that this pipe declares no longer counts as inferred, if another pipe added it."""
+    """Returns the target's columns without the `SOURCE_COLUMNS`, or the declared columns if there is no target.
+
+    A column that this pipe declares with the same type is marked as declared, even if another pipe inferred it.
+    """
     declared_fields = {field.name: field for field in declared_columns(settings)}
     fields = declared_fields.values() if target is None else target.schema or ()
     columns = []
@@ -168,7 +175,7 @@ def columns_to_decode(settings: PipeSettings, target: Topic | None) -> pa.Schema
 
 
 def with_inferred_times(columns: pa.Schema, declared_schema: pa.Schema) -> pa.Schema:
-    """Flags the timestamps that nobody declared as inferred, since versions up to 0.5.0 did not."""
+    """Flags the timestamp fields that nobody declared as inferred. Releases up to 0.5.0 did not set that flag."""
     declared_paths = {tuple(map(str.lower, path)) for path in leaves_by_path(declared_schema)}
     changes = {}
     for path, field in leaves_by_path(columns).items():
@@ -230,7 +237,7 @@ def check_target(context: Context, settings: PipeSettings, target: TopicRow) -> 
 
 
 def alter_target(context: Context, pipe: str, settings: PipeSettings, changed_names: Collection[str]) -> None:
-    """Checks a pipe's new settings, and applies the `changed_names` ones that belong to its target."""
+    """Checks a pipe's new settings, and applies changed partitions, columns and history to its target."""
     target = context.catalog.topic(settings.target)
     if target is None:
         check_settings(context, settings)
@@ -414,9 +421,10 @@ def with_numeric_sequence(decoded: DecodedBatch, name: str, declared_schema: pa.
 
 
 def require_sequence(decoded: DecodedBatch, key: tuple[str, ...], name: str, target: Topic | None) -> DecodedBatch:
-    """Rejects the rows without a value in the `sequence_by` column.
+    """Rejects the rows without a value in the `sequence_by` column `name`.
 
-    A delete without one gets its key's highest value so far, so it wins. If the key has no row, it is left out.
+    A delete without a value instead gets its key's highest value so far, so that the delete takes effect. If its key
+    has no row, the delete is left out.
     """
     names = decoded.schema.names
     [name] = match_names([name], names)

@@ -143,7 +143,7 @@ class PipeWorker:
             self.pipe = self.pipe._replace(state="stopped", problem=move.problem)
 
     def write(self, batch: SourceBatch) -> None:
-        """Commits the records, which have a value and `METADATA`, up to the first that stops the pipe."""
+        """Decodes and commits a batch of source records, in pieces if necessary, until a record stops the pipe."""
         records = targets.with_source_columns(_without_redacted(batch.records), self._settings.source)
         refusals = {_position_at(records, index): _IS_OBJECT for index in targets.large_objects(records)}
         conflicts = 0
@@ -201,14 +201,15 @@ class PipeWorker:
     def _try_commit(self, batch: SourceBatch, refusals: dict[tuple[int, int], str]) -> bool:
         """Decodes a batch and commits it. Returns False if the caller must try the same batch again.
 
-        That happens after creating the target, or after adding a record to `refusals`. This has the reason, by partition
-        and offset, for each record that cannot become a row even if it decodes.
+        A retry is needed after creating the target or adding to `refusals`. That dictionary maps the partition and
+        offset of each record that must not become a row to the reason.
         """
         target = self._open_target()
         batch, stop, outcome = self._decode_until_stop(batch, target, refusals)
         decoded = outcome.decoded
         records = batch.records
-        # The other half of a changed key may be in the next batch, so only the first record of a batch stops the pipe.
+        # Debezium sends a change of key as two events, and with several partitions the other event may be in the next
+        # batch. So commit the records before the stop and read again. Only a batch's first record stops such a pipe.
         must_read_again = bool(stop and self._mirror and self.pipe.partitions != 1 and len(records))
         if must_read_again:
             stop = None
@@ -266,7 +267,7 @@ class PipeWorker:
     def _decode_until_stop(
         self, batch: SourceBatch, target: Topic | None, refusals: dict[tuple[int, int], str]
     ) -> tuple[SourceBatch, _StoppingRecord | None, _DecodeOutcome]:
-        """Decodes the records before the first one that stops the pipe. Returns them, the stop, and their result."""
+        """Decodes a batch up to any record that stops the pipe. Returns that prefix, that record and the outcome."""
         decode = self._decode_events if self._mirror else self._decode
         stop = None
         while True:

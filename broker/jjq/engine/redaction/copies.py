@@ -12,7 +12,10 @@ from jjq.storage.context import Context
 
 
 def find_copies(context: Context, topic: TopicRow) -> list[dict[str, str]]:
-    """Follows pipes and channels in both directions and Spark queries forwards, and goes on from those topics."""
+    """Returns the topics and Delta exports that may hold copies of a topic's values, each with its kind.
+
+    The search is transitive. It follows pipes and channels in both directions, and Spark queries from source to target.
+    """
     catalog = context.catalog
     pipes = PipeCatalog(context.catalog.driver)
     names = catalog.topic_names_by_id()
@@ -22,10 +25,12 @@ def find_copies(context: Context, topic: TopicRow) -> list[dict[str, str]]:
             (settings.source, settings.target, "table"),
             (settings.source, str(settings.dead_letter), "dead_letters"),
         ]
-    for source, _, target in (key.partition(" ") for key in pipes.progress()):  # as left by deleted pipes
+    # A deleted pipe leaves its progress under the key "SOURCE_ID TARGET_ID".
+    for source, _, target in (key.partition(" ") for key in pipes.progress()):
         if source in names and target in names:
             links.append((names[source], names[target], "table"))
-            links.append((names[source], f"{names[target]}.dead", "dead_letters"))  # 0.7.0 recorded no source
+            # Release 0.7.0 did not record where dead letters came from, so assume the default name.
+            links.append((names[source], f"{names[target]}.dead", "dead_letters"))
     for key, value in catalog.driver.rows("letter_sources"):
         _, source, dead_letter_id = key.split()
         if dead_letter_id in names:  # the stored name stands in for a source that a correction has replaced
@@ -54,7 +59,10 @@ def find_copies(context: Context, topic: TopicRow) -> list[dict[str, str]]:
 
 
 def _query_links(context: Context, tables: TopicListing) -> list[tuple[str, str, str]]:
-    """Links each query's sources to its targets, and both to its dead letters. A retired query has left copies too."""
+    """Returns (from, to, kind) links from each Spark query's sources to its targets and dead-letter topic.
+
+    Targets link to the dead-letter topic too. Retired queries are included, because the rows that they wrote remain.
+    """
     links = []
     for writer in described_writers(context.catalog.driver):
         query = writer.query

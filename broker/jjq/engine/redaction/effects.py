@@ -48,7 +48,10 @@ def older_values(topic: Topic, positions: Sequence[list[int]]) -> list[dict[str,
 
 
 def unread_changes(context: Context, topic: Topic, erased_offsets: Mapping[int, pa.Array]) -> list[dict[str, Any]]:
-    """An entry of `copies` for each keyed table whose pipe has not read all of these offsets, given by partition."""
+    """Lists the keyed tables whose pipes have not yet read the erased records, and so will miss those changes.
+
+    `erased_offsets` is keyed by partition. The entries go into the `copies` of the redaction's result.
+    """
     pipes = PipeCatalog(context.catalog.driver)
     effects = []
     for pipe in (pipe for pipe in pipes.all() if pipe.source_id == topic.id and not pipe.rebuild):

@@ -80,7 +80,7 @@ class _UnescapedOneOf(_IgnoresStatistics, OneOf):
 
 
 def in_any_spelling(predicate: Predicate) -> Predicate:
-    """Extends the searches for text, and the comparisons with JSON, to the other spellings of their constants."""
+    """Extends a predicate, so that its text searches and JSON comparisons match however JSON escapes a character."""
 
     @functools.cache
     def unescaped_column(path: tuple[str, ...]) -> Column:

@@ -37,7 +37,8 @@ def redaction_steps(
     def next_step(find: Callable[[str], Topic]) -> RedactionStep | None:
         nonlocal running_steps
         steps = running_steps or start(find)
-        running_steps = None  # stays so if the step fails
+        # If the step fails, this stays None, so that the next attempt starts the redaction again.
+        running_steps = None
         step = next(steps, None)
         running_steps = steps
         return step

@@ -45,7 +45,7 @@ _ONE_OUTPUT = {"segment_bytes": 1 << 40}  # repair prefers a copy to its origina
 
 
 def await_pending_transactions(context: Context, topic: Topic, where: str, columns: Sequence[str] | None) -> None:
-    """Waits for the Kafka transactions with matching records, which would otherwise appear afterwards."""
+    """Waits for open Kafka transactions with matching records, which would otherwise appear after the redaction."""
     selection = RedactionSelection(topic, where, columns)
     topic_offsets = functools.cache(topic.offsets)
     user_schema, metadata = selection.projection()
@@ -115,7 +115,8 @@ class Redaction:
         for done_count, (partition, offsets) in enumerate(matches.items(), 1):
             if not self._selection.is_everything:
                 self._keys_end[str(partition)] = offsets[-1].as_py() + 1
-            if set(self._selection.filter.stored_names) - {"_key"}:  # otherwise all records of a key match, or none
+            # A condition on the key alone matches all records of a key or none, so it cannot uncover an older one.
+            if set(self._selection.filter.stored_names) - {"_key"}:
                 plan = self._reader.plan(*self._ranges[partition], skip_lost=True)
                 positions += [
                     [partition, offset] for offset in effects.uncovered_offsets(topic, plan, self._read, offsets)
@@ -142,7 +143,10 @@ class Redaction:
                 ]
 
     def _search(self, partition: int, batch: pa.RecordBatch) -> pa.Array:
-        """The offsets of the matches that have something to erase. Other columns are read only if that is unclear."""
+        """Returns the offsets of the records in `batch` that match the condition and still have a value to erase.
+
+        The columns to erase are read only if the batch's own columns do not show such a value for every match.
+        """
         selection = self._selection
         matches = batch.filter(selection.matches(batch))
         offsets = matches["_offset"]
@@ -157,6 +161,7 @@ class Redaction:
         return offsets.filter(pc.is_in(offsets, pa.chunked_array(offsets_with_values, pa.int64())))
 
     def _rewrite_all(self, match_ranges: Sequence[OffsetRange]) -> Iterator[RedactionStep]:
+        """Rewrites each segment that overlaps `match_ranges`, and yields a step of progress after each."""
         if match_ranges:
             if columns := self._selection.time_columns():
                 self._erased_times = [ErasedTimes(None, columns, match_ranges)]
@@ -265,15 +270,18 @@ class Redaction:
         self._context.catalog.retry(attempt)
 
     def _finish(self) -> None:
-        """Keeps the drafts, pipes and consumers that have read the values from passing them on."""
-        self._save_state(finished=False)  # an overwrite that has no draft yet sees this instead
+        """Completes the redaction, so that drafts, pipes and consumers cannot pass on values that they read earlier."""
+        # An overwrite that has no draft to erase yet notices the redaction by this saved state.
+        self._save_state(finished=False)
         hidden_topics.erase(self._context, self._topic.name, lambda row: not is_replaced(row.name))
         pipes = PipeCatalog(self._context.catalog.driver)
         for pipe in (pipe for pipe in pipes.all() if pipe.source_id == self._topic.id):
-            if pipe.state == "stopped" and any(
+            is_stopped_at_record = pipe.state == "stopped" and any(
                 progress.blocked for progress in pipes.progress().get(pipe.id, {}).values()
-            ):
-                pipes.set_paused(pipe, False, False)  # its problem may quote a value; it stops again if that remains
+            )
+            if is_stopped_at_record:
+                # Resume the pipe to clear its error, which may quote a value. It stops again if the cause remains.
+                pipes.set_paused(pipe, False, False)
             elif pipe.target_id is not None:
                 pipes.fence_pending_commits(pipe.target_id)
         self._context.catalog.driver.rows("erase_old_pages")

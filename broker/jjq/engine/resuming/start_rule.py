@@ -65,7 +65,7 @@ def check_start(context: Context, batch: MicroBatch) -> None:
 
 
 def _judge_resumed_start(context: Context, batch: MicroBatch) -> _StartRefusal | None:
-    """Judge a new checkpoint that has taken its start from the writer."""
+    """Return the reason to refuse a new checkpoint that starts where its writer last committed, or None."""
     last_commit = batch.previous_commit
     if last_commit is None:
         return _StartRefusal(
@@ -102,7 +102,10 @@ def _judge_resumed_start(context: Context, batch: MicroBatch) -> _StartRefusal |
 
 
 def _judge_first_start(context: Context, batch: MicroBatch) -> _StartRefusal | None:
-    """Judge a new checkpoint whose writer has no commit, so that it begins at the starting options."""
+    """Return the reason to refuse a new checkpoint whose writer has no commit, or None.
+
+    Such a query begins at its starting options, and so would repeat any of its rows that the target already has.
+    """
     if not batch.query.has_resume_writer:
         return None
     alternative = "write from the starting options, as for a new job"
@@ -130,7 +133,11 @@ def _judge_first_start(context: Context, batch: MicroBatch) -> _StartRefusal | N
 
 
 def _may_be_same_job(batch: MicroBatch, target: WrittenTopic, other_commit: BatchRecord) -> bool:
-    """Return whether another writer of the target is listed under this one's name, or has no name and a common source."""
+    """Return whether `other_commit` may come from an earlier deployment of this batch's job.
+
+    Its writer must have written to `target`. In addition, either its query is named like this batch's writer, or it has
+    a generated writer name and may share a source with this batch.
+    """
     info = other_commit.query.info
     if other_commit.writer == batch.writer:  # a rival has just committed, and will fence this query
         return False
@@ -145,7 +152,10 @@ def _may_be_same_job(batch: MicroBatch, target: WrittenTopic, other_commit: Batc
 
 
 def _judge_unknown_checkpoint(context: Context, batch: MicroBatch) -> _StartRefusal | None:
-    """Judge a checkpoint of which the store has no commit. That is normal after a reset or a change of the sink."""
+    """Return the reason to refuse a used checkpoint of which the store has no commit, or None.
+
+    That state is normal after a reset of the writer or a change of the sink, so only a restored store refuses it.
+    """
     if not _commits_every_batch(batch) or batch.is_copy:
         return None
     histories = [TargetHistory(context, target) for target in batch.query.info.targets]
@@ -162,7 +172,10 @@ def _judge_unknown_checkpoint(context: Context, batch: MicroBatch) -> _StartRefu
 
 
 def _judge_other_query(batch: MicroBatch, last_commit: BatchRecord) -> _StartRefusal | None:
-    """Judge a query that uses another query's writer without resuming it. `known_batch` refuses the used numbers."""
+    """Return the reason to refuse a query that uses another query's writer without resuming it, or None.
+
+    Batch numbers that the writer has already used are refused later, by `known_batch`.
+    """
     if last_commit.first_batch and batch.number:
         return _StartRefusal(
             f"has been resumed by another query ({last_commit.query_id}), so query {batch.query_id} may no "
@@ -183,12 +196,11 @@ def _judge_other_query(batch: MicroBatch, last_commit: BatchRecord) -> _StartRef
 
 
 def _judge_skipped_batches(context: Context, batch: MicroBatch, last_commit: BatchRecord) -> _StartRefusal | None:
-    """Refuse a checkpoint that is ahead of the store."""
+    """Return a refusal if the checkpoint is past micro-batches that the store lacks, and otherwise None."""
     if batch.number <= last_commit.last_micro_batch + 1 or not _commits_every_batch(batch):
         return None
-    if (
-        last_commit.run.query is not None and not last_commit.query.is_sink
-    ):  # foreachBatch may have left out empty frames
+    was_foreach_batch = last_commit.run.query is not None and not last_commit.query.is_sink
+    if was_foreach_batch:  # foreachBatch may have left out empty frames
         return None
     if _has_preceding_batch(context, batch):
         return None
@@ -196,8 +208,8 @@ def _judge_skipped_batches(context: Context, batch: MicroBatch, last_commit: Bat
         TargetHistory(context, target) for target in batch.query.info.targets or last_commit.query.info.targets
     ]
     if not any(history.was_store_restored(last_commit.updated_at) for history in histories):
-        # A file system's snapshot leaves no trace, so a gap is also refused if nothing else explains it. A trial may have
-        # copied its checkpoint again, and real-time mode pushes its rows without commits.
+        # Restoring a file system snapshot leaves no trace, so refuse the gap unless it has a harmless explanation. A
+        # trial run may have copied its checkpoint again, and real-time mode pushes its rows without commits.
         if batch.is_copy or not last_commit.query.info.source_offsets:
             return None
         if any(history.has_pushes_since(last_commit) for history in histories):
@@ -242,7 +254,8 @@ def _judge_undone_commits(context: Context, batch: MicroBatch, last_commit: Batc
             _start_over_advice(batch),
             "continue with the rows that it has now",
         )
-    # Rows that name their topics may leave out any target, and a later commit would no longer see what happened to it.
+    # If rows choose their own topics, this batch may omit a target of the last commit. Check that commit's targets,
+    # because a later commit could no longer tell what happened to them.
     targets = batch.query.info.targets if last_commit.run.topic_id else last_commit.query.info.targets
     if len(targets) > 1:
         changed_table_ids = {

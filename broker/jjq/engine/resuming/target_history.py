@@ -40,7 +40,11 @@ class TargetHistory:
         ]
 
     def undo_since(self, last_commit: BatchRecord, newest_version: int | None = None) -> Undo | None:
-        """Return what has undone the writer's commits. With `newest_version`, a table's only writer needs no read."""
+        """Return the change of the table that has undone the writer's commits since `last_commit`, or None.
+
+        `newest_version` is the table's current version, if known. It saves the query if nobody else has added a
+        version.
+        """
         checked_version = last_commit.target_version
         if newest_version is not None and checked_version is not None and newest_version >= checked_version:
             own_versions = 1 if self._target.name in last_commit.topic_ids else 0
@@ -54,7 +58,10 @@ class TargetHistory:
         return find_undo(states, _checked_version(states, last_commit))
 
     def has_unlisted_replacement(self, last_commit: BatchRecord) -> bool:
-        """Return whether the topic of the last commit was replaced, and no version says how, as in a rebuilt catalog."""
+        """Return whether the topic that `last_commit` wrote to was replaced, and no table version says how.
+
+        A rebuilt catalog has such replacements.
+        """
         topic_ids = {target.name: target.id for target in last_commit.query.info.targets}
         written_id = topic_ids.get(self._target.name, self._target.id)
         if written_id == self._target.id:
@@ -123,7 +130,10 @@ class TargetHistory:
 
 
 def _checked_version(states: list[TableState], last_commit: BatchRecord) -> int:
-    """Return the last version that a commit has seen. An older release or a query with several targets has only a time."""
+    """Return the last table version that `last_commit` has seen.
+
+    A commit by an older release, or with several targets, has no stored version, so its time is used instead.
+    """
     if last_commit.target_version is not None:
         return last_commit.target_version
     return max((state.version for state in states if state.recorded_at <= last_commit.updated_at), default=-1)

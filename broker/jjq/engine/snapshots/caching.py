@@ -55,6 +55,7 @@ class _CacheWatcher:
         self._is_watching = False
 
     def add(self, name: str, entry: CachedData) -> None:
+        """Watches an entry, and starts the checking thread if needed. After `close`, drops the entry at once."""
         with self._mutex:
             if not self._closed.is_set():
                 self._entries[name] = entry

@@ -85,9 +85,10 @@ class SnapshotFile:
         *,
         is_consumer: bool = False,
     ) -> Iterator[pa.RecordBatch]:
-        """The rows with an offset in one of the ordered ranges. `metadata` must have `_offset`.
+        """Yields the rows with an offset in one of the ordered ranges. `metadata` must have `_offset`.
 
-        A consumer may stop within a batch, so its batches stay in the cache.
+        With `is_consumer`, decoded batches stay in the cache, because a consumer may stop within a batch and continue
+        later.
         """
         cache_use = CacheUse(self.snapshot.uuid, SEALED_BATCH_BYTES if is_consumer else None)
         columns = fields_to_read(self._file.schema, user_schema, metadata)

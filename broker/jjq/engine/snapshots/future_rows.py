@@ -29,9 +29,10 @@ def without_future_rows(
     tail: Sequence[Slice],
     read: latest.ReadSlices,
 ) -> Iterator[pa.RecordBatch]:
-    """Returns a part's merged `rows`. Raises DataLoss for winners from after the part's time, or skips them.
+    """Returns a part's merged `rows`, after checking for rows whose timestamp is not before `part.before`.
 
-    It searches beyond the part's offset ranges, because a filter might have matched the earlier value.
+    The snapshot has no earlier value of such a key. This raises DataLoss, or omits the row if the read skips losses.
+    The check also covers rows outside the part's offset ranges, because a filter might have matched the earlier value.
     """
     if file is None or part.before is None or not (offset_ranges := file.ranges_since(part.before)):
         return rows

@@ -94,7 +94,7 @@ class SnapshotLocator(LogAccess):
         return any(snapshot not in self._seen_snapshots for snapshot in snapshots if snapshot.is_base)
 
     def recover(self, error: UnusableSnapshot | DataLoss, parts: Sequence[TablePart]) -> None:
-        """Returns if planning again may avoid an error, and raises one otherwise."""
+        """Handles a read error. Returns normally if the caller should plan again, and raises an error otherwise."""
         catalog = self.context.catalog
         if isinstance(error, DataLoss):
             if not self._can_recover():

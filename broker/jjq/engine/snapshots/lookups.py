@@ -54,6 +54,8 @@ def release(context: Context, topic_id: str, partitions: Sequence[int]) -> None:
 def _find(
     locator: SnapshotLocator, plans: Sequence[SnapshotPlan], user_schema: pa.Schema, metadata: Sequence[str]
 ) -> list[tuple[int, pa.RecordBatch]]:
+    """Returns the winning records of the plans' keys with their partitions, from each snapshot and the log after it."""
+
     def search_snapshot(plan_and_changes: tuple[SnapshotPlan, dict[bytes, KeyChange]]) -> list[pa.RecordBatch]:
         return list(_find_in_snapshot(locator, *plan_and_changes, user_schema, metadata))
 
@@ -75,7 +77,10 @@ def _find(
 
 
 def _tail_changes(locator: SnapshotLocator, plans: Sequence[SnapshotPlan]) -> list[dict[bytes, KeyChange]]:
-    """The winning change of each wanted key in each plan's tail."""
+    """Returns, for each plan, the winning change of each wanted key in the log after the snapshot (the tail).
+
+    Records that the tail's cached index lacks are read, and are added to the index if it has room.
+    """
     topic = locator.topic
     indexes = _tails.get(locator.context) or _tails.setdefault(locator.context, TailIndexes())
     winners: dict[int, dict[bytes, KeyChange]] = {}
@@ -84,7 +89,8 @@ def _tail_changes(locator: SnapshotLocator, plans: Sequence[SnapshotPlan]) -> li
         empty_index = TailIndex((tail_start, part.lineage, topic.schema_version, locator.skip), tail_start)
         index = indexes.get((topic.id, part.partition), empty_index.basis) or empty_index
         winners[part.partition] = index.find(part.keys or ())
-        if any(offset >= part.end for _, offset in winners[part.partition].values()):  # indexed by a later read
+        # A later read may have indexed changes beyond this part's end. Start from an empty index then.
+        if any(offset >= part.end for _, offset in winners[part.partition].values()):
             index = empty_index
             winners[part.partition] = {}
         if index.end < part.end:
@@ -97,7 +103,8 @@ def _tail_changes(locator: SnapshotLocator, plans: Sequence[SnapshotPlan]) -> li
             unread_changes = latest.changes_in(topic, tail, read, [])
             size = latest.size_of(new_changes := latest.find_winners(unread_changes, latest.MAX_WINNER_BYTES))
             is_complete = size <= latest.MAX_WINNER_BYTES
-            if is_complete or size / len(new_changes[0]) * (part.end - index.end) <= tail_index.MAX_BYTES:
+            index_would_fit = is_complete or size / len(new_changes[0]) * (part.end - index.end) <= tail_index.MAX_BYTES
+            if index_would_fit:
                 new_changes = (
                     new_changes if is_complete else latest.find_winners(itertools.chain([new_changes], unread_changes))
                 )
@@ -118,7 +125,10 @@ def _find_in_snapshot(
     user_schema: pa.Schema,
     metadata: Sequence[str],
 ) -> Iterator[pa.RecordBatch]:
-    """The snapshot's rows that win. Removes the changes that lose to them."""
+    """Yields the snapshot's rows for the plan's keys, except those that a later change in `changes` replaces.
+
+    With `sequence_by`, a snapshot's row can beat a later change. That change is then removed from `changes`.
+    """
     keys = plan.part.keys or ()
     sequence_by = locator.topic.config.sequence_by
     if sequence_by is None:

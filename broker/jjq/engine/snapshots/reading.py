@@ -32,7 +32,7 @@ PlannedParts = list[tuple[SnapshotPlan, list[Slice]]]  # with the slices of each
 
 
 def read(context: Context, topic: Topic, request: TableRead) -> Iterator[pa.RecordBatch]:
-    """See `TopicLog.read_table`."""
+    """Returns the latest row of each key in the requested parts of a table. See `TopicLog.read_table`."""
     topic = copy.copy(topic)  # another thread may refresh the caller's handle
     locator = SnapshotLocator(context, topic, request.skip, with_deletes=request.deletes)
     user_schema, metadata = working_columns(topic, request.user, request.metadata)
@@ -89,7 +89,10 @@ def winning_records(
     *,
     for_snapshot: bool = False,
 ) -> Iterator[tuple[TablePart, Iterator[pa.RecordBatch]]]:
-    """Yields each part with its merged records. The requests of several partitions overlap."""
+    """Yields each part with the latest records of its keys, merged from its snapshot and the log after that.
+
+    The requests of several partitions run concurrently.
+    """
     context = locator.context
     topic = locator.topic
     times = latest.times_of(plan.part for plan, _ in planned_parts)
@@ -119,7 +122,8 @@ def map_snapshots(
     """Like `map`, with overlapping calls if the snapshots are in object storage."""
     if sum(snapshot.key is not None for snapshot in snapshots) < 2:
         return map(call, snapshots)
-    for snapshot in snapshots:  # or each thread would query them
+    # Cache the schemas first, or each thread would query them.
+    for snapshot in snapshots:
         context.metadata(snapshot.topic_id).physical_schema(snapshot.schema_version)
     return map_concurrently(call, snapshots)
 
@@ -127,10 +131,12 @@ def map_snapshots(
 def _filter_visible_rows(
     topic: Topic, request: TableRead, winners: Iterator[tuple[int, pa.RecordBatch]]
 ) -> Iterator[pa.RecordBatch]:
+    """Yields the requested columns of the `winners`, without deletes and keyless records unless they are wanted."""
     names = output_schema(request.user, request.metadata).names
     for partition, rows in winners:
         if not topic.key and not request.unfiltered and rows["_key"].null_count:
-            skip = request.skip or "redacted" in topic.row.config  # before the topic was compacted
+            # A redaction before the topic became compacted may have erased keys, which is not an error.
+            skip = request.skip or "redacted" in topic.row.config
             latest.report_keyless(topic, partition, rows["_offset"].filter(rows["_key"].is_null()), skip=skip)
             rows = rows.filter(rows["_key"].is_valid())
         if request.deletes and topic.key:  # a base keeps some deletes for their sequence, with the key erased

@@ -117,10 +117,10 @@ class TailIndexes:
             self._indexes.pop(name, None)
 
     def extend(self, name: tuple[str, int], index: TailIndex, changes: latest.Changes, end: int) -> None:
-        """Keeps `index.with_changes(changes, end)`, unless there is no room or another thread has got further.
+        """Caches `index` extended by `changes` up to `end`, unless there is no room or another thread got that far.
 
-        Only the indexes of other topics make room. If those of one topic displaced each other, random lookups would sort
-        a tail each time, which is slower than scanning it.
+        Only other topics' indexes are evicted to make room. If the indexes of one topic evicted each other, random
+        lookups would sort a tail each time, which is slower than scanning it.
         """
         with self._mutex:
             used_bytes = sum(

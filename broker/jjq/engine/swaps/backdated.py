@@ -17,7 +17,10 @@ _MAX_RANGES = 8
 
 
 def record_ranges(context: Context, draft_id: str, offset_ranges: Sequence[BackdatedRange], if_carried: bool) -> None:
-    """See `TopicLog.note_backdated`."""
+    """Saves which rows of a draft are out of time order. The ranges count back from its end offsets at the swap.
+
+    With `if_carried`, a range applies only if the swap carries newly appended records over to its partition.
+    """
     context.check_open(write=True)
 
     def attempt() -> None:
@@ -25,9 +28,10 @@ def record_ranges(context: Context, draft_id: str, offset_ranges: Sequence[Backd
             draft = context.topic_row(draft_id)
             if not draft.name.startswith(DRAFT_PREFIX):
                 raise InvalidArgument(f"topic {draft.name!r} is not a draft")
-            if not all(
+            are_ranges_valid = all(
                 0 <= bounds.partition < draft.partitions and bounds.start < bounds.end <= 0 for bounds in offset_ranges
-            ):
+            )
+            if not are_ranges_valid:
                 raise InvalidArgument("backdated rows need a partition, and offsets that count back from its end")
             state = draft.swap._replace(backdated_from_end=offset_ranges, backdated_if_carried=if_carried)
             lock.save(replace(draft, config=draft.config | {SWAP: state.to_stored_fields()}))
@@ -42,7 +46,10 @@ def after_swap(
     corrected_topic: TopicRow | None = None,
     corrected_offsets: Sequence[PartitionOffsets] = (),
 ) -> TopicRow:
-    """Returns `new_topic`, the former draft, with its writer's backdated ranges and those of `corrected_topic`."""
+    """Returns `new_topic`, the former `draft`, with the offset ranges of its backdated (out of time order) rows.
+
+    They are the ranges recorded for the draft, and the ranges of `corrected_topic` translated to the new offsets.
+    """
     offset_ranges = []
     draft_ranges = [BackdatedRange(*entry) for entry in draft.swap.backdated_from_end]
     if corrected_topic is not None:

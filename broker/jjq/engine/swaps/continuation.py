@@ -76,7 +76,10 @@ class Handover:
         self._shifts = [0 if self._keeps_offsets else copy.end - copy.rows for copy in self._copies]
 
     def prepare(self) -> None:
-        """Waits for lagging consumers, and carries most new records. Raises CommitConflict or TopicInUse."""
+        """Waits for lagging consumers, and copies most newly appended records to the draft, without locks.
+
+        Raises CommitConflict or TopicInUse.
+        """
         self._check_channel_consumers()
         deadline = time.monotonic() + WAIT_S
         while (error := self._blocking_error(self._context.catalog.driver, *self._read_unchanged_topic())) is not None:
@@ -88,7 +91,10 @@ class Handover:
         for pass_number in range(_MAX_PASSES):
             tail = self._plan_tail()
             is_local = not any(tail_slice.cold_url for tail_slice in tail)
-            if not tail or (pass_number and is_local and sum(tail_slice.bytes for tail_slice in tail) <= _LOCKED_BYTES):
+            can_finish_under_lock = not tail or (
+                pass_number and is_local and sum(tail_slice.bytes for tail_slice in tail) <= _LOCKED_BYTES
+            )
+            if can_finish_under_lock:
                 break
             self._append_to_draft(tail)
 
@@ -125,6 +131,10 @@ class Handover:
     def _check_unchanged(
         self, reads: Statements | Driver, old_topic: TopicRow, offsets: Sequence[PartitionOffsets]
     ) -> None:
+        """Raises CommitConflict if the old topic has changed since it was read, or since the draft was created.
+
+        Unless the correction is strict, plain appends and retention do not count as changes.
+        """
         state = self.draft.swap
         current_state = SwapState.of(old_topic, offsets)
         may_have_expired = current_state.start_sum != state.removed and may_expire(old_topic) and not state.is_strict
@@ -148,9 +158,9 @@ class Handover:
             raise Precondition.SAME_READERS.conflict(self._name)
 
     def _plan_tail(self) -> list[Slice]:
-        """Plans the records after the draft's end offsets.
+        """Returns the slices of the old topic that were appended during the correction, and that the draft lacks.
 
-        It reads those each time, because a shared store may roll `complete` back.
+        The draft's end offsets are read anew on each call, because a shared store may roll `complete` back.
         """
         old_topic, offsets = self._read_unchanged_topic()
         start_offsets = [
@@ -175,9 +185,9 @@ class Handover:
         return tail
 
     def _check_keys(self, old_topic: TopicRow, tail: Sequence[Slice]) -> None:
-        """Raises CommitConflict if a new row has the key of a carried record.
+        """Raises CommitConflict if a new row of the correction has the key of a newly appended record in `tail`.
 
-        New rows follow the carried records, so in a compacted topic they would hide a later value of their key.
+        The new rows are written after `tail`, so in a compacted topic they would hide the later value of that key.
         """
         context = self._context
         staged_tables = (read_staged(context.sink, context.metadata(f.topic_id), ["_key"], f) for f in self._new_rows)
@@ -187,6 +197,7 @@ class Handover:
                 raise Precondition.KEYS_UNCHANGED.conflict(self._name, key=short_repr(shared_keys[0].as_py()))
 
     def _append_to_draft(self, tail: Sequence[Slice], files: Sequence[StagedFile] = (), inline_bytes: int = 0) -> None:
+        """Appends the old topic's `tail` and then `files` to the draft, with references to their large objects."""
         context = self._context
         old_id = self._expected_offsets.id
         start_offsets = (
@@ -202,6 +213,11 @@ class Handover:
     def _blocking_error(
         self, reads: Statements | Driver, old_topic: TopicRow, offsets: Sequence[PartitionOffsets]
     ) -> TopicInUse | None:
+        """Returns an error that names the consumers which block the correction, or None if none does.
+
+        If the offsets are kept, a consumer blocks until it has passed the last removed row. Otherwise every consumer
+        blocks. The call also records whether a pipe reads the topic, and which consumers are past changed rows.
+        """
         positions = continuations.consumer_positions(reads, old_topic)
         lags = Counter[str]()
         self._is_piped = any(user.startswith("pipe ") for user, _, _ in positions)
@@ -243,7 +259,10 @@ class Handover:
         )
 
     def check(self, tx: Statements, old_topic: TopicRow) -> None:
-        """The last check, in the swap's transaction, since consumers and trims do not wait for the topic's lock."""
+        """Checks in the swap's transaction that nothing conflicts with the correction and the draft is complete.
+
+        The earlier checks are not enough, because consumers and trims do not wait for the topic's lock.
+        """
         offsets = versions.closed_offsets(tx, old_topic.id)
         added_rows = Counter[int]()
         self._check_unchanged(tx, old_topic, offsets)
@@ -289,7 +308,7 @@ class Handover:
         # The previous correction, if it kept the offsets.
         stable_correction = last_correction if last_correction and last_correction.kept else None
         highest_floors = dict(enumerate(stable_correction.highest_floors)) if stable_correction else {}
-        # The same, if this correction keeps them too.
+        # The previous correction, if both it and this correction keep the offsets.
         continued_correction = stable_correction if self._keeps_offsets else None
         first_id = first_of_series(last_correction, old_topic.id, self.draft.id)
         early_shifts: Sequence[int] = self._old_start_offsets
@@ -329,9 +348,9 @@ class Handover:
         ).with_series_totals(last_correction)
 
     def _lowest_intact_offsets(self, old_topic: TopicRow, last_correction: Continuation | None) -> list[int]:
-        """Returns each partition's lowest position that has lost no record.
+        """Returns, for each partition, the lowest position from which a reader has missed no record.
 
-        Once records have expired, a position before the old start has lost some.
+        That is the old start offset if records have expired. It can be lower if corrections only moved records up.
         """
         lowest_offsets = list(self._old_start_offsets)
         if has_bases(old_topic.config):
@@ -343,7 +362,11 @@ class Handover:
         return lowest_offsets
 
     def _piped_floors(self, last_correction: Continuation | None, offsets: Sequence[PartitionOffsets]) -> list[int]:
-        # A release without the field gives no `last_id` either.
+        """Returns each partition's offset below which a source offset that a pipe stored may name another record.
+
+        The list is empty if no pipe has read the topic.
+        """
+        # Older releases stored neither `piped_floors` nor `last_id`. Their `highest_floors` serve instead.
         earlier_floors = (
             last_correction.piped_floors
             or (() if last_correction.last_id or not self._is_piped else last_correction.highest_floors)

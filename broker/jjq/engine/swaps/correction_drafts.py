@@ -21,7 +21,10 @@ _log = logging.getLogger("jjq.topic")
 
 
 def require_stable_offsets(context: Context, topics: Iterable[TopicRow]) -> None:
-    """See `Topic.keep_offsets`. Only a process's first call for a topic uses the catalog, once for all of them."""
+    """Durably marks the topics so that their corrections keep the offsets. See `Topic.keep_offsets`.
+
+    The process remembers the marked topics, so later calls for them do not query the catalog.
+    """
     unchecked_topics = [
         row for row in topics if not context.metadata(row.id).has_stable_offsets and not row.config.get("ephemeral")
     ]
@@ -39,7 +42,8 @@ def require_stable_offsets(context: Context, topics: Iterable[TopicRow]) -> None
         if unrecorded_topics:
             context.catalog.retry(save)
     except StoreError as error:
-        if context.cluster is not None:  # a directory's disk may be full, and readers must be able to drain it
+        # A directory store only warns, because its disk may be full and readers must still be able to drain it.
+        if context.cluster is not None:
             raise
         _log.warning(
             "a correction of topic %r may change the offsets of its readers: %s", unrecorded_topics[0].name, error
@@ -52,7 +56,10 @@ def require_stable_offsets(context: Context, topics: Iterable[TopicRow]) -> None
 
 
 def has_consumers(context: Context, topic: TopicRow) -> bool:
-    """Whether the store holds positions in a topic. Raises TopicInUse if a pipe's rebuild is about to replace it."""
+    """Returns whether a consumer or pipe depends on the topic's offsets.
+
+    Raises TopicInUse if a pipe's rebuild is about to replace the topic.
+    """
     catalog = context.catalog
     pipes = PipeCatalog(catalog.driver).all()
     for pipe in pipes:
@@ -72,7 +79,11 @@ def has_consumers(context: Context, topic: TopicRow) -> bool:
 def begin_copy(
     context: Context, draft_id: str, copies: Sequence[CopiedPartition], removed: int | None, is_strict: bool
 ) -> None:
-    """See `TopicLog.begin_copy`. Manifests and sidecars have offsets, so the start offsets cannot be set later."""
+    """Records what the empty draft of a correction will hold, and sets its start offsets if the offsets are kept.
+
+    They must be set before any record is written, because manifests and sidecars contain offsets. See
+    `TopicLog.begin_copy`.
+    """
     context.check_open(write=True)
 
     def attempt() -> None:

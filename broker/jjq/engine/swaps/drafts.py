@@ -31,9 +31,10 @@ _LAYOUT_SETTINGS = ("key", "sequence_by", "cleanup_policy")
 
 
 def stage_for_draft(context: Context, draft: TopicRow, files: Sequence[StagedFile]) -> list[StagedFile]:
-    """Returns the files as files of the draft, without discarding the given ones.
+    """Returns the staged `files` as files of the draft, copying those that were staged for another topic.
 
-    It copies those that were staged for the topic that it replaces. A correction also takes those of an earlier attempt.
+    That topic must be the one which the draft replaces or, for a correction, the target of an earlier attempt.
+    Otherwise CommitConflict is raised. The original files are not discarded.
     """
     name = visible_name(draft.name)
     draft_files = [file for file in files if file.topic_id == draft.id]
@@ -63,9 +64,13 @@ def fill(
     inline_bytes: int = 0,
     is_tail: bool = False,
 ) -> None:
-    """See `Backend.fill_draft`. A slice's records are rewritten unless their segment can be copied as it is.
+    """Commits `contents`, which are staged files and slices of the source topic, to a draft in their order.
 
-    The small segments of a tail are rewritten together. One at a time, the copy could not catch up with the writers.
+    A slice's records are rewritten unless their segment can be copied as it is. The records keep their age unless
+    `file_end_offsets` is None. It maps a staged file's ID to the source offset at which the file's records ended.
+
+    `is_tail` marks records that were appended during a correction. Their small segments are rewritten together, because
+    copying them one at a time could not catch up with the writers. See `Backend.fill_draft`.
     """
     context.check_open(write=True)
     draft, source = (open_topic(context, context.topic_row(topic_id)) for topic_id in (draft_id, source_id))
@@ -172,7 +177,10 @@ def _covered_segment_id(content: _FileOrSlice) -> str:
 def _find_copyable_files(
     context: Context, source: Topic, draft: Topic, plans: Sequence[Sequence[_FileOrSlice]]
 ) -> Iterator[ReusedFile]:
-    """The segments for which a stage of the draft would write the same records to the same partition."""
+    """Yields the source's segments that the draft can reuse without rewriting them.
+
+    A slice must cover the whole segment, and the draft must have the same schema, partition count and key settings.
+    """
     if any(getattr(source.config, name) != getattr(draft.config, name) for name in _LAYOUT_SETTINGS):
         return
     schema = context.metadata(draft.id).physical_schema(draft.schema_version)

@@ -52,7 +52,10 @@ def _find_hidden(context: Context, name: str | None, *, retired: bool = False) -
 
 
 def statistics(context: Context, name: str | None) -> dict[str, list[dict[str, Any]]]:
-    """The entries `hidden` and `retired` of `Store.stats`. Shared bytes are also counted for a newer topic."""
+    """Returns the entries `hidden` and `retired` of `Store.stats`, for the topic `name` or for all topics.
+
+    `shared_bytes` is the part of a hidden topic's bytes that is also counted for a newer topic.
+    """
     hidden_topics = _find_hidden(context, name, retired=True)
     retired_ids = retirement_times(context)
     names = {visible_name(row.name) for row, _, _ in hidden_topics}
@@ -82,7 +85,7 @@ def statistics(context: Context, name: str | None) -> dict[str, list[dict[str, A
 
 
 def _unshared_bytes_by_tier(context: Context, row: TopicRow, own_bytes: int) -> dict[str, int]:
-    """Where the bytes are that a hidden topic shares with no other. A shared store's count as objects."""
+    """Splits a hidden topic's unshared bytes into local and cold bytes. In a shared store, all count as cold."""
     if context.cluster is not None:
         return {"local_bytes": 0, "cold_bytes": own_bytes}
     tiers = context.catalog.uploads.tiers(row.id)
@@ -131,9 +134,9 @@ def _retire(context: Context, row: TopicRow) -> None:
 
 
 def after_swap(context: Context, name: str) -> None:
-    """Retires a name's replaced topics beyond the limit.
+    """Retires a name's replaced topics beyond the limit, and deletes some whose grace period has ended.
 
-    It deletes more retired topics than it adds, in case nothing runs maintenance.
+    It deletes up to one topic more than it retires, so that retired topics do not pile up without maintenance.
     """
     if rows := _find_surplus_topics(context, name, context.now_us()):
         for row in rows:
@@ -144,6 +147,7 @@ def after_swap(context: Context, name: str) -> None:
             if context.now_us() - retired_at >= GRACE_US
         )
         deleted_ids = (topic_id for topic_id in due_ids if delete_retired(context, topic_id))
+        # The generator does the deleting, so this stops after that many successful deletions.
         list(itertools.islice(deleted_ids, len(rows) + 1))
 
 
@@ -155,12 +159,13 @@ def delete_retired(context: Context, topic_id: str) -> bool:
                 return False
             topics.delete(context, row)
             return True
-    context.catalog.driver.run("drop_meta", durable=False, key=Meta.RETIRED.key(topic_id))  # left by an older version
+    # An older release has left this entry behind.
+    context.catalog.driver.run("drop_meta", durable=False, key=Meta.RETIRED.key(topic_id))
     return True
 
 
 def _is_needed_by_a_load(context: Context, row: TopicRow) -> bool:
-    """Whether a running load started from this topic. It compares the rows that it replaces with the topic's."""
+    """Returns whether a running overwrite began on the replaced topic `row`, and must still compare its rows."""
     if context.now_us() - _hidden_at(row) >= RETAINED_US:  # the load has probably been killed
         return False
     drafts = [
@@ -171,10 +176,10 @@ def _is_needed_by_a_load(context: Context, row: TopicRow) -> bool:
 
 
 def _find_surplus_topics(context: Context, name: str, now: int) -> list[TopicRow]:
-    """Returns the earlier replaced topics beyond the limit.
+    """Returns the replaced topics of a name that need not be kept. The most recently replaced one always stays.
 
-    Those that were current for longest are kept, because a faulty job replaces a topic many times in a row. One that a
-    revert has copied comes last, since its copy has the same past.
+    Of the others, the topics that were current for longest are kept, because a faulty job replaces a topic many times
+    in a row. A topic that a revert has copied has the lowest priority, since its copy has the same history.
     """
     rows = find_replaced(context, name)
     table_id = next((row.table_id for row in rows if row.name == replaced_name(name)), None)
@@ -213,7 +218,7 @@ def erase(context: Context, name: str, should_erase: Callable[[TopicRow], object
 
 
 def find_unless_discarded(context: Context, name: str) -> TopicRow | None:
-    """Like `topics.find`, but gives None for a draft that `erase` took from a job that may still be running."""
+    """Returns the named topic, or None for a draft that `erase` has deleted while its job may still be running."""
     try:
         return topics.find(context, name)
     except TopicNotFound:
@@ -229,10 +234,14 @@ def draft_to_swap(context: Context, name: str) -> TopicRow:
 
 
 def delete_with_topic(context: Context, name: str) -> None:
-    """Deletes a topic and its hidden ones. Drafts go first too, so that an interrupted call can be repeated."""
+    """Deletes a topic with its drafts, replaced topics and versions.
+
+    The drafts are deleted before the topic, so that an interrupted call can be repeated.
+    """
     if (row := find_unless_discarded(context, name)) is None:
         return
-    if context.catalog.driver.row("transactions_in_topic", topic=row.name):  # a refusal must not cost the drafts
+    # An open transaction may forbid the deletion. Check that before any draft is deleted.
+    if context.catalog.driver.row("transactions_in_topic", topic=row.name):
         with context.catalog.driver.write(durable=True) as tx:
             check_committable(tx, row, None, context.now_us())
     erase(context, row.name, lambda hidden_row: not is_replaced(hidden_row.name))
@@ -259,11 +268,12 @@ def reap(context: Context, row: TopicRow, now: int) -> None:
     """Deletes a hidden topic if it was replaced, or abandoned as a draft, long enough ago."""
     if is_replaced(row.name):
         is_due = now - _hidden_at(row) >= RETAINED_US
-        if (
+        is_surplus = (
             not is_due
             and row.name == earlier_name(row)
             and row in _find_surplus_topics(context, visible_name(row.name), now)
-        ):
+        )
+        if is_surplus:
             _retire(context, row)
     else:
         is_due = (

@@ -26,7 +26,10 @@ def inherit(
     copy: TopicRow,
     copy_offsets: Sequence[PartitionOffsets],
 ) -> SwapRecord:
-    """Copies the catalog's history of `source`, and returns the copy's record. The offsets are those of the two topics."""
+    """Copies the commit times and feed versions of the reverted topic `source` to its `copy`.
+
+    Returns the copy's `SwapRecord`, which says for which past times the copy can answer reads.
+    """
     base_snapshots = [
         snapshot for snapshot, is_usable in snapshot_rows(tx, source.id) if is_usable and snapshot.is_base
     ]
@@ -46,8 +49,12 @@ def inherit(
     record = copy.swap._replace(base_until=base_until)
 
     is_read_by_key = bool(source.config.get("key")) or source.config.get("cleanup_policy") == "compact"
-    if is_read_by_key and any(start > emptied_at(source, partition) for partition, start in start_offsets.items()):
-        return record  # the earlier tables lack keys, which the copy cannot report
+    has_lost_keys = is_read_by_key and any(
+        start > emptied_at(source, partition) for partition, start in start_offsets.items()
+    )
+    if has_lost_keys:
+        # Past states of the table lack the keys of expired records, and the copy could not report that loss.
+        return record
 
     complete_from = visible_from(source)
     if is_read_by_key:
@@ -79,7 +86,7 @@ def _last_removal_time(tx: Statements, reverted_topic: RevertedTopic, now: int) 
 
 
 def _copy_commit_times(tx: Statements, reverted_topic: RevertedTopic, copy: TopicRow) -> None:
-    """Replaces the times of the commits that filled the copy."""
+    """Replaces the copy's commit times with those of the reverted topic, translated to the copy's offsets."""
     commits = []
     for committed_at, delay, offsets_json in tx.rows("topic_commit_times", topic_id=reverted_topic.id):
         offsets = {
@@ -93,7 +100,10 @@ def _copy_commit_times(tx: Statements, reverted_topic: RevertedTopic, copy: Topi
 
 
 def _copy_feed_versions(tx: Statements, source: TopicRow, reverted_topic: RevertedTopic, copy: TopicRow) -> None:
-    """Keeps each record's version in the change feed. After a failover or repair, all get that of the revert."""
+    """Copies the source's change feed versions to `copy`, so that each record keeps its version number.
+
+    If a failover or repair has changed a lineage, nothing is copied, and all records get the revert's version.
+    """
     versions = []
     for version in feed_versions.read_after(tx, source, -1, MAX_OFFSET):
         if version.lineages != reverted_topic.lineages[: len(version.lineages)]:

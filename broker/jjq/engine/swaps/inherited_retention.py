@@ -16,7 +16,10 @@ from jjq.storage.retention import inherit_weighting
 def after_swap(
     tx: Statements, old_topic: TopicRow, new_topic: TopicRow, change: Change | None, was_draft: bool
 ) -> TopicRow:
-    """Returns the row to save for `new_topic`, which replaces or copies `old_topic`. Both are locked and closed."""
+    """Returns `new_topic` with the settings that keep its records from expiring sooner than in `old_topic`.
+
+    `new_topic` replaces or copies `old_topic`. Both must be locked, with their active segments closed.
+    """
     if not was_draft:
         return replace(new_topic, config=new_topic.config | raised_limits(old_topic, new_topic))
     config = TopicConfig.from_dict(new_topic.config)
@@ -47,9 +50,9 @@ def _read_closed_segments(tx: Statements, topic: TopicRow) -> dict[int, list[Seg
 
 
 def select_expiring_topics(topics: list[TopicRow]) -> list[TopicRow]:
-    """Leaves out the hidden topics whose limits would remove records that their table is meant to keep.
+    """Returns the topics to which retention applies, omitting hidden topics in which it would remove too much.
 
-    A draft lacks the consumers that retention waits for, and a replaced topic lacks later changes of the limits.
+    A draft lacks the consumers that retention waits for. A replaced topic lacks later increases of its table's limits.
     """
     current_topics = {topic.table_id: topic for topic in topics if not is_hidden(topic.name)}
 

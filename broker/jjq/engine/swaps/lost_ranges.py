@@ -18,7 +18,10 @@ from jjq.storage.reader import LOST
 
 
 def split_at_gaps(context: Context, draft_id: str, records: RecordScan) -> Iterator[RecordScan]:
-    """Yields the records between gaps. Once the caller has copied them, it appends the gaps that follow to the draft."""
+    """Splits a scan at the ranges that a repair has given up, and yields one scan for each stretch between them.
+
+    The caller copies each scan to the draft. Before yielding the next, this function appends the gaps to the draft.
+    """
     ranges = [OffsetRange(partition, 0, end) for partition, (end, _) in records.end_positions.items()]
     coverage = context.reader(records.topic.id, records.topic.name).source.cover(ranges)
     gaps = {}

@@ -33,7 +33,10 @@ def was_trimmed(reads: Statements | Driver, topic_id: str, start_sum: int) -> bo
 
 
 def check_compared(reads: Statements | Driver, point: OverwritePoint) -> list[OverwriteRanges]:
-    """Returns the overwrites. Raises CommitConflict with the `spans` of the first that the writer has not compared."""
+    """Returns the offset ranges of the topic's recent overwrites, if the writer at `point` has compared them all.
+
+    Otherwise it raises CommitConflict, whose `spans` lists the uncompared ranges of the first such overwrite.
+    """
     if point.removed is not None and was_trimmed(reads, point.topic_id, point.removed):
         raise Precondition.NOT_TRIMMED.conflict(point.topic)
     (text,) = reads.row("meta", key=key_of(point)) or ("[]",)
@@ -72,11 +75,15 @@ class LastLoad(NamedTuple):
 
 
 def last_load(context: Context, topic: TopicRow, since: int) -> LastLoad | None:
-    """Returns the topic's last load, or None if it has had none since that time, or since it was last swapped in."""
+    """Returns the topic's last load, which is an overwrite that only appended rows.
+
+    Returns None if there was no load after both the time `since` and the topic's last swap.
+    """
     driver = context.catalog.driver
     legacy_load = None
     since = max(since, topic.swap.swapped_at)
-    if text := context.catalog.meta(Meta.LAST_LOAD.key(topic.id)):  # as version 0.7.0 recorded it
+    # Release 0.7.0 recorded the load in this entry instead of in a table version.
+    if text := context.catalog.meta(Meta.LAST_LOAD.key(topic.id)):
         point, rows, loaded_at, swapped_at = json.loads(text)
         if loaded_at >= since and swapped_at == topic.swap.swapped_at:
             legacy_load = LastLoad(ReadPoint.from_json(point), rows)

@@ -57,7 +57,9 @@ def sum_end_offsets(offsets: Sequence[PartitionOffsets]) -> int:
 def rename_rows(
     tx: Statements, moves: Sequence[tuple[TopicRow, str]], offsets_of: OffsetsOf, now: int
 ) -> list[TopicRow]:
-    now = max(now, *(row.named_at + 1 for row, _ in moves))  # repair relies on the order, even if the clock steps back
+    """Renames each topic in `moves`, and returns the rows with updated swap records, which the caller must save."""
+    # Repair orders renames by time, so the time must increase even if the clock steps back.
+    now = max(now, *(row.named_at + 1 for row, _ in moves))
     new_rows = []
     names = {row.id: name for row, name in moves}
     for row, name in moves:
@@ -66,7 +68,8 @@ def rename_rows(
             table_id = next((topic.table_id for topic, _ in moves if topic.name == name), row.id)
             state = SwapRecord(origin=table_id, history_from=now if state.replaces else 0, continues=state.continues)
         state = state._replace(at=now, names=names)
-        if not is_hidden(name) and state.continues:  # it begins a new series, with the same starts
+        # A topic that gets a visible name begins a new series of corrections, with the same start offsets.
+        if not is_hidden(name) and state.continues:
             series = {"since": now, "earlier": [], "numbered_by": row.id, "kept": 0}
             series["before_rename"] = Continuation.load(state.continues).ids_with_same_offsets()
             state = state._replace(continues={**state.continues, **series})
@@ -98,9 +101,11 @@ def take_name(
     label: VersionLabel | None,
     handover: Handover | None,
 ) -> tuple[TopicRow, list[PartitionOffsets]]:
-    """Finishes renaming `source` to `new_topic`. Returns the topic to save, and its offsets.
+    """Gives a renamed topic what it inherits from the name's previous owner, and records a table version.
 
-    `topics_by_name` has the topics by their former names.
+    `source` and `new_topic` are the topic's rows before and after the renaming. `topics_by_name` is keyed by the former
+    names. `label` is None for a plain rename, and only a correction has a `handover`. Returns the row to save and the
+    topic's offsets.
     """
     labelled_change = label.change if label else None
     was_draft = source.name.startswith(DRAFT_PREFIX)
@@ -157,7 +162,10 @@ def take_name(
 def _continue_push_counts(
     tx: Statements, old_topic: TopicRow, new_topic: TopicRow, added: tuple[int, int] | None
 ) -> TopicRow:
-    """Continues the table's counts of pushed records and bytes. With None, all of the new topic counts as `added`."""
+    """Returns `new_topic` with the `pushed_before` that continues the table's totals of pushed records and bytes.
+
+    `added` has the records and bytes that count as newly pushed. With None, the whole new topic counts.
+    """
     own_totals = continuations.pushed_totals(tx, new_topic) if added else (sum(initial_start_offsets(new_topic)), 0)
     totals = (
         old_topic.swap.pushed_before or (0, 0),

@@ -36,11 +36,8 @@ def take_over(
     continuation = copy.swap.continuation or Continuation.starting_at([0] * copy.partitions)._replace(
         since=copy.named_at, numbered_by=copy.id
     )
-    continuation = continuation._replace(
-        originals=[*reverted_topic.swap.reverted_topic_ids, *reverted_topic.earlier_ids, reverted_topic.id][
-            -_MAX_REVERTED_TOPICS:
-        ]
-    )
+    original_ids = [*reverted_topic.swap.reverted_topic_ids, *reverted_topic.earlier_ids, reverted_topic.id]
+    continuation = continuation._replace(originals=original_ids[-_MAX_REVERTED_TOPICS:])
     if tx.row("has_route_from", topic_id=reverted_topic.id):
         continuation = continuation._replace(piped_floors=[bounds.end for bounds in reverted_offsets])
     record = inherited_past.inherit(tx, reverted_topic, reverted_offsets, copy, offsets)

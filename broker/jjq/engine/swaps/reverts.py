@@ -44,7 +44,11 @@ def revert(
     force: bool,
     authorize: Callable[[TopicRow], object] = bool,
 ) -> TopicRow:
-    """See `Store.revert_topic`. `authorize` gets the replaced topic, and may raise."""
+    """Undoes a topic's last replacement or load, and returns its new row. See `Store.revert_topic`.
+
+    Usually the replaced topic gets its name back. After a load, or if readers rely on stable offsets, the earlier
+    records are copied instead. `authorize` is called with the replaced topic, and refuses by raising.
+    """
     row = context.catalog.topic(name)
     if row and (load := last_load(context, row, context.now_us() - RETAINED_US)):
         correction = _begin_correction(context, open_topic, store, row)
@@ -63,10 +67,11 @@ def revert(
         authorize(replaced_topic)
         if current_topic is None:
             return
-        if (
+        needs_force = (
             not force
             and sum(bounds.end for bounds in versions.closed_offsets(tx, current_topic.id)) > current_topic.swap.written
-        ):
+        )
+        if needs_force:
             raise _gained_records_error(name)
         if continuations.has_stable_offsets(tx, current_topic):
             raise Precondition.SAME_READERS.conflict(name)
@@ -119,7 +124,7 @@ class _RevertByCopy:
         return topics.find(self._context, self._name)
 
     def _outrun_writers(self) -> None:
-        """Repeats the copy at later offsets until it starts after all that the present topic has given out."""
+        """Copies and swaps. If writers have meanwhile used the copy's offsets, tries again with a gap before them."""
         gap = 0
         for _ in range(_MAX_COPIES - 1):
             try:
@@ -151,7 +156,10 @@ class _RevertByCopy:
             )
 
     def _check_unchanged(self, tx: Statements, draft: TopicRow) -> None:
-        """Checks the present topic in the swap's transaction. Its trims matter only if it is also the copy's source."""
+        """Raises CommitConflict if the present topic has changed. It runs in the swap's transaction.
+
+        A trim counts as a change only when a load is undone, because the present topic is then the copy's source.
+        """
         row = tx.row("topic_by_name", name=self._name)
         current_topic = topic_row(row) if row else None
         if current_topic is None or current_topic.id != self._read_point.topic_id:

@@ -23,9 +23,10 @@ def set_switching(catalog: Catalog, topic_id: str, name: str, switches: bool) ->
 
 
 def move(tx: Statements, name: str, old_topic: TopicRow, topic: TopicRow, offsets: Sequence[PartitionOffsets]) -> str:
-    """Moves a subscriber to a new topic, and returns its old ID. Its open handles cannot move it back.
+    """Moves a subscriber from `old_topic` to `topic` under a new ID, and returns its old ID.
 
-    It keeps its lag if the topic keeps the offsets, and otherwise goes to the end offsets.
+    The new ID keeps open handles from moving the cursors back. The subscriber keeps its lag if `topic` keeps the
+    offsets, and otherwise starts at the end `offsets`.
     """
     old_row = SubscriberRow(*tx.rows("subscriber", name=name)[0])
     new_row = dataclasses.replace(old_row, id=uuid.uuid4().hex, topic_id=topic.id)

@@ -12,8 +12,12 @@ from jjq.model import SWAP, PartitionOffsets, TopicRow
 def begin(
     tx: Statements, new_topic: TopicRow, offsets: list[PartitionOffsets], *, was_draft: bool, issued_s: int
 ) -> tuple[TopicRow, list[PartitionOffsets]]:
-    """Returns the topic to save, and its offsets. `issued_s` is the `last_epoch_s` of the topic that had the name."""
-    if not was_draft:  # its producers have gone on counting elsewhere
+    """Raises a topic's lineage if needed, so that Kafka's clients see a newer epoch than the name had before.
+
+    `issued_s` is the `last_epoch_s` of the topic that had the name. Returns the topic to save, and its offsets.
+    """
+    # The producers' sequence numbers have since advanced in another topic, so the stored ones are out of date.
+    if not was_draft:
         tx.run("drop_topic_producers", topic_id=new_topic.id)
     now_s = epoch_s(new_topic.created_at, 0)
     lineage = max(bounds.lineage for bounds in offsets)

@@ -90,9 +90,10 @@ def draft(
     pipes: Collection[str] = (),
     gap: int = 0,
 ) -> TopicRow:
-    """See `Store.draft_topic`. The `pipes`, given by ID, may use the topic, and keep the draft from expiring.
+    """Creates a hidden topic that can later take the name `name`. See `Store.draft_topic`.
 
-    If the topic has stable offsets, its replacement starts `gap` offsets after its end offsets.
+    `pipes` has the IDs of pipes that may use the present topic, and that keep the draft from expiring. If the present
+    topic has stable offsets, a replacement starts `gap` offsets after its end offsets.
     """
     old_topic = context.catalog.topic(name)
     defaults = None
@@ -155,7 +156,11 @@ def swap(
     label: VersionLabel | None = None,
     handover: Handover | None = None,
 ) -> None:
-    """Gives the drafts their names in one transaction. `also` runs at its start, and rolls it back by raising."""
+    """Gives the drafts their visible names in one transaction, and hides the topics that had those names.
+
+    `also` runs at the start of the transaction, and can roll it back by raising. `expected` has the offsets at which
+    the caller read the old topic. `label` describes the new table version. Only a correction has a `handover`.
+    """
 
     def plan(tx: Statements, topics_by_name: Mapping[str, TopicRow], offsets_of: OffsetsOf) -> dict[str, str]:
         if also is not None:
@@ -170,9 +175,10 @@ def swap(
             elif check_unchanged:
                 _check_unchanged(offsets_of, draft_row, topics_by_name.get(name), expected)
             if old_topic := topics_by_name.get(name):
-                if handover is None and reuses_offsets(
+                would_reuse_offsets = handover is None and reuses_offsets(
                     draft_row, used_end_offsets(tx, old_topic, offsets_of(old_topic.id))
-                ):
+                )
+                if would_reuse_offsets:
                     raise Precondition.SAME_READERS.conflict(name)
                 if label is None or label.change != COPY_OF_REPLACED:
                     inherit_positions(tx, old_topic.id, draft_row.id)
@@ -199,6 +205,7 @@ def swap(
 def _check_unchanged(
     offsets_of: OffsetsOf, draft_row: TopicRow, old_topic: TopicRow | None, expected: TopicOffsets | None
 ) -> None:
+    """Raises an error if `old_topic` has changed since the draft was created, or since it had `expected` offsets."""
     name = visible_name(draft_row.name)
     state = draft_row.swap
     if old_topic is not None and state.mode == "create":
@@ -220,11 +227,12 @@ class _RepeatedBatch(Exception):
 def swap_once(
     context: Context, open_topic: OpenTopic, name: str, expected: TopicOffsets | None, batch: CommitRequest
 ) -> TopicRow:
-    """See `Store.swap_topic`."""
+    """Adds the batch's staged files to the draft `name`, and swaps the draft in. See `Store.swap_topic`."""
     draft_row = draft_to_swap(context, name)
     if not (batch.staged or draft_row.swap.copied):
         return _swap_once(context, draft_row, expected, batch)
-    with _discarding_on_error(context, draft_row):  # or a retry would add the rows again
+    # A failure deletes the draft, or a retry would add the rows to it again.
+    with _discarding_on_error(context, draft_row):
         staged_files = batch.staged
         batch = batch._replace(staged=())
         files = stage_for_draft(context, draft_row, staged_files)
@@ -253,6 +261,7 @@ def _swap_once(
     batch: CommitRequest,
     handover: Handover | None = None,
 ) -> TopicRow:
+    """Swaps a draft in and records the writer's batch. If the batch is a repeat, deletes the draft instead."""
     name = draft_row.name
     writer = batch.writer
 
@@ -292,9 +301,9 @@ def _swap_once(
 
 @contextlib.contextmanager
 def _discarding_on_error(context: Context, draft_row: TopicRow) -> Iterator[None]:
-    """Deletes the draft if the block fails, unless its writer may repeat the copy.
+    """Deletes the draft if the `with` block fails, unless the error lets a correction repeat its copy.
 
-    Such a writer still needs the new rows that it staged for the draft, and deletes it later.
+    The correction then still needs the new rows that it staged for the draft, and deletes the draft itself later.
     """
     try:
         yield
@@ -355,10 +364,11 @@ def _move(
     label: VersionLabel | None = None,
     handover: Handover | None = None,
 ) -> dict[str, TopicRow]:
-    """Locks the named topics, and gives them the new names that `plan` returns. Returns them by those names.
+    """Locks the named topics, and renames them in one transaction. Returns their rows by their new names.
 
-    A replaced topic that is in the way gets its `earlier_name`. Earlier topics beyond the limit are retired.
-    Only a rename has no `label`.
+    `plan` runs in the transaction, and returns the new name for each old name. A replaced topic whose name is needed
+    gets its `earlier_name`, and surplus replaced topics are retired. `label` describes the new table version, and is
+    None for a plain rename.
     """
     catalog = context.catalog
     moved_subscribers = list[str]()
@@ -396,10 +406,8 @@ def _move(
                 successors = {new_name: topics_by_name[old_name] for old_name, new_name in moves.items()}
                 for name in (name for name in moves if not is_hidden(name)):
                     check_committable(tx, topics_by_name[name], successors.get(name), context.now_us())
-                moves |= {
-                    name: earlier_name(topics_by_name[name])
-                    for name in topics_by_name.keys() & moves.values() - moves.keys()
-                }
+                displaced_names = topics_by_name.keys() & moves.values() - moves.keys()
+                moves |= {name: earlier_name(topics_by_name[name]) for name in displaced_names}
                 new_rows = rename_rows(
                     tx,
                     [(topics_by_name[old_name], new_name) for old_name, new_name in moves.items()],

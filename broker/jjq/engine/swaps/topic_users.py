@@ -25,7 +25,11 @@ def check_users(
     is_rename: bool = False,
     continues: bool = False,
 ) -> list[str]:
-    """Raises TopicInUse if a user blocks the swap. Returns the subscribers that switch to a replacement instead."""
+    """Raises TopicInUse if a consumer or pipe blocks a swap. Returns the subscribers that switch to the new topic.
+
+    The pipes whose IDs are in `pipes` do not block it. With `continues`, the swap is a correction, which takes its
+    consumers along and so is not blocked here.
+    """
     if is_hidden(row.name):
         return []
     user_rows = reads.rows("topic_users", topic_id=row.id, name=row.name)

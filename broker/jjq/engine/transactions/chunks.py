@@ -53,7 +53,10 @@ def encode(context: Context, topic: TopicRow, partition: int, request: Append, n
 
 @contextlib.contextmanager
 def spill_frames(context: Context, name: str, frames: Sequence[ChunkFrame]) -> Iterator[SpilledChunk]:
-    """Stores an object. Maintenance removes it unless the block adds it to the transaction."""
+    """Stores a transaction's inline chunks and the new `frames` as one large object.
+
+    Maintenance removes the object unless the `with` block adds it to the transaction.
+    """
     inline_chunks = {number: data for number, _, data in context.catalog.driver.rows("held_chunks", id=name) if data}
     with objects.upload(context) as upload:
         upload.add(f"{uuid.uuid4().hex}\n".encode())  # so that no two objects are equal, and none can be guessed
@@ -69,6 +72,7 @@ def read(context: Context, name: str) -> Iterator[tuple[str, int, pa.RecordBatch
     for _, digest, data in context.catalog.driver.rows("held_chunks", id=name):
         with io.BytesIO(data) if digest is None else objects.open_object(context, digest) as chunk:
             if digest is not None:
+                # Skip the random line with which `spill_frames` begins an object.
                 chunk.readline()
             while line := chunk.readline():
                 try:

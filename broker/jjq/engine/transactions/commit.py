@@ -19,9 +19,8 @@ from jjq.storage.context import Context
 def append_pending_records(context: Context, row: TransactionRow) -> bool:
     """Commits a transaction's pending records. Returns False, without changes, if there are none.
 
-    Raises TransactionConflict if another process was first.
-
-    Like a push, it records no version. Ten commits a second would displace a table's whole history in minutes.
+    Raises TransactionConflict if another process committed first. Like a push, the commit records no table version,
+    because ten commits a second would displace all of a table's versions in minutes.
     """
     may_have_committed = False
 

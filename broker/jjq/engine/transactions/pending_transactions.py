@@ -94,7 +94,8 @@ class PendingTransactions:
             if spill is None:
                 tx.run("hold_chunk", id=row.id, hash=None, data=b"".join(frame.data for frame in frames))
                 return
-            tx.run("hold_chunk", id=row.id, hash=spill.digest, data=None)  # first, so that no number is used again
+            # Add the new chunk before dropping the inline ones, so that no chunk number is used again.
+            tx.run("hold_chunk", id=row.id, hash=spill.digest, data=None)
             dropped_count = tx.run("drop_inline_chunks", id=row.id, last=max(spill.numbers, default=0))
             if dropped_count != len(spill.numbers) or not tx.run("hold_object", hash=spill.digest):
                 raise StaleSpill
@@ -130,12 +131,13 @@ class PendingTransactions:
         return {(topic, partition): name for topic, partition, name, _ in pending_offsets}
 
     def commit(self, row: TransactionRow) -> bool:
-        """Completes a decided commit. Returns False if another thread is doing that."""
+        """Appends the records of a transaction whose commit is decided. Returns False if another thread is doing so."""
         if _committing_revisions.setdefault(row.revision, claim := object()) is not claim:
             return False
         try:
             while True:
-                with contextlib.suppress(TopicDeleted):  # a whole replacement, to which a commit does not switch
+                # If a topic was replaced meanwhile, stage the records again for the topic that now has its name.
+                with contextlib.suppress(TopicDeleted):
                     if not append_pending_records(self._context, row):
                         self.save(row._replace(phase=Phase.COMMITTED))
                     return True
@@ -166,7 +168,7 @@ class PendingTransactions:
                 tx.run_many("drop_transactional_id", unused_ids)
 
     def abort(self, name: str) -> bool:
-        """See `Store.abort_transaction`."""
+        """Aborts a transaction, and returns whether it did. A decided commit is completed instead, if possible."""
         while (row := self.find(name)).is_open:
             with contextlib.suppress(TransactionConflict):
                 if row.phase == Phase.COMMITTING:

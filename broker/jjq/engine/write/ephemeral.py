@@ -108,7 +108,10 @@ class RecordLimit:
         self._mutex = threading.Lock()
 
     def admits(self, partition: int, rows: int, partition_count: int) -> bool:
-        """Whether the rows fit; if not, counts them as dropped. `refuse` raises TopicFull or RecordTooLarge instead."""
+        """Returns whether `rows` more records fit in a partition, and counts them as dropped if they do not.
+
+        With the policy "refuse", it raises TopicFull or RecordTooLarge instead of returning False.
+        """
         if self._policy == "drop_oldest":
             return True
         self._topic.catch_up()

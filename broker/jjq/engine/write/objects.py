@@ -95,7 +95,10 @@ def _reserve(context: Context, topic_id: str, data: ObjectUpload) -> str:
 
 
 def locate_orphans(context: Context, name: str) -> None:
-    """Gives a topic's orphans the positions of their records, so that a redaction can delete their objects."""
+    """Finds the records of a topic's orphans, which are references to large objects that have no position yet.
+
+    A redaction needs the positions to delete the objects of the records that it erases.
+    """
     references = context.catalog.objects
     now = context.now_us()
     all_orphans = references.orphans(now + _MARGIN_US)
@@ -181,7 +184,10 @@ def share(context: Context, source_ids: list[str], target_id: str, start_offsets
 def _find_records(
     context: Context, topic_id: str, digests: set[str], start_offsets: Sequence[int] = ()
 ) -> Iterator[dict[str, Any]]:
-    """Hash, partition and offset of each record of a topic that refers to one of these objects. Reads only headers."""
+    """Yields the hash, partition and offset of each record of a topic that refers to one of the objects.
+
+    Only headers are read. With `start_offsets`, the log is searched from those offsets on.
+    """
     topic = context.topic_row(topic_id)
     reader = context.reader(topic_id, topic.name)
     references = pa.array([f"sha256:{digest}".encode() for digest in digests], pa.binary())

@@ -27,9 +27,10 @@ _PREFIX_LENGTH = 200  # leaves room for a topic's ID in a writer's name
 
 
 def resolve(context: Context, request: CommitRequest) -> CommitRequest:
-    """Return the request as it is to be stored. Raises WriterConflict if the query may not use the writer.
+    """Return a micro-batch's request with the writer, batch number and run ID under which it is to be stored.
 
-    Its one lookup also tells whether the batch is new, so the commit need not ask that again.
+    Raises WriterConflict if the query may not use the writer. The result also says whether the batch is new, which
+    saves the commit a second lookup.
     """
     run = RunId.parse(request.run_id)
     if request.writer is None or run.query is None:
@@ -42,12 +43,13 @@ def resolve(context: Context, request: CommitRequest) -> CommitRequest:
     if is_copy:
         writer = copy_writer
         last_commit = copy_commit
-    if (
+    resumes_wrong_writer = (
         run.query.resumed_at
         and copy_commit is not None
         and last_commit is not None
         and not is_same_target(request, last_commit)
-    ):
+    )
+    if resumes_wrong_writer:
         raise _conflict(
             request,
             "writes to another topic, and this one was written from a copy of its checkpoint",
@@ -121,7 +123,10 @@ def _last_under_former_writer(
 
 
 def _is_copy(request: CommitRequest, run: RunId, last_commit: BatchRecord | None) -> bool:
-    """Return whether a micro-batch goes to another table than the writer's last, and may be from another checkpoint."""
+    """Return whether a micro-batch seems to come from a copy of the checkpoint that made `last_commit`.
+
+    Such a batch has the same query ID, but goes to another table.
+    """
     assert request.writer is not None
     assert run.query is not None
     _, micro_batch, query_id = request.writer
@@ -137,7 +142,8 @@ def _is_copy(request: CommitRequest, run: RunId, last_commit: BatchRecord | None
         return False
     if last_query is not None and last_query.checkpoint and run.query.checkpoint:
         return last_query.checkpoint != run.query.checkpoint
-    # This may be the original after a rename. Whatever `repeats` would then refuse must still reach it.
+    # Without checkpoint locations, this may be the original query after a rename of its target. A batch that `repeats`
+    # would refuse in that case must not count as a copy, or it would escape that check.
     return bool(last_commit.targets) and micro_batch > last_commit.last_micro_batch and not run.is_first
 
 

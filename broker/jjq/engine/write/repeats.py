@@ -86,7 +86,10 @@ def is_same_target(request: CommitRequest, record: BatchRecord) -> bool:
 
 
 def skip_repeat(context: Context, request: CommitRequest, positions: Positions) -> Commit:
-    """Discards the files of a batch that was committed at `positions`. Raises WriterConflict unless it can be a repeat."""
+    """Discards the files of a batch that was already committed at `positions`, and returns a duplicate `Commit`.
+
+    Raises WriterConflict if the request differs too much from the earlier commit to be a repeat.
+    """
     assert request.writer is not None
     same_files = context.sink.are_committed(request.staged)
     context.sink.discard(request.staged)
@@ -161,7 +164,10 @@ def _check_micro_batch(request: CommitRequest, record: BatchRecord) -> None:
 def _under_current_names(
     context: Context, request: CommitRequest, record: BatchRecord, positions: Positions
 ) -> Positions:
-    """The positions by the names that the topics have now. Raises WriterConflict if a name has a different topic."""
+    """Returns the `positions` of an earlier commit, keyed by the names that its topics have now.
+
+    Raises WriterConflict if the repeat writes to an unrelated topic that has taken one of the recorded names.
+    """
     names = {file.topic_id: file.topic for file in request.staged}
     if len(names) == len(positions) == 1 and is_same_target(request, record):
         return dict(zip(names.values(), positions.values(), strict=True))
@@ -183,7 +189,7 @@ def _under_current_names(
         is_corrected = request.is_per_table and context.topic_row(topic_id).table_id != topic_id
         if is_corrected and _has_written_current(context, request, name):
             continue
-        # Older versions and a rebuilt catalog have no IDs.
+        # Older releases and a rebuilt catalog record no topic IDs, so the creation time decides for them.
         if name in record.topic_ids or context.topic_row(topic_id).created_at > record.updated_at:
             raise _other_topic_error(request, name)
     renamed_positions: Positions = {}
@@ -202,7 +208,10 @@ def _is_dead_letter_topic(record: BatchRecord, name: str) -> bool:
 
 
 def _is_continued(context: Context, topic_id: str, name: str, record: BatchRecord) -> bool:
-    """Whether this topic is a corrected or reverted copy of the batch's. A rebuilt catalog may have only its time."""
+    """Returns whether `topic_id` is a corrected or reverted copy of the topic that the recorded batch went to.
+
+    A rebuilt catalog may lack that topic's ID, and the time of the batch then decides.
+    """
     current_topic = context.catalog.topic(name)
     if current_topic is None:
         return False
@@ -216,9 +225,10 @@ def _is_continued(context: Context, topic_id: str, name: str, record: BatchRecor
 
 
 def _corrected_from(context: Context, topic_id: str, name: str, record: BatchRecord) -> str | None:
-    """The ID of the batch's topic that this one has replaced. A batch with a `topic` column records no table IDs.
+    """Returns the ID of the recorded batch's topic that `topic_id` has replaced, or None.
 
-    An erased topic has no table ID to compare, so any correction after the batch counts as its replacement.
+    A batch with a `topic` column records no table IDs, so they are looked up. An erased topic has none to look up, so
+    any correction after the batch counts as its replacement.
     """
     topic = context.topic_row(topic_id)
     is_later = topic.table_id != topic.id and topic.named_at > record.updated_at

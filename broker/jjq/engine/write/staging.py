@@ -211,7 +211,7 @@ def commit(
 def commit_moved(
     context: Context, request: CommitRequest, successors: Mapping[str, TopicRow], run: Callable[[CommitRequest], Commit]
 ) -> Commit:
-    """Stages the files of corrected topics again for their successors, and commits the request with those."""
+    """Stages the files of corrected topics again for their `successors`, and commits the new files with `run`."""
     outdated_files = [file for file in request.staged if file.topic_id in successors]
     moved_files = list[StagedFile]()
     try:
@@ -232,7 +232,10 @@ def commit_moved(
 
 
 def find_successors(context: Context, request: CommitRequest) -> dict[str, TopicRow]:
-    """The topics that continue those of the staged files, by the old IDs. Topics with a read point are left out."""
+    """Returns the successor of each staged topic that a correction has replaced, by the old topic's ID.
+
+    Topics with a read point are omitted. Raises an error if a replaced topic's file was already committed or discarded.
+    """
     names = {file.topic_id: file.topic for file in request.staged}
     read_topic_ids = {point.topic_id for point in request.read_at}
     driver = context.catalog.driver
@@ -255,9 +258,10 @@ def find_successors(context: Context, request: CommitRequest) -> dict[str, Topic
 def restage(
     context: Context, target: TopicRow, files: Sequence[StagedFile], current_topic: TopicRow | None = None
 ) -> list[StagedFile]:
-    """Stages the rows of uncommitted files again, for a draft or successor of their topic.
+    """Stages the rows of uncommitted files again for `target`, a draft or successor of the files' topic.
 
-    `current_topic` continues theirs. It has the same schemas, even if theirs has been erased.
+    `current_topic` is a successor of the files' topic. If given, it supplies their schemas, because their own topic may
+    have been erased.
     """
     if current_topic is target and all(isinstance(file, StagedRows) for file in files):
         return [replace(file, topic_id=target.id, topic=target.name) for file in files]

@@ -18,7 +18,10 @@ from jjq.storage.context import Context
 
 
 def resolve(context: Context, request: CommitRequest, draft: str | None = None) -> CommitRequest:
-    """The request with the name under which its batch is stored. A swap gives the name of its draft."""
+    """Returns the request with a writer `APP:table:TOPIC` replaced by the name under which its batch is stored.
+
+    A swap passes the name of its `draft`, which stands in for a topic that does not exist yet.
+    """
     if request.writer is None:
         return request
     requested_writer, batch, query_id = request.writer
@@ -41,7 +44,10 @@ def _table_writer(app: str, topic: TopicRow) -> str:
 
 
 def _is_stored_under_app(context: Context, app: str, batch: int, topic: TopicRow, *, name: str, has_rows: bool) -> bool:
-    """Whether a batch for the table `name` is stored under the application's own name. This may claim that name."""
+    """Returns whether a batch for the table `name` is stored under the writer `app`, and not a per-table writer.
+
+    Only the application's first table uses `app`. If there is no first table yet, this call may claim that role.
+    """
     catalog = context.catalog
     table_writer = _table_writer(app, topic)
     batches = dict(catalog.driver.rows("writer_batches", writer_id=app))
@@ -65,7 +71,8 @@ def _is_stored_under_app(context: Context, app: str, batch: int, topic: TopicRow
         # The table of a forgotten batch is unknown, so that batch is refused.
         return not nonempty_batches and bool(batch <= max(batches) - REMEMBERED_BATCHES)
     last_in_table: int = max(table_batches)
-    if len(table_batches) < len(nonempty_batches):  # an older version has written several tables
+    # An older release has written several tables under `app`.
+    if len(table_batches) < len(nonempty_batches):
         return batch <= last_in_table
     if batch <= max(batches):
         return True

@@ -69,7 +69,10 @@ def _trim_if_room(context: Context, topic: TopicRow, offsets: Mapping[int, int])
 
 
 def _trim_in_steps(context: Context, space: Space, topic: TopicRow, offsets: Mapping[int, int]) -> None:
-    """Drops the segments that need no copy, and then cuts the others one at a time, with the smallest copy first."""
+    """Trims with little disk space. Whole segments are dropped first, which needs no copy.
+
+    Each segment that straddles its offset is then replaced by a copy of its later records, smallest copy first.
+    """
     segments_to_cut: dict[int, Segment] = {}
     for partition, offset in offsets.items():
         _, segments = context.catalog.segments(topic.id, partition)
@@ -173,7 +176,10 @@ def _try_move_start_offsets(context: Context, topic: TopicRow, offsets: Mapping[
 def _copy_segment_suffix(
     context: Context, topic: TopicRow, partition: int, segment: Segment, start: int, copies: list[SegmentWriter]
 ) -> None:
-    """Copies a segment's records from `start` on. The writer joins `copies` first, so that a failure can discard it."""
+    """Copies a segment's records from `start` on, and appends the `SegmentWriter` to `copies`.
+
+    The writer is appended before it writes, so that the caller can discard it after a failure.
+    """
     files = context.storage.segments(topic, partition)
     suffix = replace(segment, base=start)
 

@@ -43,7 +43,10 @@ class CopySet:
         drop_files((current_copy or copy).files)
 
     def extend(self, copy: TableCopy, changes: Sequence[PartitionChanges]) -> TableCopy:
-        """Returns `copy.with_changes(changes)`, and keeps the changes unless another thread is busy. Raises NoRoom."""
+        """Returns `copy` with the changes added. Raises NoRoom.
+
+        The set's own copy gets the changes too, unless another thread holds the lock.
+        """
         if not self._mutex.locked():
             with self._mutex:
                 current_copy = self._current_version(copy)

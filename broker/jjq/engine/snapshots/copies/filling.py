@@ -49,7 +49,10 @@ def build_copy(
     check_running: Callable[[], None],
     on_evicted: Callable[[str], None],
 ) -> TableCopy:
-    """Copies the named columns of some partitions. `check_running` is called often, and raises an error to stop."""
+    """Builds a copy on disk of the columns `names`, for the partitions in `offsets` and up to their ends.
+
+    `check_running` is called often, and stops the build by raising. `on_evicted` gets each file that leaves the cache.
+    """
     definition = topic.row
     sequence_by = topic.config.sequence_by
     needed_names = {*names, DELETED, "_key", sequence_by}
@@ -78,7 +81,10 @@ def _whole_partition(topic: Topic, bounds: PartitionOffsets) -> TablePart:
 def read_changes(
     context: Context, topic: Topic, copy: TableCopy, targets: Sequence[PartitionOffsets]
 ) -> list[PartitionChanges]:
-    """Reads the records between a copy and later offsets, up to about `STEP_BYTES`. Raises OutdatedCopy."""
+    """Reads up to about `STEP_BYTES` of the records that `copy` lacks before the end offsets in `targets`.
+
+    Raises OutdatedCopy if the log no longer continues the copy.
+    """
     _check_continuity(context, topic, copy, targets)
     log = LogAccess(topic, False)
     end_offsets = {bounds.partition: copy.offsets[bounds.partition].end for bounds in targets}
@@ -113,7 +119,10 @@ def read_changes(
 
 
 def _check_continuity(context: Context, topic: Topic, copy: TableCopy, targets: Sequence[PartitionOffsets]) -> None:
-    """Raises OutdatedCopy unless the copy and the later records give the table. Only a base may have moved a start."""
+    """Raises OutdatedCopy unless applying the later records to `copy` gives the table as of `targets`.
+
+    A partition's start offset may have advanced only because an intact base snapshot replaced its first records.
+    """
     moved_start_offsets = {}
     for bounds in targets:
         copied_bounds = copy.offsets[bounds.partition]

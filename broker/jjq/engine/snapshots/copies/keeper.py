@@ -87,7 +87,10 @@ class CopyKeeper:
         names: Collection[str],
         end_offsets: Mapping[int, int],
     ) -> None:
-        """Counts a lookup for which there is no copy, and starts to build one if earlier lookups have earned it."""
+        """Counts a lookup that no copy could answer, or starts to build a copy if earlier lookups justify one.
+
+        That is so once they have decoded about as many rows as the table has.
+        """
         if self._earned_names or not DISK.limit_bytes:
             return
         if self._has_earned_copy():
@@ -112,6 +115,7 @@ class CopyKeeper:
         return frozenset(name for name, count in key_counts.items() if count >= _COLUMN_SHARE * self._missed_keys)
 
     def _measure_table(self, context: Context, topic: Topic) -> None:
+        """Estimates the table's rows and, until there are copies, how many partitions fit in `GROUP_BYTES`."""
         offsets = context.reader(topic.id, topic.name).source.offsets(range(topic.partitions))
         newest_snapshots = {snapshot.partition: (snapshot, size) for snapshot, size in topic.sized_snapshots()}
         row_count = 0
@@ -137,7 +141,10 @@ class CopyKeeper:
     def catch_up(
         self, context: Context, topic: Topic, copy: TableCopy, targets: Sequence[PartitionOffsets], *, may_tail: bool
     ) -> TableCopy | None:
-        """Returns the copy as of `targets`, or None if it is unusable or too far behind."""
+        """Returns `copy` extended to the offsets in `targets`, or None if it is unusable or too far behind.
+
+        With `may_tail`, many new records make the background thread start to add records ahead of the lookups.
+        """
         new_records = sum(bounds.end - copy.offsets[bounds.partition].end for bounds in targets)
         try:
             extended_copy = self._extend(context, topic, copy, targets)
@@ -163,6 +170,7 @@ class CopyKeeper:
         return extended_copy
 
     def request_work(self, context: Context, topic: Topic) -> None:
+        """Asks the background thread to build or update copies, and starts the thread if needed."""
         caching.watch(context, f"table-copy/{self._topic_id}/{id(self)}", self)
         with self._mutex:
             if self.is_closed:
@@ -206,6 +214,7 @@ class CopyKeeper:
     # The thread
 
     def _work(self, context: Context, topic: Topic) -> None:
+        """Runs passes until no work remains. Pauses keep the tailing of the log within `_TAILING_SHARE` of a core."""
         try:
             while self._begin_pass():
                 began_s = time.thread_time()
@@ -300,6 +309,7 @@ class CopyKeeper:
             pa.default_memory_pool().release_unused()
 
     def _build_locked(self, context: Context, topic: Topic, partitions: Sequence[int], names: Collection[str]) -> None:
+        """Builds a copy of the partitions, adds the records that arrived meanwhile, and makes it available."""
         self._check_running()
         topic.refresh()
         source = context.reader(topic.id, topic.name).source

@@ -31,7 +31,11 @@ from jjq.storage.disk_cache import DISK
 def read_keys(
     context: Context, topic: Topic, request: KeyRead, *, may_wait: bool = True
 ) -> list[pa.RecordBatch] | None:
-    """See `TopicLog.read_keys`."""
+    """Returns the current rows of the requested keys, or None if the topic's definition has changed.
+
+    Cached copies of the table answer where they exist, and snapshots and the log answer for the other partitions. With
+    `may_wait`, a large lookup waits for a copy that is being built. See `TopicLog.read_keys`.
+    """
     definition = request.definition
     keys = HashedKeys(request.keys)
     keeper = keeper_of(context, definition.id)
@@ -92,7 +96,7 @@ def _usable_copies(
 
 
 def read_parts(context: Context, topic: Topic, request: TableRead) -> Iterator[pa.RecordBatch]:
-    """`TopicLog.read_table` for parts that have only keys, such as those of a filter in SQL."""
+    """Reads table parts that select only keys, as for a filter in SQL, from cached copies if possible."""
     if not topic.key or request.deletes or request.unfiltered or not request.parts:
         return reading.read(context, topic, request)
     topic = topic._fixed_handle()
@@ -133,10 +137,11 @@ def find_in_copies(
     metadata: Sequence[str],
     max_bytes: float = math.inf,
 ) -> list[pa.RecordBatch] | None:
-    """Returns the winning records of keys as of the parts' ends, including deletes, or None unless copies have them all.
+    """Returns each key's winning record as of the parts' end offsets, including deletes, from cached copies.
 
-    `metadata` must have `_key`, `_offset` and `_partition`. A copy that has passed an end still has the answer if none
-    of the keys has changed since. It also returns None if the records would probably exceed `max_bytes`.
+    Returns None if the copies cannot answer for all keys, or if the records would probably exceed `max_bytes`. A copy
+    that is ahead of a part can still answer if none of the keys has changed since. `metadata` must have `_key`,
+    `_offset` and `_partition`.
     """
     keeper = keeper_of(context, topic.id)
     copies = keeper.copies.all()

@@ -110,7 +110,10 @@ class KeyRun:
             position += 1
 
     def _search(self, lowest_entries: pa.Array) -> pa.Array:
-        """`_rows_with_hash` for many hashes."""
+        """Returns the numbers of the rows that have one of the hashes. `lowest_entries` has each `hash << _ROW_BITS`.
+
+        An index entry is that value plus a row number, so a difference below the row count is a match.
+        """
         positions = pc.lower_bounds(self._index, lowest_entries)
         matches = []
         while len(positions):

@@ -101,7 +101,7 @@ class TableCopy:
         return list(candidates.combine_chunks().to_batches())
 
     def find_with_erased(self, keys: HashedKeys, names: Sequence[str]) -> list[pa.RecordBatch]:
-        """Like `find`, but also returns the deletes whose keys a snapshot has erased."""
+        """Returns the winning records of the keys, including deletes that are stored only under a digest of the key."""
         batches = self.find(keys, names)
         if not self.has_erased_keys:
             return batches
@@ -114,7 +114,11 @@ class TableCopy:
         return batches
 
     def with_changes(self, changes: Sequence[PartitionChanges]) -> TableCopy:
-        """Adds changes. They may overlap those that another thread has added, and are ignored if that got further."""
+        """Returns a copy with the changes added as a run in memory, which is merged with recent small runs.
+
+        Changes may overlap records that another thread has added. They are ignored if the copy is already past their
+        end.
+        """
         offsets = dict(self.offsets)
         batches: list[pa.RecordBatch] = []
         for change in changes:

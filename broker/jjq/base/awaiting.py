@@ -71,6 +71,7 @@ async def with_lock(lock: threading.RLock, call: Callable[[], Result]) -> Result
 def _clean_up(
     future: Future[Result], undo: Callable[[Result], object] | None, interrupt: Callable[[], object] | None
 ) -> None:
+    """Interrupts a cancelled call if it is still running, and then undoes its result if it succeeds."""
     try:
         if interrupt is not None and not future.done():
             interrupt()

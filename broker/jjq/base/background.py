@@ -44,7 +44,7 @@ class BackgroundCall(Generic[Result]):
 def map_concurrently(
     call: Callable[[Item], Result], items: Iterable[Item], max_concurrent: int = 8
 ) -> Iterator[Result]:
-    """Like `map`, with up to `max_concurrent` calls in progress."""
+    """Yields `call(item)` for each item in order, with up to `max_concurrent` calls running in threads."""
     running_tasks: deque[BackgroundCall[Result]] = deque()
     for item in items:
         running_tasks.append(BackgroundCall(partial(call, item)))

@@ -14,7 +14,7 @@ Result = TypeVar("Result")
 
 
 class WouldBlock(BaseException):
-    """The call must run in a thread. Like a cancellation, this passes the handlers of errors."""
+    """The call must run in a thread. This is a BaseException so that `except Exception` does not catch it."""
 
 
 class _ThreadState(threading.local):

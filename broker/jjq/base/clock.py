@@ -39,7 +39,7 @@ monotonic = functools.partial(time.monotonic)
 
 
 def from_iso(text: str) -> datetime:
-    """Like `datetime.fromisoformat`, which would read the invalid offset +05:75 as +06:15."""
+    """Parse an ISO time, refusing an invalid offset such as +05:75, which `fromisoformat` would read as +06:15."""
     moment = datetime.fromisoformat(text)
     if moment.utcoffset() and _OFFSET_OVER_59.search(text):
         raise ValueError("the minutes and seconds of a UTC offset must be in 0..59")
@@ -129,7 +129,7 @@ def format_iso(us: int) -> str:
 
 
 def parse_instant(text: str, now: int | None = None) -> int | None:
-    """Microseconds for an ISO-8601 instant with a zone or a time relative to now (`-10 minutes`); None for neither.
+    """Parse an ISO-8601 time or a relative time (`-10 minutes`) to epoch microseconds. Return None for other text.
 
     Raises InvalidArgument for an ISO-8601 time without a zone and for a relative time with an unknown unit.
     """
@@ -163,7 +163,7 @@ def _unit_us(name: str) -> int | None:
 
 
 def parse_duration(value: timedelta | str | int | float | None, name: str) -> int | None:
-    """Microseconds of a timedelta, a text such as `7 days`, or a number of seconds; None stays None."""
+    """Convert a timedelta, text such as `7 days`, or a number of seconds to microseconds. None stays None."""
     if value is None:
         return None
     if isinstance(value, timedelta):

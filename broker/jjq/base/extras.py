@@ -22,6 +22,7 @@ def install_advice(*extras: str) -> str:
 
 
 def _list_requirements(extras: tuple[str, ...]) -> list[str]:
+    """Returns the pip requirements of these extras, or an empty list if jjq is not installed."""
     with late_import():
         from importlib import metadata
     try:
@@ -33,5 +34,6 @@ def _list_requirements(extras: tuple[str, ...]) -> list[str]:
         marker = _EXTRA_MARKER.search(line)
         if marker is not None and marker["name"] in extras:
             requirement = line.replace(marker[0], "").rstrip("; ")
-            requirements.add(requirement.replace("'", '"'))  # so that single quotes can enclose it
+            # Use double quotes, so that the shell command can enclose the requirement in single quotes.
+            requirements.add(requirement.replace("'", '"'))
     return sorted(requirements)

@@ -23,11 +23,13 @@ _lock = threading.RLock()
 
 @contextlib.contextmanager
 def late_import() -> Iterator[None]:
-    """Delay the forks of other threads, and give the imported modules the real clock and date classes.
+    """Guard the imports in the block against forks and against freezegun.
 
-    These modules must not use the names of the package `jjq` while they load, which could deadlock.
+    Other threads' forks are delayed, and the real clock and date classes are restored until the block ends. The
+    imported modules must not use the names of the package `jjq` while they load, which could deadlock.
     """
     with _lock, contextlib.ExitStack() as stack:
+        # The classes differ only while freezegun is active.
         if dt.date is not _REAL_OBJECTS[dt, "date"]:
             for (module, name), real_object in _REAL_OBJECTS.items():
                 stack.callback(setattr, module, name, getattr(module, name))

@@ -34,7 +34,7 @@ def check_name(name: object, what: str) -> str:
 
 
 def check_topic(name: object) -> str:
-    """Like `check_name` for a topic, but also accepts the name of a draft."""
+    """Returns a valid name for a topic or a draft, or raises InvalidName."""
     check_name(visible_name(name) if isinstance(name, str) and name.startswith(DRAFT_PREFIX) else name, "topic")
     return str(name)
 

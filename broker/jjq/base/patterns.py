@@ -29,6 +29,7 @@ def _for_fnmatch(match: re.Match[str]) -> str:
     escaped_char, negation, body = match.groups()
     if escaped_char:
         return f"[{escaped_char}]" if escaped_char in "*?[" else escaped_char
+    # The match is only the opening `[^` of a negated class.
     if body is None:
         return "[!"
     members = re.findall(r"\\.|.", body)

@@ -61,7 +61,7 @@ def integer_array(values: Iterable[int], kind: pa.DataType) -> pa.Array:
 
 
 def binary_array(values: Sequence[bytes | None], kind: pa.DataType = _BINARY) -> pa.Array:
-    """An array of bytes, or of text in UTF-8."""
+    """Build an array of bytes, or of text in UTF-8, directly from buffers."""
     rows = len(values)
     nulls = values.count(None)
     if nulls == rows:
@@ -69,6 +69,7 @@ def binary_array(values: Sequence[bytes | None], kind: pa.DataType = _BINARY) ->
     chunks = [value or b"" for value in values]
     validity = None
     if nulls:
+        # Arrow's validity bitmap has a 1 for each non-null value, with the first row in the lowest bit.
         bits = int("".join("0" if value is None else "1" for value in reversed(values)), 2)
         validity = pa.py_buffer(bits.to_bytes((rows + 7) // 8, "little"))
     offsets = array("i", (0, *itertools.accumulate(map(len, chunks))))

@@ -99,6 +99,7 @@ def _type_mismatch(source: pa.DataType, target: pa.DataType) -> str | None:
 
 
 def _struct_mismatch(source: pa.DataType, target: pa.DataType) -> str | None:
+    """Return why one struct type cannot become another, or None if it can."""
     try:
         names = match_names(source.names, target.names)
     except SchemaMismatch as error:
@@ -112,6 +113,7 @@ def _struct_mismatch(source: pa.DataType, target: pa.DataType) -> str | None:
 
 
 def _is_same_family(source: pa.DataType, target: pa.DataType) -> bool:
+    """Return whether two scalar types are closely enough related to allow a cast, such as integer and decimal."""
     is_ = pa.types
     if is_.is_integer(source):
         return bool(is_.is_integer(target) or is_.is_floating(target) or is_.is_decimal(target))
@@ -149,7 +151,9 @@ def convert(array: pa.Array, kind: pa.DataType) -> pa.Array:
         return pa.StructArray.from_arrays(
             children, fields=list(kind), mask=array.is_null() if array.null_count else None
         )
-    if is_.is_map(source) and is_.is_struct(kind) and array.items.null_count == len(array.items):  # see `provisional`
+    # A pipe stores empty JSON objects as maps until it learns their fields. See `provisional`.
+    is_map_placeholder = is_.is_map(source) and is_.is_struct(kind) and array.items.null_count == len(array.items)
+    if is_map_placeholder:
         children = [pa.nulls(len(array), field.type) for field in kind]
         return pa.StructArray.from_arrays(children, fields=list(kind), mask=array.is_null())
     if (is_.is_map(source) and is_.is_map(kind)) or ((is_list(source) or is_.is_map(source)) and is_.is_list(kind)):
@@ -158,13 +162,15 @@ def convert(array: pa.Array, kind: pa.DataType) -> pa.Array:
 
 
 def _convert_items(array: pa.Array, kind: pa.DataType) -> pa.Array:
+    """Convert a list or map array to the type `kind`, by converting its items and reusing its offsets."""
     if not (pa.types.is_map(array.type) or pa.types.is_list(array.type)):
         array = array.cast(pa.list_(array.type.value_field))
     array = pa.concat_arrays([array])  # drops the items outside a slice
     item_type = kind.field(0).type
     if pa.types.is_map(kind):  # producers name the key and the value differently
         children = [convert(array.keys, kind.key_type), convert(array.items, kind.item_type)]
-        if children[0].null_count:  # also caches the count, without which pyarrow 21 aborts when it concatenates maps
+        # Reading `null_count` also caches it. Without a cached count, pyarrow 21 aborts when it concatenates maps.
+        if children[0].null_count:
             raise pa.ArrowInvalid("a map key is null")
         values = pa.StructArray.from_arrays(children, fields=list(item_type))
     else:
@@ -173,6 +179,7 @@ def _convert_items(array: pa.Array, kind: pa.DataType) -> pa.Array:
 
 
 def _convert_scalars(array: pa.Array, kind: pa.DataType) -> pa.Array:
+    """Cast an array that is not nested to the type `kind`. Raises ArrowInvalid if a value would change."""
     is_ = pa.types
     if is_.is_float16(array.type):
         array = array.cast(pa.float32())

@@ -46,7 +46,7 @@ def to_array(values: Sequence[Any], kind: pa.DataType) -> Any:
 
 
 def as_mapping(value: Any) -> Mapping[Any, Any] | None:
-    """The fields of a mapping, dataclass, pydantic model, named tuple or Spark row, or None for anything else."""
+    """Return the fields of a mapping, dataclass, pydantic model, named tuple or Spark row, or else None."""
     kind: Any = type(value)
     if (names := _field_names(kind)) is not None:
         return _read_attributes(value, kind, names)
@@ -56,14 +56,16 @@ def as_mapping(value: Any) -> Mapping[Any, Any] | None:
         return _read_attributes(value, kind, kind.model_fields) | (value.model_extra or {})
     if isinstance(value, tuple) and hasattr(value, "__fields__"):
         fields = dict(zip(value.__fields__, value, strict=False))
+        # A Spark row with duplicate field names cannot become a mapping.
         return fields if len(fields) == len(value) else None
     return None
 
 
 def _read_attributes(instance: Any, kind: Any, names: Iterable[str]) -> dict[str, Any]:
-    """Return an object's fields by name, and warn of a None that readers will replace with the field's default.
+    """Return the attributes `names` of an instance of the class `kind`.
 
-    A reader cannot tell a pushed None from the null of an added column, so the writer warns of it.
+    Warn if an attribute is None but readers will get the field's default instead. The writer has to warn, because a
+    reader cannot tell a pushed None from the null of a column that was added later.
     """
     _warn_of_excluded_fields(kind)
     row = {}
@@ -76,7 +78,10 @@ def _read_attributes(instance: Any, kind: Any, names: Iterable[str]) -> dict[str
 
 @functools.lru_cache(1024)
 def _warn_of_excluded_fields(kind: Any) -> None:
-    """Warns once for each class. Users of pydantic may rely on `exclude` to keep a secret out of their output."""
+    """Warn once for each pydantic class that has excluded fields, because jjq stores them anyway.
+
+    Users of pydantic may rely on `exclude` to keep a secret out of their output.
+    """
     fields = pydantic_fields(kind) if hasattr(kind, "__pydantic_validator__") else {}
     if names := [name for name, info in fields.items() if info.exclude or getattr(info, "exclude_if", None)]:
         logging.getLogger("jjq").warning(
@@ -102,7 +107,11 @@ def _is_misread(kind: type) -> bool:
 
 
 def _to_builtin(value: Any, kind: pa.DataType) -> Any:
-    """Replace the records, enums, UUIDs, paths and URLs in a value, and match the names of struct fields."""
+    """Convert a value, at any depth, to the built-in Python types that pyarrow accepts for the type `kind`.
+
+    This covers record objects, enums, UUIDs, paths, URLs, NumPy times and decimals. The names of struct fields get the
+    schema's spelling.
+    """
     if isinstance(value, Enum):
         value = value.value
     if _is_misread(type(value)):
@@ -138,11 +147,15 @@ def _to_builtin(value: Any, kind: pa.DataType) -> Any:
 
 
 def _convert_numpy_time(value: Any, kind: pa.DataType) -> Any:
-    """Convert a NumPy time of any unit. NumPy has no time zones, and defines its times as UTC."""
+    """Convert a NumPy time of any unit to a date, datetime or timedelta for a column of type `kind`.
+
+    NumPy has no time zones, and defines its times as UTC. Raises ValueError if the value would change.
+    """
     if value != value:  # NaT
         return None
     name = type(value).__name__
     is_date = pa.types.is_date(kind)
+    # A duration without a unit, or in years or months, has no fixed length.
     if name == "timedelta64" and (is_date or value.dtype.name in (name, f"{name}[Y]", f"{name}[M]")):
         raise ValueError(f"{value!r} is not {'a date' if is_date else 'a fixed length of time'}")
     rescaled_time = value.astype(f"{name}[{'D' if is_date else 'us'}]")
@@ -225,6 +238,7 @@ def all_of_type(values: Sequence[Any], kind: type) -> bool:
 
 
 def _check_integers(values: Sequence[Any], kind: pa.DataType) -> None:
+    """Raise for values that pyarrow would silently truncate or misread when it stores them as integers."""
     if all_of_type(values, int) or set(map(type, values)) <= {int, NoneType}:
         return
     for value in values:
@@ -247,6 +261,7 @@ def _is_whole(value: Any) -> bool:
 
 
 def _check_timestamps(values: Sequence[Any], kind: pa.DataType) -> None:
+    """Raise for text, nanoseconds, implausible numbers, and datetimes that wrongly have or lack a time zone."""
     has_zone = kind.tz is not None
     other_values = []
     if all_of_type(values, datetime):
@@ -281,6 +296,7 @@ def _datetime_error(value: datetime, problem: str) -> ValueError:
 
 
 def _check_dates(values: Sequence[Any], kind: pa.DataType) -> None:
+    """Raise for datetimes, text, and numbers that are not whole epoch days in the years 1 to 9999."""
     if set(map(type, values)) <= {date, NoneType}:
         return
     for value in values:
@@ -295,6 +311,7 @@ def _check_dates(values: Sequence[Any], kind: pa.DataType) -> None:
 
 
 def _check_floats(values: Sequence[Any], kind: pa.DataType) -> None:
+    """Raise ValueError for booleans, and for numbers that would overflow in a float column of type `kind`."""
     classes = () if all_of_type(values, float) else set(map(type, values))
     if any(value_class.__name__ in ("bool", "bool_") for value_class in classes):  # including NumPy's
         raise ValueError("true and false are not numbers")
@@ -333,6 +350,7 @@ def _refuse_text(values: Sequence[Any]) -> None:
 
 
 def _check_maps(values: Sequence[Any], kind: pa.DataType) -> None:
+    """Check the keys and items of maps. A map is a mapping, or a list of pairs or of `key` and `value` dicts."""
     _refuse_text(values)
     pairs = [
         (pair.get("key"), pair.get("value")) if isinstance(pair, dict) and len(pair) == 2 else pair
@@ -345,6 +363,7 @@ def _check_maps(values: Sequence[Any], kind: pa.DataType) -> None:
 
 
 def _check_structs(values: Sequence[Any], kind: pa.DataType) -> None:
+    """Check that struct values have only known fields, and then check the values of each field."""
     _refuse_text(values)
     names = [field.name for field in kind]
     known_names = set(names)

@@ -32,11 +32,15 @@ def arange(start: int, end: int) -> pa.Array:
 
 
 def lower_bounds(sorted_values: pa.Array, values: pa.Array) -> pa.Array:
-    """The position of the first element that is not less than each value, as uint64. There must be such an element."""
+    """Return, for each value, the position of the first element of `sorted_values` that is not less than it.
+
+    Such an element must exist. The positions are uint64.
+    """
     import pyarrow.compute
 
     if hasattr(pyarrow.compute, "search_sorted"):
         return pyarrow.compute.search_sorted(sorted_values, values)
+    # Older releases of pyarrow lack that function, so run a binary search for all values at once.
     positions = pa.repeat(pa.scalar(0, pa.uint64()), len(values))
     width = len(sorted_values)
     while width > 1:

@@ -27,7 +27,10 @@ _CHAR = re.compile(rb'"__CHAR_VARCHAR_TYPE_STRING": "char\((\d+)\)')  # in the m
 
 
 def declare_key(schema: pa.Schema | None, key: Sequence[str]) -> tuple[pa.Schema, tuple[str, ...]]:
-    """The schema of a new keyed topic, and its spelling of the key columns. Raises SchemaMismatch."""
+    """Validate the key columns of a new keyed topic. Raises SchemaMismatch.
+
+    Return the schema with its `_deleted` column, and the key's column names as the schema spells them.
+    """
     if schema is None:
         raise SchemaMismatch(
             "a key names columns, so it needs a schema; without one, push each record with its key and read with "
@@ -50,7 +53,7 @@ def declare_key(schema: pa.Schema | None, key: Sequence[str]) -> tuple[pa.Schema
 
 
 def declare_sequence(schema: pa.Schema, key: Sequence[str], column: str) -> str:
-    """The schema's spelling of the `sequence_by` column of a new keyed topic. Raises SchemaMismatch."""
+    """Validate the `sequence_by` column, and return its name as the schema spells it. Raises SchemaMismatch."""
     (name,) = match_names([column], schema.names)
     if name not in schema.names:
         raise SchemaMismatch(f"invalid sequence_by: the schema has {describe_unknown_columns([name], schema.names)}")
@@ -105,7 +108,8 @@ class KeyFormat:
         self._key = tuple(key)
         self._key_leaves = _key_leaves(schema, key)
         self.deleted_index = schema.get_field_index(DELETED)
-        # Spark pads CHAR values, so a shorter key would be a second row for the same value. Deletes may remove one.
+        # Spark pads CHAR values with spaces, so an unpadded key would create a second row for the same value. Record
+        # the required length of each CHAR key column. Deletes are exempt, so that they can remove such a row.
         self._char_lengths = [
             (name, schema.get_field_index(name), int(match[1]))
             for name in key
@@ -113,7 +117,11 @@ class KeyFormat:
         ]
 
     def key_of_row(self, row: Any, pushed_key: bytes | None = None) -> bytes:
-        """The key of a row from `RowFormat.check`. Raises SchemaMismatch if it is null or differs from `pushed_key`."""
+        """Encode the record key of a row that `RowFormat.check` returned.
+
+        Raises SchemaMismatch if the key is null or differs from `pushed_key`, if the `sequence_by` value is null or
+        NaN, or if a CHAR key has the wrong length.
+        """
         texts = []
         for name, path, _ in self._key_leaves:
             value = row
@@ -146,7 +154,7 @@ class KeyFormat:
         return bool(self._char_lengths)
 
     def apply(self, columns: Sequence[Any], pushed_keys: Any = None) -> tuple[Any, list[Any]]:
-        """The keys of a topic's columns, and those columns with false for a missing `_deleted`.
+        """Return the record key of each row, and the columns with the nulls in `_deleted` replaced by false.
 
         Raises SchemaMismatch if a key is null, or differs from a value of the binary array `pushed_keys`.
         """
@@ -172,9 +180,10 @@ class KeyFormat:
         return keys, columns
 
     def decode_key(self, key: bytes, schema: pa.Schema) -> dict[str, Any]:
-        """The values of the key columns that give a key. Raises ValueError if it has another form."""
+        """Decode a record key into the values of the key columns. Raises ValueError if the key is malformed."""
         texts = [key]
         if len(self._key_leaves) > 1:
+            # Split at unescaped separators. The pattern ends with an empty match, which is dropped.
             texts = [_ESCAPE_SEQUENCE.sub(rb"\1", text) for text in _KEY_VALUE.findall(key + _SEPARATOR)[:-1]]
         if len(texts) != len(self._key_leaves):
             raise ValueError(f"it has {len(texts)} parts instead of {len(self._key_leaves)}")
@@ -239,6 +248,7 @@ def _escape_text(text: bytes) -> bytes:
 
 
 def _encode_value(value: bytes | str | bool | Decimal) -> bytes:
+    """Encode one value of a key as text. A decimal loses its trailing zeros, so its scale does not matter."""
     if isinstance(value, bytes):
         return value
     if isinstance(value, str):
@@ -250,7 +260,7 @@ def _encode_value(value: bytes | str | bool | Decimal) -> bytes:
 
 
 def _decode_value(text: bytes, kind: pa.DataType) -> Any:
-    """The inverse of `_encode_column` for one value."""
+    """Parse the text of one key value into the Python value for a column of type `kind`."""
     if kind == pa.binary():
         return text
     value = pa.scalar(text.decode())
@@ -263,7 +273,7 @@ def _decode_value(text: bytes, kind: pa.DataType) -> Any:
 
 
 def _encode_column(values: Any) -> Any:
-    """`_encode_value` for a column."""
+    """Encode each value of a key column as text, and return a binary array."""
     kind = values.type
     if pa.types.is_decimal(kind):
         decimals = values.unique().drop_null()

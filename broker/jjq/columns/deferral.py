@@ -59,7 +59,7 @@ def deferred_rows(headers: pa.Array) -> dict[int, int]:
 
 
 def deferred_until(headers: Sequence[tuple[str, bytes | None]]) -> int | None:
-    """`deferred_rows` for the headers of one record."""
+    """Return the delivery time in one record's headers, or None if the record is not deferred."""
     times = (_parse_time(value) for name, value in reversed(headers) if name == NOT_BEFORE)
     return next((due_at for due_at in times if due_at is not None), None)
 

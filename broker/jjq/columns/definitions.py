@@ -61,7 +61,7 @@ def to_schema(definition: Any, argument: str = "schema") -> pa.Schema:
 
 
 def _member_types(source: Any) -> Mapping[Any, Any] | None:
-    """The types by name of a mapping or record class, or None for anything else."""
+    """Return the type hints of a mapping or record class by field name, or None for anything else."""
     if isinstance(source, Mapping):
         return source
     if not isinstance(source, type):
@@ -87,6 +87,7 @@ def _to_fields(members: Mapping[Any, Any], prefix: str, depth: int) -> list[pa.F
 
 
 def _to_type(hint: Any, path: str, depth: int) -> pa.DataType:
+    """Convert a type hint or type name to an Arrow type. `path` names the column in errors."""
     if depth > MAX_DEPTH:
         raise SchemaMismatch(f"column {short_repr(path)} is recursive or nested too deeply; store it as JSON")
     if isinstance(hint, pa.DataType):
@@ -108,6 +109,7 @@ def _is_untyped(hint: Any) -> bool:
 
 
 def _advice_for(hint: Any) -> str:
+    """Return advice for a type hint that has no column type."""
     if _is_untyped(hint):
         return (
             "name the values' type, as in dict[str, str], use a class with fields, or keep json.dumps(value) in a str"
@@ -123,6 +125,7 @@ def _advice_for(hint: Any) -> str:
 
 
 def _simple_type(hint: Any) -> pa.DataType | None:
+    """Return the Arrow type for a hint without type arguments, or None if there is none."""
     package = getattr(hint, "__module__", "").partition(".")[0]
     if package == "polars":
         return sys.modules["polars"].Series(dtype=hint).to_arrow().type
@@ -143,15 +146,18 @@ def _type_of_values(values: Sequence[Any]) -> pa.DataType | None:
 
 
 def _generic_type(hint: Any, path: str, depth: int) -> pa.DataType | None:
+    """Return the Arrow type for a hint with type arguments, such as `list[int]`, or None if there is none."""
     origin = typing.get_origin(hint)
     arguments = typing.get_args(hint)
     if origin is Annotated:
-        return _to_type(next((arg for arg in arguments if isinstance(arg, pa.DataType)), arguments[0]), path, depth)
+        declared_type = next((arg for arg in arguments if isinstance(arg, pa.DataType)), arguments[0])
+        return _to_type(declared_type, path, depth)
     if origin is Literal:
         return _type_of_values(arguments)
     types = [_to_type(arg, path, depth + 1) for arg in arguments if arg is not NoneType and arg is not ...]
     if origin in (dict, Mapping) and len(types) == 2:
         return pa.map_(*types)
+    # The members of a union or tuple must all have the same type.
     if not types or not all(has_type(types[0], other) and has_type(other, types[0]) for other in types[1:]):
         return None
     if origin in (typing.Union, UnionType, typing.Required, typing.NotRequired):

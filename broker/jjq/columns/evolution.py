@@ -26,7 +26,7 @@ _NO_SCHEMA = "cannot add columns because the topic has no schema; create a topic
 
 
 def add_columns(schema: pa.Schema | None, new_columns: pa.Schema) -> pa.Schema:
-    """The schema with columns added at the end. Raises SchemaMismatch for any other change."""
+    """Return the schema with columns added at the end. Raises SchemaMismatch for any other change."""
     fields_by_name = {field.name.lower(): field for field in schema or ()}
     for field in new_columns:
         old_field = fields_by_name.get(field.name.lower(), field)
@@ -39,19 +39,24 @@ def add_columns(schema: pa.Schema | None, new_columns: pa.Schema) -> pa.Schema:
 
 
 def change_columns(schema: pa.Schema | None, changes: pa.Schema) -> pa.Schema:
-    """The schema with wider types and new metadata for existing columns. Raises SchemaMismatch for other changes."""
+    """Return the schema with the wider types and new metadata that `changes` gives for existing columns.
+
+    Raises SchemaMismatch for any other change.
+    """
     fields = {field.name: field for field in schema or ()}
     for name, field in zip(match_names(changes.names, list(fields)), changes, strict=True):
         if (old_field := fields.get(name)) is None:
             raise SchemaMismatch(f"the topic has no column {name!r} to change; add it instead")
         target_type = stored_type_of(field.type, name)
         new_field = keep_key_form(old_field, _merge_field(old_field, field))
-        if not (can_represent(target_type, new_field.type) and can_represent(new_field.type, target_type)):
+        has_target_type = can_represent(target_type, new_field.type) and can_represent(new_field.type, target_type)
+        if not has_target_type:
             raise SchemaMismatch(
                 f"column {name!r} is {old_field.type} and cannot become {field.type}; a type can only be widened. For other "
                 "changes, replace the topic with a converted copy"
             )
         if field.metadata is not None and _is_opaque(field) == _is_opaque(old_field):
+            # Take the caller's metadata, but preserve the key form, which keeps the text of record keys stable.
             key_form = {key: value for key, value in (new_field.metadata or {}).items() if key == KEY_FORM}
             new_field = new_field.with_metadata(
                 {key: value for key, value in field.metadata.items() if key != KEY_FORM} | key_form
@@ -61,10 +66,10 @@ def change_columns(schema: pa.Schema | None, changes: pa.Schema) -> pa.Schema:
 
 
 def merge_schemas(schema: pa.Schema | None, input_schema: pa.Schema) -> pa.Schema:
-    """Add the columns and nested fields that `schema` lacks, and widen its types to hold those of `input_schema`.
+    """Add the columns and nested fields that `schema` lacks, and widen its types to hold the input's values.
 
-    Existing fields keep their spelling, order and metadata. Where no type holds both, the old one stays, and `cast`
-    decides whether the data fits it. Raises SchemaMismatch for invalid new fields.
+    Existing fields keep their spelling, order and metadata. If no type can hold both the old and the new values, the
+    old type stays, and `cast` later decides whether the data fits. Raises SchemaMismatch for invalid new fields.
     """
     if schema is None:
         raise SchemaMismatch(_NO_SCHEMA)
@@ -139,7 +144,7 @@ def can_represent(wide_type: pa.DataType, narrow_type: pa.DataType) -> bool:
 
 
 def can_represent_fields(wide_fields: Iterable[pa.Field], narrow_fields: Iterable[pa.Field]) -> bool:
-    """`can_represent` for schemas and structs."""
+    """Whether each narrow field has a wide field of the same name that can represent all its values."""
     types = {field.name: field.type for field in wide_fields}
     return all(field.name in types and can_represent(types.pop(field.name), field.type) for field in narrow_fields)
 
@@ -151,7 +156,7 @@ def has_fields(fields: Iterable[pa.Field], wanted_fields: Iterable[pa.Field]) ->
 
 
 def has_type(actual_type: pa.DataType, wanted_type: pa.DataType) -> bool:
-    """`has_fields` for one type."""
+    """Whether a type equals the wanted type, ignoring extra struct fields and the order of fields."""
     if actual_type.id != wanted_type.id or not pa.types.is_nested(actual_type):
         return bool(actual_type == wanted_type)
     if pa.types.is_struct(actual_type):
@@ -160,11 +165,12 @@ def has_type(actual_type: pa.DataType, wanted_type: pa.DataType) -> bool:
 
 
 def reordered_structs(fields: Iterable[pa.Field], wanted_fields: Iterable[pa.Field]) -> Iterator[pa.StructType]:
-    """The actual structs, at any depth, that have exactly the wanted fields but in another order."""
+    """Yield the struct types in `fields`, at any depth, that have the wanted fields but in another order."""
     types = {field.name: field.type for field in fields}
     for field in wanted_fields:
         actual_type = types.get(field.name, pa.null())
         wanted_type = field.type
+        # Unwrap lists and maps to reach the structs inside them.
         while (
             actual_type.id == wanted_type.id and pa.types.is_nested(actual_type) and not pa.types.is_struct(actual_type)
         ):
@@ -182,7 +188,10 @@ def extends_schema(new_schema: pa.Schema, old_schema: pa.Schema) -> bool:
 
 
 def with_doubles(kind: pa.DataType, newer_type: pa.DataType | None = None) -> pa.DataType:
-    """Replace `float` with `double` at any depth: everywhere, or only where its later version `newer_type` does."""
+    """Return the type with 32-bit floats replaced by doubles, at any depth.
+
+    `newer_type` is the same column's type in a later schema. If given, only the floats that it widens are replaced.
+    """
     if pa.types.is_float32(kind):
         return pa.float64() if newer_type is None else newer_type
     if pa.types.is_struct(kind):

@@ -77,6 +77,7 @@ def is_pandas(data: object) -> bool:
 
 
 def _from_pandas(frame: Any, topic_schema: pa.Schema | None) -> pa.Table:
+    """Convert a pandas frame and its named index levels to a table. `topic_schema` types the object columns."""
     inputs = {str(name): values for name, values in frame.items()}
     if len(inputs) < len(frame.columns):
         raise ValueError(f"Duplicate column names found: {list(frame.columns)}")
@@ -177,16 +178,20 @@ def find_oversized_row(rows: pa.Table, limit: int) -> tuple[int, int] | None:
     """Return the index and size of the first row larger than `limit` bytes, or None."""
     if rows.nbytes <= limit:
         return None
-    if (
+    all_rows_fit = (
         not any(pa.types.is_nested(field.type) for field in rows.schema)
         and sum(map(longest_value_bytes, rows.columns)) <= limit
-    ):
+    )
+    if all_rows_fit:
         return None
     return _first_larger(rows, limit, 0)
 
 
 def _first_larger(rows: pa.Table, limit: int, start: int) -> tuple[int, int] | None:
-    """Bisect on `nbytes`, which includes nested values."""
+    """Return the index and size of the first row larger than `limit` bytes, or None.
+
+    `start` is the index of the first of `rows`. The search bisects on `nbytes`, which includes nested values.
+    """
     size = rows.nbytes
     count = rows.num_rows
     if size <= limit:

@@ -15,7 +15,7 @@ from jjq.errors import InvalidArgument
 
 
 def check_headers(headers: object) -> list[tuple[str, bytes | None]] | None:
-    """Headers as (name, bytes) pairs in order; None stays None, an empty mapping is an empty list."""
+    """Validate headers, and return them in order as a list of (name, bytes) pairs. None stays None."""
     if headers is None:
         return None
     pairs = list(headers.items()) if isinstance(headers, (dict, Mapping)) else headers
@@ -56,7 +56,7 @@ _NO_HEADERS = _empty_array(HEADERS.value_type)
 
 
 def null_headers(rows: int) -> pa.Array:
-    """`rows` null headers whose child is empty: pa.nulls would write 8 bytes a row for the struct below."""
+    """Build an array of `rows` null headers. `pa.nulls` would spend 8 bytes a row on the nested struct."""
     bits = pa.py_buffer(bytes((rows + 7) // 8))
     offsets = pa.py_buffer(bytes(4 * (rows + 1)))
     return pa.ListArray.from_buffers(HEADERS, rows, [bits, offsets], rows, children=[_NO_HEADERS])

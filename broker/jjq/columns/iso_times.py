@@ -50,7 +50,10 @@ def has_ranges(texts: pa.Array) -> bool:
 
 
 def parse_iso(text: str) -> date | None:
-    """A date, or a datetime cut to microseconds. Returns None for other text. Raises ValueError for an invalid part."""
+    """Parse ISO text as a date, or as a datetime truncated to microseconds.
+
+    Returns None for text in another form. Raises ValueError for an invalid date, time or zone.
+    """
     if (match := _ISO.fullmatch(text)) is None or _RANGE.match(text):
         return None
     if len(match["local"]) == 10:
@@ -74,8 +77,12 @@ def midnight_date(value: object) -> date | None:
 
 
 def parse_exactly(text: str, kind: pa.DataType) -> date | None:
-    """`parse_iso` for a date or timestamp column. Returns None instead of cutting digits or assuming an offset."""
+    """Parse ISO text for a date or timestamp column of type `kind`.
+
+    Returns None if the text has another form, or if parsing it would drop digits or assume a UTC offset.
+    """
     match = _ISO.fullmatch(text)
+    # A zone name with a slash, such as Europe/Paris, does not state its UTC offset.
     if match is None or "/" in (match["name"] or "") or _NANOSECONDS.search(text) or may_be_range(text):
         return None
     value = parse_iso(text)
@@ -97,7 +104,8 @@ def cast_times(values: pa.Array, kind: pa.DataType) -> pa.Array:
 
 
 def cast_time(text: str, kind: pa.DataType) -> date:
-    """`cast_times` for one value."""
+    """Parse one text as a date or timestamp, accepting only the forms that Arrow does. Raises ValueError."""
+    # Fast path for the usual form. Group 1 is the UTC suffix, which must be present exactly if the column is UTC.
     if (
         (match := _USUAL_TIMESTAMP.fullmatch(text))
         and pa.types.is_timestamp(kind)

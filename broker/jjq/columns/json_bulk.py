@@ -15,7 +15,7 @@ _EMPTY, _NEWLINE = binary_array([b"", b"\n"])
 
 
 def parse_objects(texts: pa.Array, schema: pa.Schema, parse_times: ParseTimes = cast_times) -> list[pa.Array] | None:
-    """The columns of a binary array of JSON objects, with the values that `json_rows.parse_row` gives.
+    """Parse a binary array of JSON objects into columns, with the same values as `json_rows.parse_row` gives.
 
     Returns None if any text is null, invalid or unusual, and for a schema with decimals, maps, binary, times of day
     or durations. `parse_times` converts the text of each date or timestamp column, and declines by raising ValueError.
@@ -46,7 +46,10 @@ def parse_objects(texts: pa.Array, schema: pa.Schema, parse_times: ParseTimes = 
 
 
 def _readable_type(kind: pa.DataType) -> pa.DataType:
-    """The type in which to read a column. The parser ignores time zones, and can overflow a decimal."""
+    """Return the type in which pyarrow's JSON parser can safely read a column, or raise ValueError.
+
+    Times are read as text, because the parser ignores time zones. Decimals are refused, because it can overflow them.
+    """
     is_ = pa.types
     if is_.is_timestamp(kind) or is_.is_date(kind):
         return pa.string()
@@ -62,15 +65,18 @@ def _readable_type(kind: pa.DataType) -> pa.DataType:
 
 
 def _convert_column(column: pa.Array, kind: pa.DataType, parse_times: ParseTimes) -> pa.Array:
+    """Convert a column from pyarrow's JSON parser to `kind`. Raises ValueError if a value may have been misread."""
     is_ = pa.types
     if is_.is_temporal(kind):
         return parse_times(column, kind)
     if is_.is_floating(kind):
-        # Declines NaN, infinities and what may be a rounded integer.
+        # Refuse NaN, infinities, and numbers from 2^24 (float) or 2^53 (double), which may be rounded integers.
         is_exact = pc.less(pc.abs(column), float(1 << 24 if kind == pa.float32() else 1 << 53))
         if pc.all(is_exact).as_py() is False:
             raise ValueError("a number may have been rounded")
-        if pc.min(column.view(pa.int64())).as_py() == -(1 << 63):
+        # The bits of -0.0 are those of the smallest int64.
+        has_negative_zero = pc.min(column.view(pa.int64())).as_py() == -(1 << 63)
+        if has_negative_zero:
             raise ValueError("a negative zero may have been the integer -0")
         return column.cast(kind)
     if not is_.is_nested(kind):

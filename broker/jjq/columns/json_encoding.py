@@ -37,7 +37,7 @@ def row_to_json(row: Mapping[str, Any], types: Mapping[str, pa.DataType]) -> byt
 
 
 def _encode_column(column: pa.Array) -> pa.Array:
-    """The JSON text of each value, or null."""
+    """Return a binary array with the JSON text of each value. A null value may stay null."""
     is_ = pa.types
     kind = column.type
     if is_.is_integer(kind) or is_.is_boolean(kind):
@@ -45,11 +45,14 @@ def _encode_column(column: pa.Array) -> pa.Array:
     if kind == pa.string():
         strings = _add_quotes(column)
         text = strings.buffers()[2][: pc.sum(pc.binary_length(strings), min_count=0).as_py()].to_pybytes()
-        if len(text) - len(text.translate(None, _ESCAPED_BYTES)) == 2 * (len(column) - column.null_count):
+        # Quoting is enough if the only bytes that would need an escape are the two quotes added to each value.
+        special_byte_count = len(text) - len(text.translate(None, _ESCAPED_BYTES))
+        if special_byte_count == 2 * (len(column) - column.null_count):
             return strings
     if kind in (pa.date32(), pa.timestamp("us"), pa.timestamp("us", "UTC")) and first_out_of_range(column) is None:
         if is_.is_date(kind):
             return _add_quotes(column.cast(pa.string()))
+        # Replace the space between the date and the time with a T.
         times = pc.binary_replace_slice(column.view(pa.timestamp("us")).cast(pa.string()), 10, 11, "T")
         return _add_quotes(pc.replace_substring(times, ".000000", ""), _UTC if kind.tz else _QUOTE)
     lines = msgspec.json.Encoder().encode_lines(_json_values(column))  # no JSON text has a line break
@@ -61,6 +64,7 @@ def _add_quotes(texts: pa.Array, end: pa.Scalar = _QUOTE) -> pa.Array:
 
 
 def _json_values(column: pa.Array) -> list[Any]:
+    """Return a column's values as Python objects that JSON can encode."""
     kind = column.type
     is_finite = pa.types.is_floating(kind) and pc.all(pc.is_finite(column)).as_py()
     if is_finite or pa.types.is_integer(kind) or kind in (pa.string(), pa.bool_()):
@@ -77,7 +81,7 @@ def _has_map(kind: pa.DataType) -> bool:
 
 
 def _maps_to_objects(value: Any, kind: pa.DataType) -> Any:
-    """Turn maps with text or integer keys into objects. One that repeats a key remains a list of pairs."""
+    """Turn maps with text or integer keys into dicts. A map that repeats a key remains a list of pairs."""
     if not isinstance(value, (dict, list)) or not pa.types.is_nested(kind):
         return value
     if pa.types.is_struct(kind):

@@ -68,7 +68,10 @@ def parse_row(text: bytes, schema: pa.Schema, index: int) -> dict[str, Any]:
 
 
 def fit_row(value: Any, schema: pa.Schema) -> dict[str, Any]:
-    """Convert a value from `decode_json` with `exact` to a row. Raises ValueError."""
+    """Convert a decoded JSON object to a row of the schema. Raises ValueError.
+
+    `value` must come from `decode_json(exact=True)`, so that its numbers have all their digits.
+    """
     names = schema.names
     if not isinstance(value, dict):
         raise ValueError(f"the topic expects JSON objects with the columns {', '.join(names)}")  # noqa: TRY004
@@ -94,7 +97,10 @@ def _msgspec() -> Any:
 
 
 def columns_from_json(texts: Sequence[bytes], schema: pa.Schema) -> list[Any] | None:
-    """Convert all rows at once. Returns None if any is invalid or unusual, such as a name in another case."""
+    """Convert JSON objects to columns in bulk.
+
+    Returns None if any row is invalid or unusual, for example if it spells a column's name in another case.
+    """
     try:
         return _to_columns(_decode_objects(texts, exact=any(_needs_digits(field.type) for field in schema)), schema)
     except _FALLBACK_ERRORS:
@@ -102,7 +108,7 @@ def columns_from_json(texts: Sequence[bytes], schema: pa.Schema) -> list[Any] | 
 
 
 def rows_from_json(texts: Sequence[bytes], types: Mapping[str, pa.DataType]) -> list[dict[str, Any]] | None:
-    """A faster `parse_row` for a few rows. Returns None if any is invalid or unusual."""
+    """Parse a few JSON objects as rows. Returns None if any is invalid or unusual, and so needs `parse_row`."""
     try:
         rows = _decode_objects(texts, exact=True)
         for row in rows:
@@ -126,9 +132,11 @@ def _decode_objects(texts: Sequence[bytes], *, exact: bool) -> list[dict[str, An
         colons = msgspec.json.encode(rows).count(b":")
     except msgspec.MsgspecError as error:
         raise ValueError("invalid JSON") from error
-    # Of duplicate keys, the decoder keeps the last. The rows then have fewer colons, unless escapes add some.
+    # The decoder silently drops duplicate keys. Detect that by counting colons, since the re-encoded rows then have
+    # fewer than the input. An escaped colon in the input could hide the difference, so it is refused too.
     text = b"".join(texts)
-    if b"\\u003a" in text or b"\\u003A" in text or colons != text.count(b":") or set(map(type, rows)) != {dict}:
+    has_escaped_colon = b"\\u003a" in text or b"\\u003A" in text
+    if has_escaped_colon or colons != text.count(b":") or set(map(type, rows)) != {dict}:
         raise ValueError("not plain objects")
     return rows
 
@@ -151,6 +159,7 @@ def _to_columns(rows: Sequence[dict[str, Any]], fields: pa.Schema | pa.StructTyp
 
 
 def _to_column(values: list[Any], kind: pa.DataType) -> Any:
+    """Convert decoded JSON values to an array of type `kind`. Raises ValueError if they need row-by-row parsing."""
     is_ = pa.types
     classes = set(map(type, values)) - {NoneType}
     if not classes:

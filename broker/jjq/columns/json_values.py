@@ -43,7 +43,7 @@ def json_number(text: str) -> Decimal:
 
 
 def as_number(value: Any) -> int | Decimal | None:
-    """A finite number, also if it is written as text. Returns None for anything else."""
+    """Convert a finite number, or the text of one, to an int or Decimal. Returns None for anything else."""
     if type(value) is int or isinstance(value, Decimal):
         return value
     text = repr(value) if type(value) is float else value
@@ -57,7 +57,10 @@ def as_number(value: Any) -> int | Decimal | None:
 
 
 def json_text(value: Any, *, strict: bool = True) -> str:
-    """A decoded value as JSON, with its numbers as they were sent. With `strict`, NaN and infinities become text."""
+    """Encode a decoded value as JSON, keeping its numbers as they were sent.
+
+    With `strict`, NaN and infinities become text.
+    """
     if isinstance(value, (list, tuple)):
         return f"[{','.join(json_text(child, strict=strict) for child in value)}]"
     if isinstance(value, dict):
@@ -99,7 +102,8 @@ def jsonable(value: Any) -> Any:
 def fit_json_value(value: Any, kind: pa.DataType, keeps_number_text: bool = False) -> Any:
     """Convert a JSON value for a column of type `kind`, reversing `jsonable`. A map is an object or a list of pairs.
 
-    With `keeps_number_text`, its numbers come from `json_number`, so a text column can take any value as JSON.
+    `keeps_number_text` says that the value's numbers were parsed by `json_number`, which retains their original text. A
+    string column can then store any value as its JSON text.
     """
     if value is None:
         return None
@@ -189,7 +193,10 @@ def decode_base64(value: Any) -> bytes:
 
 
 def _to_float(value: int | Decimal, code: str) -> float:
-    """Convert a number to a float. Fractions may be rounded, but integers must be exact."""
+    """Convert a number to a float. Fractions may be rounded, but integers must be exact.
+
+    `code` is the `struct` format of the float: "f" for 32 bits, or "d" for 64.
+    """
     try:
         nearest_float: float = struct.unpack(code, struct.pack(code, float(value)))[0]
     except OverflowError:

@@ -18,7 +18,10 @@ _FLOAT = b"float"
 
 
 def keep_key_form(old_field: pa.Field, new_field: pa.Field) -> pa.Field:
-    """Return the widened column `new_field`, with the key form of `old_field` if the two types print equal values differently."""
+    """Return the widened `new_field`, with metadata that keeps the text of its record keys unchanged.
+
+    A key is a value's text, and a double or a decimal of another scale would print the same value differently.
+    """
     if KEY_FORM in (old_field.metadata or {}):
         return new_field
     scale = getattr(old_field.type, "scale", 0)
@@ -30,7 +33,10 @@ def keep_key_form(old_field: pa.Field, new_field: pa.Field) -> pa.Field:
 
 
 def column_keys(values: pa.ChunkedArray, field: pa.Field) -> Any:
-    """The keys of values that have the type of the topic's column `field`."""
+    """Encode the values of the topic's column `field` as record keys.
+
+    If the column was widened, values that fit its former type are printed as that type, so their keys do not change.
+    """
     form = (field.metadata or {}).get(KEY_FORM, b"")
     if form == _FLOAT and pa.types.is_float64(field.type):
         floats = values.cast(pa.float32(), safe=False)

@@ -65,7 +65,7 @@ def leaves_by_path(fields: Iterable[pa.Field], parent: FieldPath = ()) -> dict[F
 def find_replacements(
     old_fields: Iterable[pa.Field], new_fields: Iterable[pa.Field], parent: FieldPath = ()
 ) -> dict[FieldPath, pa.Field]:
-    """The fields of `new_fields` that replace a provisional type in `old_fields`."""
+    """Return, by path, the fields of `new_fields` that replace a provisional (inferred) type in `old_fields`."""
     changes = dict[FieldPath, pa.Field]()
     fields_by_name = {field.name: field for field in new_fields}
     for field in old_fields:
@@ -84,7 +84,7 @@ def find_replacements(
 
 
 def _refines_placeholder(placeholder: pa.DataType, kind: pa.DataType) -> bool:
-    """Whether `kind` says more about the items of a placeholder's known type."""
+    """Whether `kind` is more specific than `placeholder`, a type in which `null` stands for unknown items."""
     if pa.types.is_list(placeholder) and pa.types.is_list(kind):
         return _refines_placeholder(placeholder.value_type, kind.value_type)
     if pa.types.is_map(placeholder) and pa.types.is_map(kind):
@@ -96,10 +96,14 @@ def _refines_placeholder(placeholder: pa.DataType, kind: pa.DataType) -> bool:
 
 
 def apply_replacements(fields: Iterable[pa.Field], changes: Mapping[FieldPath, pa.Field | None]) -> pa.Schema:
-    """Returns a schema with the fields at these paths replaced. None makes a field's present type final."""
+    """Returns a schema in which each path in `changes` has its new field.
+
+    A change of None keeps the field's type, and removes the flag that marks the type as inferred.
+    """
 
     def change_field(field: pa.Field) -> pa.Field:
         subchanges = {path[1:]: new_field for path, new_field in changes.items() if path[0] == field.name}
+        # An empty remaining path refers to this field itself.
         if () in subchanges:
             return subchanges[()] or with_inferred_flag(field, False)
         if not subchanges:
@@ -117,7 +121,10 @@ def adopt_replacements(old_schema: pa.Schema, new_schema: pa.Schema) -> pa.Schem
 
 
 def can_replace(values: pa.Array, path: FieldPath) -> bool:
-    """Whether no value of the provisional field at `path` in a struct array would change with its type."""
+    """Return whether the provisional field at `path` can get a new type without changing any stored value.
+
+    Integers must fit a double exactly, and the items of a placeholder must all be null.
+    """
     kind = values.type
     if pa.types.is_list(kind):
         return can_replace(values.flatten(), path)

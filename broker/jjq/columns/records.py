@@ -44,7 +44,7 @@ def max_bytes_of(batch: pa.RecordBatch) -> int:
 
 
 def _value_count(column: pa.Array) -> int:
-    """The number of values in a column, nested ones included."""
+    """Count the values in a column, including nested values. An unknown nested type counts as `MAX_INT`."""
     kind = column.type
     count = len(column)
     if not pa.types.is_nested(kind) or column.null_count == count:
@@ -82,7 +82,7 @@ def plain_records(
 
 
 def to_records(topic: str, batch: pa.RecordBatch, raw: bool) -> list[Record]:
-    """A batch of the topic's columns and METADATA, as Records."""
+    """Convert a batch of the topic's columns followed by METADATA to Records. `raw` means there is no schema."""
     column_count = batch.num_columns - len(METADATA)
     partition, offset, timestamps, key, headers = batch.columns[column_count:]
     values = to_values(batch.select(list(range(column_count))), raw)
@@ -116,7 +116,7 @@ def _to_dicts(batch: pa.RecordBatch) -> list[dict[str, Any]]:
 
 
 def python_value(scalar: pa.Scalar) -> Any:
-    """Like `as_py`, but return dates and times outside the years 1 to 9999 as epoch days or microseconds."""
+    """Convert a scalar to Python. Dates and times outside the years 1 to 9999 become epoch days or microseconds."""
     try:
         return scalar.as_py()
     except OverflowError:
@@ -147,7 +147,10 @@ def to_frame(table: pa.Table) -> Any:
 
 
 def _would_round(column: pa.ChunkedArray) -> bool:
-    """Whether a column, at any depth, has both nulls and integers beyond 2^53. pandas would get those as floats."""
+    """Whether pandas would round a column's integers, at any depth.
+
+    pandas converts integers to floats if the column has nulls, and floats are exact only up to 2^53.
+    """
     kind = column.type
     if pa.types.is_struct(kind):
         return any(map(_would_round, column.flatten()))

@@ -34,6 +34,7 @@ def _encode_with_lengths(values: pa.Array) -> pa.Array:
 
 
 def _to_bytes(values: pa.Array) -> pa.Array:
+    """Encode each value of any type as bytes that are equal only for equal values. Nulls stay null."""
     kind = values.type
     if pa.types.is_struct(kind):
         content = _join_bytes(map(_encode_with_lengths, values.flatten()))

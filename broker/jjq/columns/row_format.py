@@ -98,12 +98,16 @@ class RowFormat:
         return _compile(tuple(self.schema), self.key_format is not None)
 
     def check(self, row: Any) -> tuple[CheckedRow, int]:
-        """Returns a copy that is certain to convert, and an upper bound on its size. Raises SchemaMismatch."""
+        """Validates a row, and returns its values in column order and an upper bound on its size in bytes.
+
+        The values are copies, and are certain to convert to Arrow. Raises SchemaMismatch.
+        """
         try:
             return self._check(row if type(row) is dict else as_mapping(row))
         except CONVERSION_ERRORS:
             pass  # the general conversion accepts the row or explains the problem
         columns = rows_to_columns([row], self.schema)
+        # Keep floats unrounded, because a newer schema may have widened their column to double.
         exact_columns = rows_to_columns([row], self._unrounded_schema) if self.has_float32 else columns
         if self.key_format is not None:
             _, exact_columns = self.key_format.apply(exact_columns)
@@ -116,6 +120,7 @@ class RowFormat:
 
 @functools.lru_cache(256)
 def _compile(fields: tuple[pa.Field, ...], keyed: bool) -> Callable[[Any], tuple[CheckedRow, int]]:
+    """Generates the function that validates one row and returns its values and size. `keyed` is for keyed topics."""
     source = _CheckGenerator()
     body = [
         f"size = {_SYSTEM_BYTES + _fixed_bytes(pa.struct(fields))}",
@@ -158,8 +163,10 @@ class _CheckGenerator:
         return [*lines, f"else: {v}, extra = convert({v}, {kinds}); size += extra"]
 
     def _inline_cases(self, v: str, kind: pa.DataType, depth: int) -> dict[str, list[str]]:
+        """Generates the fast checks for the variable named `v`, as source text: the statements for each condition."""
         is_ = pa.types
-        if is_.is_timestamp(kind):  # the subtraction fails if only one side has a zone
+        # The generated subtraction also checks the zone: it fails if only the value or only the epoch has one.
+        if is_.is_timestamp(kind):
             epoch = self.constant(datetime(1970, 1, 1, tzinfo=UTC if kind.tz else None))
             return {f"type({v}) is datetime": [f"{v} = ({v} - {epoch}) // MICROSECOND"]}
         if is_.is_decimal(kind):
@@ -175,6 +182,10 @@ class _CheckGenerator:
         return {test.format(v=v): [statement.format(v=v)] for test, statement in _CASES.get(kind.id, {}).items()}
 
     def _collection_cases(self, v: str, kind: pa.DataType, depth: int) -> dict[str, list[str]]:
+        """Generates the loop that checks, copies and measures the list or dict in the variable named `v`.
+
+        The result maps the source text of a condition to the statements that run if the condition holds.
+        """
         copy, key, item = itertools.islice(self._names, 3)
         if pa.types.is_map(kind):
             condition = f"type({v}) is dict"
@@ -216,7 +227,7 @@ def _convert_value(value: Any, kind: pa.DataType, unrounded_type: pa.DataType) -
 
 
 def _to_row_value(scalar: pa.Scalar) -> Any:
-    """A scalar as a value of a `CheckedRow`."""
+    """Converts an Arrow scalar to its form in a `CheckedRow`: structs become tuples, and times become integers."""
     is_ = pa.types
     kind = scalar.type
     if not scalar.is_valid:

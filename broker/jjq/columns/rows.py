@@ -35,7 +35,7 @@ def rows_to_table(rows: Sequence[Any], schema: pa.Schema) -> pa.Table:
 
 
 def rows_to_columns(rows: Sequence[Any], schema: pa.Schema) -> list[Any]:
-    """Like `rows_to_table`, without the cost of building a table. Columns too large for one array are chunked."""
+    """Convert rows to one array for each column of the schema. Columns too large for one array are chunked."""
     if rows and type(rows[0]) is JsonRow:
         if (json_columns := columns_from_json(rows, schema)) is not None:
             return json_columns
@@ -61,7 +61,8 @@ def _transpose(rows: Sequence[Any], schema: pa.Schema) -> Iterator[list[Any]]:
     known_names = set(schema.names)
     are_dicts = all_of_type(rows, dict)
     if are_dicts and len(names) > 1 and sum(map(len, rows)) == len(names) * len(rows):
-        with contextlib.suppress(KeyError):  # otherwise every row has exactly the topic's columns
+        # Fast path: gather all cells in one flat list. A KeyError means that some row has other columns.
+        with contextlib.suppress(KeyError):
             cells: list[Any] = functools.reduce(operator.iadd, map(operator.itemgetter(*names), rows), [])
             return (cells[i :: len(names)] for i in range(len(names)))
     if not are_dicts or not all(map(known_names.issuperset, rows)):
@@ -70,7 +71,7 @@ def _transpose(rows: Sequence[Any], schema: pa.Schema) -> Iterator[list[Any]]:
 
 
 def _named_values(rows: Sequence[Any], i: int, schema: pa.Schema, known_names: set[str]) -> Mapping[str, Any]:
-    """Return a row's values under the topic's column names."""
+    """Return the values of `rows[i]` under the topic's spelling of the column names. Raises SchemaMismatch."""
     row = as_mapping(rows[i])
     prefix = _record_prefix(i, rows)
     if row is None:

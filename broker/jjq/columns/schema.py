@@ -197,6 +197,7 @@ def match_names(input_names: Sequence[str], known_names: Sequence[str]) -> list[
     exact_names = set(known_names)
     names = list(input_names)
     if not exact_names.issuperset(names):
+        # Names that differ only in case are ambiguous, and map to None.
         spellings: dict[str, str | None] = {}
         for name in known_names:
             spellings[name.lower()] = None if name.lower() in spellings else name

@@ -37,6 +37,7 @@ def parse_data_type(text: str) -> pa.DataType:
     """
     if len(text) > _MAX_CHARACTERS:
         raise InvalidArgument(f"a type can have up to {_MAX_CHARACTERS:,} characters; store wider data as JSON")
+    # Nested types keep their case, because they may contain field names.
     kind, rest = _parse_type(text.replace(" ", "").lower() if "<" not in text else text.replace(" ", ""), 0)
     if rest:
         raise InvalidArgument(f"invalid type {short_repr(text)}: unexpected {short_repr(rest)}")
@@ -77,6 +78,10 @@ def _parse_type(text: str, depth: int) -> tuple[pa.DataType, str]:
 
 
 def _parse_nested_type(name: str, text: str, rest: str, depth: int) -> tuple[pa.DataType, str]:
+    """Parse the members of a list, map or struct, and return the type with the text after its `>`.
+
+    `name` says which of the three it is, `rest` is the text after its `<`, and `text` is the full type, for errors.
+    """
     fields: list[pa.Field] = []
     while True:
         label = f"f{len(fields)}"

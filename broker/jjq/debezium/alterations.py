@@ -73,6 +73,10 @@ class Alterations:
             prior_events += run
 
     def _check_run(self, run: Sequence[Event], names: tuple[str, ...], prior_events: Sequence[Event] | None) -> None:
+        """Compare the columns `names` of consecutive events with the table's previous columns, and note changes.
+
+        `prior_events` are the batch's earlier events, or None if the order of the events is unknown.
+        """
         event = run[0]
         is_tracked = run[0].table in self.tables
         old_columns = self.tables.setdefault(event.table, Columns(tuple(self._known_columns) or names))
@@ -80,7 +84,9 @@ class Alterations:
             return
         new_names = [name for name in names if name not in self._known_columns]
         self._known_columns += new_names
-        if not new_names:  # earlier events are repeated, or come from another partition
+        # Without a new column, the run may be old: repeated, or late from another partition. Ignore the events that
+        # precede the last change of columns.
+        if not new_names:
             event = next(
                 (candidate for candidate in run if not precedes(candidate.position, old_columns.position)), event
             )
@@ -100,7 +106,8 @@ class Alterations:
             "the name of another column, and the output is wrong until you take a new snapshot without it",
         )
         for name in (name for name in names if name not in old_columns.names or name in moved_names):
-            if name in new_names or not (prior_events is None or event.op == SNAPSHOT):  # a snapshot replaces the rows
+            # A known column that reappears matters only if the order is known and no snapshot is replacing the rows.
+            if name in new_names or not (prior_events is None or event.op == SNAPSHOT):
                 problems[name] = self._check_new_column(name, run, prior_events or (), bool(dropped_names), is_tracked)
         self.tables[event.table] = Columns(names, event.position or old_columns.position)
         for name, problem in problems.items():
@@ -111,7 +118,12 @@ class Alterations:
     def _check_new_column(
         self, name: str, run: Sequence[Event], prior_events: Sequence[Event], may_be_renamed: bool, is_tracked: bool
     ) -> str:
-        """Return the note for a column that is new in its table."""
+        """Check a column that is new in its source table, and return the text of a warning about it.
+
+        If earlier rows have values under this name, the column was dropped and added again. Those values are cleared if
+        `is_tracked`, which means that the table's previous columns were recorded. Raises SchemaMismatch if earlier rows
+        are probably wrong, unless new columns are allowed.
+        """
         event = run[0]
         layout = layout_of(run[0])
         events_with_value = [
@@ -122,7 +134,8 @@ class Alterations:
         if events_with_value or any(map(len, self._read_rows_with(event.table, {name}))):
             problem = f"column {name!r} was replaced, so earlier rows would keep the old one's values"
             require_consent(event, problem, allowed=self._allows_new_columns)
-            if not is_tracked:  # it may have been replaced under an earlier version, and have its new values
+            # The column may have been replaced under an earlier jjq release, so the stored values may be the new ones.
+            if not is_tracked:
                 return "was replaced, and earlier rows may have the old one's values; take a new snapshot"
             self._stale_columns.setdefault(event.table, set()).add(name)
             for prior_event in prior_events:

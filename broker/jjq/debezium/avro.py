@@ -35,12 +35,15 @@ class AvroRecords:
             named_types: dict[str, Any] = {}
             name = schema_name(prefix, subject)
             assert name is not None
+            # Convert the references first, to fill `named_types`. The last schema is the record's own.
             *_, schema = (_convert_schema(avro, named_types, "") for avro in self.registry.avro_schemas(name))
             self._schemas[prefix, subject] = schema
+        # The Avro reader wraps anything but a plain record in a field named `value`.
         return schema, payload if schema["type"] == "struct" and not schema.get("optional") else payload["value"]
 
 
 def _convert_schema(avro: Any, named_types: dict[str, Any], namespace: str) -> dict[str, Any]:
+    """Converts an Avro schema to a Kafka Connect schema. `named_types` collects named types for later references."""
     if isinstance(avro, str):
         return named_types.get(f"{namespace}.{avro}") or named_types.get(avro) or {"type": _TYPES.get(avro, avro)}
     if isinstance(avro, list):

@@ -25,9 +25,11 @@ def plan_changes(
     allow_new_columns: bool,
     truncate_lsns: Collection[int] = (),
 ) -> list[Event]:
-    """Return complete rows and deletes. A partition waits if a row's old key is deleted in another one.
+    """Drain each partition's queue of events, and return the complete rows and deletes to write, in order.
 
-    With `truncate_lsns`, a truncate spares the later rows that other partitions have already given.
+    A key change is a delete and a create, possibly in different partitions. If the create needs the deleted row's
+    values, its partition waits for the delete. `truncate_lsns` has the log positions of truncates. If given, a truncate
+    keeps the newer rows that other partitions have already delivered.
     """
     history = History(
         topic, queues, notes, skip_invalid=skip_invalid, allow_new_columns=allow_new_columns, truncates=truncate_lsns
@@ -49,6 +51,7 @@ def plan_changes(
 
 
 def check_key(output: str, key: Sequence[str], events: Sequence[Event]) -> None:
+    """Raise SchemaMismatch if an event's key columns differ from the `key` of the topic `output`."""
     for event in events:
         if event.op != TRUNCATE and set(event.key_names) != set(key):
             is_routed = set(event.key_names) == {*key, ROUTED_TABLE}
@@ -83,7 +86,11 @@ def _expand_event(event: Event, changes: Sequence[Event]) -> list[Event]:
 def _expand_truncate(
     event: Event, topic: Topic | None, changes: Sequence[Event], notes: Notes, by_lsn: bool
 ) -> list[Event]:
-    """Return a delete for each row of the truncated table. Several tables can be routed to one topic."""
+    """Return a delete for each row of the truncated table, whether it is stored or among the pending `changes`.
+
+    Rows of other tables that are routed to the same topic stay. With `by_lsn`, so do stored rows that are newer than
+    the truncate.
+    """
     latest_by_key: dict[Key, Event] = {}
     template = Event(DELETE, event.topic, event.partition, event.offset, table=event.table, index=event.index)
     if topic is not None:
@@ -99,7 +106,8 @@ def _expand_truncate(
                 latest_by_key[stored_row.key] = stored_row
     latest_by_key.update((change.key, change) for change in changes)
     rows = [change for change in latest_by_key.values() if not change.is_delete]
-    # The name that Debezium gives a table's own topic has no database, so it outlasts a change of that.
+    # Debezium names a table's own topic after the last two parts of the table's name. In such a topic, rows that were
+    # stored under another database name belong to the same table.
     name = "." + ".".join(event.table.split(".")[-2:])
     is_own_topic = event.topic == f"{event.source.get('name')}{name}"
     tables = {event.table, *(row.table for row in rows if is_own_topic and row.table.endswith(name))}

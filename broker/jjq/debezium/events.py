@@ -58,21 +58,25 @@ class TableLayout:
         column: Callable[[str, ConnectSchema], DeclaredType] = lambda _, schema: column_of(schema),
         sent: Mapping[str, ConnectSchema] | None = None,
     ) -> None:
+        """`fields` has each column's Connect schema, and `column` derives a column's type and converter from it."""
         self.sent = sent or {}  # the fields of the event's own schema
         self.sent_types = {name: type_name(schema) for name, schema in self.sent.items()}
-        self.is_declared = is_declared  # by the user, in any order
+        # Whether the user declared the columns, in which case their order means nothing.
+        self.is_declared = is_declared
         self.columns = {name: column(name, schema) for name, schema in fields.items()}
         self.schema = pa.schema([(name, column.type) for name, column in self.columns.items()])
-        # Adding one of these to a table gives its existing rows a value, without any event.
+        # Adding a column that has a default or is NOT NULL gives the existing rows a value, without any event.
         self.with_default = {name for name, spec in fields.items() if "default" in spec or not spec.get("optional")}
         self.names = tuple(fields)
         self.required = {name: spec.get("default") for name, spec in fields.items() if not spec.get("optional")}
+        # Columns of these types may have a default that their schema does not show.
         self.hides_default = {
             name
             for name, spec in fields.items()
             if spec["type"] in ("array", "map", "struct") or _type_of(spec) == "bytes"
         }
         self.text_arrays = {name for name, spec in fields.items() if _type_of(spec.get("items")) == "string"}
+        # For these columns, Debezium may send null instead of its placeholder for an unchanged value.
         self.without_placeholder = [
             name
             for name, spec in fields.items()
@@ -142,7 +146,11 @@ class Event:
         return values
 
     def identity_values(self) -> dict[str, Any]:
-        """Return the old values of a delete whose key may be a filler, because another index identifies the row."""
+        """Return the non-key values that identify a deleted row, if the delete's key may be unreliable.
+
+        With PostgreSQL's REPLICA IDENTITY USING INDEX, only the index's columns have real old values, and the others
+        get fillers such as zero. The result is empty for all other events.
+        """
         if self.op != DELETE or self.lsn is None or not self.before:
             return {}
         layout = layout_of(self)
@@ -191,7 +199,8 @@ class Decoder:
         self, declared: Mapping[str, ConnectSchema], placeholder: str | None, stored_key: pa.Schema, skip_invalid: bool
     ) -> None:
         self._skip_invalid = skip_invalid
-        self._absent_columns: set[str] = set()  # declared columns that an event has lacked, as it does generated ones
+        # The declared columns that some event has lacked. Events omit generated columns, for example.
+        self._absent_columns: set[str] = set()
         self._declared_schemas = declared
         self._declared_layout = TableLayout(declared, is_declared=True) if declared else None
         self._layouts: list[tuple[Any, TableLayout]] = []
@@ -236,6 +245,7 @@ class Decoder:
         return column_of(schema, schema.get(_STORED_AS, NEW_COLUMN))
 
     def _handle_unreadable(self, event: Event, value: bytes | None, problem: str, advice: str) -> Event:
+        """Raise for a record that cannot be read or, with `skip_invalid`, return an event that reports it."""
         problem += advice
         if not self._skip_invalid:
             raise event.error(f"{problem}. To leave the record out, pass --skip-invalid")
@@ -267,6 +277,7 @@ class Decoder:
         if not key_fields:
             raise _UnreadableRecord("the record has no key; give the table a primary key, or set message.key.columns")
         event.key_names = tuple(key_fields.keys())
+        # A tombstone has no payload. If its key has no schema either, use the types of the previous event.
         if payload is None and key_schema is None and key_fields.keys() <= self._last_layout.columns.keys():
             event.layout = self._last_layout
         elif payload is None:
@@ -274,6 +285,7 @@ class Decoder:
         else:
             structs = {struct["field"]: struct for struct in schema["fields"]} if schema else None
             fields = structs and structs["after"]["fields"]
+            # Debezium's table router adds this field only to the key, so copy it into the rows.
             if ROUTED_TABLE in key_fields:
                 if fields:
                     fields = [*fields, {"field": ROUTED_TABLE, "type": "string"}]
@@ -310,6 +322,7 @@ class Decoder:
             event.old_key = None if None in old_key.values() else self._decode_row(event, layout, old_key)
 
     def _find_layout(self, event: Event, fields: Any) -> TableLayout:
+        """Return the cached or new layout for an event's schema `fields`, or the declared layout if it has none."""
         if not fields:
             if self._declared_layout is None:
                 raise event.error(
@@ -330,12 +343,14 @@ class Decoder:
         return self._layouts[-1][1]
 
     def _choose_field_schema(self, event: Event, name: str, sent_schema: dict[str, Any]) -> ConnectSchema:
-        """Return the schema with which to read a field."""
+        """Return the schema with which to read a field, reconciling the event's schema with any declared type."""
         declaration = self._declared_schemas.get(name)
+        # MySQL, whose events have no LSN, sends a BOOLEAN as a number or as a boolean. Keep the column's form.
         if sent_schema["type"] in _BOOLEAN_FORMS and event.lsn is None:
             sent_type = column_of(sent_schema).type
             kind = column_of(declaration).type if declaration else self._table.setdefault(name, sent_type)
-            if pa.types.is_integer(kind) if sent_type == pa.bool_() else kind == pa.bool_():
+            forms_differ = pa.types.is_integer(kind) if sent_type == pa.bool_() else kind == pa.bool_()
+            if forms_differ:
                 return sent_schema | {_STORED_AS: kind}
         if declaration is None:
             return sent_schema
@@ -349,6 +364,11 @@ class Decoder:
         return {key: sent_schema[key] for key in ("optional", "default") if key in sent_schema} | dict(declaration)
 
     def _decode_row(self, event: Event, layout: TableLayout, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Convert a row's JSON values to their column types.
+
+        A value that does not fit is omitted if it is Debezium's placeholder. Otherwise it is an error or, with
+        `skip_invalid` and outside the key, is listed in `event.skipped`.
+        """
         row = {}
         for name, value in values.items():
             if (column := layout.columns.get(name)) is None:

@@ -97,22 +97,26 @@ class History:
         allow_new_columns: bool,
         truncates: Collection[int] = (),
     ) -> None:
+        """Find the keys whose events depend on earlier rows, and load those rows from the topic."""
         self._truncate_lsns = truncates
         self._notes = notes
         self._skip_invalid = skip_invalid
         self._allow_new_columns = allow_new_columns
         events = [event for queue in queues for event in queue if event.op != TRUNCATE]
         self._batch_lsns = {event.lsn for event in events}
-        # Both halves of a changed key have one log position.
+        # Debezium sends a key change as a delete and a create with the same log position (LSN).
         create_lsns = {event.lsn for event in events if event.op == CREATE} - {None}
         self._old_key_deletes = {
             event.lsn: event for event in events if event.op == DELETE and event.lsn in create_lsns
         }
+        # A create that lacks values is a row that moved to a new key, and needs the values of the deleted row.
         self._move_lsns = {event.lsn for event in events if event.op == CREATE and self._is_incomplete(event)} - {None}
         self._states: dict[Key, _KeyState] = {}
-        self._first_states: dict[tuple[Key, int | None, bool], _KeyState] = {}  # the first result of an event
+        # The state that each event first produced, by (key, LSN, is a delete). A repeated event must reproduce it.
+        self._first_states: dict[tuple[Key, int | None, bool], _KeyState] = {}
         self._moved_rows: dict[int | None, Row | None] = {}  # the row that a delete removed
-        self._last_rows: dict[Key, Row] = {}  # also of deleted keys, for events without a log position
+        # The last row of each key, even if it was deleted. Events without a log position need it.
+        self._last_rows: dict[Key, Row] = {}
         dependents = [event for queue in queues for event in self._find_dependent_events(queue)]
         key_rows = [row for event in dependents for row in (event.row, event.old_key, event.moved_from) if row]
         names = dependents[0].key_names if dependents else ()
@@ -124,7 +128,7 @@ class History:
         return bool(event.unchanged or self._doubtful_nulls(event))
 
     def _doubtful_nulls(self, event: Event) -> list[str]:
-        """The columns in which Debezium may have sent null for an unchanged value."""
+        """Return the columns in which Debezium may have sent null in place of an unchanged large value."""
         if event.op == CREATE and event.lsn in self._old_key_deletes:
             before = self._old_key_deletes[event.lsn].before or {}
         elif event.op == UPDATE and (event.lsn is not None or event.is_flattened) and not event.before:
@@ -141,6 +145,8 @@ class History:
         for event in (event for event in queue if event.op != TRUNCATE):
             if event.op == CREATE and event.lsn is not None:
                 created_keys.add((event.key, event.transaction))
+            # With a deferrable key, two rows can share a key during a transaction. The first transaction is always
+            # suspect, because it may have begun in the previous batch.
             may_share_key = (
                 event.before
                 and event.lsn is not None
@@ -162,11 +168,16 @@ class History:
     def _load_current_rows(
         self, topic: Topic, names: Sequence[str], key_rows: Sequence[Row], events: Sequence[Event]
     ) -> bool:
-        """Load the current rows. Returns False if they do not suffice, as when events are repeated."""
+        """Load each key's current row by lookup, and return whether that is enough for these events.
+
+        Returns False if the full history is needed: a required row is missing, an event is a repeat, or an event
+        continues the stored row's transaction. `names` are the key columns, and `key_rows` has the keys.
+        """
         if not self._move_lsns <= self._old_key_deletes.keys():
             return False
         stored_rows = None
-        with contextlib.suppress(SchemaMismatch):  # a key can be wider than the topic's so far
+        # The lookup fails if a key needs a wider type than the topic has yet.
+        with contextlib.suppress(SchemaMismatch):
             stored_rows = topic.get_many(
                 [{name: row[name] for name in names} for row in key_rows], metadata=["_headers"]
             )
@@ -186,9 +197,10 @@ class History:
             if event.op != TOMBSTONE:
                 seen_keys.add(key)
             if key not in rows:
-                if (event.op == UPDATE and event.unchanged) or (
+                needs_earlier_row = (event.op == UPDATE and event.unchanged) or (
                     event.op == DELETE and (event.lsn in self._move_lsns or event.identity_values())
-                ):
+                )
+                if needs_earlier_row:
                     return False
                 continue
             _, lsn, transaction, _ = EventHeaders.of(rows[key])
@@ -200,7 +212,10 @@ class History:
         return True
 
     def _scan(self, topic: Topic, names: Sequence[str], key_rows: list[Row]) -> None:
-        """Load all records of the events' keys, and of the keys that their rows had before."""
+        """Replay the topic's history for the keys in `key_rows`, and for the former keys of moved rows.
+
+        `names` are the key columns.
+        """
         start_offsets = {bounds.partition: bounds.start for bounds in topic.offsets()}
         if self._move_lsns:
             for batch in topic.read(start_offsets, columns=names, metadata=["_headers"]):
@@ -208,6 +223,7 @@ class History:
                 key_rows += [row for row in deletes if EventHeaders.of(row).lsn in self._move_lsns]
         wanted_keys = {key_of(row, names) for row in key_rows}
         candidates = pa.array([row[names[0]] for row in key_rows])
+        # If old history has been removed, start from the rows as they were at the first retained offsets.
         has_base_snapshot = topic.config.history_us is not None and any(start_offsets.values())
         base_batches = (
             topic.read(end=start_offsets, metadata=["_headers"], latest_by_key=True) if has_base_snapshot else ()
@@ -220,12 +236,18 @@ class History:
                     self._update_state(key, EventHeaders.of(row), live_row)
 
     def _update_state(self, key: Key, event_headers: EventHeaders, row: Row | None) -> None:
+        """Update a key's state for one record, whose `row` is None for a delete.
+
+        Rows are remembered for key changes, and results are remembered so that a repeated event gets the same state
+        again.
+        """
         (op, lsn, transaction, is_stale) = event_headers
         old_state = self._states.get(key, _KeyState())
         if is_stale:
             self._last_rows.pop(key, None)
         if op == DELETE and lsn in self._move_lsns:
             self._moved_rows.setdefault(lsn, None if is_stale else old_state.row)
+        # With a deferrable key, a create can hide an older row of the same key until the transaction ends.
         if op == CREATE and transaction and lsn is not None and (old_state.lsn or 0) < lsn:
             is_truncated = any((old_state.lsn or 0) <= truncate_lsn < lsn for truncate_lsn in self._truncate_lsns)
             state = _KeyState(row, lsn, None if is_truncated else old_state.row, transaction)
@@ -256,7 +278,10 @@ class History:
         return None if event.op == SNAPSHOT else self._first_states.get((event.key, event.lsn, event.op == DELETE))
 
     def apply(self, event: Event) -> Event | None:
-        """Return what to write for an event, if anything. Raises SchemaMismatch if that is uncertain."""
+        """Complete or correct an event from its key's earlier rows, and return it, or None to write nothing.
+
+        A repeated event gets the same result as the first time. Raises SchemaMismatch if the result is uncertain.
+        """
         if not self._keys:
             return event
         key = event.key
@@ -265,6 +290,7 @@ class History:
         state = self._states.get(key, _KeyState())
         first_result = self._first_result(event)
         old_key = event.old_key and key_of(event.old_key, event.key_names)
+        # The preceding delete concerned another row with this key, so its tombstone must not remove the survivor.
         if event.op == TOMBSTONE and state.has_survived:
             return None
         if self._is_incomplete(event):
@@ -295,11 +321,11 @@ class History:
         return event
 
     def _earlier_without_position(self, event: Event, current_row: Row | None) -> Row | None:
-        """Return the row that has the unchanged values of a flattened event, where no log position identifies it.
+        """Return the row from which to copy a flattened event's unchanged values, when no log position identifies it.
 
-        Only a repeated event updates a deleted row, or moves a row to a key that has one.
-
-        The old key may have had another row since, so a repeated move must agree with the row that it replaces.
+        That is the last row of the event's key, or of its former key if the key changed, even if that row was deleted.
+        If a key change is repeated, the former key may have had another row since. The result is therefore None if its
+        values differ from those of `current_row`.
         """
         if event.op == CREATE and not event.moved_from:
             return None
@@ -311,9 +337,11 @@ class History:
         )
 
     def _fill_unchanged_values(self, event: Event, earlier_row: Row | None) -> None:
+        """Copy the values that Debezium omitted as unchanged from the earlier row, and report any that are unknown."""
         for name in event.unchanged:
             event.row[name] = earlier_row and earlier_row.get(name)
-            if event.row[name] is None:  # a null is never omitted
+            # Debezium omits only large values, never a null, so a null here means that the value is unknown.
+            if event.row[name] is None:
                 problem = f"column {name!r} has Debezium's placeholder for an unchanged value, and the earlier value is unknown"
                 self._skip_value(event, name, problem, is_accepted=bool(earlier_row) and self._allow_new_columns)
         event.unchanged = ()
@@ -334,6 +362,10 @@ class History:
         self._notes.add("value", event, f"{problem}, so null is stored; {_FULL_IDENTITY}", name)
 
     def _check_identity(self, event: Event, values: Row, row: Row | None) -> Event:
+        """Return a delete unchanged if its old `values` match the stored `row` of its key.
+
+        Otherwise the delete is for another row: raise SchemaMismatch or, with `skip_invalid`, keep the stored row.
+        """
         if row is not None and all(row.get(name) in (None, value) for name, value in values.items()):
             return event
         problem = (
@@ -357,7 +389,11 @@ def _has_earlier_rows(events: Sequence[Event], stored_keys: Iterable[Key]) -> bo
 
 
 def _resolve_shared_key(event: Event, state: _KeyState) -> Event:
-    """Apply an event to the row that its old values describe. A tie goes to the older row, which usually leaves."""
+    """Rewrite an event for a key that two rows share during a transaction, as a deferrable key allows.
+
+    The event applies to the row that best matches its old values. A tie goes to the older row, which is usually the row
+    that leaves the key.
+    """
     assert state.row is not None
     assert state.hidden_row is not None
     if event.op == CREATE:

@@ -31,6 +31,7 @@ class Placeholder:
         if not data:
             raise InvalidArgument("--placeholder cannot be empty")
         self.text = text = data.decode(errors="replace")
+        # Debezium encodes the placeholder differently for each column type and binary mode, so list every form.
         texts = [text, base64.b64encode(data).decode(), base64.urlsafe_b64encode(data).decode(), data.hex()]
         texts.append(json.dumps({text: text}, separators=(",", ":")))  # hstore
         name_uuid = str(uuid.UUID(bytes=hashlib.md5(data, usedforsecurity=False).digest(), version=3))
@@ -46,7 +47,7 @@ class Placeholder:
         return type(value) in (list, dict) and (value in self._container_forms or decoded == self._numeric_form)
 
     def rows_in(self, column: pa.Array) -> list[int]:
-        """The indices of the placeholders in a decoded column."""
+        """Return the indices of the rows of a decoded column that hold Debezium's unchanged-value placeholder."""
         kind = column.type
         is_ = pa.types
         if kind in (pa.string(), pa.binary()):
@@ -57,6 +58,7 @@ class Placeholder:
             return _true_indices(pc.map_lookup(column, self.text, "first").is_valid())
         if not is_.is_list(kind):
             return []
+        # In a list, the placeholder is a single text item, or one number for each of its bytes.
         has_text = kind.value_type in (pa.string(), pa.binary())
         rows = pc.indices_nonzero(pc.equal(pc.list_value_length(column), 1 if has_text else len(self._numeric_form)))
         lists = column.take(rows)

@@ -29,7 +29,8 @@ class ChangePosition(NamedTuple):
 def precedes(first: ChangePosition | None, second: ChangePosition | None) -> bool:
     """Return whether `first` is earlier in the database's log than `second`.
 
-    A new server numbers its log from the start, so the numbers decide only if the times do not contradict them.
+    Log positions restart when the database moves to a new server. They therefore decide only if the times of the
+    changes, and the times at which Debezium sent them, do not contradict them.
     """
     if first is None or second is None:
         return False
@@ -40,9 +41,10 @@ def precedes(first: ChangePosition | None, second: ChangePosition | None) -> boo
 
 
 def log_order(positions: Sequence[ChangePosition]) -> list[int]:
-    """Return the indices of the positions, sorted by server and then by number.
+    """Return the indices of the positions in log order.
 
-    An event with a lower number than the one sent before it is a repeat, or comes from a new server.
+    Log positions restart when the database moves to a new server. If a position is lower than the one sent before it,
+    and its times do not show a repeat, it and all later positions sort after those of the old server.
     """
     sort_keys: list[tuple[int, int, int]] = []
     server = 0

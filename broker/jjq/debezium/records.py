@@ -53,12 +53,15 @@ class PipeEventDecoder(Decoder):
         column_types = {name: kind for name, kind in self._types.items() if name not in _MARKERS}
         if fields := {name: _default_encoding(kind, settings) for name, kind in column_types.items()}:
             self._declared_layout = TableLayout(fields, True, self._column_type)
-            self._declared_layout.with_default.clear()  # the pipe has already stopped, until the new column was declared
+            # Skip the check for new columns with defaults. The pipe already stopped until the user declared them.
+            self._declared_layout.with_default.clear()
 
     def _column_type(self, name: str, schema: ConnectSchema) -> DeclaredType:
+        """Return a column's type and converter: the user's declared type if there is one, or else the event's."""
         if (kind := self._types.get(name)) is None:
             return super()._column_type(name, schema)
-        if schema["type"] == str(kind):  # such as text for times that can be `infinity`
+        # If the raw type is the declared one, ignore the logical type. This lets text hold times such as `infinity`.
+        if schema["type"] == str(kind):
             return column_of({"type": schema["type"]})
         if (sent_type := column_of(schema, kind)).type == kind:
             return sent_type
@@ -137,9 +140,9 @@ class PipeEventDecoder(Decoder):
         return self._decoded_keys[data]
 
     def record_old_key(self, event: Event, header: bytes) -> None:
-        """Set an event's former key from the header `OLD_KEY_HEADER`.
+        """Mark an event as the create of a key change, and set its former key from Debezium's old-key header.
 
-        Without a log position, only this header links the two halves of a changed key.
+        Without a log position, only this header links the create to the delete of the old key.
         """
         event.op = CREATE
         with contextlib.suppress(*DECODING_ERRORS, AttributeError):
@@ -173,7 +176,7 @@ def _restore_envelope(schema: Any, payload: dict[str, Any]) -> tuple[Any, Any]:
 
 
 def _default_encoding(kind: pa.DataType, settings: PipeSettings) -> ConnectSchema:
-    """How Debezium, with its default settings, sends a column of this type."""
+    """Return the Connect schema in which Debezium, with its default settings, sends a column of this type."""
     is_ = pa.types
     epoch_unit = settings.epoch_unit
     if is_.is_decimal(kind):
@@ -194,5 +197,5 @@ def _default_encoding(kind: pa.DataType, settings: PipeSettings) -> ConnectSchem
         return {"type": "array", "items": _default_encoding(kind.value_type, settings)}
     if is_.is_temporal(kind) or is_.is_map(kind):
         return {"type": UNTYPED}  # read as a plain pipe reads it
-    # MySQL's BOOLEAN can come in either form, and a converted column takes both.
+    # MySQL sends a BOOLEAN as a boolean or as int8. Naming the opposite type selects a converter that accepts both.
     return {"type": {"bool": "int8", "int8": "boolean", "binary": "bytes"}.get(str(kind), str(kind))}

@@ -47,7 +47,10 @@ class SnapshotTracker:
         return {"had_rows": self._had_rows, "phases": self._phases}
 
     def find_repeats(self, events: Iterable[Event]) -> list[RepeatedSnapshot]:
-        """Return the events that start a further snapshot in their partition."""
+        """Return the events that show Debezium taking another snapshot of a table that it has already sent.
+
+        Each table has a phase in each partition: streaming, or the log position of the snapshot in progress.
+        """
         repeats = []
         for event in events:
             if event.op == TOMBSTONE:  # it names no table
@@ -66,9 +69,8 @@ class SnapshotTracker:
                 if other_snapshots or (self._had_rows and marker in _START_MARKERS):
                     repeats.append(RepeatedSnapshot(event, is_first_event=False))
             elif previous_phase != phase or marker in _START_MARKERS:
-                repeats.append(
-                    RepeatedSnapshot(event, is_first_event=previous_phase != phase and marker in _START_MARKERS)
-                )
+                is_first_event = previous_phase != phase and marker in _START_MARKERS
+                repeats.append(RepeatedSnapshot(event, is_first_event=is_first_event))
             # Without positions, only the end of a snapshot tells it from the next one.
             phases[partition] = _STREAMING if position is None and marker in _END_MARKERS else phase
         return repeats

@@ -101,7 +101,10 @@ class TypeChangeChecker:
         self._declared_types = {field.name: field.type for field in declared_columns or ()}
 
     def check(self, events: Sequence[Event], *, is_ordered: bool) -> None:
-        """Raises SchemaMismatch if earlier rows probably have other values in the database than in the output."""
+        """Compare the events' column types with their tables' previous types, and record any change.
+
+        Raises SchemaMismatch if the database has probably converted existing rows, for which it sends no events.
+        """
         events, is_sorted = in_log_order(events, is_ordered=is_ordered)
         for (table, layout), run in itertools.groupby(events, lambda event: (event.table, layout_of(event))):
             if (last_types := self._tables.get(table)) is None:
@@ -138,9 +141,13 @@ class TypeChangeChecker:
     def _compare_types(
         self, event: Event, old_types: Mapping[str, str], new_types: Mapping[str, str], *, stops: bool
     ) -> None:
+        """Warn of each type change that may have altered existing rows.
+
+        With `stops`, a change that can round or convert values raises SchemaMismatch, unless the user has allowed it.
+        """
         for name, new_type in new_types.items():
             old_type = old_types.get(name, new_type)
-            # MySQL's BOOLEAN has both forms.
+            # MySQL, whose events have no LSN, sends a BOOLEAN as a small integer or as a boolean.
             is_boolean = new_type == "boolean" and old_type in ("int8", "int16") and event.lsn is None
             if old_type == new_type or is_boolean or self._can_represent_declared(event, name, new_type):
                 continue
@@ -149,7 +156,7 @@ class TypeChangeChecker:
             if is_converted and stops:
                 problem = f"column {name!r} {change}, so the database may have rounded or converted earlier rows"
                 require_consent(event, problem, allowed=self._allows_new_columns)
-            # A database refuses a range that its values exceed, except for MySQL outside its strict mode.
+            # A narrower range needs only a warning: databases refuse it if values exceed it, except non-strict MySQL.
             if is_converted or new_type == "string" or _capacity_of(new_type).digits < _capacity_of(old_type).digits:
                 self._warn_of_change(event, name, change)
 

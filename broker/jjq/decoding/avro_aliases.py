@@ -31,9 +31,10 @@ class FieldNamer:
         self.warnings: list[str] = []
 
     def choose(self, record: dict[str, Any], column: pa.DataType, old_column: pa.DataType) -> list[str]:
-        """Return the name under which to store each field of a record.
+        """Return the name under which to store each field of an Avro record.
 
-        The record has the type `column` in the table, and `old_column` in the one that a rebuild will replace.
+        A renamed field keeps an existing column that has one of its aliases. `column` is the record's type in the
+        table, and `old_column` is its type in the table that a rebuild will replace.
         """
         structs = list(filter(pa.types.is_struct, (column, old_column)))
 

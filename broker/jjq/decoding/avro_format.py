@@ -70,9 +70,10 @@ class _AvroReader:
         return array
 
     def for_column(self, value: Any, kind: pa.DataType, column: pa.DataType | None) -> Any:
-        """Replaces a union with its branch's value where the table has a plain type, as from an older version.
+        """Adapts a value of type `kind` to the table's type `column`, at any depth.
 
-        Bytes for a string column become text, as they do when a whole batch is cast.
+        If the column is older than the Avro union and so has a plain type, the union is replaced with its branch's
+        value. Bytes for a string column become text, as they do when a whole batch is cast.
         """
         is_ = pa.types
         if value is None or column is None or kind == column:
@@ -84,6 +85,7 @@ class _AvroReader:
             return next((self.for_column(v, kind[k].type, column) for k, v in value.items() if v is not None), None)
         if is_.is_struct(kind) and is_.is_struct(column):
             types = {field.name.lower(): field.type for field in column}
+            # A field with a reserved name is stored under the prefixed name that `column_name` gives.
             types |= {k.lower(): types.get(column_name(k).lower()) for k in value if k.lower() not in types}
             return {k: self.for_column(v, kind[k].type, types.get(k.lower())) for k, v in value.items()}
         if is_.is_list(kind) and is_.is_list(column):
@@ -113,11 +115,13 @@ class AvroFormat:
         new_field_mode: NewFieldMode = NewFieldMode.TYPED,
         before_rebuild: pa.Schema = NO_COLUMNS,
     ) -> _AvroReader:
+        """Return the cached reader for a registered schema, or build one if the table's columns have changed."""
         reader = self._readers.get((name, new_field_mode))
         if reader is None or reader.table != table:
             alias_count = len(self.aliases)
             names = FieldNamer(self.aliases, before_rebuild)
             reader = _AvroReader(self._fetch_schemas(name), table, self._has_epoch_unit, new_field_mode, names)
+            # A newly learned alias can change the column names that the cached readers chose.
             if len(self._readers) >= _MAX_READERS or len(self.aliases) > alias_count:
                 self._readers.clear()
             self._readers[name, new_field_mode] = reader
@@ -150,6 +154,7 @@ class AvroFormat:
                 self._get_reader(schema_name(prefix, subject), rows.schema, self._new_field_mode, rows.before_rebuild)
 
     def read(self, values: pa.Array, indices: pa.Array, rows: RowCollector, subjects: Sequence[str | None]) -> None:
+        """Decode Avro values into `rows`, grouped by their schema. `indices` has each value's position in the batch."""
         by_schema: dict[tuple[bytes, str | None], dict[int, bytes]] = {}
         for index, data in zip(indices.to_pylist(), values.to_pylist(), strict=True):
             by_schema.setdefault((prefix_of(data), subjects[index]), {})[index] = data
@@ -166,12 +171,14 @@ class AvroFormat:
                     rows.reject(index, error)
             else:
                 _read_version(reader, records, rows)
+                # A new field's logical type may have rejected these records, so retry with plain types for new fields.
                 if rows.rescues_new_fields and (misfits := rows.take_rejected(records)):
                     reader = self._get_reader(schema_name(*name), rows.schema, NewFieldMode.PLAIN, rows.before_rebuild)
                     _read_version(reader, misfits, rows)
 
 
 def _read_version(reader: _AvroReader, records: dict[int, bytes], rows: RowCollector) -> None:
+    """Decode records that share one Avro schema into `rows`, in bulk if possible and otherwise one by one."""
     values = {}
     for index, data in records.items():
         try:
@@ -186,7 +193,8 @@ def _read_version(reader: _AvroReader, records: dict[int, bytes], rows: RowColle
         table = pa.Table.from_arrays(reader.to_array(list(values.values())).flatten(), names=reader.columns.names)
         rows.add_table(list(values), table)
         return
-    objects = {}  # some values are invalid, or the table has other types
+    # The bulk conversion failed, because some values are invalid or the table has other types.
+    objects = {}
     table_type = pa.struct(rows.schema)
     for index, value in values.items():
         try:

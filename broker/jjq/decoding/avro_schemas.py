@@ -68,10 +68,11 @@ def translate(
     new_field_mode: NewFieldMode,
     names: FieldNamer | None,
 ) -> tuple[dict[str, Any], DeclaredType, set[pa.DataType]]:
-    """The plain form and type of the last schema, which may refer to the others, and the structs that are unions.
+    """Translate the last of the Avro `schemas`, which may refer to the earlier ones.
 
-    Any other type than a record is a field `value`. Values keep the form that they already have in the `table`.
-    With `names`, a renamed field also keeps its column.
+    Return its plain schema (without logical types) for fastavro, its column type and converter, and the struct types
+    that stand for unions. A schema that is not a record becomes a single field, `value`. Values keep the form that they
+    already have in `table`. With `names`, a renamed field also keeps its column.
     """
     translator = _SchemaTranslator(has_epoch_unit, new_field_mode, names)
     main_schema = schemas[-1]
@@ -117,7 +118,7 @@ class _SchemaTranslator:
         return next((candidate for candidate in (f"{namespace}.{name}", name) if candidate in self._named_types), None)
 
     def record_fields(self, schema: Any, namespace: str) -> list[str]:
-        """The names of the fields, if the schema becomes a struct of them."""
+        """Return the field names of an Avro record. Other types and recursive references give an empty list."""
         if isinstance(schema, str):
             name = self._full_name(schema, namespace)
             return (
@@ -135,6 +136,10 @@ class _SchemaTranslator:
     def walk(
         self, schema: Any, namespace: str, column: pa.DataType, is_nested: bool = True
     ) -> tuple[Any, DeclaredType]:
+        """Translate an Avro type to a plain schema for fastavro, and to a column type with its converter.
+
+        `column` is the type that the table already has for the value. A record inside itself becomes JSON text.
+        """
         if isinstance(schema, list):
             return self._walk_union(schema, namespace, column)
         if isinstance(schema, str):
@@ -194,6 +199,7 @@ class _SchemaTranslator:
         is_decimal = schema.get("connect.name") == VARIABLE_DECIMAL and not self._is_plain(column)
         if is_decimal and (number := variable_decimal(column)):
             return plain_schema, number
+        # Store the record's name, so that its column can be recognised if the field later becomes a union.
         first_field, *other_fields = kind
         declared_type = DeclaredType(pa.struct([first_field.with_metadata({_RECORD: name}), *other_fields]), convert)
         return (
@@ -205,6 +211,7 @@ class _SchemaTranslator:
     def _define_named_type(
         self, schema: dict[str, Any], outer_namespace: str, column: pa.DataType
     ) -> tuple[Any, DeclaredType]:
+        """Register a named Avro type (record, enum or fixed), and return its plain schema and column type."""
         name = schema["name"]
         namespace = schema.get("namespace", outer_namespace)
         name = name if "." in name or not namespace else f"{namespace}.{name}"
@@ -226,6 +233,7 @@ class _SchemaTranslator:
     ) -> dict[str, tuple[Any, DeclaredType]]:
         """Translate a record's fields, under the names that they have in the table."""
         field_names = [field["name"] for field in record["fields"]]
+        # `self.old_column` follows the walk through the table that a rebuild will replace, and is restored afterwards.
         old_column = self.old_column
         old_struct = innermost_type(old_column)
         branch = _branch_name(record)
@@ -241,6 +249,12 @@ class _SchemaTranslator:
         return fields
 
     def _walk_union(self, schemas: list[Any], namespace: str, column: pa.DataType) -> tuple[Any, DeclaredType]:
+        """Translate an Avro union to a plain schema and a column type.
+
+        A nullable type stays that type, and int/long or float/double becomes the wider type. Any other union becomes a
+        struct with one field per branch. If the column began as one of the union's records, that record is "inline":
+        its fields stay directly in the struct.
+        """
         branches = {index: schema for index, schema in enumerate(schemas) if _branch_name(schema) != "null"}
         plain_schema: list[Any] = ["null"] * len(schemas)
         if len(branches) <= 1:
@@ -264,6 +278,7 @@ class _SchemaTranslator:
             branch, fields[name] = self.walk(
                 schema, namespace, column if index == inline_index else field_type(column, name)
             )
+            # Wrap the branch in a record, because fastavro does not say which branch it has read.
             plain_schema[index], inline_name = (
                 self.record({name: branch}),
                 name if index == inline_index else inline_name,
@@ -276,7 +291,11 @@ class _SchemaTranslator:
         return plain_schema, DeclaredType(kind, lambda value: union.convert(value).get(inline_name, value))
 
     def _find_inline_branch(self, branches: dict[int, Any], namespace: str, column: pa.DataType) -> int | None:
-        """The record for which the column was created before the field became a union. Its fields stay where they are."""
+        """Return the index of the union branch whose fields are stored directly in `column`, or None.
+
+        Such a branch is the record for which the column was created, before the field became a union. It is found by
+        the record name in the column's metadata or, if there is none, by the largest share of common field names.
+        """
         if not pa.types.is_struct(column):
             return None
         record_name = (column.field(0).metadata or {}).get(_RECORD)
@@ -289,7 +308,8 @@ class _SchemaTranslator:
             fields = {field.lower() for field in self.record_fields(branch, namespace)}
             if fields and name.encode() == record_name:
                 return index
-            if fields & stored_names and not _has_branch(column, name):  # a column that has no record's name
+            # These scores are used only if the column's metadata names no record.
+            if fields & stored_names and not _has_branch(column, name):
                 scores[index] = len(fields & stored_names) / len(fields | stored_names)
         return max(scores, key=scores.__getitem__, default=None) if record_name is None else None
 

@@ -42,7 +42,7 @@ class ConnectSchemas:
             self._recent_schemas = []
 
     def unwrap(self, envelope: dict[str, Any]) -> tuple[pa.Schema | None, Any]:
-        """The columns that an envelope declares, and its payload. Raises ValueError."""
+        """Returns the columns that an envelope declares, if any, and its converted payload. Raises ValueError."""
         schema = envelope["schema"]
         payload = envelope["payload"]
         if schema is None or payload is None:

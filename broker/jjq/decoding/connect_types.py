@@ -140,6 +140,10 @@ def _parse_decimal(value: Any, scale: int) -> Decimal:
 
 
 def _decimal_column(precision: int, scale: int, sent_scale: int | None = None) -> DeclaredType:
+    """Returns a decimal column type, with a converter that refuses values with too many digits.
+
+    `sent_scale` is the scale of the incoming values, if it differs from the column's `scale`.
+    """
     stored_scale = min(max(scale, 0), MAX_DIGITS)  # PostgreSQL allows a negative scale, and one above the precision
     digits = min(max(precision - scale, 0) + stored_scale, MAX_DIGITS)
     unit = Decimal(1).scaleb(-stored_scale)
@@ -156,7 +160,11 @@ def _decimal_column(precision: int, scale: int, sent_scale: int | None = None) -
 
 
 def _parse_digits(value: Any, decimals: str | None) -> Any:
-    """Parses a decimal that is written in digits, where no schema says whether text is that or base64."""
+    """Parses text in digits as a Decimal, and returns other values, such as base64 text, unchanged.
+
+    `decimals` is the pipe's setting for the encoding of decimals. If it is None, text that could be either digits or
+    base64 is an error.
+    """
     if type(value) is not str:
         return value
     if not re.fullmatch(r"-?[0-9]+(\.[0-9]+)?", value):
@@ -188,14 +196,18 @@ def type_name(schema: ConnectSchema) -> str:
 
 
 def named_time(name: object) -> DeclaredType | None:
-    """The date or time that a logical name stands for, when it is not read exactly. Durations stay numbers."""
+    """Returns the date or time type for a Kafka Connect logical name, or None for durations and other names.
+
+    The converter truncates nanoseconds instead of refusing them.
+    """
     if not isinstance(name, str):
         return None
     short_name = temporal_name(name)
     if short_name is None or short_name.endswith("Duration"):
         return None
     kind, convert = TEMPORALS[short_name]
-    if name == CONNECT + "Timestamp":  # an instant, except from Debezium
+    # Connect's own Timestamp is a UTC instant, whereas Debezium's has no zone.
+    if name == CONNECT + "Timestamp":
         return DeclaredType(TIMESTAMP, lambda value: convert(value).replace(tzinfo=UTC))
     if kind == TIMESTAMP:
         return DeclaredType(kind, _parse_if_time)
@@ -212,7 +224,11 @@ def _parse_if_time(value: Any) -> Any:
 
 
 def variable_decimal(column: pa.DataType, *, exact: bool = False) -> DeclaredType | None:
-    """A number with its own scale, for a column of this type. One that was created as a struct keeps the two parts."""
+    """Returns the type and converter for Debezium's VariableScaleDecimal, given the table's type `column`.
+
+    Returns None for a struct column, which stores the scale and the value separately. With `exact`, the converter
+    refuses a number that does not fit.
+    """
     if pa.types.is_struct(column):
         return None
     kind = pa.decimal128(MAX_DIGITS, _VARIABLE_SCALE) if column == NEW_COLUMN else column
@@ -226,9 +242,10 @@ def variable_decimal(column: pa.DataType, *, exact: bool = False) -> DeclaredTyp
 
 
 def column_of(schema: ConnectSchema, column: pa.DataType = NEW_COLUMN, *, exact: bool = True) -> DeclaredType:
-    """The type of a field, for which the table has `column`. Logical types such as UUIDs and JSON keep their plain type.
+    """Returns the Arrow type and the converter for a Kafka Connect field.
 
-    Its function raises one of `DECODING_ERRORS`.
+    `column` is the type that the table already has for the field. With `exact`, the converter refuses any value that
+    would change, by raising one of `DECODING_ERRORS`. Logical types such as UUIDs and JSON keep their plain type.
     """
     kind = schema["type"]
     if logical_type := _find_logical_type(schema, column, exact):
@@ -274,7 +291,10 @@ def _with_type_check(declared_type: DeclaredType, *kinds: type) -> DeclaredType:
 
 
 def _wider_time_column(name: str, usual_type: DeclaredType, column: pa.DataType, exact: bool) -> DeclaredType | None:
-    """How to read a date or time into a column whose type holds more values than the usual type."""
+    """Returns a converter from the Connect time type `name` to an integer, duration or string `column`.
+
+    Such a column can hold values that `usual_type` cannot. Returns None for other columns.
+    """
     unit_ns = 1 if name.startswith("Nano") else 1000 if name.startswith("Micro") else 1_000_000
     is_zoned = name == "ZonedTimestamp"
     if pa.types.is_integer(column) and not is_zoned:
@@ -287,7 +307,8 @@ def _wider_time_column(name: str, usual_type: DeclaredType, column: pa.DataType,
     def to_text(value: Any) -> str:
         if is_zoned or name == "Date":
             return _parse_text(value) if is_zoned else date_text(_expect_type(value, int))
-        return (timestamp_text if name.endswith("Timestamp") else clock_text)(_expect_type(value, int), unit_ns)
+        format_time = timestamp_text if name.endswith("Timestamp") else clock_text
+        return format_time(_expect_type(value, int), unit_ns)
 
     def usual_or_text(value: Any) -> Any:
         try:
@@ -313,7 +334,10 @@ def _find_logical_type(schema: ConnectSchema, column: pa.DataType, exact: bool) 
 
 
 def _fixed_decimal(schema: ConnectSchema, column: pa.DataType, exact: bool) -> DeclaredType:
-    """Return the type of a decimal whose scale is in its schema."""
+    """Return the column type and converter for a Connect decimal with a fixed scale.
+
+    `column` is the table's current type. Without `exact`, values are not checked against the type.
+    """
     scale = int(schema["parameters"]["scale"])
     digits = int(schema["parameters"].get("connect.decimal.precision", MAX_DIGITS))
     if not exact:

@@ -41,6 +41,7 @@ NEW_COLUMN = pa.null()  # the type of a column that the table does not have yet
 
 
 def struct_of(fields: dict[str, DeclaredType]) -> DeclaredType:
+    """Returns a struct type whose converter converts each field in place. An empty struct becomes JSON text."""
     converters = {name: field.convert for name, field in fields.items() if field.convert is not AS_IS}
 
     def convert(value: dict[str, Any]) -> dict[str, Any]:

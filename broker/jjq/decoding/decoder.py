@@ -100,11 +100,11 @@ class Decoder:
         headers: pa.Array | None = None,
         max_bytes: int | None = None,
     ) -> DecodedBatch:
-        """Fits binary `values` to `schema`, which the result extends.
+        """Decodes binary `values` to rows. The result's schema is `schema`, extended as the values require.
 
-        If the table has a key, a null value becomes a row that deletes the key in `keys`. If there are no key columns
-        yet, it has nothing to delete, and is neither a row nor rejected. With `topics`, new JSON columns follow
-        their registered schemas. Raises RegistryUnavailable or DecodedBatchTooLarge.
+        `key` names the table's key columns, and `keys` has the records' keys. In a keyed table, a null value becomes a
+        row that deletes its key. If the key columns do not exist yet, that record is skipped. With `topics`, new JSON
+        columns follow their registered schemas. Raises RegistryUnavailable or DecodedBatchTooLarge.
         """
         rules = key if isinstance(key, TableRules) else TableRules(key)
         size_limit = None if max_bytes is None else SizeLimit(values, max_bytes)
@@ -151,12 +151,17 @@ class Decoder:
             self._schema_finder.end_batch()
 
     def infer(self, values: pa.Array, schema: pa.Schema, rules: TableRules) -> pa.Schema:
-        """Extends a schema under which nothing is stored. A column of times can therefore still become text."""
+        """Returns `schema` extended to hold the values, for a table that has no stored rows yet.
+
+        Because nothing is stored, a date or time column can still be widened, even to text. Each pass infers types from
+        the records that did not fit, and widens those columns to match.
+        """
         for _ in range(_INFERENCE_PASSES):
             decoded_batch = self.decode(values, schema, rules)
             schema = decoded_batch.schema
             misfits = list(decoded_batch.rejected)
             if self._rescue:
+                # The last column is `_rescued`, which is set in rows that had a value that did not fit.
                 misfits += decoded_batch.indices.filter(decoded_batch.columns[-1].is_valid()).to_pylist()
             if not misfits:
                 break
@@ -182,10 +187,11 @@ class Decoder:
         merged_leaves = leaves_by_path(merged_schema)
         paths = [path for schema in schemas for path in leaves_by_path(schema) if path in merged_leaves]
         limit = max([self._max_columns, *map(count_columns, schemas)])  # a key may exceed the limit
-        return pa.schema(select_leaves(merged_schema, set(list(dict.fromkeys(paths))[:limit])))
+        paths_within_limit = set(list(dict.fromkeys(paths))[:limit])
+        return pa.schema(select_leaves(merged_schema, paths_within_limit))
 
     def subject_columns(self, subject: str, schema: pa.Schema = NO_COLUMNS) -> pa.Schema:
-        """The columns of all versions of a subject in the registry. Raises InvalidArgument or RegistryUnavailable."""
+        """Returns the columns of all versions of a registry subject. Raises InvalidArgument or RegistryUnavailable."""
         assert self._registry is not None
         try:
             schema_ids = self._registry.subject_ids(subject)
@@ -198,7 +204,7 @@ class Decoder:
             raise InvalidArgument(f"subject {subject!r}: {error}") from None
 
     def prefixes(self, values: pa.Array, headers: pa.Array | None) -> pa.Array:
-        """The bytes that name each value's schema and message type."""
+        """Returns each value's leading bytes, which identify its schema and message type, or b'' if invalid."""
         cut_prefix = self._protobuf.frame_of if self._settings.format == PROTOBUF else prefix_of
         prefixes = []
         leading_bytes = pc.binary_slice(prepend_schema_ids(values, headers, VALUE_HEADER), 0, _MAX_PREFIX_BYTES)
@@ -214,9 +220,10 @@ class Decoder:
         return self._columns_of(list(zip(prefixes, _subjects_of(topics, "value"), strict=True)), schema)
 
     def _columns_of(self, prefixes: Sequence[tuple[bytes, str | None]], schema: pa.Schema) -> pa.Schema:
-        """Returns the columns of the schemas that some prefixes and subjects name.
+        """Returns the columns of the registered schemas that some (value prefix, subject) pairs identify.
 
-        A `schema` with columns stays as it is, and only `field_names` learns which fields belong to them.
+        If `schema` already has columns, none are added. The call then only records, in `field_names`, which Protobuf
+        fields belong to those columns.
         """
         require_extra(self._settings.format)
         limit = 0 if len(schema) else self._max_columns
@@ -237,6 +244,7 @@ class Decoder:
         return rows.schema
 
     def _add_deletes(self, rows: RowCollector, key: list[str], keys: pa.Array, topics: pa.Array) -> None:
+        """Adds a delete row for each null value, by decoding its record key into the columns named in `key`."""
         if not rows.deletes or not set(key).issubset(rows.schema.names):
             return
         from_text = functools.partial(KeyFormat(rows.schema, key).decode_key, schema=rows.schema)
@@ -283,7 +291,11 @@ class Decoder:
     def _decode_key(
         self, data: bytes, subject: str | None, key: list[str], schema: pa.Schema, from_text: Any
     ) -> dict[str, Any]:
-        """Reads a key by its schema ID, as JSON, as Connect's struct, or else as text."""
+        """Decodes a record key into the values of the columns named in `key`. Raises ValueError.
+
+        The key may start with a schema ID, or be JSON, Connect's `Struct{...}` or plain text. `from_text` parses jjq's
+        own text form of a key.
+        """
         kind = schema.field(key[0]).type
         value = None
         if data[:1] == b"\0" and (self._avro is not None or kind != pa.binary()):

@@ -44,6 +44,7 @@ def prepend_schema_ids(data: pa.Array, headers: pa.Array | None, name: str) -> p
     names, values = headers.flatten().flatten()
     if not (is_id := pc.equal(names, name)).true_count:
         return data
+    # Reverse the headers, so that `index_in`, which finds the first match, picks each record's last header.
     record_indices = pc.list_parent_indices(headers).filter(is_id)[::-1]
     ids = values.filter(is_id)[::-1].dictionary_encode()
     prefixes = pa.array(map(header_prefix, ids.dictionary.to_pylist()), pa.binary()).take(ids.indices)

@@ -61,7 +61,7 @@ def count_columns(fields: Iterable[pa.Field]) -> int:
 def grow_fields(
     fields: Iterable[pa.Field], objects: Sequence[dict[str, Any]], options: InferenceOptions, depth: int = 0
 ) -> list[pa.Field]:
-    """The fields with those that the objects add. A name that has only nulls adds none."""
+    """Return `fields`, extended and widened to hold the objects' values. A name with only nulls adds no field."""
     fields_by_name = {field.name: field for field in fields}
     spellings = {name.lower(): name for name in fields_by_name}
     columns: dict[str, list[Any]] = {}
@@ -94,7 +94,8 @@ def _grow_type(
 ) -> pa.DataType:
     """Return a type that extends `kind` to hold the given values.
 
-    A part that has no value to go by, such as the items of empty lists, has the type `null`.
+    `inferred` means that `kind` was itself inferred, so an int64 may still become a double. Where no value shows the
+    type, as for the items of empty lists, the result has the type `null`.
     """
     values = [value for value in raw_values if value is not None]
     if depth > MAX_DEPTH:
@@ -107,6 +108,7 @@ def _grow_type(
         if old_fields or not (options.infers_maps and _has_data_as_names(values)):
             fields = grow_fields(old_fields, values, options, depth)
             return pa.struct(fields) if fields else _EMPTY_OBJECT
+        # The objects' keys look like data, so continue with a map instead of a struct.
         kind = _EMPTY_OBJECT
     if pa.types.is_list(kind):
         items = (item for value in values if type(value) is list for item in value)
@@ -136,7 +138,7 @@ def _kind_of(value: Any) -> pa.DataType:
 
 
 def _majority_type(values: Sequence[Any], has_zone: bool) -> pa.DataType:
-    """The type of most values, so that a stray one does not decide it."""
+    """Return the type of most values, so that a stray value does not decide it. Text wins a tie."""
     counts = Counter({pa.string(): 0}) + Counter(map(_kind_of, values))
     if counts[TIMESTAMP] or counts[_LOCAL_TIME]:
         is_zoned = counts[TIMESTAMP] >= (1 if has_zone else counts[_LOCAL_TIME])
@@ -167,7 +169,10 @@ def _has_data_as_names(objects: Sequence[dict[str, Any]]) -> bool:
 
 
 def _widen_number(kind: pa.DataType, numbers: Sequence[int | Decimal]) -> pa.DataType:
-    """An int64 widens to a decimal, since a double would round some values. Numbers that none holds are ignored."""
+    """Widen an integer or decimal type to hold the numbers, ignoring those that need over 38 digits.
+
+    An int64 widens to a decimal, since a double would round some values.
+    """
     if pa.types.is_integer(kind):
         limit = 1 << (kind.bit_width - 1)
         numbers = [number for number in numbers if not (-limit <= number < limit and number == int(number))]
@@ -182,6 +187,7 @@ def _widen_number(kind: pa.DataType, numbers: Sequence[int | Decimal]) -> pa.Dat
         needed_digits = max(integer_digits, number.adjusted() + 1)
         needed_scale = max(scale, len(bytes(digits).rstrip(b"\0")) - len(digits) - int(exponent))
         if (needed_digits, needed_scale) != (integer_digits, scale) and needed_digits + needed_scale <= MAX_DIGITS:
+            # Grow the scale in a few large steps, because each step changes the schema.
             rounded_scale = next(
                 (candidate for candidate in _SCALES if candidate >= needed_scale > scale), needed_scale
             )
@@ -192,10 +198,10 @@ def _widen_number(kind: pa.DataType, numbers: Sequence[int | Decimal]) -> pa.Dat
 
 
 def common_schema(schemas: Iterable[pa.Schema], *, exact_names: bool = False, to_text: bool = True) -> pa.Schema:
-    """One schema for values from which several were inferred, none of which has been stored.
+    """Merge several inferred schemas, under which no rows have been stored yet.
 
-    Of unrelated types the first is kept, except that text wins with `to_text`. With `exact_names`, a field is left out
-    if an earlier one has its name in another case.
+    If a field has unrelated types, the first type is kept, except that `to_text` prefers nested types and then text.
+    With `exact_names`, a field is left out if an earlier field has the same name in another case.
     """
 
     def common_fields(fields: Iterable[pa.Field]) -> list[pa.Field]:

@@ -49,6 +49,7 @@ class JsonFormat:
         return self._connect_schemas.unwrap(value)[1] if is_envelope(value) else value
 
     def read(self, values: pa.Array, indices: pa.Array, rows: RowCollector) -> None:
+        """Decodes JSON values into `rows`. It tries the whole batch in bulk, then chunks, then single records."""
         self._connect_schemas.use_table(rows.schema)
         if values.nbytes >= _BULK_BYTES and self._read_in_bulk(values, indices, rows):
             return
@@ -61,6 +62,7 @@ class JsonFormat:
             start += size
 
     def _read_each(self, values: pa.Array, indices: pa.Array, rows: RowCollector) -> None:
+        """Parses JSON values one by one, and adds each to `rows` as a row, a delete or a rejection."""
         objects = {}
         declared_schemas = list[pa.Schema]()
         for index, data in zip(indices.to_pylist(), values.to_pylist(), strict=True):
@@ -80,28 +82,36 @@ class JsonFormat:
             except RECORD_ERRORS as error:
                 rows.reject(index, error)
         rows.add_objects(objects)
+        # Fields that have always been null have no column. Remember them, so that the bulk parser can accept them.
         null_names = self._null_fields.union(*objects.values()).difference(rows.schema.names)
         if len(null_names) <= _MAX_NULL_FIELDS:
             self._null_fields = {name for name in null_names if name.isprintable()}
 
     def _read_in_bulk(self, values: pa.Array, indices: pa.Array, rows: RowCollector) -> bool:
+        """Tries to parse all values at once into the existing columns. Returns whether it added them to `rows`."""
         schema = rows.schema
         converters = rows.converters
+        # With columns named `schema` and `payload`, a Kafka Connect envelope could be mistaken for a row.
         if not len(schema) or not len(values) or {"schema", "payload"}.issubset(schema.names):
             return False
         inferred_types = {
             path: innermost_type(leaf.type) for path, leaf in leaves_by_path(schema).items() if is_inferred(leaf)
         }
         placeholders = [path for path, kind in inferred_types.items() if kind == pa.string()]
-        if pa.float64() in inferred_types.values() and pc.any(pc.match_substring_regex(values, _LONG_FRACTION)).as_py():
+        may_lose_digits = (
+            pa.float64() in inferred_types.values() and pc.any(pc.match_substring_regex(values, _LONG_FRACTION)).as_py()
+        )
+        if may_lose_digits:
             return False
-        if pc.all(pc.starts_with(values, "\0")).as_py():
+        have_schema_ids = pc.all(pc.starts_with(values, "\0")).as_py()
+        if have_schema_ids:
             values = pc.binary_replace_slice(values, 0, PREFIX_BYTES, b"")
         if values[0].as_py().endswith(b"\n"):
             values = pc.ascii_rtrim(values.view(pa.string()), "\r\n").view(pa.binary())
         null_fields = [pa.field(name, pa.null()) for name in self._null_fields.difference(schema.names)]
         epoch_fields = [field.with_type(pa.int64()) if pa.types.is_timestamp(field.type) else field for field in schema]
         needs_zones = any(map(pa.types.is_timestamp, inferred_types.values()))
+        # If an epoch unit is set, first try to read the timestamps as numbers, and then as text.
         for fields in [epoch_fields] * (converters.epoch_unit is not None) + [list(schema)]:
             columns = parse_objects(
                 values, pa.schema(fields + null_fields), functools.partial(_parse_times, rows, needs_zones)
@@ -112,9 +122,11 @@ class JsonFormat:
                         column if column.type == field.type else _from_epoch(column, field.type, converters)
                         for column, field in zip(columns, schema, strict=False)
                     ]
-                    if not all(
+                    # A placeholder is a list or map that has had no items so far. Its first items need type inference.
+                    placeholders_are_empty = all(
                         can_replace(typed_columns[schema.names.index(path[0])], path[1:]) for path in placeholders
-                    ):
+                    )
+                    if not placeholders_are_empty:
                         return False
                     rows.add_table(indices, pa.Table.from_arrays(typed_columns, schema=schema))
                     return True
@@ -129,7 +141,10 @@ def _parse_json(data: bytes) -> Any:
 
 
 def _parse_times(rows: RowCollector, needs_zones: bool, texts: pa.Array, kind: pa.DataType) -> pa.Array:
-    """Parses a column of dates or times. It tries the common forms on a sample first, since a cast is slow to fail."""
+    """Parses a column of dates or times in bulk, or else value by value. Raises ValueError.
+
+    With `needs_zones`, a time without a zone is not assumed to be UTC.
+    """
     converters = rows.converters
     if rows.rescue and getattr(kind, "tz", None) and _may_have_ranges(texts):
         raise ValueError("possible ranges of times are rescued one by one")
@@ -142,6 +157,7 @@ def _parse_times(rows: RowCollector, needs_zones: bool, texts: pa.Array, kind: p
             texts = pc.replace_substring_regex(texts, r"(:\d\d\.\d{6})\d+", r"\1", max_replacements=1)
         for parse_type in types:
             with contextlib.suppress(ValueError):
+                # Try a sample first, because a cast of many bad values is slow to fail.
                 texts.slice(0, 16).cast(parse_type)
                 return cast_times(texts, parse_type).cast(kind)
     convert = converters.for_type(kind, needs_zones)

@@ -39,6 +39,7 @@ class Subschema(NamedTuple):
                     yield self._replace(keywords=child)
 
     def resolve_reference(self) -> Iterator[Subschema]:
+        """Yield the subschema that `$ref` points to, or nothing if it is absent or cannot be resolved."""
         reference = self.keywords.get("$ref")
         if not isinstance(reference, str):
             return
@@ -84,9 +85,10 @@ def with_registered_types(
     rules: TableRules,
     rescue: bool,
 ) -> pa.Schema:
-    """Correct the fields that inference has added to `old_schema` for some objects.
+    """Use the registered JSON Schemas to correct the fields that inference added to `old_schema`.
 
-    A sequence keeps its inferred type, because times and numbers have another order as text. A key is never a double.
+    The `sequence_by` column keeps its inferred type, because times and numbers sort differently as text. A key column
+    can only be corrected to text, so that it never becomes a double.
     """
     key_names = {name.lower() for name in rules.key}
     corrected_fields = _correct_fields(new_schema, old_schema, _expand_alternatives(schemas), objects, rescue)
@@ -101,7 +103,10 @@ def with_registered_types(
 def _keep_earlier_types(
     corrected_schema: pa.Schema, inferred_schema: pa.Schema, before_rebuild: pa.Schema
 ) -> pa.Schema:
-    """Undo the corrections of the fields that already had their inferred type, since these are not new to readers."""
+    """Undo the correction of each field whose inferred type is the type that it had before a rebuild.
+
+    Readers already know such a field, so its type should not change.
+    """
     earlier_types = {path: field.type for path, field in leaves_by_path(before_rebuild).items()}
     corrected_paths = leaves_by_path(corrected_schema)
     unchanged_fields = {
@@ -156,6 +161,10 @@ def _correct_fields(
     objects: Collection[Any],
     rescue: bool,
 ) -> Iterator[pa.Field]:
+    """Yield the inferred `fields` with the types that the JSON Schemas declare.
+
+    Only new fields and placeholders (lists or maps that have had no items) can get another type.
+    """
     old_fields_by_name = {field.name: field for field in old_fields}
     properties = _property_schemas(schemas)
     other_properties = _other_property_schemas(schemas)
@@ -181,12 +190,16 @@ def _correct_type(
     values: Sequence[Any],
     rescue: bool,
 ) -> pa.DataType:
-    """Return the type for some values. Within an `old_type`, only new fields change."""
+    """Correct the inferred `new_type` of some values, using their JSON Schemas.
+
+    If the column already exists with `old_type`, only its new nested fields can change.
+    """
     json_types = set[str]().union(*(schema.json_types() for schema in schemas))
     if "number" in json_types:
         json_types.discard("integer")
     if old_type is None and len(json_types) > 1:
-        # A text column takes other values as JSON, but with `rescue` they would all be null in it.
+        # The schema allows several types. A text column stores any of them as JSON, except with `rescue`, which would
+        # move all non-text values to the rescued column.
         if not rescue or pa.types.is_temporal(new_type):
             return pa.string()
     elif old_type is None and json_types - {"object", "array"}:
@@ -211,6 +224,7 @@ def _correct_type(
 def _scalar_type(
     json_type: str, inferred_type: pa.DataType, schemas: Sequence[Subschema], values: Sequence[Any]
 ) -> pa.DataType:
+    """Return the column type for a scalar JSON Schema type, or `inferred_type` if that needs no correction."""
     if json_type == "string":
         formats = [schema.keywords.get("format") for schema in schemas if schema.json_types()]
         is_time = all(name in _TIME_FORMATS for name in formats)

@@ -15,6 +15,7 @@ def with_declared_integers(columns: pa.Schema, table: pa.Schema, declared_column
 
 
 def _narrow_type(sent_type: pa.DataType, stored_type: pa.DataType, declared_type: pa.DataType) -> pa.DataType:
+    """Return the Protobuf `sent_type` with the table's narrower integer types, in the fields that a user declared."""
     kinds = (sent_type, stored_type, declared_type)
     if all(map(pa.types.is_struct, kinds)):
         return _narrow_struct(sent_type, stored_type, declared_type)
@@ -32,6 +33,7 @@ def _narrow_type(sent_type: pa.DataType, stored_type: pa.DataType, declared_type
 
 
 def _narrow_struct(sent_type: pa.StructType, stored_type: pa.StructType, declared_type: pa.StructType) -> pa.StructType:
+    """Give each field of a sent struct the table's narrower integer type, if a user declared that field."""
     stored_types = {field.name.lower(): field.type for field in stored_type}
     declared_types = {field.name.lower(): field.type for field in declared_type}
     fields = []

@@ -111,9 +111,10 @@ class MessageLayout:
         self._report_splits(message)
 
     def _report_splits(self, message: Any) -> None:
-        """Warns of fields that may have been renamed along with a change of their kind or of the message's name.
+        """Warns where a renamed field may have ended up with two columns.
 
-        The latter gets one warning, since a topic may mix many unrelated types.
+        A rename is not recognised if the field's type or the message's name changed too. Possible renames of the
+        message are not reported for each field, since a topic may mix many unrelated types.
         """
         type_warnings: list[str] = []
         other_types = {_root_type(tag) for tag in self._names_by_tag} - {message.full_name}
@@ -126,6 +127,7 @@ class MessageLayout:
             for old_tag in self._absent_tags.get(_number_path(tag), ()):
                 other_type = _root_type(old_tag)
                 prefix = f"{field} has the number that {self._names_by_tag[old_tag]!r} had"
+                # A `+` in a tag only marks a reused field number.
                 differs_beyond_generation = old_tag.replace("+", "") != tag.replace("+", "")
                 if other_type == message.full_name and differs_beyond_generation:
                     self.warnings.append(f"{prefix} with another type; its values are in {name!r}")
@@ -140,7 +142,11 @@ class MessageLayout:
         return self._convert(messages)
 
     def _lay_out_struct(self, message: Any, column: pa.DataType, parent: str) -> _Column:
-        """Lay out a message as a struct. `parent` is the tag that leads to it."""
+        """Return the struct type and converter for a Protobuf message type.
+
+        `column` is the type that the table has for the message. `parent` is the tag (path of field numbers) that leads
+        to it.
+        """
         fields = _all_fields(message)
         read_fields = []
         child_columns = []
@@ -204,20 +210,24 @@ class MessageLayout:
                 self._absent_tags.setdefault(_number_path(tag), []).append(tag)
 
     def _choose_column_name(self, field: Any, tag: str, column: pa.DataType, taken_names: set[str]) -> str:
-        """Choose a field's column. A renamed field keeps the column of its earlier name.
+        """Choose the column name for a Protobuf field, whose `tag` is the path of field numbers that leads to it.
 
-        If either name is otherwise in use, the fields were renumbered, as Kafka Connect does. Then the name decides.
+        If the tag had another name earlier, the field was renamed and keeps its old column. But if the old or the new
+        name is in use elsewhere, the fields were renumbered instead, as Kafka Connect does, and the field keeps its own
+        name.
         """
         name: str = field.name
         old_name = self._names_by_tag.setdefault(tag, name)
         has_column = field_type(column, name) != NEW_COLUMN
         if old_name.lower() == name.lower() or old_name == column_name(name):
             return name
+        # A trailing `*` marks a repeated field.
         tag_with_other_label = tag.removesuffix("*") if field.is_repeated else f"{tag}*"
         if has_column and field_type(column, old_name) == NEW_COLUMN:
             self._names_by_tag[tag] = name
         elif self._names_by_tag.get(tag_with_other_label) == name:
-            has_column = False  # that column is for the versions that differ in `repeated`
+            # The column of this name belongs to the repeated form of a single field, or the reverse.
+            has_column = False
         is_renumbered = has_column or old_name.lower() in taken_names or self._had_another_number(name, tag)
         new_name = name if is_renumbered else old_name
         self.warnings.append(f"{field.full_name} has the number that {old_name!r} had; its values are in {new_name!r}")
@@ -231,6 +241,7 @@ class MessageLayout:
         )
 
     def _lay_out_field(self, field: Any, column: pa.DataType, tag: str) -> _Column:
+        """Return the column type and converter for a Protobuf field: a single value, a list or a map."""
         self._field_count += 1
         if self._field_count > MAX_COLUMNS or len(self._enclosing_types) > MAX_DEPTH // 2:
             raise ValueError(
@@ -249,9 +260,10 @@ class MessageLayout:
         )
 
     def _lay_out_repeated(self, children: list[_Column], split: Callable[[pa.Array], list[pa.Array]]) -> _Column:
-        """Lay out a repeated field as a list or a map.
+        """Return the list or map type and converter for a repeated field.
 
-        A list has one child, and a map two. Maps are sorted, because Google's order differs between processes.
+        `children` describes a list's item, or a map's key and value, and `split` extracts their arrays from the raw
+        items. Map entries are sorted by key, because Google's library orders them differently in each process.
         """
         is_list = len(children) == 1
         types = [child.type for child in children]
@@ -399,7 +411,10 @@ def _convert_nullable(column: _Column, values: pa.Array) -> pa.Array:
 
 
 def _map_values(field: Any, kind: pa.DataType, function: Callable[[Any], Any]) -> _Column:
-    """Calls a function once for each distinct value."""
+    """Builds a converter that calls `function` once for each distinct value.
+
+    If a call fails, the converter raises UnfitValues with the position of every affected value.
+    """
 
     def convert(values: pa.Array) -> pa.Array:
         dictionary_array = values.dictionary_encode()
@@ -436,9 +451,11 @@ def bytes_text(data: bytes) -> str:
 
 
 def _scalar_column(field: Any, column: pa.DataType) -> _Column:
+    """Return the column type and converter for a scalar field. `column` is the table's existing type."""
     if field.type == Field.TYPE_BYTES and column == pa.string():
         return _map_values(field, column, bytes_text)
     if field.enum_type:
+        # Iterate in reverse, so that the first name wins if a number has aliases.
         names = {value.number: value.name for value in reversed(field.enum_type.values)}
         return _map_values(field, pa.string(), lambda number: names.get(number) or str(number))
     kind = pa.string() if field.type == Field.TYPE_STRING else _SCALARS[field.cpp_type]
@@ -477,7 +494,10 @@ def _well_known_column(field: Any, column: pa.DataType) -> _Column | None:
 
 
 def _time_column(field: Any, kind: pa.DataType, *ranges: tuple[int, int]) -> _Column:
-    """Convert seconds and nanoseconds to microseconds. `ranges` has the lowest and highest value of both."""
+    """Build the converter from messages with seconds and nanoseconds to microseconds of type `kind`.
+
+    `ranges` has the allowed (minimum, maximum) of the seconds, and then of the nanoseconds.
+    """
     split = _build_splitter(field.message_type.fields)
     million, thousand = pa.array([10**6, 1000], pa.int64())
 
@@ -498,7 +518,10 @@ def _time_column(field: Any, kind: pa.DataType, *ranges: tuple[int, int]) -> _Co
 
 
 def _decimal_column(field: Any, column: pa.DataType, number_of: Callable[[Any], Decimal]) -> _Column:
-    """Convert decimals. Each has its own scale, so the type comes from the table or from Confluent's field option."""
+    """Return the type and converter for a decimal message, whose value `number_of` extracts.
+
+    Each value has its own scale, so the column's type comes from the table or from Confluent's field option.
+    """
     kind = _declared_decimal(field)
     fits_column = pa.types.is_decimal(column) and (kind is None or can_represent(column, kind))
     if fits_column or column == pa.string():
@@ -510,6 +533,7 @@ def _decimal_column(field: Any, column: pa.DataType, number_of: Callable[[Any], 
 
 
 def _declared_decimal(field: Any) -> pa.DataType | None:
+    """Return the type that Confluent's field option declares for a decimal, or None if there is none."""
     try:
         meta = field.file.pool.FindExtensionByName("confluent.field_meta")
         options = GetMessageClass(meta.containing_type).FromString(field.GetOptions().SerializeToString())

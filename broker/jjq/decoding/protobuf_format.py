@@ -52,7 +52,11 @@ class MessageReader:
         self.parse = GetMessageClass(message).FromString
 
     def normalise_messages(self, records: dict[int, bytes]) -> tuple[dict[int, bytes], list[int], dict[int, str]]:
-        """The valid messages, the indices of those with unknown fields, and the reasons for the invalid ones."""
+        """Parses each message and serialises it again without its unknown fields.
+
+        Returns the valid messages by index, the indices of those that lost fields, and the error for each invalid
+        message.
+        """
         messages = {}
         lossy_indices = []
         errors = {}
@@ -63,6 +67,7 @@ class MessageReader:
                 message.DiscardUnknownFields()
                 known_bytes = messages[index] = message.SerializeToString()  # fails if a required field is missing
             except (DecodeError, EncodeError, ValueError) as error:
+                # A leading zero byte suggests a schema ID, so the error then gets a hint.
                 errors[index] = f"invalid Protobuf: {error}{_HAS_ID * (data[:1] == bytes(1))}"
             else:
                 if known_bytes != data and parse(data).ByteSize() != len(known_bytes):
@@ -90,7 +95,10 @@ class ProtobufFormat:
         self._readers: dict[tuple[Any, bool, NewFieldMode], MessageReader] = {}
 
     def _find_message_type(self, frame: bytes, subject: str | None) -> Any:
-        """The type that a frame names. Without indexes, that is the pipe's `message`, or else the first."""
+        """Returns the message type that a frame (schema ID and message indexes) identifies.
+
+        Without indexes, it is the type in the `message` setting, or else the schema's first type.
+        """
         message_name = self._settings.message
         if self._registry is None:
             return _load_stored_message(str(self._settings.proto), message_name)
@@ -143,6 +151,7 @@ class ProtobufFormat:
     def _get_reader(
         self, frame: bytes, subject: str | None, table: pa.Schema, new_field_mode: NewFieldMode, is_key: bool = False
     ) -> MessageReader:
+        """Returns the cached reader for a frame's message type, or builds one if the table's columns have changed."""
         message = self._find_message_type(frame, subject)
         if (reader := self._readers.get((message, is_key, new_field_mode))) is None or reader.table != table:
             if len(self._readers) >= _MAX_READERS:
@@ -173,7 +182,7 @@ class ProtobufFormat:
         return json_form | _unknown_fields(message) if isinstance(json_form, dict) else json_form
 
     def key(self, data: bytes, subject: str | None, columns: Sequence[pa.Field]) -> Any:
-        """The value of a key that has this format. Raises ValueError."""
+        """Decodes a Protobuf record key for the given key columns. Raises ValueError."""
         reader = self._get_reader(
             frame := self.frame_of(data), subject, pa.schema(columns), NewFieldMode.TYPED, is_key=True
         )
@@ -184,10 +193,12 @@ class ProtobufFormat:
             value = reader.layout.convert(pa.array([messages[0]], pa.binary()))[0].as_py()
         except UnfitValues as error:
             raise ValueError(error.reasons[0]) from None
+        # A message whose only field is `value` stands for that field's value.
         value = value["value"] if list(value) == ["value"] else value
         return bytes_text(value) if type(value) is bytes and columns[0].type == pa.string() else value
 
     def read(self, values: pa.Array, indices: pa.Array, rows: RowCollector, subjects: Sequence[str | None]) -> None:
+        """Decodes Protobuf values into `rows`, grouped by type. `indices` has each value's position in the batch."""
         by_type: dict[tuple[bytes, str | None], dict[int, bytes]] = {}
         frame = None
         subject = None
@@ -205,6 +216,7 @@ class ProtobufFormat:
             self._registry.expect_schemas(by_type)
         for name, records in by_type.items():
             self._read_type(*name, records, rows, self._new_field_mode)
+            # A new field of a type such as a date may have rejected these records, so retry with plain new fields.
             if rows.rescues_new_fields and (misfits := rows.take_rejected(records)):
                 self._read_type(*name, misfits, rows, NewFieldMode.PLAIN)
 
@@ -216,6 +228,11 @@ class ProtobufFormat:
         rows: RowCollector,
         new_field_mode: NewFieldMode,
     ) -> None:
+        """Decodes the records of one message type into `rows`.
+
+        Fields that the Protobuf schema lacks are rescued if `rows.rescue` is set. Otherwise they reject the record if
+        the table's columns are fixed, unless new fields are ignored. Records that are kept cause a warning.
+        """
         try:
             reader = self._get_reader(frame, subject, rows.schema, new_field_mode)
         except ValueError as error:
@@ -231,6 +248,7 @@ class ProtobufFormat:
                     reader, next(iter(_unknown_fields(reader.parse(records[index]))), "")
                 )
                 del messages[index]
+        # To keep the warnings cheap, inspect only one record for each distinct number of lost bytes.
         by_size = {len(records[index]) - len(messages[index]): index for index in lossy_indices if index in messages}
         for index in itertools.islice(by_size.values(), _SAMPLES):
             advice = ", so the table lacks its values; rebuild the pipe with the producer's schema"
@@ -249,6 +267,11 @@ class ProtobufFormat:
 
 
 def _add_messages(reader: MessageReader, messages: dict[int, bytes], rows: RowCollector) -> None:
+    """Converts messages in bulk and adds them to `rows`, rejecting only those that fail.
+
+    If an error names the bad messages, the rest are retried. Otherwise the batch is halved until the bad message is
+    found.
+    """
     batches = [messages]
     while batches:
         if not (messages := batches.pop()):
@@ -306,7 +329,10 @@ def _load_stored_message(proto: str, message: str | None) -> Any:
 
 
 def _parse_indexes(data: bytes) -> tuple[list[int], int]:
-    """The message indexes and their end. They are zigzag varints after their count, and no index stands for [0]."""
+    """Returns the message indexes that follow a value's schema ID, and the position after them.
+
+    They are zigzag varints, preceded by their count. A count of zero is short for the indexes [0].
+    """
     if (start := len(prefix_of(data))) < PREFIX_BYTES or data[0]:
         raise ValueError(_NO_ID)
     numbers = []
@@ -315,6 +341,7 @@ def _parse_indexes(data: bytes) -> tuple[list[int], int]:
     for end, byte in enumerate(data[start : start + 2 * _MAX_INDEXES], start + 1):
         number = number | (byte & 0x7F) << shift
         shift = shift + 7
+        # An odd zigzag value is negative, which no count or index can be.
         if number & 1:
             break
         if byte < 0x80:
@@ -330,11 +357,15 @@ def _unknown_field_text(reader: MessageReader, path: str) -> str:
 
 
 def _unknown_fields(message: Any, with_positions: bool = True, path: str = "") -> dict[str, Any]:
-    """The plain values of unknown fields by their path, such as `stops[0].#7`."""
+    """Returns the raw values of a message's unknown fields by their path, such as `stops[0].#7`.
+
+    Without `with_positions`, paths omit list indexes and map keys.
+    """
     values_by_path = _values_by_number(UnknownFieldSet(message), path)
     for field, value in message.ListFields():
         items: Any = enumerate(value) if field.is_repeated else [(None, value)]
         if schemas.is_map_entry(kind := field.message_type):
+            # Field 2 of a map entry is its value. `kind` is None if the values are not messages.
             kind = kind.fields_by_number[2].message_type
             items = sorted(value.items())
         for position, item in items if kind else ():

@@ -25,7 +25,10 @@ class FieldHistory:
     )  # by type and number, the last version's names
 
     def add_version(self, messages: Iterable[Any]) -> None:
-        """Record the message types of the subject's next version."""
+        """Record the field names in the subject's next schema version, and assign each a generation.
+
+        A renamed field keeps its generation. A number that is reused for an unrelated field starts a new generation.
+        """
         for message in messages:
             previous_names = self._latest_names.get(message.full_name, {})
             for member in message.fields:

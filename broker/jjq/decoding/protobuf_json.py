@@ -28,6 +28,7 @@ def _to_standard_json(message: Any) -> Any:
 
 
 def _to_extended_json(message: Any) -> Any:
+    """Convert a message that Protobuf's standard JSON mapping refuses, such as an Any of an unknown type."""
     match message.DESCRIPTOR.full_name:
         case "google.protobuf.Any":
             return {"@type": message.type_url, "@bytes": base64.b64encode(message.value).decode()}

@@ -46,7 +46,10 @@ def repair_text(text: str) -> str:
 
 
 def _repair_enum_line(line: str, enum: _Block) -> str:
-    """Allow aliases at the first repeated number. protoc refuses that option in an enum that has none."""
+    """Return a line of an enum, preceded by `option allow_alias` if it is the first to repeat a number.
+
+    The option cannot be added to every enum, because protoc refuses it in an enum without aliases.
+    """
     if "option allow_alias" in line:
         enum.allows_aliases = True
     enum_value = _ENUM_VALUE.fullmatch(line)

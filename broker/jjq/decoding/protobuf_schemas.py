@@ -59,7 +59,8 @@ class ProtobufSchema:
         self._was_text = was_text
         self._pool = descriptor_pool.DescriptorPool()
         names = {file.name for file in files}
-        if not all(name in names or _bundled_file(name) for file in files for name in file.dependency):
+        has_all_imports = all(name in names or _bundled_file(name) for file in files for name in file.dependency)
+        if not has_all_imports:
             files = _compile({}, files)
         self._files = {
             file.name: file for file in files if file.name == self._main_file or not _bundled_file(file.name)
@@ -87,7 +88,10 @@ class ProtobufSchema:
         return _check_size(base64.b64encode(files.SerializeToString(deterministic=True)).decode())
 
     def message_by_name(self, name: str | None) -> Any:
-        """The message type with a full or unique short name, or without a name the main file's only one."""
+        """Returns the message type with this full name or unique short name. Raises ValueError.
+
+        If `name` is None, the main file must have exactly one top-level message.
+        """
         messages = list(self._list_messages(self._files))
         if name is None:
             matches = self._top_level_messages(self._main_file)
@@ -103,15 +107,18 @@ class ProtobufSchema:
         return matches[0]
 
     def message_by_indexes(self, indexes: Sequence[int], preferred_name: str | None) -> Any:
-        """The message type at Confluent's indexes. Serializers disagree on whether these count the entries of maps."""
+        """Returns the message type at a path of Confluent's message indexes. Raises ValueError.
+
+        Serializers disagree on whether the indexes count the hidden entry types of maps, so both readings are tried for
+        a schema that came as text. If they differ, `preferred_name` decides.
+        """
         candidates = {}
         for skips_maps in {False, self._was_text}:
             with contextlib.suppress(IndexError):
                 message = self._top_level_messages(self._main_file)[indexes[0]]
                 for index in indexes[1:]:
-                    message = [child for child in message.nested_types if not (skips_maps and is_map_entry(child))][
-                        index
-                    ]
+                    nested_types = [child for child in message.nested_types if not (skips_maps and is_map_entry(child))]
+                    message = nested_types[index]
                 if not is_map_entry(message):
                     candidates[message.full_name] = message
         if not candidates:
@@ -218,9 +225,10 @@ def _bundled_file(name: str) -> Any:
 def _compile(
     texts: Mapping[str, str], files: Sequence[Any] = (), folders: Sequence[Path] = (), display_name: str = "schema"
 ) -> list[Any]:
-    """The descriptors of the given files and their imports, with the main file last.
+    """Compiles .proto texts and descriptors, and returns them with their imports, the main file last.
 
-    Kafka Connect uses Confluent's options without importing them. Other schemas may import their own copy.
+    Kafka Connect uses Confluent's options without importing them, so a failed compilation is retried with that import.
+    The import is not added at first, because other schemas may import their own copy.
     """
     try:
         return _compile_as_given(texts, files, folders, display_name)
@@ -241,12 +249,15 @@ def _with_meta_import(text: str) -> str:
 def _compile_as_given(
     texts: Mapping[str, str], files: Sequence[Any], folders: Sequence[Path], display_name: str
 ) -> list[Any]:
+    """Runs protoc on .proto `texts` and descriptor `files` in a temporary folder, and returns the descriptors."""
     names = sorted([*texts, *(file.name for file in files)], key=lambda name: name == ROOT_FILE)
     for name in names:
         if not _SAFE_NAME.fullmatch(str(name)):
             raise ValueError(f"the import {short_repr(name)} is not a plain relative path")
     sources = {name: f'syntax = "proto3"; {text}' for name, text in _CONFLUENT.items() if name not in names}
+    # protoc forbids an explicit `map_entry` option, so a harmless option stands in for it during compilation.
     sources |= {name: _MAP_ENTRY.sub(_STAND_IN, text) for name, text in texts.items() if not _bundled_file(name)}
+    # This generated file imports all the others. Its own descriptor comes last, and is dropped.
     sources["+all.proto"] = 'syntax = "proto3";' + "".join(f'import "{name}";' for name in names)
     google = Path(str(importlib.import_module("google.type.date_pb2").__file__)).parents[1]
     with tempfile.TemporaryDirectory(prefix="jjq-protoc-") as folder:
@@ -261,6 +272,7 @@ def _compile_as_given(
         if problem := _run_protoc(folder, [f"-I{include}" for include in includes]):
             raise ValueError(re.sub(f"(src/)?{ROOT_FILE}", lambda _: display_name, problem))
         *compiled_files, _ = descriptor_pb2.FileDescriptorSet.FromString(Path(folder, "out").read_bytes()).file
+    # Turn the stand-in option back into `map_entry`.
     for file in (file for file in compiled_files if _MAP_ENTRY.search(texts.get(file.name, ""))):
         for message in _walk_messages(file.message_type, "nested_type"):
             message.options.map_entry |= message.options.no_standard_descriptor_accessor
@@ -268,7 +280,10 @@ def _compile_as_given(
 
 
 def _run_protoc(folder: str, includes: Sequence[str]) -> str | None:
-    """Returns what is wrong with the schema. Raises StoreError if the machine is at fault, so that no record is rejected."""
+    """Runs protoc in `folder`, and returns its complaint about the schema, or None on success.
+
+    Raises StoreError if the machine is at fault, so that no record is rejected.
+    """
     command = [sys.executable, "-P", "-m", "grpc_tools.protoc", *includes]
     command += ["--descriptor_set_in=in", "--descriptor_set_out=out", "--include_imports", "+all.proto"]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
@@ -281,6 +296,7 @@ def _run_protoc(folder: str, includes: Sequence[str]) -> str | None:
     if not process.returncode:
         return None
     output = process.stderr.decode(errors="replace")
+    # A bad schema either crashes protoc or causes an error that mentions the generated file +all.proto.
     if "+all.proto" not in output and -process.returncode not in (signal.SIGSEGV, signal.SIGABRT):
         raise StoreError(f"protoc failed with status {process.returncode}: {output[-300:]}")
     lines = [line for line in output.splitlines() if not re.search(r"^\+all|warning|^W\d", line, re.IGNORECASE)]

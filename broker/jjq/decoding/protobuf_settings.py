@@ -44,7 +44,10 @@ def with_proto_content(settings: dict[str, Any]) -> dict[str, Any]:
 
 
 def with_compiled_proto(settings: Settings, declared_columns: pa.Schema, *, ignore_new: bool = False) -> Settings:
-    """Gives `proto` its stored form and `message` its full name. Raises InvalidArgument if they cannot be decoded."""
+    """Returns the settings with `proto` compiled to a base64 descriptor set, and `message` as a full name.
+
+    Raises InvalidArgument if the schema is unusable.
+    """
     if settings.proto is None:
         return settings
     require_extra("protobuf")

@@ -113,12 +113,14 @@ class SchemaRegistry:
         """
         if (request := self._requests.get(name)) is None:
             request = self._requests[name] = concurrent.futures.Future()
-            deadline = self._first_seen.setdefault(name, time.monotonic()) + _LAG_S * bool(name[0])  # no ID is 0
+            # Give a lagging registry node time to learn of the schema, unless the ID is 0, which never exists.
+            deadline = self._first_seen.setdefault(name, time.monotonic()) + _LAG_S * bool(name[0])
             threading.Thread(
                 target=self._run_fetch, args=(name, deadline, request), name="jjq-registry", daemon=True
             ).start()
         if not concurrent.futures.wait([request], self._wait_s).done:
             raise SchemaPending(f"waiting for schema {name[0]} from the registry at {self.url}")
+        # Cache only a schema or a ValueError, such as "not found". After any other failure, the next call asks again.
         if not isinstance(request.exception(), ValueError | None):
             del self._requests[name], self._first_seen[name]
         return request.result()
@@ -132,11 +134,13 @@ class SchemaRegistry:
     def _fetch_by_id(self, schema_id: object, subject: str | None, deadline: float) -> _FetchedSchema:
         """Fetches a schema by its ID or GUID, and retries until the deadline while it is not found.
 
-        The last request has no subject, because producers may name subjects after something other than the topic.
+        After the deadline, it asks once without the subject, because producers may not name subjects after the topic.
+        Some registries also answer "not found" if rights are missing, so it checks the rights before it gives up.
         """
         path = f"schemas/{'ids' if isinstance(schema_id, int) else 'guids'}/{schema_id}"
         backoff = Backoff(0.1, 1.0)
         query = first_query = "" if subject is None else f"?subject={quote(subject, safe='')}"
+        # Rights need no check without credentials, or for the ID 0, which never exists.
         has_rights = not (schema_id and _authorization())
         while True:
             remaining_s = deadline - time.monotonic()
@@ -169,7 +173,10 @@ class SchemaRegistry:
         )
 
     def _fetch_with_references(self, path: str, name: str, sizes: dict[str, int]) -> _FetchedSchema:
-        """Fetches a schema and those that it refers to. `sizes` has the size of each schema so far."""
+        """Fetches the schema at a URL `path`, whose import name is `name`, with the schemas that it refers to.
+
+        `sizes` collects the size of each fetched schema by path, to enforce the limits and to skip repeats.
+        """
         reply = self._get_json(path)
         sources = list[tuple[str, str]]()
         try:
@@ -188,7 +195,8 @@ class SchemaRegistry:
                     try:
                         sources += self._fetch_with_references(child_path, str(reference.get("name")), sizes).sources
                     except _NotFound as error:
-                        if kind != "JSON":  # which can be decoded without its schema
+                        # JSON can be decoded without its schema, so a missing reference is tolerated there.
+                        if kind != "JSON":
                             raise _MissingReference(str(error)) from None
             return _FetchedSchema(kind, (*sources, (name, reply["schema"])))
         except (AttributeError, KeyError, TypeError):
@@ -200,6 +208,7 @@ class SchemaRegistry:
         return [self._get_json(_version_path(subject, version))["id"] for version in versions]
 
     def _get_json(self, path: str) -> Any:
+        """Requests a path from the registry, retrying temporary failures for up to `retry_s` seconds."""
         deadline = time.monotonic() + self._retry_s
         backoff = Backoff(0.5, 8.0, jitter=True)
         while True:
@@ -227,6 +236,7 @@ class SchemaRegistry:
         return urllib.request.build_opener(_NoRedirects, urllib.request.HTTPSHandler(context=tls))
 
     def _get_json_once(self, path: str) -> Any:
+        """Makes one request. Raises _NotFound, or RegistryUnavailable with `retry_after` if a retry may help."""
         headers = {"Accept": "application/vnd.schemaregistry.v1+json, application/json"}
         if authorization := _authorization():
             headers["Authorization"] = authorization

@@ -56,9 +56,10 @@ class Rescuer:
         return row
 
     def _field_converter(self, field: pa.Field, declared_field: pa.Field | None, is_required: bool) -> _Convert:
-        """Builds the function that converts a field's value.
+        """Builds the function that converts a field's value, given the value and its path.
 
-        A list or map is set aside as a whole, except that the objects in a list keep their other fields.
+        `declared_field` is the user's declaration of the field, if any. A list or map with a bad item is rescued as a
+        whole, except that in a list of objects only the bad fields are rescued.
         """
         kind = field.type
         depth = 0
@@ -72,6 +73,7 @@ class Rescuer:
 
             def convert_leaf(value: Any, path: _ValuePath) -> Any:
                 typed_value = convert_value(value if check is None else check(value))
+                # The converted time loses information, so rescue the original text as well.
                 if has_times and has_inexact_time(value):
                     self._rescued_values.append((path, value))
                 return typed_value
@@ -86,6 +88,10 @@ class Rescuer:
     def _struct_converter(
         self, kind: pa.StructType, declared_fields: Iterable[pa.Field], required_names: Collection[str] = ()
     ) -> _Convert:
+        """Builds the function that converts an object to a struct, and rescues the fields that do not fit.
+
+        Declared and required fields are strict: their names match in any case, and a bad value raises UnfitValue.
+        """
         user_fields = {field.name.lower(): field for field in declared_fields}
         fields = {
             f.name: self._field_converter(f, user_fields.get(f.name.lower()), f.name.lower() in required_names)
@@ -118,6 +124,7 @@ class Rescuer:
                     if field_name.lower() in strict_names:
                         raise UnfitValue.in_field(field_name, error) from None
                     self.is_outgrown |= isinstance(error, SchemaOutgrown)
+                    # The whole field is rescued, which replaces anything that was already rescued from inside it.
                     rescued_values[rescued_count:] = [(field_path, field_value)]
             return row
 
@@ -133,7 +140,11 @@ def has_inexact_time(value: Any) -> bool:
 
 
 def _build_type_check(kind: pa.DataType) -> Callable[[Any], Any]:
-    """Refuses text for a number or boolean, and anything else for text, because the original could not be recovered."""
+    """Builds a function that returns its value, or raises UnfitValue if storing it would change its JSON type.
+
+    It refuses text for a number or boolean column, and non-text for a text column, because the original value could not
+    be recovered.
+    """
     check_item = None
     if pa.types.is_list(kind):
         check_item = _build_type_check(kind.value_type)
@@ -184,6 +195,7 @@ class _FieldTree:
     """The fields that a column or nested field has been given, by lower case. None if its type can have none."""
 
     def __init__(self, name: str, field: pa.Field | None = None) -> None:
+        """Builds the tree from an existing `field`. `map_depths` says which of its list and map levels are maps."""
         self.name = name
         self.map_depths = set[int]()
         self.fields: dict[str, _FieldTree] | None = {}
@@ -205,9 +217,10 @@ def admit_fields(
     required_columns: Sequence[str],
     declared_columns: Sequence[str],
 ) -> list[dict[str, Any]]:
-    """Reduces the objects to the fields to infer: at most `free_columns` new ones, apart from the required ones.
+    """Returns copies of the objects with only the fields from which a schema may be inferred.
 
-    Fields are admitted in order of arrival, so that the result does not depend on how records are batched.
+    At most `free_columns` new fields are admitted, apart from required and declared columns. Fields are admitted in
+    order of arrival, so that the result does not depend on how records are batched.
     """
     root = _FieldTree("", pa.field("", pa.struct(schema)))
     required_names = {name.lower(): name for name in required_columns}
@@ -215,12 +228,15 @@ def admit_fields(
     in_declared = False
 
     def prune(value: Any, parent: _FieldTree, depth: int, nesting: int = 0) -> Any:
+        """Prunes one value. `depth` counts all levels from the row, and `nesting` those within this field."""
         nonlocal free_columns, in_declared
         if type(value) is str and not in_declared and as_number(value) is not None:
-            return ""  # counts as text, and widens no number
+            # Blank a number in quotes, so that it counts as text and does not widen a numeric column.
+            return ""
         if type(value) not in (list, dict):
             return value
-        if depth > MAX_DEPTH - 4:  # leaves room for a placeholder
+        # Stop short of the depth limit, because the type of an empty list or object needs further levels.
+        if depth > MAX_DEPTH - 4:
             return None
         if type(value) is list:
             return [prune(element, parent, depth + 1, nesting + 1) for element in value]
@@ -233,16 +249,19 @@ def admit_fields(
             folded_name = name.lower()
             is_strict = not depth and folded_name in strict_names
             in_declared = in_declared if depth else is_strict
+            # Skip nulls, and other spellings of a strict column if its exact spelling is present too.
             if child is None or (
                 is_strict and name != strict_names[folded_name] and strict_names[folded_name] in value
             ):
                 continue
             if folded_name not in parent.fields:
+                # Invalid Unicode and reserved top-level names cannot become columns.
                 if _SURROGATE.search(name) or (
                     not depth and (folded_name == RESCUED.name or column_name(name) != name)
                 ):
                     continue
-                if parent.fields or not depth:  # an object's first field takes the object's own column
+                # An empty object already counts as one column, so its first field is free.
+                if parent.fields or not depth:
                     if free_columns <= 0 and not is_strict:
                         continue
                     free_columns -= 1

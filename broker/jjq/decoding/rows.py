@@ -133,7 +133,8 @@ class RowCollector:
         columns = pa.schema([field for field in columns if not (self.rescue and field.name.lower() == RESCUED.name)])
         if not len(columns) or not self._max_columns:
             return True
-        with contextlib.suppress(SchemaMismatch):  # the values that need them do not fit
+        # If the columns cannot be added, the values that need them are later rejected or rescued.
+        with contextlib.suppress(SchemaMismatch):
             self._keep_used_types(columns)
             self._adopt_schema(
                 self._check_schema(merge_schemas(adopt_replacements(self.schema, columns), columns), self._max_columns)
@@ -142,7 +143,7 @@ class RowCollector:
         return False
 
     def declare_within_limit(self, columns: pa.Schema) -> bool:
-        """Like `declare`, but adds as many as fit, starting with the key."""
+        """Adds as many of a writer's columns as the limit allows, key columns first. Returns whether all fit."""
         if self.declare(columns):
             return True
         old_paths = leaves_by_path(self.schema)
@@ -154,11 +155,15 @@ class RowCollector:
         def exceeds_limit(count: int) -> bool:
             return not self.declare(pa.schema(select_leaves(columns, set(paths[:count]))))
 
-        bisect.bisect_left(range(len(paths)), True, key=exceeds_limit)  # the last count that fits stays declared
+        # Each successful probe of this binary search adds its columns, so the largest count that fits remains.
+        bisect.bisect_left(range(len(paths)), True, key=exceeds_limit)
         return False
 
     def _keep_used_types(self, schema: pa.Schema) -> bool:
-        """Makes final each provisional type that `schema` replaces but earlier rows need. Returns whether it did."""
+        """Keeps the provisional types that `schema` would replace but that rows already collected depend on.
+
+        Such types are marked as final. Returns whether there were any.
+        """
         batches = [batch for _, table in self._tables for batch in table.to_batches()]
         paths = find_replacements(self.schema, schema)
         used_paths = [
@@ -181,7 +186,7 @@ class RowCollector:
         self._tables.append((indices if isinstance(indices, pa.Array) else integer_array(indices, pa.int64()), table))
 
     def add_objects(self, objects: Mapping[int, dict[str, Any]], infers: bool = True) -> None:
-        """Adds the objects that fit, and rejects the others. If it `infers`, it extends the schema for them."""
+        """Adds the objects that fit, and rejects the others. With `infers`, the schema may grow to hold them."""
         infers = infers and bool(self._max_columns)
         names = set().union(*objects.values())
         if any(column_name(name) != name for name in names):
@@ -193,6 +198,7 @@ class RowCollector:
             errors |= self._grow_schema(misfits)
         for index, error in errors.items():
             self.reject(index, error)
+        # Suggest on_error=rescue only for the records that it would have saved.
         if errors and not self.rescue:
             rescuer = self._create_rescuer(self.schema)
             required_names = {name.lower() for name in self._rules.required_names} - {DELETED}
@@ -227,9 +233,10 @@ class RowCollector:
     def _convert_objects(
         self, objects: Mapping[int, dict[str, Any]], schema: pa.Schema, may_grow: bool = False
     ) -> tuple[dict[int, Any], dict[int, Exception]]:
-        """Returns the rows of the objects that fit the schema, and the errors of the others.
+        """Returns the rows of the objects that fit the schema, and the errors of the others, both by index.
 
-        If the schema `may_grow`, nothing is rescued that a wider one might hold.
+        With `may_grow`, an object that a wider schema might hold gets the error SchemaOutgrown instead of being
+        rescued.
         """
         rescuer = self._create_rescuer(schema) if self.rescue else None
         convert_row = rescuer or self.converters.for_type(pa.struct(schema))
@@ -247,16 +254,18 @@ class RowCollector:
         return rows, errors
 
     def _grow_schema(self, objects: dict[int, dict[str, Any]]) -> dict[int, Exception]:
-        """Extends the schema for the objects that then fit, and adds those. Returns why the others do not."""
+        """Extends the schema for objects that did not fit, and adds them. Returns the errors of those that fail."""
         self._json_schemas = self.find_json_schemas(list(objects))
-        for infers_maps in (False, True):  # maps depend on the batch, so they are only a way to stay within the limit
+        # Whether an object becomes a map depends on the batch, so try maps only if structs exceed the column limit.
+        for infers_maps in (False, True):
             with contextlib.suppress(*RECORD_ERRORS):
                 return self._grow_for_all(objects, infers_maps)
         errors: dict[int, Exception] = {}
         pending_rows: dict[int, Any] = {}
         convert_row = None
         is_full = False
-        for index, fields in objects.items():  # some exceed a limit, which must not keep the others out
+        # Together the objects exceed a limit. Add them one by one, so that only the offenders are rejected.
+        for index, fields in objects.items():
             if convert_row is None:
                 convert_row = self.converters.for_type(pa.struct(self.schema))
                 is_full = count_columns(self.schema) >= self._max_columns
@@ -278,10 +287,14 @@ class RowCollector:
         return errors
 
     def _grow_for_all(self, objects: dict[int, dict[str, Any]], infers_maps: bool) -> dict[int, Exception]:
-        """Like `_grow_schema`, but raises SchemaMismatch, and adds nothing, if the objects together exceed a limit."""
+        """Extends the schema for all objects at once, adds those that fit, and returns the others' errors.
+
+        Raises SchemaMismatch, and adds nothing, if the objects together exceed a limit.
+        """
         schema = self._infer_schema(objects.values(), infers_maps)
         rows, errors = self._convert_objects(objects, schema)
-        if errors:  # a rejected record adds no columns
+        # Infer again without the rejected objects, so that they add no columns.
+        if errors:
             schema = self._infer_schema([objects[index] for index in rows], infers_maps)
             rows, retry_errors = self._convert_objects(objects, schema)
             errors = {index: errors.get(index, error) for index, error in retry_errors.items()}
@@ -293,6 +306,10 @@ class RowCollector:
         return SchemaMismatch(f"its new fields would exceed the limit of {self._max_columns:,} columns")
 
     def _infer_schema(self, objects: Collection[dict[str, Any]], infers_maps: bool) -> pa.Schema:
+        """Returns the schema extended for the objects. Raises SchemaMismatch if it exceeds a limit.
+
+        With `rescue`, it first retries with fewer new columns, since the remaining fields can be rescued.
+        """
         free_columns = self._max_columns - count_columns(self.schema)
         rules = self._rules
         options = InferenceOptions(infers_maps and not self.rescue, self.converters.zone is not None)
@@ -305,6 +322,7 @@ class RowCollector:
             schema = pa.schema(grow_fields(self.schema, list(samples), options))
             if self._json_schemas:
                 schema = with_registered_types(schema, self.schema, self._json_schemas, objects, rules, self.rescue)
+            # If earlier rows depend on a type that would be replaced, that type is now final, so infer again.
             if self._keep_used_types(schema):
                 continue
             try:
@@ -319,6 +337,7 @@ class RowCollector:
                 free_columns //= 2
 
     def finish(self) -> DecodedBatch:
+        """Returns the collected rows as one batch, in the order of their records."""
         indices = pa.concat_arrays([integer_array([], pa.int64()), *(chunk for chunk, _ in self._tables)])
         columns = [self._assemble_column(field) for field in self._full_schema()]
         if len(self._tables) > 1:
@@ -329,6 +348,7 @@ class RowCollector:
             texts = columns[-1].to_pylist()
             for row, index in enumerate(indices.to_pylist()):
                 if extras := self.rescued_values.get(index):
+                    # Merge the two JSON objects as text, by dropping the braces between them.
                     texts[row] = f"{texts[row][:-1]},{json_text(extras)[1:]}" if texts[row] else json_text(extras)
             columns[-1] = pa.array(texts, pa.string())
         return DecodedBatch(self._full_schema(), columns, indices, self.rejected, list(dict.fromkeys(self.warnings)))

@@ -20,7 +20,7 @@ class DecodedBatchTooLarge(Exception):
 
 
 def fixed_bytes(fields: Iterable[pa.Field]) -> tuple[int, int]:
-    """The bytes of a row of nulls, and those of the widest item that one of its lists can have."""
+    """Returns the size in bytes of a row of nulls, and the size of the widest item of any list or map in it."""
     row_bytes = item_bytes = 0
     for field in fields:
         kind = field.type
@@ -45,9 +45,13 @@ class SizeLimit:
         return pc.count_substring_regex(self._values, r"[\[,]\s*[{n]").fill_null(0).cast(pa.int64())
 
     def check(self, schema: pa.Schema) -> None:
-        """Raises DecodedBatchTooLarge with a count that fills half the limit, so that the schema can still grow."""
+        """Raises DecodedBatchTooLarge if the values, decoded with this schema, may exceed the byte limit.
+
+        The error's count of values fills only half the limit, so that the schema can still grow.
+        """
         (row_bytes, item_bytes) = fixed_bytes(schema)
         count = len(self._values)
+        # Try a cheap estimate first, which assumes one list item for every 8 bytes of input.
         if count < 2 or row_bytes * count + item_bytes * self._values.nbytes // 8 <= self._max_bytes:
             return
         sizes = pc.cumulative_sum(

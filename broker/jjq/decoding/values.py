@@ -73,7 +73,7 @@ def parse_time(text: str) -> date | None:
 
 
 def fits_double(number: Decimal) -> bool:
-    """Whether a double has all its digits. Some producers print more of a double's digits than identify it."""
+    """Whether a double preserves a number's digits, when printed in its shortest form or with as many digits."""
     _, digits, exponent = number.as_tuple()
     if len(digits) <= _SAFE_DIGITS and abs(number.adjusted()) < _SAFE_EXPONENT:
         return True
@@ -146,6 +146,7 @@ class Converters:
         return lambda value: self._convert_other_type(value, kind)
 
     def _struct_converter(self, kind: pa.DataType) -> Convert:
+        """Return the function that converts an object to a struct, matching field names in any case."""
         fields = {field.name: self.for_field(field) for field in kind}
         folded_names = {name.lower() for name in fields}
 
@@ -183,6 +184,7 @@ class Converters:
     def _map_converter(self, kind: pa.DataType, inferred: bool) -> Convert:
         convert_key = self.for_type(kind.key_type)
         convert_item = self.for_type(kind.item_type, inferred)
+        # A map whose item type is still unknown stands for empty objects, so it does not accept a list of pairs.
         takes_pairs = not pa.types.is_null(kind.item_type)
 
         def convert(value: Any) -> list[Any]:
@@ -201,6 +203,10 @@ class Converters:
         return int(microseconds.to_integral_value(ROUND_FLOOR))
 
     def _timestamp_converter(self, kind: pa.DataType, inferred: bool) -> Convert:
+        """Return the function that converts ISO text, a date, a datetime or an epoch number to microseconds.
+
+        An `inferred` column with a zone refuses a time that has none, unless a time zone is configured.
+        """
         has_zone = kind.tz is not None
 
         def convert(value: Any) -> int:
@@ -211,6 +217,7 @@ class Converters:
                 return self._to_microseconds(number)
             moment = parsed_value if isinstance(parsed_value, datetime) else datetime.combine(parsed_value, time())
             if moment.tzinfo is None:
+                # A bare date is exempt: `moment` is then a new object.
                 if inferred and has_zone and self.zone is None and moment is parsed_value:
                     raise UnfitValue(f"{value} has no time zone, unlike the column's other times; set timezone")
                 moment = moment.replace(tzinfo=self.zone if has_zone and self.zone else UTC)
@@ -284,6 +291,7 @@ def _decimal_converter(kind: pa.DataType) -> Convert:
 
 
 def _float_converter(kind: pa.DataType) -> Convert:
+    """Return the function that converts a number or its text to a float. Integers must convert exactly."""
     is_float32 = kind == pa.float32()
     exact_limit = 1 << (24 if is_float32 else 53)
 
@@ -326,11 +334,11 @@ def _to_exact_double(value: Any) -> Any:
 
 
 def _may_be_double(number: Decimal) -> bool:
-    """Whether a number may have been printed from a double.
+    """Whether a number may have been printed from a double, so that storing it as a double loses nothing.
 
-    RapidJSON and Java 17 print digits that identify a double without being the nearest ones.
-
-    Such text cannot be told from a decimal of the same length. It passes unless rounding could change the hundredths.
+    RapidJSON and Java 17 print digits that identify a double without being the nearest ones. Such text cannot be told
+    from an exact decimal of the same length. A fraction is therefore accepted if it is below 10^13, where rounding
+    cannot change the hundredths.
     """
     if fits_double(number):
         return True

@@ -16,7 +16,7 @@ INCOMPARABLE = b"jjq.incomparable"  # field metadata: the name of a caller's typ
 
 
 def resolve_column(names: Iterable[str], fields: Fields) -> tuple[Column, pa.Field]:
-    """Find a column or nested field, in any case. Raises ValueError."""
+    """Find the column or nested field at the path `names`, ignoring case. Raises ValueError."""
     path: list[pa.Field] = []
     for name in names:
         matches = [name] if name in fields else [field for field in fields if field.lower() == name.lower()]

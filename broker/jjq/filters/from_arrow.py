@@ -18,8 +18,12 @@ _COMPARISONS = {"equal": "=", "not_equal": "!=", "less": "<", "less_equal": "<="
 
 
 def analyse(expression: Any, schema: pa.Schema) -> tuple[list[str], str | None]:
-    """Return the columns that the expression may need, and a predicate that is true wherever it is, or None."""
+    """Return the columns that an Arrow expression may read, and a SQL predicate or None.
+
+    The predicate matches at least the rows that the expression matches.
+    """
     try:
+        # An expression pickles as an IPC file, with its nodes in the metadata and its constants in the columns.
         constants = pa.ipc.open_file(expression.__reduce__()[1][0]).read_all()
         # The keys repeat, so `schema.metadata` would lose most of them.
         lines = constants.schema.to_string(truncate_metadata=False).partition("-- schema metadata --\n")[2].split("\n")
@@ -33,7 +37,10 @@ def analyse(expression: Any, schema: pa.Schema) -> tuple[list[str], str | None]:
 
 
 def _parse_operands(nodes: Iterator[tuple[str, ...]], constants: pa.Table) -> Iterator[Any]:
-    """Yield a column as SQL, a constant as a scalar, and a call as a list of its name and operands."""
+    """Parse nodes in prefix order, and yield each operand up to the end of the current call.
+
+    A column is yielded as its quoted name, a constant as a scalar, and a call as a list of its name and operands.
+    """
     for kind, text in nodes:
         if kind == "end":
             return
@@ -50,6 +57,7 @@ def _parse_operands(nodes: Iterator[tuple[str, ...]], constants: pa.Table) -> It
 
 
 def _translate_node(node: Any) -> str | None:
+    """Return SQL that matches at least the rows that a parsed node matches, or None if it cannot be translated."""
     try:
         match node:
             case ["and_kleene", *operands]:

@@ -39,6 +39,11 @@ def to_sql(predicate: Any, types: Mapping[str, Any]) -> str | None:
 
 
 def _translate_node(node: Any, types: Mapping[str, Any]) -> str | None:
+    """Return SQL that matches at least the rows that a Polars expression matches, or None.
+
+    Polars does not expose an expression's operator, so each candidate is rebuilt from the inputs and compared.
+    """
+    # `pop` lists the inputs in reverse order. A bare column has no inputs, and is its own subject.
     subject, *arguments = node.meta.pop()[::-1] or [node]
     equals = node.meta.eq
     if len(arguments) == 1 and equals(subject & arguments[0]):
@@ -68,9 +73,9 @@ def _translate_node(node: Any, types: Mapping[str, Any]) -> str | None:
 
 
 def _sql_literals(values: Any, dtype: Any) -> str:
-    """Format values as SQL literals, separated by commas.
+    """Format a Polars series as SQL literals, separated by commas.
 
-    Raises ValueError unless Polars and jjq compare them with such a column in the same way.
+    Raises ValueError unless Polars and jjq would compare the values with a column of type `dtype` in the same way.
     """
     if (
         values is None

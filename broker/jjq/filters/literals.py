@@ -47,7 +47,9 @@ def with_spark_literals(tokens: list[Token], sql: str, doubled_quotes: bool) -> 
     for token in tokens:
         previous_types = [earlier_token.token_type for earlier_token in spark_tokens[-2:]]
         if token.token_type is TokenType.DCOLON and previous_types == [TokenType.DASH, TokenType.NUMBER]:
-            number = spark_tokens.pop()  # -128Y is a tinyint, though 128Y is not
+            # The tokenizer turns the type suffix in -128Y into a cast. Join the sign to the digits first, because -128
+            # fits a tinyint and 128 does not.
+            number = spark_tokens.pop()
             number.text = f"-{number.text}"
             spark_tokens[-1] = number
         if token.token_type is TokenType.STRING:
@@ -123,6 +125,7 @@ def count_digits(value: Decimal) -> tuple[int, int]:
 
 
 def _cast_text(text: str, kind: pa.DataType) -> Any:
+    """Evaluate a SQL cast of a literal's text to `kind`. Raises ValueError if Spark's result could differ."""
     value = _parse_text(text, kind)
     if pa.types.is_integer(kind) and not in_range(value, kind):
         raise ValueError(f"{text} does not fit {kind}")
@@ -165,6 +168,7 @@ def convert_literal(value: Any, kind: pa.DataType) -> Any:
 
 
 def _parse_text(text: str, kind: pa.DataType) -> Any:
+    """Parse a string literal as Spark does to compare it with a column of type `kind`. Raises ValueError."""
     if pa.types.is_string(kind) or pa.types.is_binary(kind):
         return text.encode()
     text = text.strip(" \t\n\r")

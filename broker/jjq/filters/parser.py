@@ -53,7 +53,10 @@ _SYNTAX_ADVICE = "use comparisons, BETWEEN, IN, IS NULL, contains(column, 'text'
 def parse(
     sql: str, fields: Fields, max_characters: int | None, doubled_quotes: bool, strict: bool, exact: bool
 ) -> Predicate:
-    """See `parse_where`."""
+    """Parse Spark SQL into a predicate on `fields`. Raises InvalidArgument.
+
+    If `max_characters` is None, neither length nor depth is limited. `parse_where` documents the flags.
+    """
     dialect = Dialect.get_or_raise("spark")
     try:
         if max_characters and len(sql) > max_characters:
@@ -70,6 +73,7 @@ def parse(
             raise ValueError("expected one predicate, such as delay > 15")
         predicate = _build_predicate(nodes[0], False, fields)
         if exact and (rounded_literals := _round_to_floats(nodes[0], fields)):
+            # The tree now has the rounded literals. Evaluate it too, to detect rows that depend on the rounding.
             return BothReadings(False, (predicate, _build_predicate(nodes[0], False, fields)), rounded_literals)
         return predicate
     except ParseError as error:
@@ -82,7 +86,10 @@ def parse(
 
 
 def _check_nesting(tokens: Sequence[Token]) -> None:
-    """Limit the depth. Nested calls, arrays and joins are refused early, as sqlglot needs exponential time for them."""
+    """Raise ValueError for deep parentheses, nested calls, arrays and subqueries.
+
+    This runs before parsing, because sqlglot needs exponential time for nested calls, arrays and joins.
+    """
     calls: list[bool] = []  # for each open parenthesis, whether it follows a name
     for previous_token, token in zip([None, *tokens], tokens, strict=False):
         if token.token_type is TokenType.L_PAREN:
@@ -96,11 +103,15 @@ def _check_nesting(tokens: Sequence[Token]) -> None:
 
 
 def _check_quotes(tokens: Sequence[Token], sql: str, fields: Fields, strict: bool) -> None:
-    """Refuse double-quoted text that is meant as a column, as it would be in standard SQL."""
+    """Refuse double-quoted text that seems to mean a column. Spark reads it as a string, unlike standard SQL.
+
+    With `strict`, a quoted column name is refused even where it could be a value.
+    """
     names = {name.lower() for name in fields}
     tokens = [token for token in tokens if token.token_type is not TokenType.R_PAREN]
     for token, next_type in zip(tokens, [*(token.token_type.name for token in tokens[1:]), ""], strict=False):
         if token.token_type is TokenType.STRING and sql[token.start] == '"':
+            # Text that is followed by an operator is the left side of a test.
             is_subject = next_type not in ("", "COMMA", "AND", "OR")
             if next_type in ("IS", "ISNULL", "NOTNULL") or (token.text.lower() in names and (strict or is_subject)):
                 raise ValueError(
@@ -114,13 +125,15 @@ def _round_to_floats(root: Any, fields: Fields) -> tuple[str, ...]:
     changed_literals = []
     for comparison in list(root.find_all(exp.Predicate)):
         operands = list(comparison.iter_expressions())
-        if all(
+        has_no_float32_column = all(
             resolve_column(_column_path(node), fields)[0].type != pa.float32() for node in filter(_is_column, operands)
-        ):
+        )
+        if has_no_float32_column:
             continue
         values = [(node, literal_value(node)) for node in operands if not _is_column(node)]
         doubles = (node.find(exp.Cast) for node, value in values if isinstance(value, float))
-        if any(cast is None or not cast.is_type("float") for cast in doubles):  # one double widens all operands
+        # A literal such as 1e3 is a double unless it is cast to FLOAT, and one double widens all operands.
+        if any(cast is None or not cast.is_type("float") for cast in doubles):
             continue
         for node, value in values:
             if isinstance(value, Decimal | str) and math.isfinite(number := float(value)):
@@ -132,12 +145,17 @@ def _round_to_floats(root: Any, fields: Fields) -> tuple[str, ...]:
 
 
 def _build_predicate(node: Any, negated: bool, fields: Fields) -> Predicate:
+    """Translate a sqlglot node to a predicate, or to its negation if `negated` is true.
+
+    Negation is pushed down to the leaves. A `Junction` without terms is the constant true or false.
+    """
     negated ^= bool(node.args.get("negate"))
     if isinstance(node, exp.Paren | exp.Not):
         return _build_predicate(node.this, negated ^ isinstance(node, exp.Not), fields)
     if node.key in ("and", "or"):
         terms = tuple(_build_predicate(operand, negated, fields) for operand in node.flatten())
-        return Junction((node.key == "and") ^ negated, terms)
+        is_and = (node.key == "and") ^ negated
+        return Junction(is_and, terms)
     if isinstance(node, exp.Boolean | exp.Null):
         return NEVER if node.this is None else Junction(node.this ^ negated)
     if _is_column(node):
@@ -164,6 +182,8 @@ def _build_predicate(node: Any, negated: bool, fields: Fields) -> Predicate:
 
 
 def _build_null_safe(left: Any, right: Any, negated: bool, fields: Fields) -> Predicate:
+    """Build `left <=> right`, the equality under which two nulls are equal, or its negation."""
+
     def null_test(node: Any, is_negated: bool) -> Predicate:
         if _is_column(node):
             return IsNull(resolve_column(_column_path(node), fields)[0], is_negated)
@@ -171,7 +191,8 @@ def _build_null_safe(left: Any, right: Any, negated: bool, fields: Fields) -> Pr
 
     if isinstance(right, exp.Null):
         return null_test(left, negated)
-    # Equal if both are null; different if exactly one is.
+    # Each case says whether the left and the right side have a value. The sides are equal if both are null, and differ
+    # if exactly one is null.
     cases = [(False, True), (True, False)] if negated else [(False, False)]
     null_cases = [
         Junction(True, (null_test(left, has_left), null_test(right, has_right))) for has_left, has_right in cases
@@ -180,6 +201,7 @@ def _build_null_safe(left: Any, right: Any, negated: bool, fields: Fields) -> Pr
 
 
 def _build_comparison(left: Any, operator: str, right: Any, negated: bool, fields: Fields) -> Predicate:
+    """Build the comparison of two sqlglot nodes, or its negation. `operator` is a name such as `eq` or `lt`."""
     if not _is_column(left):
         value = literal_value(left)
         if (
@@ -188,7 +210,9 @@ def _build_comparison(left: Any, operator: str, right: Any, negated: bool, field
             and isinstance(right_value := literal_value(right), Decimal)
         ):
             _check_digits([(_integer_digits(left), value), (_integer_digits(right), right_value)], 0, 0)
-            outcomes = ("eq", "lte", "gte"), ("neq", "gt", "gte"), ("neq", "lt", "lte")  # generated SQL has 1 = 1
+            # Generated SQL compares constants, as in 1 = 1. These are the operators that hold when `compare` returns 0,
+            # 1 and -1.
+            outcomes = ("eq", "lte", "gte"), ("neq", "gt", "gte"), ("neq", "lt", "lte")
             return Junction((operator in outcomes[int(value.compare(right_value))]) ^ negated)
         left, operator, right = right, _MIRRORED_OPERATORS.get(operator, operator), left
     column = _comparable_column(left, fields)
@@ -205,8 +229,10 @@ def _build_comparison(left: Any, operator: str, right: Any, negated: bool, field
     # Round the literal to the column's scale in the direction that keeps the result.
     rounded_value = _round_to_type(value, column.type, up=function in ("less", "greater_equal"))
     if rounded_value is None:
-        # Both results name the column, so that a read still sees values that were written after it was widened.
-        return IsNull(column, negated=True) if (value > 0) == function.startswith("less") else OneOf(column, ())
+        # The literal is outside the type's range, so every value matches or none does. The result still names the
+        # column, so that a read notices values that were written after the column was widened.
+        all_values_match = (value > 0) == function.startswith("less")
+        return IsNull(column, negated=True) if all_values_match else OneOf(column, ())
     return Compare(column, function, rounded_value)
 
 
@@ -220,12 +246,15 @@ def _compare_columns(left: Column, function: str, right: Column) -> Predicate:
 
 
 def _build_one_of(column: Column, nodes: Sequence[Any], negated: bool, *, is_in_list: bool) -> Predicate:
+    """Build a test of whether a column equals any literal in `nodes`. `is_in_list` tells `IN (...)` from `=`."""
     column, values = _coerce_operands(
         column, [node for node in nodes if literal_value(node) is not None], is_in_list=is_in_list
     )
+    # In SQL, NOT IN matches no row if the list contains a null.
     if negated and len(values) < len(nodes):
         return NEVER
     if values and isinstance(values[0], Decimal):
+        # Drop the numbers that the column's type cannot represent, since no row can equal them.
         values = [
             exact_value for value in values if (exact_value := _round_to_type(value, column.type, up=False)) == value
         ]
@@ -233,7 +262,10 @@ def _build_one_of(column: Column, nodes: Sequence[Any], negated: bool, *, is_in_
 
 
 def _coerce_operands(column: Column, nodes: Sequence[Any], *, is_in_list: bool) -> tuple[Column, list[Any]]:
-    """Find the common type. One approximate number makes the whole comparison one of doubles."""
+    """Return the column and the values of the literal `nodes`, in the type in which Spark compares them.
+
+    If any operand is a float or double, all are compared as doubles. `is_in_list` tells `IN (...)` from an operator.
+    """
     values = [convert_literal(literal_value(node), column.type) for node in nodes]
     if column.type == pa.float64() or any(isinstance(value, float) for value in values):
         return replace(column, type=pa.float64()), [float(value) for value in values]
@@ -260,6 +292,7 @@ def _integer_digits(node: Any, *, is_in_list: bool = False) -> int:
         return integer_digits
     if not isinstance(node.this if isinstance(node, exp.Neg) else node, exp.Literal):
         return _LONG_DIGITS
+    # In an IN list, Spark reserves all the digits of the literal's type, which are 10 for an int.
     return integer_digits if not is_in_list else 10 if in_range(value, pa.int32()) else _LONG_DIGITS
 
 

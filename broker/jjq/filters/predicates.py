@@ -76,6 +76,7 @@ class OneOf:
     negated: bool = False
 
     def mask(self, batch: pa.RecordBatch) -> pa.Array:
+        """Return a boolean array that marks the matching rows. NaN equals NaN, as in Spark."""
         values = self.column.values(batch)
         if len(self.constants) == 1:
             return _compare_values("not_equal" if self.negated else "equal", values, self._array[0])
@@ -133,6 +134,7 @@ class TextMatch:
         return pc.invert(matches) if self.negated else matches
 
     def may_match(self, bounds: Bounds) -> bool:
+        """Return whether any row with these min/max statistics could match."""
         if bounds.nulls == bounds.rows:
             return False
         low = bounds.low
@@ -172,7 +174,10 @@ class OneOfRows:
 
     @cached_property
     def _levels(self) -> list[tuple[pa.Array, pa.Array]]:
-        """For each column, its distinct constants, and a number for each distinct start of a row up to that column."""
+        """For each column, the distinct constants and the codes of the distinct row prefixes that end there.
+
+        A code combines the index of the preceding prefix with the index of this column's constant.
+        """
         levels = []
         prefix_ids = pa.repeat(0, len(self.rows))
         for column, values in zip(self.columns, zip(*self.rows, strict=True), strict=True):
@@ -205,6 +210,10 @@ class Junction:
     terms: tuple[Predicate, ...] = ()
 
     def mask(self, batch: pa.RecordBatch) -> pa.Array:
+        """Return a boolean array that marks the matching rows.
+
+        For an AND on a large batch, cheap terms run first. If few rows remain, a costly term tests only those rows.
+        """
         if not self.terms:
             return pa.repeat(self.is_and, batch.num_rows)
         if not self.is_and or batch.num_rows < _MANY_ROWS or not isinstance(batch, pa.RecordBatch):

@@ -30,7 +30,11 @@ class Probe(NamedTuple):
         find_matches: Callable[[Sequence[Slice], Probe], list[Slice]],
         read: Callable[[Sequence[Slice], pa.Schema, Sequence[str]], Iterator[pa.RecordBatch]],
     ) -> Iterator[pa.RecordBatch]:
-        """Read the batches that may have a match. A round without any gives an empty batch, so the caller can stop."""
+        """Yield the output columns of the batches that may contain a matching row.
+
+        Slices are probed in rounds. A round without matches yields an empty batch, which gives the caller a chance to
+        stop.
+        """
         if output_schema(*self.filter_columns) == output_schema(*self.output_columns):
             yield from read(slices, *self.output_columns)
             return
@@ -47,6 +51,7 @@ def is_worth_probing(log_slice: Slice) -> bool:
 
 
 def _split_into_rounds(slices: Sequence[Slice]) -> Iterator[Sequence[Slice]]:
+    """Yield consecutive groups of slices, each ending once it has enough bytes or files to probe."""
     start = 0
     round_bytes = 0
     files = set()

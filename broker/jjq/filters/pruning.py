@@ -32,17 +32,17 @@ class _PredicateTest:
 
 
 def decide_from_statistics(tests: Sequence[ColumnTest], bounds_by_column: Mapping[str, Bounds | None]) -> bool | None:
-    """Return False if no row of a file can pass all tests, True if every row does, and None if its batches must tell."""
+    """Return False if a file's statistics prove that no row passes the tests, and True if every row passes.
+
+    Return None if they prove neither, so that the statistics of each batch must be checked.
+    """
     pairs = [(test, bounds_by_column.get(test.column)) for test in tests]
     if any(bounds and not test.may_match(bounds) for test, bounds in pairs):
         return False
-    return (
-        all(
-            bounds and isinstance(test, _PredicateTest) and _must_match(test.predicate, bounds)
-            for test, bounds in pairs
-        )
-        or None
+    all_rows_pass = all(
+        bounds and isinstance(test, _PredicateTest) and _must_match(test.predicate, bounds) for test, bounds in pairs
     )
+    return all_rows_pass or None
 
 
 def _must_match(predicate: Predicate, bounds: Bounds) -> bool:
@@ -51,6 +51,7 @@ def _must_match(predicate: Predicate, bounds: Bounds) -> bool:
         return (all if predicate.is_and else any)(_must_match(term, bounds) for term in predicate.terms)
     if isinstance(predicate, IsNull):
         return bounds.nulls == (0 if predicate.negated else bounds.rows)
+    # Testing only the minimum and maximum is enough for an ordering such as `<`, or if all values are equal.
     if bounds.nulls or not (isinstance(predicate, Compare) or bounds.low == bounds.high):
         return False
     return all(
@@ -79,7 +80,7 @@ class Filter(NamedTuple):
         return _prune_slices(self.predicate, list(slices), reader, self.stored_names)
 
     def prune_all(self, partitions: Iterable[Sequence[Slice]], reader: StatisticsReader) -> list[list[Slice]]:
-        """`prune` for the slices of several partitions, in as many round trips as for one partition."""
+        """Prune each partition's slices, in a single pass where possible, to save round trips."""
         slice_lists = list(partitions)
         partition_numbers = [slices[0].partition for slices in slice_lists if slices]
         if len(set(partition_numbers)) < len(partition_numbers):
@@ -101,7 +102,11 @@ def conjuncts(predicate: Predicate) -> Iterator[Predicate]:
 def _prune_slices(
     predicate: Predicate, slices: list[Slice], reader: StatisticsReader, stored_names: Mapping[str, str]
 ) -> list[Slice]:
-    """Apply the terms that cost least first: metadata, then all terms on one column together, then the other ORs."""
+    """Return the parts of the slices that may contain a row that matches the predicate.
+
+    The terms of an AND are applied from the cheapest: terms on metadata, then terms on a single column (in one pass
+    over the statistics), and then the rest. `stored_names` maps the predicate's column names to the topic's.
+    """
     terms = [(_only_column(term, stored_names), term) for term in conjuncts(predicate)]
     for name, (column, term) in itertools.product(_METADATA, terms):
         if column == name:
@@ -127,6 +132,7 @@ def _only_column(predicate: Predicate, stored_names: Mapping[str, str]) -> str |
 def _prune_term(
     term: Predicate, column: str | None, slices: list[Slice], reader: StatisticsReader, stored_names: Mapping[str, str]
 ) -> list[Slice]:
+    """Return the parts of the slices that may match one term. `column` is the term's only column, or None."""
     if not slices:
         return slices
     if column in ("_topic", "_partition"):
@@ -135,6 +141,7 @@ def _prune_term(
         )
         return [log_slice for log_slice, value in values if term.may_match(Bounds(value, value, 0, 1))]
     partitions = _group_by_partition(slices)
+    # The caller has split up each AND, so this is an OR. Keep the offsets that any branch may match.
     if isinstance(term, Junction):
         matching_slices = _group_by_partition(
             log_slice for branch in term.terms for log_slice in _prune_slices(branch, slices, reader, stored_names)

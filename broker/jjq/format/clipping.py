@@ -17,12 +17,15 @@ def clip_buffers(batch: pa.RecordBatch) -> pa.RecordBatch:
 
 
 def _clip_column(column: pa.Array) -> pa.Array:
+    """Return a column with the same values, whose data buffer ends with its last row."""
     kind = column.type
     end = column.offset + len(column)
     buffers = column.buffers()
     if pa.types.is_string(kind) or pa.types.is_binary(kind):
+        # The int32 offset after the last row is the end of the data.
         size = int.from_bytes(buffers[1].slice(4 * end, 4), "little")
     elif len(buffers) == 2 and not pa.types.is_nested(kind):
+        # Round the bits of the fixed-width values up to whole bytes.
         size = -(-end * kind.bit_width // 8)
     elif pa.types.is_list(kind) and not len(column.values):  # a copy of empty headers would only be larger
         return column

@@ -108,14 +108,15 @@ def encode(
     placeholder: bytes = _PLACEHOLDER,
     options: pa.ipc.IpcWriteOptions = _UNCOMPRESSED,
 ) -> EncodedMessage:
-    """A batch as an IPC message with room for its field."""
+    """Encode a batch as an Arrow IPC message, with `placeholder` where jjq's metadata field is written later."""
     schema = batch.schema
     batch = clip_buffers(compact_slice(batch))
     start = schema.serialize().size
     # Allocate up front, because a growing stream would copy a large batch several times.
     size = pa.ipc.get_record_batch_size(batch)
     if options is not _UNCOMPRESSED:
-        # Random data grows a little. Each buffer also gains up to 40 bytes, and a field has up to three buffers.
+        # Compression can enlarge random data a little, and adds up to 40 bytes to each of a column's three buffers. The
+        # size of the schema message stands in for the number of columns.
         size += size // 128 + 5 * start
     buffer = pa.allocate_buffer(start + size + 4096 + 2 * len(placeholder))
     sink = pa.FixedSizeBufferWriter(buffer)
@@ -126,14 +127,14 @@ def encode(
         start + flatbuffers.PREFIX_BYTES + flatbuffers.metadata_length(stream[start : start + flatbuffers.PREFIX_BYTES])
     )
     head = bytearray(stream[start:head_end])
-    # The first column has no nulls and eight bytes a row, so its data are the first bytes of the body.
+    # Split off the timestamps, so that they can be replaced. They come first in the body, at eight bytes a row.
     stamps_end = head_end + (8 * batch.num_rows if options is _UNCOMPRESSED else 0)
     body = (stream[head_end:stamps_end], stream[stamps_end:])
     return EncodedMessage(head, body, batch.num_rows, min_ts, max_ts, head.find(placeholder), 0)
 
 
 def fill_field(message: EncodedMessage, field: ActiveField) -> bytes:
-    """Write the field and checksum into the message's head, and return the head."""
+    """Write jjq's metadata field and the message's checksum into the message's head, and return the head."""
     head = message.head
     field_start = message.field_at
     end = field_start + ACTIVE_CHARS
@@ -342,12 +343,13 @@ def column_ranges(head: Any, body_length: int, first_buffers: Sequence[int]) -> 
 
 
 def fill_sealed_field(message: EncodedMessage, first_row: int, first_buffers: Sequence[int]) -> None:
-    """Writes the field of a sealed batch: a CRC for each column's bytes, and one over the metadata itself."""
+    """Writes jjq's metadata field into a sealed batch, with a CRC for each column and one for the head."""
     body = message.body[-1]
     crcs = tuple(crc32c(body[start:end]) for start, end in column_ranges(message.head, len(body), first_buffers))
     field = SealedField(message.rows, first_row, message.min_ts, message.max_ts, crcs)
     field_start = message.field_at
     end = field_start + _sealed_chars(len(crcs))
+    # The head's checksum is computed while its own bytes are zero, so the field is written twice.
     message.head[field_start:end] = _pack_sealed(0, field)
     message.head[field_start:end] = _pack_sealed(crc32c(bytes(message.head)), field)
 

@@ -51,11 +51,12 @@ def values_at(batch: pa.RecordBatch, path: Sequence[str]) -> pa.Array:
 def select_field_paths(
     schema: Iterable[pa.Field], paths: Iterable[FieldPath], tested_paths: Iterable[FieldPath] = ()
 ) -> pa.Schema:
-    """The schema with only the columns and fields at these paths. Names match in any case, as they do in conversions.
+    """Return the schema with only the columns and fields at `paths` and `tested_paths`, ignoring case.
 
-    A filter can only test a struct for null, so a struct in `tested_paths` keeps just one field. So does a struct that
-    has none of the requested fields.
+    `tested_paths` are those that a filter reads. A filter can only test a struct for null, which needs none of its
+    fields. A struct cannot be empty, so it keeps its first field if no other is requested.
     """
+    # For each column, collect the remainders of its `paths` and of its `tested_paths`.
     subpaths: dict[str, tuple[list[FieldPath], list[FieldPath]]] = {}
     for kind, path_group in enumerate((paths, tested_paths)):
         for path in filter(None, path_group):

@@ -63,7 +63,11 @@ def metadata_length(prefix: Any) -> int:
 
 
 def batch_layout(head: Any) -> BatchLayout:
-    """The layout of a record batch message's `head` (prefix and metadata); raises NotAMessage."""
+    """Locate the numbers that vary between batches in a message's `head` (prefix and metadata). Raises NotAMessage.
+
+    The slots follow Arrow's Message.fbs. In Message, 1 is the header's type, 2 the header and 3 the body's length. In
+    RecordBatch, 0 is the row count, 1 the nodes and 2 the buffers. A vector starts with its 4-byte length.
+    """
     try:
         message = _deref(head, PREFIX_BYTES)
         kind = _slot(head, message, 1)
@@ -87,7 +91,7 @@ def batch_layout(head: Any) -> BatchLayout:
 
 
 def body_length(head: Any) -> int:
-    """Bytes of body after the metadata of any message; raises NotAMessage."""
+    """Return the length of a message's body, from slot 3 of Arrow's Message table. Raises NotAMessage."""
     try:
         slot = _slot(head, _deref(head, PREFIX_BYTES), 3)
         length = int(_I64.unpack_from(head, slot)[0]) if slot else 0
@@ -109,6 +113,8 @@ def unpacked_bytes(metadata: Any, body: Any) -> int:
     `metadata` excludes the prefix, as in pyarrow.ipc.Message.
     """
     try:
+        # The slots follow Arrow's Message.fbs. In Message, 1 is the header's type and 2 is the header. In RecordBatch,
+        # 2 is the list of buffers and 3 is the compression.
         message = _deref(metadata, 0)
         kind = metadata[_slot(metadata, message, 1)]
         batch = _deref(metadata, _slot(metadata, message, 2))
@@ -116,7 +122,8 @@ def unpacked_bytes(metadata: Any, body: Any) -> int:
             batch = _deref(metadata, _slot(metadata, batch, 1))
         elif kind != RECORD_BATCH:
             return 0
-        if not _slot(metadata, batch, 3):
+        compression_slot = _slot(metadata, batch, 3)
+        if not compression_slot:
             return len(body)
         buffers = _deref(metadata, _slot(metadata, batch, 2))
         count = int(_U32.unpack_from(metadata, buffers)[0])
@@ -140,12 +147,13 @@ def buffer_starts(head: Any, layout: BatchLayout) -> tuple[int, ...]:
 
 
 def select_buffers(head: bytes, nodes: Sequence[int], groups: Sequence[range], lengths: Sequence[int]) -> bytearray:
-    """Copy a verified head, keeping only some nodes and groups of buffers.
+    """Copy a message's verified head, keeping only the arrays numbered in `nodes` and the buffers in `groups`.
 
     The copy describes a body in which the groups are contiguous and have the given `lengths`.
     """
     layout = batch_layout(head)
     new_head = bytearray(head)
+    # A buffer table has an offset and a length for each buffer.
     old_table = struct.unpack_from(f"<{2 * layout.buffer_count}q", head, layout.buffers)
     new_table: list[int] = []
     position = 0
@@ -153,6 +161,7 @@ def select_buffers(head: bytes, nodes: Sequence[int], groups: Sequence[range], l
         for buffer in group:
             new_table += position + old_table[2 * buffer] - old_table[2 * group.start], old_table[2 * buffer + 1]
         position += length
+    # Each vector is preceded by its 4-byte length, and each node takes 16 bytes.
     struct.pack_into(f"<I{len(new_table)}q", new_head, layout.buffers - 4, len(new_table) // 2, *new_table)
     node_bytes = b"".join(struct.unpack_from("16s", head, layout.nodes + 16 * node)[0] for node in nodes)
     struct.pack_into(f"<I{len(node_bytes)}s", new_head, layout.nodes - 4, len(nodes), node_bytes)
@@ -170,7 +179,10 @@ def footer_blocks(footer: Any) -> tuple[int, int]:
 
 
 def with_footer_metadata(footer: bytes | bytearray, metadata: dict[bytes, bytes]) -> bytes:
-    """Add custom metadata to a footer. Offsets only point forwards, so a new root table goes before the old bytes."""
+    """Return a copy of an Arrow file's footer with custom metadata added.
+
+    Flatbuffer offsets only point forwards, so a new root table is written before the old bytes and points into them.
+    """
     root = _deref(footer, 0)
     version, *slots = (_slot(footer, root, index) for index in range(4))
     # The root offset, a vtable of five fields, and the table at 20: version, three offsets, and the metadata's offset.
@@ -185,12 +197,14 @@ def with_footer_metadata(footer: bytes | bytearray, metadata: dict[bytes, bytes]
 
     for number, pair in enumerate(metadata.items()):
         table = len(head)
+        # The entries of the metadata vector start at byte 48.
         set_pointer(48 + 4 * number, table)
         head += struct.pack("<i8x", table - vtable)
         for position, text in zip((table + 4, table + 8), pair, strict=True):
             set_pointer(position, len(head))
             head += _U32.pack(len(text)) + text + bytes(4 - len(text) % 4)  # at least one zero ends a string
     head += bytes(-len(head) % 8)
+    # Point the new root's schema, dictionaries and record batches at those of the old footer.
     for position, slot in zip((28, 32, 36), slots, strict=True):
         if not slot:
             raise NotAMessage("the footer lacks its schema or a list of blocks")
@@ -199,7 +213,7 @@ def with_footer_metadata(footer: bytes | bytearray, metadata: dict[bytes, bytes]
 
 
 def footer_metadata(footer: bytes) -> dict[bytes, bytes]:
-    """The custom metadata of a verified footer."""
+    """Return the custom metadata of a verified footer, which is in slot 4 of Arrow's Footer table."""
 
     def read_text(table: int, index: int) -> bytes:
         start = _deref(footer, _slot(footer, table, index))

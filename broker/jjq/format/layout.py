@@ -26,10 +26,14 @@ ByteRange = tuple[int, int]
 
 
 def join_ranges(ranges: Iterable[ByteRange], gap_bytes: int, max_ranges: int) -> list[ByteRange]:
-    """Cover ascending ranges with at most `max_ranges`, which leave out the widest gaps of more than `gap_bytes`."""
+    """Merge ascending byte ranges into at most `max_ranges` ranges that cover them.
+
+    The result is split only at the widest gaps, and never at a gap of up to `gap_bytes`.
+    """
     nonempty_ranges = [(start, end) for start, end in ranges if start < end]
     gaps = [(before[1], after[0]) for before, after in pairwise(nonempty_ranges) if after[0] - before[1] > gap_bytes]
-    widest_gaps = sorted(sorted(gaps, key=lambda hole: hole[0] - hole[1])[: max_ranges - 1])
+    gaps_widest_first = sorted(gaps, key=lambda hole: hole[0] - hole[1])
+    widest_gaps = sorted(gaps_widest_first[: max_ranges - 1])
     edges = (
         [nonempty_ranges[0][0], *(edge for hole in widest_gaps for edge in hole), nonempty_ranges[-1][1]]
         if nonempty_ranges
@@ -47,17 +51,21 @@ class FieldLayout:
     """The fields of one schema. Get it from `layout_of`."""
 
     def __init__(self, head: bytes) -> None:
+        """`head` is the serialised schema."""
         self._schema = pa.ipc.read_schema(pa.py_buffer(head))
         fields = list(walk_fields(self._schema))
         self.paths = [path for path, _ in fields]
         self.fields_by_name = {statistics_name(path): field.with_name(statistics_name(path)) for path, field in fields}
+        # For each field, the index of the top-level column that contains it.
         self.column_of = list(accumulate((len(path) == 1 for path in self.paths[1:]), initial=0))
+        # A struct's fields are listed separately, so the struct itself counts as an empty one.
         own_types = [pa.struct([]) if pa.types.is_struct(field.type) else field.type for _, field in fields]
         self._first_nodes = tuple(accumulate(map(_count_nodes, own_types), initial=0))
         self._first_buffers = tuple(accumulate(map(codec.count_buffers, own_types), initial=0))
         self.column_buffers = codec.first_buffers(self._schema)
         self.has_structs = len(fields) > len(self._schema)
-        self._crcs = struct.Struct(f"<{len(fields) * self.has_structs}I")  # without structs, the head's CRCs suffice
+        # The footer has a CRC for each field only if there are structs. Otherwise, each batch's column CRCs suffice.
+        self._crcs = struct.Struct(f"<{len(fields) * self.has_structs}I")
         self._stream_head = functools.lru_cache(maxsize=8)(self._make_stream_head)
 
     def ranges(self, head: bytes, body_length: int) -> list[ByteRange]:
@@ -82,7 +90,10 @@ class FieldLayout:
         return self._crcs.unpack_from(entry, len(entry) - self._crcs.size)
 
     def decode(self, head: bytes, columns: FieldNumbers, data: Sequence[pa.Buffer]) -> pa.RecordBatch:
-        """Decode some fields from their bytes. pyarrow cannot select nested ones, so this builds a shorter message."""
+        """Decode the fields numbered in `columns`, given the batch's `head` and each field's bytes in `data`.
+
+        pyarrow cannot select nested fields, so this builds a message that contains only the selected ones.
+        """
         nodes = [node for i in columns for node in range(*self._first_nodes[i : i + 2])]
         buffers = [range(*self._first_buffers[i : i + 2]) for i in columns]
         chunks = [
@@ -95,6 +106,7 @@ class FieldLayout:
         return pa.ipc.open_stream(stream, options=pa.ipc.IpcReadOptions(use_threads=False)).read_next_batch()
 
     def _make_stream_head(self, columns: FieldNumbers) -> bytes:
+        """Return the serialised schema that has only the fields numbered in `columns`."""
         selected_numbers = set(columns)
         numbers = count()
 

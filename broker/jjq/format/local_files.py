@@ -43,6 +43,7 @@ class LocalWriter(SealedWriter):
         return self.length + self._saved_bytes
 
     def write(self, batch: pa.RecordBatch) -> None:
+        """Write a batch, compressed if the topic uses compression and that saves enough space."""
         if not self._compresses:
             super().write(batch)
             return
@@ -52,12 +53,14 @@ class LocalWriter(SealedWriter):
             self._write_message(batch, message)
             self._saved_bytes += _plain_bytes(message) - len(message.body[-1])
         elif len(batch) > COMPRESSED_ROWS:
-            for small_batch in rebatch([batch], SEALED_BATCH_BYTES):  # each read of a plain batch verifies all of it
+            # Split the batch, because reading any row of an uncompressed batch verifies all its rows.
+            for small_batch in rebatch([batch], SEALED_BATCH_BYTES):
                 self._write_message(small_batch, self._encode(small_batch, _UNCOMPRESSED))
         else:
             self._write_message(batch, self._encode(batch, _UNCOMPRESSED))
 
     def _may_shrink(self, batch: pa.RecordBatch) -> bool:
+        """Return whether compressing a batch is worth trying. A large batch is judged by compressing a sample."""
         size = batch.nbytes
         if size < _SMALLEST_BYTES:
             return False
@@ -97,7 +100,10 @@ def predates_compression(file: SealedReader) -> bool:
 
 
 def read_plain_length(path: Path, segment: Segment) -> int | None:
-    """Return a sealed file's plain length, or None if the file is missing or damaged. Its readers report that."""
+    """Return the length that a sealed file would have without compression.
+
+    Return None if the file is missing or damaged, and leave it to the file's readers to report that.
+    """
     try:
         data = map_file(path)
         if len(data) != segment.length:

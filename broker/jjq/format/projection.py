@@ -25,7 +25,10 @@ def output_schema(user_schema: pa.Schema, metadata: Sequence[str]) -> pa.Schema:
 
 
 def fields_to_read(physical_schema: pa.Schema, user_schema: pa.Schema, metadata: Sequence[str]) -> FieldNumbers | None:
-    """The fields to read (at least one), or None for all. A struct in `user_schema` may omit some of its fields."""
+    """Return the numbers of the stored fields that a read needs, or None if it needs all.
+
+    At least one field is always read. A struct in `user_schema` may omit some of its fields.
+    """
     layout = layout_of(physical_schema)
     names = {*user_schema.names, *metadata}
     columns = [number for number, path in enumerate(layout.paths) if path[0] in names]
@@ -59,7 +62,8 @@ def project(
         for field in user_schema
     ]
     for name in metadata:
-        if name == "_offset" and name not in indexes:  # a snapshot stores it
+        # Only snapshots store their offsets in a column.
+        if name == "_offset" and name not in indexes:
             columns.append(pc.arange(base_offset, base_offset + rows))
         elif name == "_partition":
             columns.append(_repeat_value(log_slice.partition, pa.int32(), rows))

@@ -113,7 +113,10 @@ class TopicAppend:
 
     @contextlib.contextmanager
     def recording_error(self) -> Iterator[None]:
-        """Stores an error instead of raising it. If it names no request, it applies to all the unwritten ones."""
+        """Stores an error in `self.error` instead of raising it.
+
+        If no request has an error of its own, a JjqError is also assigned to every unwritten request.
+        """
         try:
             yield
         except MorePartitions as error:
@@ -172,6 +175,7 @@ def encode_all(
 
 
 def _encode(group: list[Request], metadata: TopicMetadataSource, version: int) -> fmt.EncodedMessage:
+    """Encode a group of compatible requests as one message, in the schema with this `version`."""
     single_values = [request for request in group if isinstance(request, OneValue)]
     if single_values:
         template = metadata.template(version)
@@ -179,7 +183,7 @@ def _encode(group: list[Request], metadata: TopicMetadataSource, version: int) -
         return template.encode_values([push.key for push in single_values], [push.value for push in single_values])
     requests = [request for request in group if isinstance(request, Append)]
     first_request = requests[0]
-    # If the request is newer than `version`, the caller finds that out under its lock and encodes again.
+    # If the request has a newer schema than `version`, the caller notices under its lock and encodes again.
     message = _encode_rows(requests, metadata, max(version, first_request.version))
     producer, sequence = (
         (first_request.producer, first_request.sequence)
@@ -201,9 +205,10 @@ def _encode_rows(requests: list[Append], metadata: TopicMetadataSource, version:
     # Broker timestamps are filled in later, so one placeholder is enough.
     broker_stamps = first_request.stamps is None
     stamps = [0] if broker_stamps else [ts for request in requests for ts in (request.stamps or ())]
-    if template is None and all(
+    has_only_small_typed_rows = template is None and all(
         request.is_small and request.row_format and request.version == version for request in requests
-    ):
+    )
+    if has_only_small_typed_rows:
         if rows == len(requests) == 1 and (row_template := metadata.row_template(version)):
             pairs = first_request.headers[0] if first_request.headers else None
             key = first_request.keys[0] if first_request.keys else None

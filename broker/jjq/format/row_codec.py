@@ -39,7 +39,8 @@ class RowCodec:
 
     def __init__(self, schema: pa.Schema) -> None:
         self.types = {field.name: field.type for field in list(schema)[SYSTEM_COLUMNS:]}
-        headers = pa.map_(pa.string(), pa.binary())  # laid out like a list of structs, but read as pairs
+        # A map has the same layout as the stored list of structs, but is decoded as (name, value) pairs.
+        headers = pa.map_(pa.string(), pa.binary())
         self._columns = list(map(_Column, [pa.int64(), pa.binary(), headers, *self.types.values()]))
         sample = encode(pa.RecordBatch.from_arrays([pa.nulls(1, kind) for kind in schema.types], schema=schema), 0, 0)
         self._head = bytes(sample.head)
@@ -56,6 +57,7 @@ class RowCodec:
             column.write(values, nodes, buffers)
         for buffer in buffers:
             buffer_table += end, len(buffer)
+            # Arrow pads each buffer to a multiple of 8 bytes.
             end += len(buffer) + 7 & -8
         head = bytearray(self._head)
         layout = self._layout
@@ -64,13 +66,14 @@ class RowCodec:
         struct.pack_into("<q", head, layout.rows, len(stamps))
         struct.pack_into(f"<{2 * layout.node_count}q", head, layout.nodes, *nodes)
         struct.pack_into(f"<{2 * layout.buffer_count}q", head, layout.buffers, *buffer_table)
+        # Buffer 0 is the timestamps' empty validity bitmap. Buffer 1 has the timestamps, which stay separate.
         other_buffers = b"".join([buffer + bytes(-len(buffer) & 7) for buffer in buffers[2:] if buffer])
         return EncodedMessage(
             head, (buffers[1], other_buffers), len(stamps), min(stamps), max(stamps), self._field_at, 0
         )
 
     def decode(self, message: bytes) -> list[Sequence[Any]]:
-        """Return the values that pyarrow gives for an uncompressed message, which this process must have encoded.
+        """Decode an uncompressed message, which this process must have encoded, into columns of Python values.
 
         Raises OverflowError for a time outside the years 1 to 9999.
         """
@@ -85,6 +88,7 @@ class _Column:
     """One array of a message. Each has a length and a null count in `nodes`, and its buffers precede its children's."""
 
     def __init__(self, kind: pa.DataType, *, as_pairs: bool = False) -> None:
+        """With `as_pairs`, a struct is a map's entry, and is decoded as a tuple instead of a dict."""
         is_ = pa.types
         fields = [kind.field(number) for number in range(kind.num_fields)]
         self._children = [_Column(field.type, as_pairs=is_.is_map(kind)) for field in fields]
@@ -109,6 +113,7 @@ class _Column:
             self._null_filler = 0
 
     def write(self, values: Sequence[Any], nodes: list[int], buffers: list[Any]) -> None:
+        """Append the array's length and null count to `nodes`, and its Arrow buffers to `buffers`."""
         nodes += len(values), (nulls := values.count(None))
         buffers.append(validity_of(values, nulls))
         if nulls:
@@ -125,6 +130,7 @@ class _Column:
                 for number, child in enumerate(self._children):
                     child.write([value[number] for value in values], nodes, buffers)
             case "bits":
+                # Booleans are packed like a validity bitmap. A null count of 1 forces the bitmap to be built.
                 buffers.append(validity_of([value or None for value in values], 1))
             case "decimal":
                 buffers.append(b"".join(values))
@@ -132,6 +138,7 @@ class _Column:
                 buffers.append(struct.pack(f"<{len(values)}{code}", *values))
 
     def read(self, data: bytes, nodes: Iterator[int], buffer_starts: Iterator[int]) -> Sequence[Any]:
+        """Decode this array from the message `data`, consuming its entries of `nodes` and `buffer_starts`."""
         count = next(nodes)
         nulls = next(nodes)
         validity = next(buffer_starts)
@@ -175,7 +182,7 @@ def _read_bits(data: bytes, position: int, count: int) -> list[bool]:
 
 
 def python_converter(kind: pa.DataType) -> Callable[[Any], Any] | None:
-    """The function that gives a stored number or byte string its Python type, if it has another."""
+    """Return the function that converts a stored number or bytes to a Python value, or None if none is needed."""
     is_ = pa.types
     if is_.is_decimal(kind):
         return lambda data: DECIMAL_CONTEXT.scaleb(int.from_bytes(data, "little", signed=True), -kind.scale)

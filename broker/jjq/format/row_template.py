@@ -74,8 +74,12 @@ class SingleRowTemplate:
         key: bytes | None,
         push_id: tuple[bytes, int],
     ) -> bytes:
-        """Like `RowsTemplate.message`. `value` holds the headers and a row from `RowFormat.check`."""
+        """Build the complete message for one row. `value` holds the headers and a row from `RowFormat.check`.
+
+        `synced_to` is the file's durable position, and `push_id` is the producer ID and sequence number.
+        """
         headers, row = value
+        # The shape selects a cached template. It has the length of the key and of each encoded value, in 8-byte words.
         shape = [_NULL if key is None else len(key) + 7 >> 3]
         arguments = []
         for cell, encoder in zip(row, self._encoders, strict=True):
@@ -114,9 +118,16 @@ class SingleRowTemplate:
     def _build_for_shape(
         self, headers: HeaderShape, key: int, *shape: int
     ) -> tuple[bytes, bytes, Callable[..., bytes], bytes]:
-        """Returns the head before and after the field, the packer of all that follows it, and the header buffers."""
-        nodes = [1, 0, 1, key == _NULL]  # each array's length and null count
-        lengths = [0, 8, 8 * (key == _NULL), 8, 8 * max(key, 0)]  # of each buffer
+        """Builds the message template for rows of one shape.
+
+        `key` and `shape` are the lengths of the key and values in 8-byte words, or `_NULL`. Returns the head's bytes
+        before jjq's metadata field, its bytes after that field, a function that packs the message from there on, and
+        the constant buffers of the headers.
+        """
+        # `nodes` has each array's length and null count. The timestamp and the key come first.
+        nodes = [1, 0, 1, key == _NULL]
+        # The buffers are the timestamp's validity and data, and then the key's validity, offsets and data.
+        lengths = [0, 8, 8 * (key == _NULL), 8, 8 * max(key, 0)]
         formats = [f"q{lengths[2] + 4}xi{lengths[4]}s"]
         header_nodes, header_buffers = _header_arrays(headers)
         header_bytes = b"".join(header_buffers[:-1])

@@ -56,7 +56,8 @@ def rebatch(
             if not rows:
                 continue
             size = batch.get_total_buffer_size()
-            if pending_bytes + size > target_bytes:  # the exact size of a slice is slower to compute
+            # The buffer size overestimates a slice. The exact size is slower, so compute it only when it matters.
+            if pending_bytes + size > target_bytes:
                 size = batch.nbytes
             if pending_batches and (pending_bytes + size > target_bytes or pending_rows + rows > max_rows):
                 yield _join_batches(pending_batches)
@@ -64,7 +65,8 @@ def rebatch(
                 pending_bytes = 0
                 pending_rows = 0
             if size >= target_bytes or rows >= max_rows:
-                slice_count = max(1, round(size / target_bytes), -(-rows // max_rows))
+                slices_for_row_limit = -(-rows // max_rows)
+                slice_count = max(1, round(size / target_bytes), slices_for_row_limit)
                 step = -(-rows // slice_count)
                 for start in range(0, rows, step):
                     yield batch.slice(start, step)
@@ -129,11 +131,13 @@ class SealedWriter:
         return fmt.encode(batch, stamps["min"], stamps["max"], self._placeholder, options)
 
     def _write_message(self, batch: pa.RecordBatch, message: fmt.EncodedMessage) -> None:
+        """Append an encoded batch to the file, and record its position, checksums and statistics for the footer."""
         fmt.fill_sealed_field(message, self.rows, self._layout.column_buffers)
         head = bytes(message.head)
         body = message.body[-1]
         files.pwrite_all(self._descriptor(), [head, body], self.length)
-        if self.durable and len(body) >= BATCH_BYTES:  # the disk works while the caller produces the next batch
+        # Start writeback now, so that the disk works while the caller produces the next batch.
+        if self.durable and len(body) >= BATCH_BYTES:
             files.begin_writing(self._fd, self.length, len(head) + len(body))
         self.crc = fmt.crc32c(body, fmt.crc32c(head, self.crc))
         self._blocks.append((self.length, len(head), len(body)))
@@ -208,9 +212,9 @@ class SealedWriter:
 def build_footer(
     schema: pa.Schema, blocks: Sequence[tuple[int, int, int]], metadata: dict[bytes, bytes] | None = None
 ) -> bytes:
-    """The footer of a file with these blocks (position, bytes of metadata, bytes of body).
+    """Build an Arrow file footer that lists these blocks, each a batch's position, head length and body length.
 
-    pyarrow builds the flatbuffer for as many empty batches; the blocks are then patched in.
+    pyarrow writes a file with one empty batch per block, and the real blocks are patched into that file's footer.
     """
     sink = pa.BufferOutputStream()
     empty_batch = pa.RecordBatch.from_arrays([pa.nulls(0, field.type) for field in schema], schema=schema)
@@ -270,6 +274,7 @@ class SealedReader:
             raise self.damage_error(f"{counted(size, 'byte')}, but the catalog says {self.segment.length:,}")
 
     def _load_footer(self, schema: pa.Schema | None) -> None:
+        """Read and verify the footer, and load the batches' positions. If `schema` is None, use the file's own."""
         length_at = self.segment.length - len(TAIL) - 4
         if length_at < len(MAGIC):
             raise self.damage_error("too short for an Arrow file")
@@ -311,7 +316,7 @@ class SealedReader:
         return head
 
     def _try_head(self, number: int) -> _Head | flatbuffers.NotAMessage:
-        """Like `_head`, but return the error instead of raising it."""
+        """Read, verify and cache a batch's metadata. If it is damaged, return the error instead of raising it."""
         head = self._heads[number]
         if head is None:
             self.check_length()
@@ -364,7 +369,8 @@ class SealedReader:
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
         """Yield batches that cover the offsets `[start, end)` and may exceed them, with their first offsets.
 
-        Only `columns` are verified and decoded. `decode` takes the place of `batch`.
+        Only `columns` are verified and decoded. If `decode` is given, it is called with each batch's number to supply
+        the rows, in place of `self.batch`.
         """
         for number in self.batches_in(start, end):
             self._before_batch(number, end, columns)
@@ -427,7 +433,8 @@ class SealedReader:
                 batch = pa.ipc.read_record_batch(message, self.schema)
                 if columns is not None:
                     batch = batch.select(sorted({self._layout.column_of[i] for i in columns}))
-            batch.validate()  # see `shifted_arrays`
+            # pyarrow before 21 could write invalid offsets, which checksums cannot reveal. See `shifted_arrays`.
+            batch.validate()
         except (flatbuffers.NotAMessage, pa.ArrowInvalid, OSError) as error:
             raise self.damage_error(str(error), number) from error
         if batch.num_rows != field.rows:
@@ -444,7 +451,11 @@ class SealedReader:
     def _read_verified(
         self, number: int, columns: FieldNumbers | None, read: Callable[[int, int], pa.Buffer]
     ) -> list[pa.Buffer]:
-        """The bytes of each of the columns. `read` takes a range of the body. Raises NotAMessage."""
+        """Verify the checksums of some columns of batch `number`, and return their bytes. Raises NotAMessage.
+
+        `read(start, end)` returns a range of the batch's body. If `columns` is None, all columns are verified and the
+        result is empty.
+        """
         field, head, _ = self._head(number)
         body_length = self._blocks[number][2]
         field_layout = self._layout
@@ -501,11 +512,13 @@ class SealedReader:
         return self._matching_ranges(start, end, batch_matches.__getitem__) if any(batch_matches) else []
 
     def _matching_ranges(self, start: int, end: int, may_match: Callable[[int], bool]) -> list[tuple[int, int]]:
+        """Return the offset ranges within `[start, end)` of the batches whose number passes `may_match`."""
         base_offset = self.segment.base
         ranges: list[tuple[int, int]] = []
-        for number in (
+        batch_numbers = (
             range(self._block_of(start - base_offset), len(self._blocks)) if start < end and self._blocks else ()
-        ):
+        )
+        for number in batch_numbers:
             field = self.field(number)
             batch_start = base_offset + field.first_row
             if batch_start >= end:
@@ -544,7 +557,8 @@ class SealedReader:
         if name == "_timestamp":
             heads = map(self.field, range(len(self)))
             return [statistics.of_record_times(field.min_ts, field.max_ts, field.rows) for field in heads]
-        if (stored_field := self._layout.fields_by_name.get(name)) is None:  # as above
+        # A column that was added after the file was written reads as null.
+        if (stored_field := self._layout.fields_by_name.get(name)) is None:
             return [statistics.Bounds(None, None, count, count) for count in rows]
         return statistics.bounds_of(self._statistics, stored_field, rows)
 
@@ -566,7 +580,7 @@ class SealedReader:
         return statistics.read(self.footer_metadata(), len(self))
 
     def damage_error(self, reason: str, number: int | None = None) -> DamagedSegment:
-        """The error for a batch, or for the whole file."""
+        """Build the error for damage to batch `number`, or to the whole file if `number` is None."""
         position = 0
         first_row = 0
         end = self.segment.rows

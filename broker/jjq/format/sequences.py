@@ -71,9 +71,10 @@ def find_duplicate(
     for batch in recent_batches:
         if (batch.epoch, batch.sequence, batch.rows) == (new_batch.epoch, new_batch.sequence, rows):
             return batch
-    if new_batch.sequence != (
+    expected_sequence = (
         0 if new_batch.epoch > last_batch.epoch else (last_batch.sequence + last_batch.rows) % _SEQUENCE_MODULUS
-    ):
+    )
+    if new_batch.sequence != (expected_sequence):
         raise OutOfSequence
     return None
 

@@ -22,9 +22,10 @@ _OFFSETS = {
 
 
 def _is_shifted(array: pa.Array, stored: bool = False) -> bool:
-    """Return whether the offsets of an array, or of one inside it, do not start at 0.
+    """Return whether the offsets of an array, or of an array nested in it, do not start at 0.
 
-    A valid `stored` array whose values are all empty is right with any offsets.
+    `stored` means that the array was read from a file. Such an array does not count as shifted if all its values are
+    empty, because it then reads correctly with any offsets.
     """
     if not len(array):
         return False

@@ -58,6 +58,7 @@ class SnapshotWriter:
         self.file.write(batch.take(pc.arange(0, len(batch))))
 
     def finish(self) -> None:
+        """Writes the key index after the batches, and then the footer, which locates the batches and index pages."""
         position = self.file.append(pa.py_buffer(b""))
         first_entries = []
         crcs = []
@@ -109,7 +110,10 @@ class SnapshotIndex:
         return self._rows[batches.start], end_row
 
     def candidate_rows(self, file: SealedReader, keys: Iterable[bytes]) -> dict[int, list[int]]:
-        """The ascending positions within each batch of the rows that may have one of the keys."""
+        """Returns the rows that may have one of the keys, as ascending positions by batch number.
+
+        Each index entry has a key's CRC in its high 32 bits, and the row's number in its low 32 bits.
+        """
         prefixes_by_page: dict[int, list[int]] = {}
         for key in keys:
             prefix = crc32c(key) << 32
@@ -130,6 +134,8 @@ class SnapshotIndex:
         return rows_by_batch
 
     def _pages(self, file: SealedReader, numbers: Sequence[int]) -> Iterator[tuple[int, Sequence[int]]]:
+        """Yields the number and verified entries of each requested index page. Nearby pages share one read."""
+
         def read(group: list[int]) -> tuple[list[int], pa.Buffer]:
             start = group[0] * _PAGE_BYTES
             end = min((group[-1] + 1) * _PAGE_BYTES, 8 * file.segment.rows)
@@ -140,6 +146,7 @@ class SnapshotIndex:
             if not groups or number - groups[-1][-1] > _GAP_PAGES or number - groups[-1][0] >= _RANGE_PAGES:
                 groups.append([])
             groups[-1].append(number)
+        # A segment with a key is in object storage, where concurrent requests save time.
         for group, data in (
             map_concurrently(read, groups) if file.segment.key and len(groups) > 1 else map(read, groups)
         ):

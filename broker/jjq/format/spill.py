@@ -59,6 +59,7 @@ class Spill:
             self._flush()
 
     def _flush(self) -> None:
+        """Appends the buffered rows to the temporary file, as one batch for each group."""
         if not self._buffered_batches:
             return
         rows = pa.concat_batches(self._buffered_batches)
@@ -87,7 +88,10 @@ class Spill:
             yield pa.ipc.read_record_batch(pa.py_buffer(data), self._schema)
 
     def read_groups(self, *others: Spill) -> Iterator[list[Iterator[pa.RecordBatch]]]:
-        """Yields the batches of a few groups at a time, in ascending order, from this spill and from each other one."""
+        """Yields a few groups at a time, in ascending order.
+
+        Each result has one iterator of batches for this spill, followed by one for the same groups in each of `others`.
+        """
         spills = (self, *others)
         if all(spill._file is None for spill in spills):
             yield [iter(spill._buffered_batches) for spill in spills]

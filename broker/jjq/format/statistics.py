@@ -82,6 +82,7 @@ def _min_max(column: pa.Array) -> tuple[Any, Any]:
 
 
 def _text_bounds(column: pa.Array) -> tuple[Any, Any] | None:
+    """Return truncated lower and upper bounds for a text or binary column, or None if its values are too long."""
     limit = (len(column) - column.null_count) * TEXT_BYTES
     if column.get_total_buffer_size() > limit and (pc.sum(pc.binary_length(column)).as_py() or 0) > limit:
         return None
@@ -145,7 +146,8 @@ def read(metadata: Mapping[bytes, bytes] | None, batches: int) -> pa.RecordBatch
         return None
     try:
         statistics = pa.ipc.open_stream(base64.b64decode(text, validate=True)).read_next_batch()
-    except (ValueError, pa.ArrowException, StopIteration):  # the last: a stream without a batch
+    # StopIteration means that the stream has no batch.
+    except (ValueError, pa.ArrowException, StopIteration):
         return None
     return statistics if statistics.num_rows == batches else None
 

@@ -54,7 +54,7 @@ def segment_damage_error(path: Path | str, position: int, lost_range: tuple[int,
 
 
 def refuse_shifted(batches: Batches, path: Path | str) -> Batches:
-    """Raises DamagedSegment for shifted text, which nothing can detect once it has been rewritten."""
+    """Passes batches on, but raises DamagedSegment for wrong value offsets, which a rewrite would hide for good."""
     for base_offset, batch in batches:
         if reason := find_damage(batch):
             raise segment_damage_error(path, 0, (base_offset, base_offset + len(batch)), reason)
@@ -250,9 +250,10 @@ class StreamReader:
         return final_entry.end, final_entry.kind == CLOSE
 
     def _find_entry(self, offset: int, count: int, key: Callable[[IndexEntry], int]) -> int:
-        """The number of the first entry after the head whose `key` is at least `offset`. Keys never decrease.
+        """Return the number of the first index entry whose `key` is at least `offset`, or else `count`.
 
-        The search skips damaged entries. A read from the result still needs the preceding entry to be valid.
+        This is a binary search, so keys must never decrease. It skips entry 0, which opens the file, and damaged
+        entries. A read that starts at the result still needs the preceding entry to be valid.
         """
 
         def key_of(number: int) -> int:
@@ -276,7 +277,9 @@ class StreamReader:
             entry_number = self._find_entry(start + 1, count, lambda entry: entry.end)
         next_offset: int | None = None
         step = min(_FIRST_ENTRIES, _ENTRIES_AT_ONCE)
-        for final_entry in self._entries_before_damage(count - 1, count)[0] if entry_number + step < count else ():
+        # If the first read will not reach the last entry, check that entry now, unless it is damaged.
+        needs_several_reads = entry_number + step < count
+        for final_entry in self._entries_before_damage(count - 1, count)[0] if needs_several_reads else ():
             end = (
                 min(end, final_entry.base_offset) if final_entry.kind == CLOSE else end
             )  # closing may have discarded records
@@ -344,6 +347,11 @@ class StreamReader:
         return list(zip([entry.min_ts for entry in run], keys, values, strict=True)), entry_number + read_count == count
 
     def _read_runs(self, previous_entry: IndexEntry, entries: list[IndexEntry], start: int) -> Batches:
+        """Verify and decode the messages of `entries`, in runs of about RUN_BYTES.
+
+        `previous_entry` has the checksum of the file before them, and `start` is the first offset that the reader
+        wants. If a message is damaged, the messages before it are yielded first.
+        """
         start_index = 0
         while start_index < len(entries):
             start_at = entries[start_index].position
@@ -363,7 +371,10 @@ class StreamReader:
             start_index = end_index
 
     def _verify(self, previous_entry: IndexEntry, final_entry: IndexEntry, data: pa.Buffer, start: int) -> bool:
-        """Whether a run matches its checksum. A read that resumes inside a large message reuses a recent result."""
+        """Return whether `data`, the messages after `previous_entry` through `final_entry`, matches its checksum.
+
+        If the read's `start` offset is inside a large message that was verified recently, the check is skipped.
+        """
         is_large = final_entry.length > RUN_BYTES  # such a message is a run of its own
         if is_large and start > final_entry.base_offset and checksum_cache.is_recent(self.path, final_entry):
             return True
@@ -375,10 +386,14 @@ class StreamReader:
         return True
 
     def _decode_joined(self, run: list[IndexEntry], data: pa.Buffer) -> pa.RecordBatch | None:
-        """A run of small messages with several rows each, as one batch. Returns None for any other run, or damage."""
+        """Decode consecutive small messages, with several rows each, into a single batch.
+
+        Returns None if joining them is not worthwhile or one is damaged. The caller then decodes them one by one.
+        """
         size = run[-1].end_position - run[0].position
         rows = run[-1].end - run[0].base_offset
-        if len(run) < 4 or rows <= 2 * len(run) or size > len(run) * _JOINED_BYTES:
+        is_unsuitable = len(run) < 4 or rows <= 2 * len(run) or size > len(run) * _JOINED_BYTES
+        if is_unsuitable:
             return None
         try:
             messages = pa.ipc.MessageReader.open_stream(data.slice(0, size))
@@ -392,6 +407,10 @@ class StreamReader:
         return batch if batch.num_rows == rows else None
 
     def _decode(self, run: list[IndexEntry], data: pa.Buffer) -> Batches:
+        """Yield the batches of consecutive verified messages, each with its first offset.
+
+        Adjacent one-row messages in the template's layout are unpacked directly, and become one batch.
+        """
         if not run:
             return
         if (joined_batch := self._decode_joined(run, data)) is not None:
@@ -422,7 +441,8 @@ class StreamReader:
             message = data.slice(entry.position - run_start, entry.length)
             try:
                 batch = pa.ipc.read_record_batch(message, self.schema)
-                batch.validate()  # see `shifted_arrays`
+                # pyarrow before 21 could write invalid offsets, which checksums cannot reveal. See `shifted_arrays`.
+                batch.validate()
             except (pa.ArrowInvalid, OSError) as error:
                 raise self._damage_error(entry, str(error)) from error
             if batch.num_rows != entry.rows:
@@ -454,6 +474,7 @@ class StreamReader:
         return [entry for entry in entries if entry.kind == BATCH]
 
     def _read_region(self, position: int, length: int) -> pa.Buffer:
+        """Return bytes of the stream file. Small regions are copied, and large ones come from a memory map."""
         if length < _MMAP_FROM:
             with files.translate_read_errors(self.path):
                 return pa.py_buffer(files.pread(self._fd, length, position))
@@ -473,6 +494,7 @@ class StreamReader:
     def seek_time(self, ts: int) -> int | None:
         """The first offset of the file whose timestamp is at least `ts` microseconds, None if there is none."""
         count = self.count_entries()
+        # Search by the running maximum timestamp. The CLOSE entry gets a huge key, so that it sorts last.
         entry_number = self._find_entry(ts, count, lambda e: 1 << 62 if e.kind == CLOSE else e.run_max_ts)
         if entry_number >= count:
             return None
@@ -489,15 +511,15 @@ class StreamReader:
     def ranges_within(self, start: int, end: int, since: int, until: int) -> list[tuple[int, int]]:
         """The ranges of `[start, end)` whose messages may have a timestamp in `[since, until)` microseconds."""
         count = self.count_entries()
-        entry_number = max(
-            self._find_entry(start + 1, count, lambda entry: entry.end),
-            self._find_entry(since, count, lambda e: 1 << 62 if e.kind == CLOSE else e.run_max_ts),
-        )
+        first_entry_by_offset = self._find_entry(start + 1, count, lambda entry: entry.end)
+        first_entry_by_time = self._find_entry(since, count, lambda e: 1 << 62 if e.kind == CLOSE else e.run_max_ts)
+        entry_number = max(first_entry_by_offset, first_entry_by_time)
         ranges: list[tuple[int, int]] = []
         while entry_number < count:
             entries, damage = self._entries_before_damage(entry_number, min(entry_number + _ENTRIES_AT_ONCE, count))
             entry_number += len(entries)
-            if damage is not None:  # the read will report it
+            # Rule nothing out, and let the later read report the damage.
+            if damage is not None:
                 return [(start, end)]
             for entry in entries:
                 if entry.base_offset >= end:

@@ -67,7 +67,10 @@ def offsets_of(items: Sequence[Any]) -> bytes:
 
 
 def _array_buffers(column: pa.Array) -> _Column | None:
-    """The buffers of a binary array, or None if it is a slice that starts inside them."""
+    """Return a binary array's null count, validity bitmap, offsets and data.
+
+    Return None if the array is a slice that does not start at the beginning of its buffers.
+    """
     rows = len(column)
     nulls = column.null_count
     validity, offsets, data = column.buffers()
@@ -101,7 +104,8 @@ class RowsTemplate:
     _NODE_COUNT = 7
 
     def __init__(self, schema: pa.Schema) -> None:
-        # Without pa.array, as in `binary_buffers`.
+        """Encode a sample row with pyarrow, and record where the numbers that vary are in its metadata."""
+        # Build the sample from buffers, because pa.array would import pandas, which is slow.
         byte = pa.Array.from_buffers(pa.binary(), 1, [None, pa.py_buffer(b"\0\0\0\0\1\0\0\0"), pa.py_buffer(b"v")])
         stamp = pa.Array.from_buffers(schema.field(0).type, 1, [None, pa.py_buffer(bytes(8))])
         headers = pa.nulls(1, schema.field(2).type)
@@ -124,7 +128,8 @@ class RowsTemplate:
         self._head = bytes(head)
         self.head_length = len(head)
         self.layout = crc32c(self._head) or 1
-        # One unpack for all that a single row needs: null counts of key and value, and where their bytes are.
+        # Prepare one `struct` that reads the position, length and null count of a row's key and value. Each node
+        # (length, null count) and each buffer entry (position, length) takes 16 bytes.
         key_node = layout.nodes + 16 + 8
         value_node = layout.nodes + 16 * 6 + 8
         key_data = layout.buffers + 16 * (self._KEY + 2)
@@ -153,6 +158,8 @@ class RowsTemplate:
         value_at = buffer_starts[self._VALUE + 2]
         length_at = layout.buffers + 16 * (self._VALUE + 2) + 8
         key_length_at = layout.buffers + 16 * (self._KEY + 2) + 8
+        # Cut the sample's head into the constant byte strings that lie between the values that vary: the body's length,
+        # jjq's metadata field, the key's length and the value's length.
         constant_starts = [0, layout.body_length + 8, self._field_at + ACTIVE_CHARS, length_at + 8]
         constant_ends = [layout.body_length, self._field_at, length_at, self.head_length]
         if words is not None:
@@ -216,6 +223,11 @@ class RowsTemplate:
     def _encode(
         self, rows: int, stamps: Any, low: int, high: int, key: _Column, value: _Column, headers: Headers | None = None
     ) -> EncodedMessage:
+        """Build a message from the columns' buffers, by patching their sizes into a copy of the template's head.
+
+        `stamps` has the packed timestamps, and `low` and `high` are their minimum and maximum. `key` and `value` are
+        each a null count, a validity bitmap, offsets and data.
+        """
         header_count = 0
         rows_without_headers = rows
         null_header_values = 0
@@ -235,6 +247,7 @@ class RowsTemplate:
                 *texts[2:],
                 *contents,
             )
+        # `buffers` lists each buffer's position and length. Buffers are padded to multiples of 8 bytes.
         buffers = [0, 0, 0, len(stamps)]
         body: list[Any] = [stamps]
         small_buffers: list[Any] = []
@@ -251,12 +264,15 @@ class RowsTemplate:
         if small_buffers:
             body.append(b"".join(small_buffers))
         if headers is None:
+            # Insert empty entries for the buffers of the headers' names and values.
             after_headers = 2 * self._HEADERS_END
             buffers[after_headers:after_headers] = (buffers[after_headers], 0) * (self._VALUE - self._HEADERS_END)
         head = bytearray(self._head)
         layout = self._layout
         _LONG.pack_into(head, layout.body_length, position)
         _LONG.pack_into(head, layout.rows, rows)
+        # Write a length and a null count for each array: timestamps, keys, header lists, header pairs, header names,
+        # header values, and values.
         self._nodes.pack_into(
             head,
             layout.nodes,
@@ -307,6 +323,7 @@ class RowsTemplate:
         field = b2a_base64(field_bytes, newline=False)
         length = len(value)
         padding = -length & 7
+        # The letters are the template's constant byte strings, which lie between the values that vary.
         if key is None:
             pack, (a, b, c, d), value_at = self._keyless_prefix
             prefix = pack(a, value_at + length + padding, b, field, c, length, d, ts, 0, length)

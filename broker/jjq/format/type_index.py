@@ -36,6 +36,7 @@ class TypeCollector:
             self._batches.append(self._build_entry(batch.column(COLUMN).unique()))
 
     def _build_entry(self, distinct_types: pa.Array) -> list[int] | None:
+        """Return the numbers that stand for a batch's event types, or None if they are invalid or do not fit."""
         if distinct_types.nbytes > _MAX_BYTES:
             return None
         try:

@@ -31,7 +31,10 @@ _PARQUET_MAGIC = b"PAR1"
 def columnar_tables(
     source: InputSource, known_names: Collection[str], *, inferring: bool = False
 ) -> Generator[pa.Table, None, None]:
-    """Yield an empty table with the file's columns, and then the rows. An unnamed pandas index is omitted."""
+    """Yield an empty table with the file's columns, and then the rows. An unnamed pandas index is omitted.
+
+    `known_names` are the topic's columns. While `inferring` a schema, a named index is kept even if it is unknown.
+    """
     for table in (
         _read_file(source) if source.input_file.delta is None else _read_delta(source, source.input_file.delta)
     ):
@@ -82,7 +85,10 @@ def _dropped_columns(source: InputSource, names: list[str]) -> set[str]:
 
 
 def _columns_added_by_export(delta: DeltaInput) -> list[str]:
-    """Return the columns that were not the topic's. Without a schema, the metadata is part of each record."""
+    """Return the columns that jjq's Delta export added to the topic's own.
+
+    For a topic without a schema, the metadata columns are part of each record, so they do not count as added.
+    """
     if not delta.is_export:
         return []
     day_columns = [column.name for column in delta.schema if DAY_OF in (column.metadata or {})]
@@ -96,7 +102,10 @@ def _columns_added_by_export(delta: DeltaInput) -> list[str]:
 def _with_range_index(
     source: InputSource, schema: pa.Schema, count_rows: Callable[[], int], tables: Iterable[pa.Table]
 ) -> Iterator[pa.Table]:
-    """Yield an empty table and then `tables`, with the named RangeIndex that pandas stores only as metadata."""
+    """Yield an empty table and then `tables`, adding a column for a named pandas RangeIndex.
+
+    pandas stores such an index only in the schema's metadata.
+    """
     tables = itertools.chain([pa.Table.from_batches([], schema)], tables)
     try:
         (index,) = schema.pandas_metadata["index_columns"]
@@ -128,7 +137,10 @@ def _read_parquet(source: InputSource, file: IO[bytes]) -> Iterator[pa.Table]:
 
 
 def _checked_calendar(source: InputSource, reader: Any) -> LegacyCalendar:
-    """Return the file's calendar. It converts every old date once, so that a refusal comes before the first row."""
+    """Return the converter for a Parquet file's dates, which may be in the legacy Julian calendar.
+
+    The affected columns are converted once as a trial, so that any error is raised before a row is loaded.
+    """
     calendar = LegacyCalendar(reader, source.name)
     for name in _dropped_columns(source, reader.schema_arrow.names).intersection(calendar.columns):
         calendar.skip_column(name)
@@ -151,7 +163,7 @@ def _require_one_parquet_file(source: InputSource, file: IO[bytes], groups: list
         group.column(index).total_compressed_size for group in groups for index in range(group.num_columns)
     )
     with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
-        # An earlier file would end within as many bytes as the footer does not describe.
+        # If files were joined, the first one ends within the length that the last footer does not account for.
         end = content.find(_PARQUET_MAGIC, 1, max(0, len(content) - described_bytes))
         if end >= 0 and content[end : end + 8] == _PARQUET_MAGIC * 2:
             raise _joined_files_error(source)
@@ -160,6 +172,10 @@ def _require_one_parquet_file(source: InputSource, file: IO[bytes], groups: list
 def _read_parquet_rows(
     source: InputSource, open_file: Callable[[str], Any], calendar: LegacyCalendar
 ) -> Iterator[pa.Table]:
+    """Yield a Parquet file's rows. Raises InputError first if an INT96 timestamp has nanoseconds.
+
+    `open_file(unit)` returns a reader that gives INT96 timestamps in that unit.
+    """
     reader = open_file("us")
     batch_rows = rows_in_a_batch(reader, source.options.batch_bytes)
     int96_names = [leaf.path for leaf in reader.schema if leaf.physical_type == "INT96" and leaf.path == leaf.name]
@@ -168,7 +184,8 @@ def _read_parquet_rows(
             open_file(unit).iter_batches(batch_rows, columns=int96_names, use_threads=False) for unit in ("ns", "us")
         )
         for nanos, micros in zip(*passes, strict=True):
-            for name in int96_names:  # the product wraps around in the same way
+            # Nanoseconds overflow for distant dates, but the product overflows in the same way, so they still match.
+            for name in int96_names:
                 if not pc.multiply(micros[name].cast(pa.int64()), 1000).equals(nanos[name].cast(pa.int64())):
                     raise InputError(f"{source.name}: column {name!r} has nanoseconds; round it or use --drop")
     for batch in reader.iter_batches(batch_rows, use_threads=False):
@@ -176,6 +193,7 @@ def _read_parquet_rows(
 
 
 def _read_arrow(source: InputSource, file: IO[bytes]) -> Iterator[pa.Table]:
+    """Yield the tables of an Arrow IPC file, or of one or more IPC streams."""
     magic = file.read(len(_ARROW_MAGIC))
     # With a memory map, a batch larger than memory can be sliced without being read.
     content = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if magic else b""
@@ -185,7 +203,8 @@ def _read_arrow(source: InputSource, file: IO[bytes]) -> Iterator[pa.Table]:
         raise _joined_files_error(source)
     open_reader = pa.ipc.open_file if is_file else pa.ipc.open_stream
     start = 0
-    while True:  # appending to a file of streams leaves one after another
+    # A file that was appended to may contain several streams in a row.
+    while True:
         with pa.BufferReader(buffer[start:]) as stream:
             reader = open_reader(stream)
             count_rows = functools.partial(_count_rows, open_reader, buffer[start:])
@@ -196,7 +215,7 @@ def _read_arrow(source: InputSource, file: IO[bytes]) -> Iterator[pa.Table]:
 
 
 def _is_joined(content: mmap.mmap | bytes) -> bool:
-    """Return whether another Arrow file follows the first. The batches are passed over, since values can be files."""
+    """Return whether another Arrow file follows the first. Batches are skipped, because values may contain files."""
     with pa.BufferReader(content) as stream:
         end = stream.seek(8)
         with contextlib.suppress(EOFError, OSError, pa.ArrowException):

@@ -72,7 +72,7 @@ class Conventions:
         self._columns: dict[ColumnPath, _ColumnEvidence] = defaultdict(_ColumnEvidence)
 
     def findings(self) -> Iterator[ConventionFinding]:
-        """Yield what is known so far, for other processes that read files of this load."""
+        """Yield each column's proven and chosen decimal separators and date orders, for the load's other processes."""
         for path, column in self._columns.items():
             yield from (
                 ConventionFinding(path, "mark", separator, is_choice=False) for separator in column.proven_separators
@@ -117,7 +117,8 @@ class Conventions:
             if len(candidates) != 1:
                 raise AmbiguousValue(f"could have a decimal mark or a thousands separator; {_DECIMAL_ADVICE}")
             (column.chosen_separator,) = candidates
-            if not (column.proven_separators and separator == column.chosen_separator == "."):
+            is_proven_decimal_point = column.proven_separators and separator == column.chosen_separator == "."
+            if not is_proven_decimal_point:
                 meaning = "a decimal mark" if separator == column.chosen_separator else "a thousands separator"
                 column.pending_warnings.append(f"{short_repr(text)} is read with {meaning}; --decimal overrides this")
         return column.chosen_separator
@@ -164,6 +165,7 @@ class Conventions:
         if column.chosen_order is None and not column.proven_orders:
             self._scan_for_evidence(path)
         orders = column.proven_orders if column.chosen_order is None else {column.chosen_order}
+        # Dates with dots usually start with the day. Keep that order possible unless a dotted date proves an order.
         if separator == "." and "dotted date" not in column.shapes:
             if orders == {"month"}:
                 self._scan_for_evidence(path)
@@ -185,6 +187,10 @@ class Conventions:
             notify(f"column {'.'.join(path)!r}: {warnings.pop(0)}")
 
     def _scan_for_evidence(self, path: ColumnPath) -> None:
+        """Read ahead for values that prove each column's decimal separator or date order.
+
+        The files, and the current batch of a stream, are each scanned only once.
+        """
         scans = [self.scan_batch]
         self.scan_batch = None
         if not self._files_scanned:
@@ -196,13 +202,15 @@ class Conventions:
                     column = self._columns[scanned_path]
                     _record_evidence(column, pc.utf8_trim_whitespace(cells.unique().cast(pa.string())))
         column = self._columns[path]
-        for scanned_path, nested_column in self._columns.items():  # the values of a map were scanned by key
+        # The scan treats each key of a map as a nested column, so merge their evidence into the column at `path`.
+        for scanned_path, nested_column in self._columns.items():
             if len(scanned_path) > len(path) and scanned_path[: len(path)] == path:
                 column.proven_separators |= nested_column.proven_separators
                 column.proven_orders |= nested_column.proven_orders
 
 
 def _record_evidence(column: _ColumnEvidence, texts: pa.Array) -> None:
+    """Add the date orders, decimal separators and number shapes that these texts show to a column's evidence."""
     for order, pattern in ORDER_PATTERNS.items():
         if len(dates := texts.filter(pc.match_substring_regex(texts, pattern))):
             column.proven_orders.add(order)

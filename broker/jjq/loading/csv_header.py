@@ -50,9 +50,10 @@ def find_header(rows: list[SampleRow], match_counts: list[int]) -> tuple[int, bo
     `match_counts` counts the cells of each row that name a known column. Without evidence of a title, the index is 0.
     """
     width = Counter(len(row.cells) for row in reversed(rows)).most_common(1)[0][0]
-    if match_counts[0] == rows[0].filled_count and (
+    first_row_is_header = match_counts[0] == rows[0].filled_count and (
         len(rows[0].cells) >= width or match_counts[0] == max(match_counts)
-    ):
+    )
+    if first_row_is_header:
         return 0, False
     best_index = match_counts.index(max(match_counts))
     header = rows[best_index]
@@ -113,17 +114,19 @@ def _fits_under(row: SampleRow, header: SampleRow, data_rows: list[SampleRow]) -
 
 
 def _may_be_table(titles: list[SampleRow], header: SampleRow, data_rows: list[SampleRow]) -> bool:
-    """Return whether the rows above a presumed header could be a table, or the start of this one."""
+    """Return whether the presumed titles could instead be data: a separate table, or the start of the main one."""
     plain_rows = [row for row in titles if not _is_remark(row)]
     if not plain_rows:
         return False
-    if sum(row.filled_count > 1 for row in plain_rows) > 1:
+    rows_with_several_values = sum(row.filled_count > 1 for row in plain_rows)
+    if rows_with_several_values > 1:
         return True
     first_row, *later_rows = plain_rows
     is_name = first_row.filled_count == 1 and " " not in first_row.values[0]
     if later_rows and is_name and (later_rows[1:] or " " not in later_rows[0].values[0]):
         return True  # one column, with its name and values
-    if sum(row.number_count == row.filled_count for row in plain_rows) > 1:
+    numeric_row_count = sum(row.number_count == row.filled_count for row in plain_rows)
+    if numeric_row_count > 1:
         return True
     is_plain_title = not later_rows and first_row.filled_count == 1
     return not (is_plain_title or _is_set_apart(titles, header) or _differs_from(header, data_rows))
@@ -139,7 +142,11 @@ def _cell_kind(cell: str) -> str | None:
 
 
 def _differs_from(row: SampleRow, data_rows: list[SampleRow]) -> bool:
-    """Return whether a row has a word above a column of numbers, or years or dates above several other columns."""
+    """Return whether a row looks unlike the data rows below it, as a header would.
+
+    That is so if it has text above a column that is mostly not text, or several years or dates above columns that
+    mostly have other values.
+    """
     unusual_kinds: list[str | None] = []
     for cell, *cells_below in zip(
         row.cells, *(data_row.cells for data_row in data_rows if len(data_row.cells) == len(row.cells)), strict=True
@@ -164,9 +171,10 @@ def _cell_shape(cell: str) -> str | None:
 
 
 def has_values_like(header: SampleRow, data_rows: list[SampleRow]) -> bool:
-    """Return whether a header without numbers has a value like those below it, and nothing that must be a name.
+    """Return whether a presumed header without numbers looks like a row of data.
 
-    Such a value is a boolean, an amount, an address or a UUID above more of the same, or a word for null.
+    Only columns that are mostly not plain text count. In each, the header's cell must be a word for null, or have the
+    same shape as a value below it, such as a boolean, amount, email address, URL or UUID.
     """
     has_similar_value = False
     for cell, *cells_below in zip(
@@ -215,4 +223,5 @@ def find_unit(rows: list[SampleRow], nulls: Sequence[str]) -> str | None:
         and not re.search(r"\d", cell)
         and all(map(NUMBER_OR_DATE.fullmatch, cells_below))
     ]
-    return labels[0] if labels and (labels[1:] or rows[0].filled_count == 1 or labels[0][0] in "([") else None
+    looks_like_units = labels and (labels[1:] or rows[0].filled_count == 1 or labels[0][0] in "([")
+    return labels[0] if looks_like_units else None

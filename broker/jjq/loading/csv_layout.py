@@ -29,7 +29,11 @@ class CsvLayout:
 
 
 def detect_layout(source: InputSource, sample: bytes, known_names: Collection[str]) -> CsvLayout:
-    """Choose the interpretation that best fits the `known_names` columns, or else yields rows of equal width."""
+    """Detect a CSV sample's dialect and header, and record the delimiter and header line on `source`.
+
+    The best layout matches the most `known_names`, or else has the most rows of equal width. Raises InputError if the
+    lines above the header could be data.
+    """
     layout = _choose_layout(source, sample, known_names)
     if layout.titles_may_be_data:
         title_line = layout.titles[0].line
@@ -77,9 +81,11 @@ def _choose_layout(source: InputSource, sample: bytes, known_names: Collection[s
 def _try_delimiter(
     source: InputSource, sample: bytes, delimiter: str, known_names: Collection[str], first_line: int
 ) -> CsvLayout:
+    """Parse the sample with one delimiter, detect its quoting, padding and header, and score the result."""
     options = source.options
     dialect = Dialect(delimiter, options.quoting or "double")
     if options.quoting is None and b'\\"' in sample:
+        # If the sample's end cuts a quoted value short, that is no evidence for backslash escapes.
         is_cut = len(sample) >= SAMPLE_BYTES and dialect.is_unclosed(sample, dialect.valid_end(sample))
         if not is_cut:
             dialect = max(dialect, Dialect(delimiter, "backslash"), key=lambda candidate: candidate.valid_end(sample))
@@ -114,6 +120,7 @@ def _is_padded(rows: list[SampleRow], known_names: Collection[str]) -> bool:
 
 
 def _sample_rows(sample: bytes, dialect: Dialect, first_line: int) -> list[SampleRow]:
+    """Return the sample's first non-blank rows from `first_line` on. A malformed row has no cells."""
     rows = []
     end = 0
     for line, text in dialect.rows(sample):

@@ -18,7 +18,11 @@ class MergedRows(NamedTuple):
 
 
 def find_merged_rows(columns: list[pa.Array], delimiter: str) -> MergedRows | None:
-    """Return a row with a value whose lines all have the delimiters that rows would have."""
+    """Find a row that is probably several rows joined by stray quotes, or return None.
+
+    In such a row, one value spans several lines. Its first line has just enough delimiters to finish a row, its middle
+    lines are full rows, and its last line has just enough delimiters to reach the value's own column.
+    """
     separator = delimiter.encode()
     row_delimiters = len(columns) - 1
     for index, column in enumerate(columns if row_delimiters else ()):
@@ -29,7 +33,8 @@ def find_merged_rows(columns: list[pa.Array], delimiter: str) -> MergedRows | No
         ends_a_row = pc.equal(pc.count_substring(pc.list_element(lines, 0), delimiter), row_delimiters - index)
         rows = rows.filter(pc.and_(ends_a_row, pc.greater(pc.list_value_length(lines), 1)))
         for row, value in zip(rows.to_pylist(), column.take(rows).to_pylist(), strict=True):
-            _, *middle_lines, last_line = (value + b".").splitlines()  # the last line may be empty
+            # The added character keeps `splitlines` from dropping an empty last line.
+            _, *middle_lines, last_line = (value + b".").splitlines()
             if last_line.count(separator) == index:
                 counts = [line.count(separator) for line in middle_lines if line]
                 if all(count == row_delimiters for count in counts):

@@ -77,17 +77,20 @@ class CsvReader:
             source.warn_once(
                 f"skipped the title {title}{other_lines} above line {self.header_line}; --header-line overrides this"
             )
-        # A row of one null field is a blank line. CR CR LF is not: text mode on Windows writes it for CRLF.
+        # In a file with one column, a blank line is a row with a null. The exception is a file whose lines end in CR CR
+        # LF, which Windows writes in text mode, and which only seems to have blank lines.
         self._blanks_are_rows = self._width == 1 and not self._options.skip_empty_rows
         if (first_line := LINE.match(head)) and head.startswith(b"\r\r\n", first_line.end() - 1):
             self._blanks_are_rows = False
 
     def _read_header(self, known_names: Collection[str]) -> None:
+        """Set the column names and the row width, from the header row or, with --no-header, by position."""
         options = self._options
         source = self._source
         if options.no_header and known_names and not self._inferring:
             names = [name for name in known_names if name not in source.input_file.partitions]
-            # Inference numbers the columns, so the dropped ones are not among the topic's.
+            # Inference named the columns column_1, column_2 and so on. The dropped columns are in the file but not in
+            # the topic, so put their names back.
             for number in sorted(int(name[7:]) for name in options.drop if re.fullmatch(r"column_\d+", name)):
                 if f"column_{number}" not in names:
                     names.insert(number - 1, f"column_{number}")
@@ -103,10 +106,12 @@ class CsvReader:
             if self._inferring and not options.header_line and not set(names) <= set(known_names):
                 self._check_header(header)
         self._width = len(names)
-        self._min_width = max(set(range(len(names))) - self._unnamed_indexes, default=0) + 1
+        last_named_index = max(set(range(len(names))) - self._unnamed_indexes, default=0)
+        self._min_width = last_named_index + 1
         self.names = target_names(source, names, known_names)
 
     def _check_header(self, header: csv_header.SampleRow) -> None:
+        """Raise InputError if the presumed header looks like a comment or data, and warn in less clear cases."""
         source = self._source
         line = header.line
         if likely_header := csv_header.header_below_comment(header, self._sample_rows):
@@ -151,7 +156,10 @@ class CsvReader:
         return [name for index, name in self.names.items() if index not in self._unnamed_indexes]
 
     def blocks(self) -> Iterator[CsvBlock]:
-        """Yield the rows. Raises InputError for a row of units or totals that no flag has decided on."""
+        """Yield the rows in blocks.
+
+        Raises InputError for a row that looks like units or totals, unless --skip-rows or --skip-footer is given.
+        """
         options = self._options
         if self._inferring and options.skip_rows is None:
             rows = [row for row in self._sample_rows if len(row.cells) == self._width]
@@ -162,7 +170,8 @@ class CsvReader:
                     f"{short_repr(unit)} looks like a unit or a second header; use --skip-rows {rows_to_skip} to omit the row "
                     "or --skip-rows 0 to keep it",
                 )
-        pending_block = None  # a block that ends with a possible total, until it is known to be the last
+        # Hold back a block that ends with a possible total, because only the file's last row can be a total.
+        pending_block = None
         for block in self.all_blocks():
             if pending_block:
                 yield pending_block
@@ -188,7 +197,7 @@ class CsvReader:
         self._source.warn_once(f"line {line} is loaded as data; if it is a total, --skip-footer 1 omits it")
 
     def all_blocks(self) -> Iterator[CsvBlock]:
-        """Yield the rows without judging whether they are data."""
+        """Yield the rows in blocks, without checking for rows of units or totals."""
         for line, data, dialect in self._read_row_runs() if self._width else ():
             if dialect.quoting == "backslash" and self._options.quoting is None:
                 self._source.warn_once("backslashes are read as escapes inside quotes; --quoting overrides this")
@@ -203,7 +212,8 @@ class CsvReader:
                 if row_count := len(columns[0]):
                     line_of = functools.partial(self._line_of, data, dialect, line, first_row)
                     block = CsvBlock(columns_by_name, row_count, line_of)
-                    if self._checks_quotes and b'"' in data and count_lines(data) > row_count:
+                    may_have_merged_rows = self._checks_quotes and b'"' in data and count_lines(data) > row_count
+                    if may_have_merged_rows:
                         self._check_quotes(columns, block)
                     yield block
                 first_row += row_count
@@ -221,7 +231,7 @@ class CsvReader:
         self._checks_quotes = False
 
     def _align_to_lines(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
-        """Regroup the content to end at line breaks, and withhold final blank lines and those of --skip-footer."""
+        """Yield the content in chunks that end at line breaks, without final blank lines or --skip-footer lines."""
         buffer = b""
         line = 1
         for chunk in itertools.chain(chunks, [None]):
@@ -231,6 +241,7 @@ class CsvReader:
             else:
                 buffer += chunk
                 end = max(buffer.rfind(b"\n"), buffer.rfind(b"\r", 0, -1)) + 1  # a final CR may be half of a CRLF
+            # Any chunk may be the last, so hold back its possible footer and blank lines until more content arrives.
             for _ in range(min(self._options.skip_footer or 0, end)):
                 trimmed_text = buffer[:end].rstrip(b"\r\n\t ,;|")
                 end = max(trimmed_text.rfind(b"\n"), trimmed_text.rfind(b"\r")) + 1
@@ -247,7 +258,10 @@ class CsvReader:
         self._final_blank_lines = 0 if self._options.skip_footer else count_lines(buffer)
 
     def _read_row_runs(self) -> Iterator[tuple[int, bytes, Dialect]]:
-        """Yield runs of well-formed data rows, each with its first line number."""
+        """Yield runs of well-formed data rows, each with its first line number and dialect.
+
+        A malformed line between runs raises an error, is dropped, or is read without quoting, as --malformed says.
+        """
         options = self._options
         data = b""
         line = self._first_line
@@ -267,6 +281,7 @@ class CsvReader:
                 end = self.dialect.valid_end(data)
                 stop_line = line + count_lines(data[:end]) if next_chunk or end < len(data) else line
                 is_unclosed = end < len(data) and self.dialect.is_unclosed(data, end)
+                # An open quote is not malformed yet if the next chunk could close it.
                 may_close = is_unclosed and next_chunk and len(data) - end <= options.max_record_bytes + SAMPLE_BYTES
                 malformed_line = None if may_close else LINE.match(data, end)
                 if malformed_line and self._switch_to_backslashes(data, end, stop_line):
@@ -289,7 +304,10 @@ class CsvReader:
                 line = line + 1
 
     def _switch_to_backslashes(self, data: bytes, end: int, line: int) -> bool:
-        """Adopt backslash escapes that first appear after the sample, provided that no earlier row would change."""
+        """Switch to backslash escapes if they explain the malformed row at `data[end:]`. Return whether they did.
+
+        The switch is refused if it could change how earlier rows were read.
+        """
         if self._options.quoting is not None or self.dialect.quoting != "double" or data.find(b'\\"', end) < 0:
             return False
         backslash_dialect = Dialect(self.dialect.delimiter, "backslash", padded=self.dialect.padded)
@@ -304,14 +322,15 @@ class CsvReader:
         return True
 
     def _parse_fast(self, data: bytes, dialect: Dialect) -> list[pa.Array] | None:
-        """Parse with pyarrow, or return None if the rows need individual attention."""
+        """Parse rows into binary columns with pyarrow, or return None if they must be parsed one by one."""
         if dialect.padded or not dialect.single_byte or (dialect.quoting == "backslash" and b"\\" in data):
             return None
         names = [str(index) for index in range(self._width)]
         with contextlib.suppress(pa.ArrowInvalid):
             # Arrow's I/O thread must not be left holding a Python object when the interpreter exits.
             buffer = pa.BufferOutputStream()
-            buffer.write(b"\n")  # or pyarrow would remove a leading U+FEFF
+            # Start with a blank line, because pyarrow would remove a U+FEFF at the start of the first value.
+            buffer.write(b"\n")
             buffer.write(data)
             table = csv.read_csv(
                 buffer.getvalue(),
@@ -335,6 +354,7 @@ class CsvReader:
             if self._blanks_are_rows:
                 if columns[0].null_count > 1 and re.search(rb"(?:^|\n)\r?\n|\r\r", data):
                     self._report_blank_rows()
+                # Drop the row for the blank line that was added above.
                 return [columns[0].slice(1)]
             if not _has_empty_row(columns):
                 return columns
@@ -355,7 +375,10 @@ class CsvReader:
             yield columns + [pa.nulls(len(rows), pa.binary())] * (self._width - len(columns))
 
     def _split_rows(self, data: bytes, dialect: Dialect, first_line: int) -> Iterator[tuple[int, Fields]]:
-        """Yield the fields of each row. A skipped row of bare separators has none."""
+        """Yield the line number and fields of each row, and reject rows of the wrong width.
+
+        A skipped row that has only delimiters is yielded without fields, so that the caller can count it.
+        """
         for line, text in dialect.rows(data, first_line):
             if len(text) >= MAX_FIELDS and dialect.is_too_wide(text):
                 raise self._source.error(line, TOO_WIDE)
@@ -365,12 +388,14 @@ class CsvReader:
                     self._report_blank_rows()
                 yield line, fields
                 continue
+            # A row is empty if it has only delimiters and white space.
             if not text.replace(dialect.delimiter.encode(), b"").strip():
                 if len(fields) != self._width or not text.strip(b"\r\n"):
                     continue
                 if not self._options.keep_empty_rows:
                     yield line, []
                     continue
+            # Extra fields are tolerated only if they are empty.
             if len(fields) < self._min_width or any(
                 dialect.split(text)[self._width :] if fields[self._width :] else ()
             ):
@@ -390,6 +415,7 @@ class CsvReader:
 
 
 def _has_empty_row(columns: list[pa.Array]) -> bool:
+    """Return whether any row is null or blank in every column."""
     empty_rows = None
     for column in columns:
         cells = column if empty_rows is None else column.take(empty_rows)

@@ -25,6 +25,7 @@ class Dialect:
     """A delimiter and a quoting style. In a `padded` file, spaces follow each delimiter."""
 
     def __init__(self, delimiter: str, quoting: str, *, padded: bool = False) -> None:
+        """Compile the patterns for fields and rows. `quoting` is "double", "backslash" or "none"."""
         self.delimiter = delimiter
         self.quoting = quoting
         self.padded = padded
@@ -43,6 +44,7 @@ class Dialect:
             rb'(?:%b%b){0,%d}%b"%b\Z' % (field, separator, MAX_FIELDS - 1, left_pad, quoted_text), re.DOTALL
         )
         self._too_wide_row = re.compile(b"(?:%b%b){%d}" % (field, separator, MAX_FIELDS), re.DOTALL)
+        # Matches "" unless it is a whole field, where it stands for empty text.
         self._doubled_quote = re.compile(rb'""(?:(?<=[^%b\r\n]"")|(?![%b\r\n]))' % (separator, separator))
         self._field = re.compile(
             b'%b(?:(")(%b)"(%b)|(%b))(?:%b|%b)' % (left_pad, quoted_text, right_pad, plain_text, separator, _EOL),

@@ -32,6 +32,7 @@ def ends_with_sum(blocks: Iterable[Mapping[str, pa.Array]]) -> bool:
     for block in blocks:
         last_row = {name: cells[-1].as_py() for name, cells in block.items()}
         for name, cells in block.items():
+            # Count the distinct cells that could be numbers, so that each is parsed only once.
             counts = pc.value_counts(
                 cells.filter(pc.match_substring_regex(cells, r"^[^a-zA-Z]*\d([eE].*)?[^a-zA-Z]*$"))
             )

@@ -60,7 +60,7 @@ class DeltaInput:
     def tables(
         self, omitted_names: Collection[str], batch_bytes: int, notify: Callable[[str], None]
     ) -> Iterator[pa.Table]:
-        """Check every file, yield an empty table with the columns, and then yield the rows as they were written."""
+        """Check every file, yield an empty table with the columns, and then yield the rows in their write order."""
         schema = pa.schema([column for column in self.schema if column.name not in omitted_names])
 
         def open_file(file: DataFile) -> DataFileReader:
@@ -86,7 +86,8 @@ class DeltaInput:
         for batch in batches:
             rows = pa.Table.from_batches([batch])
             if live_mask is not None:
-                batch_mask = live_mask[start : start + len(batch)]  # a vector may end at its last deleted row
+                # The mask may end at the last deleted row, so pad it with True for the rows after that.
+                batch_mask = live_mask[start : start + len(batch)]
                 rows = rows.filter(pa.concat_arrays([batch_mask, pa.repeat(True, len(batch) - len(batch_mask))]))
             start += len(batch)
             yield rows

@@ -114,7 +114,9 @@ class DataFileReader:
             yield self._convert_batch(batch)
 
     def _convert_batch(self, batch: pa.RecordBatch) -> pa.RecordBatch:
-        stored_schema = batch.schema  # with the IDs of nested fields
+        """Convert a stored batch to the table's columns, adding partition values, and nulls for missing columns."""
+        # Save the schema first, because the calendar conversion drops the IDs of nested fields.
+        stored_schema = batch.schema
         batch = self.calendar.convert(batch)
         columns = []
         for column in self._schema:
@@ -132,6 +134,7 @@ class DataFileReader:
     def _conform_array(
         self, values: pa.Array, stored_type: pa.DataType, table_type: pa.DataType, path: str
     ) -> pa.Array:
+        """Convert an array from its type in the file to its type in the table. `path` names it in errors."""
         if pa.types.is_null(stored_type):
             return pa.nulls(len(values), plain_type(table_type))
         if _type_family(stored_type) != _type_family(table_type):
@@ -143,6 +146,7 @@ class DataFileReader:
             table_unit = getattr(table_type, "unit", None)
             only_zones_differ = pa.types.is_timestamp(stored_type) and stored_type.unit == table_unit
             if stored_type != table_type and not only_zones_differ:
+                # This cast can fail for some values, so `check` has to read all rows.
                 self._may_reject_values = True
             return values.cast(table_type)
         stored_fields = child_fields(stored_type)

@@ -87,7 +87,10 @@ def read_actions(folder: TableFolder, version: int) -> dict[str, list[Any]]:
 
 
 def read_ahead(read: Callable[[_Item], _Result], items: Iterable[_Item]) -> Generator[_Result, None, None]:
-    """Like `map`, with overlapping calls. Their number grows, so a caller that stops early wastes few."""
+    """Yield `read(item)` for each item in order, reading ahead in threads.
+
+    The number of concurrent reads grows gradually, so that little is wasted if the caller stops early.
+    """
     pending_reads: deque[Future[_Result]] = deque()
     concurrency = 1
     with ThreadPoolExecutor(_MAX_CONCURRENT_READS) as pool:

@@ -68,9 +68,14 @@ class WriteOrder:
         return write.last_version, write.log_index, file.modified_ms, file.path
 
     def _apply_commit(self, version: int, actions: dict[str, list[Any]]) -> None:
+        """Record, for each file that a commit adds, the range of table versions in which its rows were written.
+
+        A file that rewrites other files inherits their versions, and the order of its rows is unknown.
+        """
         commit_info = actions.get("commitInfo", [{}])[0]
         operation = commit_info.get("operation", "")
-        if operation in ("RESTORE", "COMPUTE STATS", "CLONE", "CONVERT"):  # their files existed before
+        # These operations only register files that were written earlier.
+        if operation in ("RESTORE", "COMPUTE STATS", "CLONE", "CONVERT"):
             return
         removed_paths = {unquote(action["path"]) for action in actions.get("remove", ())}
         input_writes = [] if _replaces_all_rows(commit_info) else [self._write_of(path) for path in removed_paths]
@@ -78,7 +83,8 @@ class WriteOrder:
         last_input_version = max((write.last_version for write in input_writes), default=version)
         for action in actions.get("add", ()):
             path = unquote(action["path"])
-            if path in removed_paths or path in self._writes_by_path:  # it has a new deletion vector or new statistics
+            # An existing file is added again when it gets a new deletion vector or new statistics.
+            if path in removed_paths or path in self._writes_by_path:
                 continue
             has_new_rows = action.get("dataChange") and operation not in ("DELETE", "UPDATE")
             last_version = version if has_new_rows else last_input_version
@@ -104,6 +110,7 @@ class RepeatedKeys:
         self._row_count = 0
 
     def add(self, keys: pa.Table, file: DataFile) -> None:
+        """Record the hash and file of each key. Beyond `_MAX_COMPARED_ROWS`, only count the rows."""
         if not self._is_needed:
             return
         self._row_count += len(keys)
@@ -117,6 +124,7 @@ class RepeatedKeys:
             )
 
     def warning(self) -> str | None:
+        """Return a warning if a repeated key may have kept an older row, or else None."""
         if self._row_count > _MAX_COMPARED_ROWS:
             subject = "any key that repeats"
         elif self._has_uncertain_key():
@@ -129,9 +137,11 @@ class RepeatedKeys:
         )
 
     def _has_uncertain_key(self) -> bool:
+        """Return whether the last two rows of some key come from files whose write order is unknown."""
         if self._row_count < 2:
             return False
-        rows = pa.Table.from_batches(self._key_batches).sort_by("key")  # a stable sort
+        # The sort is stable, so the rows of each key stay in the order in which they were loaded.
+        rows = pa.Table.from_batches(self._key_batches).sort_by("key")
         keys = rows["key"].combine_chunks()
         repeats = pc.equal(keys[:-1], keys[1:])
         repeats_again = pa.concat_arrays([repeats[1:], pa.array([False])])

@@ -47,12 +47,14 @@ def detect_other_encoding(data: bytes) -> str | None:
         guesses = {name: score for name, score in guesses.items() if _is_latin(accents, name)} or guesses
 
     def score_of(encoding: str) -> float:
+        # Encodings that decode the accented letters identically share their best score.
         text = accents.decode(encoding, "replace")
         return max((score for name, score in guesses.items() if accents.decode(name, "replace") == text), default=0)
 
     best_encoding = next(iter(guesses), "cp1252")
     if is_odd or score_of("cp1252") < _MIN_RELATIVE_SCORE * score_of(best_encoding):
         return best_encoding
+    # chardet scores Latin encodings almost equally, so also check which language's alphabet fits the letters.
     latin_encoding = _choose_by_alphabet(sample, len(accents))
     pairs = zip(accents.decode("cp1252"), accents.decode(latin_encoding, "replace"), strict=True)
     disputed_letters = [letter.lower() for letter, latin_letter in pairs if letter != latin_letter]
@@ -87,7 +89,8 @@ def _score_encodings(sample: bytes) -> dict[str, float]:
     for guess in chardet.detect_all(sample, ignore_threshold=True):
         try:
             codec = codecs.lookup(guess["encoding"] or "ascii")
-            codec.incrementaldecoder().decode(sample)  # it may end inside a character
+            # Decode incrementally, because the sample may end inside a character.
+            codec.incrementaldecoder().decode(sample)
         except (LookupError, UnicodeError):
             continue
         scores.setdefault(codec.name, guess["confidence"])

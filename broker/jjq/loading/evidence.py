@@ -23,14 +23,18 @@ _NUMBER_OR_DATE_START = re.compile(r"\s*[-+−(]?[.,]?\d")
 
 
 def in_files(sources: Sequence[InputSource], names: Collection[str], schema: pa.Schema | None = None) -> Evidence:
-    """Yield the text values of every input that can be read again. Without a `schema`, it is being inferred."""
+    """Yield the path and text values of each column, for every input that can be read again.
+
+    Columns that `schema` declares as text are skipped. `schema` is None while it is still being inferred.
+    """
     known_names = dict.fromkeys(names)
     text_columns = {field.name for field in schema or () if field.type in (pa.string(), pa.binary())}
     for source in sources:
         if schema is None:
             source.make_repeatable()
         if source.size is not None:
-            with contextlib.suppress(JjqError):  # the main pass reports it on reaching that line
+            # Ignore errors here. The main pass reports them when it reaches the bad line.
+            with contextlib.suppress(JjqError):
                 for path, values in _scan_file(source, list(known_names), schema):
                     if schema is None:
                         known_names[path[0]] = None
@@ -56,6 +60,7 @@ def in_blocks(blocks: Iterable[CsvBlock]) -> Evidence:
 def in_documents(
     source: InputSource, batches: Iterable[json_reader.Documents], known_names: Collection[str]
 ) -> Evidence:
+    """Yield, by field path, the strings in JSON documents that start like a number or a date."""
     for batch in batches:
         strings = defaultdict(list)
         for _, row in json_reader.parse_objects(source, batch, known_names):

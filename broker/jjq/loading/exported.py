@@ -35,7 +35,10 @@ def warn_if_export(source: InputSource, line: bytes) -> None:
 
 
 def check_cells(source: InputSource, block: CsvBlock, name: str) -> None:
-    """Report the keys or values that the CSV export may have changed. The file does not say whether it did."""
+    """Raise for base64 cells in an exported CSV column, and warn of cells that seem to be escaped formulas.
+
+    The file does not record whether the export changed such a value.
+    """
     cells = block.columns[name]
     if len(base64_rows := pc.indices_nonzero(pc.match_substring_regex(cells, BASE64_CELL))):
         raise source.error(

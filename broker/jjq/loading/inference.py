@@ -39,6 +39,7 @@ def infer_schema(
     """
     columns = _InferredColumns(declared_fields, conventions, bulk=True)
     columns.add_all(sources)
+    # Bulk parsing reads fractions as doubles. If a column needs a decimal type, read the exact digits again.
     if any(profile.lacks_digits for profile in columns.profiles.values()):
         columns = _InferredColumns(declared_fields, conventions, bulk=False)
         columns.add_all(sources)
@@ -83,7 +84,8 @@ class _InferredColumns:
             file_format = source.detect_format()
             if file_format == "lines":
                 raise OptionError(f"cannot infer columns from {source.name}; use --format csv, json, parquet or arrow")
-            {"csv": self.add_csv, "json": self.add_json}.get(file_format, self.add_columnar)(source)
+            add_file = {"csv": self.add_csv, "json": self.add_json}.get(file_format, self.add_columnar)
+            add_file(source)
             self.add_partitions(source)
 
     def _register_column(self, name: str) -> ColumnProfile | None:
@@ -111,7 +113,7 @@ class _InferredColumns:
     def _check_shared_columns(self, source: InputSource, names: set[str], line: int) -> None:
         """Report a header that shares no name with the earlier CSV files, since it may be data.
 
-        The parts that `split` cuts from a file have no header, except for the first.
+        This happens when the Unix command `split` divides a file, because only the first part gets the header.
         """
         earlier_names = self._csv_columns
         if earlier_names and names and names.isdisjoint(self._known_names) and not source.options.header_line:
@@ -138,7 +140,11 @@ class _InferredColumns:
         known_names: Collection[str],
         parser_for: Callable[[str], ColumnParser],
     ) -> None:
-        """Let pyarrow read documents that look like earlier ones, and narrow down to those that do not."""
+        """Add a batch of JSON documents to the column profiles.
+
+        pyarrow parses the batch in bulk if it fits the types seen so far. Otherwise the batch is split recursively, and
+        only the small batches that still do not fit are parsed one document at a time.
+        """
         count = len(batch.texts)
         if self._parses_in_bulk and count >= _MIN_BULK_DOCUMENTS:
             if self._add_in_bulk(source, batch, parser_for):
@@ -150,6 +156,7 @@ class _InferredColumns:
         for line, row in json_reader.parse_objects(source, batch, known_names):
             for key, value in row.items():
                 self.has_rows = True
+                # Use the column's earlier spelling, unless this row also has a key with that spelling.
                 name = self._spellings.get(key.lower(), key)
                 name = key if name in row else name
                 if profile := self._register_column(name):
@@ -158,6 +165,7 @@ class _InferredColumns:
     def _add_in_bulk(
         self, source: InputSource, batch: json_reader.Documents, parser_for: Callable[[str], ColumnParser]
     ) -> bool:
+        """Try to profile a batch with pyarrow. Return False if its documents must be examined one by one."""
         if not 0 < len(self.profiles) * len(batch.texts) <= _MAX_BULK_CELLS:
             return False
         try:
@@ -192,6 +200,7 @@ class _InferredColumns:
                 profile.add_cells(cells, ColumnParser(source, self._conventions, name), lambda _: 1)
 
     def _merge_field(self, field: pa.Field) -> None:
+        """Widen a column's type to hold `field` too. Raises SchemaMismatch if the two types cannot be merged."""
         earlier_field = self._typed_fields.setdefault(field.name, field)
         if earlier_field.type != field.type:
             pairs = ((earlier_field, field), (field, earlier_field))
@@ -205,6 +214,7 @@ class _InferredColumns:
                 ) from error
 
     def field(self, name: str, notify: Notify) -> pa.Field:
+        """Return a column's final field: its declared type, or else the type inferred from all files."""
         if name in self.declared_fields:
             return self.declared_fields[name]
         profile = self.profiles[name]
@@ -220,7 +230,10 @@ class _InferredColumns:
 
 
 def _fill_null_types(field: pa.Field, other_type: pa.DataType) -> pa.Field:
-    """Give the parts that have no type, such as the items of empty lists, their type in `other_type`, or else text."""
+    """Replace each `null` type in a field with the matching part of `other_type`, or else with string.
+
+    A type is `null` where no value was seen, as for the items of empty lists.
+    """
     kind = field.type
     if pa.types.is_null(kind):
         if pa.types.is_null(other_type):

@@ -47,18 +47,19 @@ class Documents(NamedTuple):
 
 
 def document_batches(source: InputSource, *, verbatim: bool = False) -> Iterator[Documents]:
-    """Yield documents as they arrive. With `verbatim`, an array on one line is one document."""
+    """Yield batches of JSON documents as they arrive. With `verbatim`, an array on one line is one document."""
     limit = 4 * source.options.max_record_bytes
     head, chunks = read_ahead(
         utf8_chunks(source),
         lambda data: b"\n" in data.lstrip() or len(data) > (limit if verbatim else 1 << 16),
     )
     first_line, newline, _ = head.lstrip().partition(b"\n")
-    if (
+    is_not_json_lines = (
         (first_line[:1] == b"[" and not verbatim)
         or b"\r" in first_line.rstrip()
         or (newline and _CONTINUED_LINE.fullmatch(first_line))
-    ):
+    )
+    if is_not_json_lines:
         yield from _scan_documents(source, chunks, limit)
     else:
         for line_number, lines in line_blocks(source, chunks, limit):
@@ -67,11 +68,13 @@ def document_batches(source: InputSource, *, verbatim: bool = False) -> Iterator
 
 def _scan_documents(source: InputSource, chunks: Iterator[bytes], limit: int) -> Iterator[Documents]:
     """Yield consecutive values, and the elements of top-level arrays, without reading a whole array."""
-    decoder = json.JSONDecoder(parse_int=len, parse_float=len)  # only finds where a document ends
+    # The decoder only has to find where a document ends, so `len` replaces the costly conversion of numbers.
+    decoder = json.JSONDecoder(parse_int=len, parse_float=len)
     text = ""
     line = 1
     in_array = False
     after_element = False
+    # The final empty chunk marks the end of the input.
     for chunk in itertools.chain(filter(None, chunks), [b""]):
         text += chunk.decode()
         position = 0
@@ -94,13 +97,17 @@ def _scan_documents(source: InputSource, chunks: Iterator[bytes], limit: int) ->
             try:
                 _, end = decoder.raw_decode(text, start)
             except json.JSONDecodeError as error:
-                if chunk and (len(text) - error.pos < _TOKEN_CHARS or error.msg.startswith("Unterminated")):
+                may_be_incomplete = chunk and (
+                    len(text) - error.pos < _TOKEN_CHARS or error.msg.startswith("Unterminated")
+                )
+                if may_be_incomplete:
                     break
                 if in_array or source.options.malformed == "fail":
                     raise source.error(line + text.count("\n", start, error.pos), _syntax_problem(error)) from error
                 end = text.find("\n", start) + 1 or len(text)  # `parse` rejects this line
             except RecursionError as error:
                 raise source.error(line, "JSON is nested too deeply") from error
+            # A number near the end of the buffer may continue in the next chunk.
             if chunk and text[end - 1].isdigit() and len(text) - end < _TOKEN_CHARS:
                 break
             lines.append(line)
@@ -155,16 +162,17 @@ def parse_objects(
 
 
 def parse_fast(source: InputSource, batch: Documents, schema: pa.Schema, *, exact: bool = False) -> pa.Table | None:
-    """Parse with pyarrow, or return None if the documents need individual attention.
+    """Parse JSON documents in bulk with pyarrow, or return None if they must be parsed one by one.
 
-    With `exact`, that includes documents with a fraction whose digits a double does not preserve.
+    With `exact`, also return None if a double would lose digits of some fraction.
     """
     options = source.options
     if options.rename or options.drop or options.date_format or options.decimal:
         return None
-    if max(map(len, batch.texts)) > _MAX_ARROW_VALUES // 3 and any(
+    has_huge_document = max(map(len, batch.texts)) > _MAX_ARROW_VALUES // 3 and any(
         has_more_values(text, _MAX_ARROW_VALUES) for text in batch.texts
-    ):
+    )
+    if has_huge_document:
         return None
     data = b"\n".join([b"", *batch.texts])
     # pyarrow turns a `null` line into a row of nulls, and crashes if all lines are `null`.
@@ -188,13 +196,18 @@ def parse_fast(source: InputSource, batch: Documents, schema: pa.Schema, *, exac
         ):
             return None
         table = table if read_schema == schema else table.cast(schema)
-        if len(table) == len(batch.texts) - batch.texts.count(b"") and not any(map(needs_checking, table.columns)):
-            return None if exact and pa.float64() in leaf_types and not _fractions_fit_double(data) else table
+        has_one_row_per_document = len(table) == len(batch.texts) - batch.texts.count(b"")
+        if has_one_row_per_document and not any(map(needs_checking, table.columns)):
+            loses_digits = exact and pa.float64() in leaf_types and not _fractions_fit_double(data)
+            return None if loses_digits else table
     return None
 
 
 def _may_overflow(data: bytes, scale: int) -> bool:
-    """Whether a number may need over 38 digits at this scale. pyarrow would wrap it around, or turn it into zero."""
+    """Whether a number in JSON text may need over 38 digits as a decimal of this scale.
+
+    pyarrow would wrap such a number around, or turn it into zero.
+    """
     integer_digits = MAX_DIGITS - scale
     forms = [
         rf"\d{{{integer_digits + 1}}}",
@@ -219,7 +232,11 @@ def _has_ranges(values: pa.Array, kind: pa.DataType) -> bool:
 
 
 def _fractions_fit_double(data: bytes) -> bool:
-    """Check every long or tiny fraction in JSON text. One inside a string can only make the answer False."""
+    """Return whether a double preserves every fraction in some JSON text.
+
+    Numbers inside strings may be checked too, which can only cause a harmless False.
+    """
+    # Turn all digits and points into zeros, so that a substring search finds long numbers and tiny exponents.
     shape = data.translate(_NUMBER_SHAPE)
     has_tiny_number = b"0e-000" in shape
     if not has_tiny_number and b"0" * (SAFE_DIGITS + 1) not in shape:

@@ -47,13 +47,19 @@ class ConventionLedger:
             yield table
 
     def _record_findings(self, source: InputSource, findings: set[ConventionFinding]) -> None:
+        """Share new findings with the load's other readers.
+
+        Raises InputError if they conflict with another's. Each reader writes before it reads, so at least one of two
+        conflicting readers sees the conflict.
+        """
         if self._directory is None:
             return
         written_files = [_write_finding(self._directory, finding) for finding in findings]
         other_findings = self._load_findings() - findings - self._recorded_findings
         conflicts = (finding for finding in findings for other in other_findings if finding.conflicts_with(other))
         if conflict := next(conflicts, None):
-            for file in written_files:  # otherwise a retry would adopt them, and not see the conflict
+            # Withdraw the findings. Otherwise a retry would adopt them, and would not see the conflict.
+            for file in written_files:
                 file.unlink(missing_ok=True)
             raise InputError(
                 f"{source.name}: column {'.'.join(conflict.path)!r} has ambiguous values, and another file of this "

@@ -48,6 +48,10 @@ class LegacyCalendar:
         self.columns.remove(column)
 
     def _convert_array(self, values: pa.Array, column: str, is_legacy: Iterator[bool]) -> pa.Array:
+        """Convert an array's legacy dates and times to the Gregorian calendar.
+
+        `is_legacy` yields one flag for each leaf field of the array, in order. `column` is the name for messages.
+        """
         if fields := child_fields(values.type):
             children = [self._convert_array(child, column, is_legacy) for child in child_arrays(values)]
             return with_children(values, fields, children)
@@ -74,7 +78,10 @@ class LegacyCalendar:
 
 
 def _legacy_leaves(file: Any, metadata: dict[bytes, bytes]) -> dict[str, list[bool]]:
-    """Return whether each leaf is in the legacy calendar, for the columns that have such a leaf."""
+    """Find the columns of a Parquet file that have dates or times in Spark's legacy calendar.
+
+    Each such column maps to one flag per leaf field, which is true if that field needs conversion.
+    """
     version = metadata.get(b"org.apache.spark.version")
     if version is None:
         return {}

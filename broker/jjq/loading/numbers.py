@@ -51,6 +51,7 @@ def fits_double(text: str) -> bool:
     value = float(text)
     mantissa, _, exponent = text.partition("e")
     digits = len(mantissa) - mantissa.find(".") - 1
+    # Shortcut: print the double in the notation of the text, and compare.
     if text == f"{value:.{digits}{'e' if exponent else 'f'}}":
         return True
     number = Decimal(text)

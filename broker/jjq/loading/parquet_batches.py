@@ -13,7 +13,7 @@ from jjq.columns.frames import decoded_size
 def open_parquet(file: Any, int96_unit: str = "us") -> Any:
     """Return a `ParquetFile` that reads a stream of pages, since a row group can have any size.
 
-    As nanoseconds, INT96 timestamps wrap around outside the years 1677 to 2262.
+    INT96 timestamps default to microseconds, because nanoseconds overflow outside the years 1677 to 2262.
     """
     with late_import():
         from pyarrow import parquet

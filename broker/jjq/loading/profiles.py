@@ -55,10 +55,14 @@ def _iter_texts(texts: pa.Array) -> Iterator[str]:
 
 
 def _split_printed_doubles(texts: pa.Array) -> tuple[pa.Array, pa.Array]:
-    """Separate the long fractions that are the shortest form of a double, and so need no other check."""
+    """Split texts into long numbers that are exactly how a double prints, and all others.
+
+    The first group is known to fit a double, so it needs no further check.
+    """
     sample = texts.slice(0, 16)
     if any_match(sample, r"\.\d{13}"):
         with contextlib.suppress(pa.ArrowInvalid):
+            # Try the sample first, because a cast of many bad values is slow to fail.
             sample.cast(pa.float64())
             is_shortest = pc.equal(texts.cast(pa.float64()).cast(pa.string()), texts)
             is_shortest = pc.and_(is_shortest, pc.greater(pc.binary_length(texts), SAFE_DIGITS))
@@ -74,16 +78,25 @@ class ColumnProfile:
         self.ambiguity: InputError | None = None  # matters only if the column does not turn out to be text
         self._parser: ColumnParser | None = None
         self._examples: dict[str, str] = {}  # the first value of each spelling that is worth a warning
-        self._group_counts: set[int] = set()  # of the thousands separators in each integer
+        # The distinct numbers of thousands separators that integers have had.
+        self._group_counts: set[int] = set()
         self._decimal_separators: set[str] = set()  # the decimal separators of fractions that cannot be lists
-        self._possible_list: tuple[str, ColumnParser, int] | None = None  # the first fraction that can, and its line
+        # The first fraction that could also be a list, such as 2,4, with its parser and line.
+        self._possible_list: tuple[str, ColumnParser, int] | None = None
         self._fields: dict[str, ColumnProfile] = {}
         self._item_profile: ColumnProfile | None = None
-        self._digits = self._scale = 0  # before and after the decimal separator
+        # The most digits seen before and after the decimal separator.
+        self._digits = self._scale = 0
         self._fits_double = self._fits_int64 = self._knows_scale = True
-        self._has_large_integer = False  # beyond the range in which a double has every integer
+        # Whether an integer exceeds 2^53, beyond which a double may round it.
+        self._has_large_integer = False
 
     def add_cells(self, cells: pa.Array, parser: ColumnParser, line_of: Callable[[int], int]) -> None:
+        """Record the kinds of value in a block of CSV cells.
+
+        `line_of` maps a cell's index to its line. Plain numbers and ISO times are handled in bulk. Once a value is
+        text, the column is text, so the work stops.
+        """
         if "text" in self.kinds:
             return
         self._parser = parser
@@ -136,6 +149,7 @@ class ColumnProfile:
                 return texts
         lengths = pc.binary_length(fractions)
         self._fits_double = self._fits_double and all_fit_double(fractions.filter(pc.greater(lengths, SAFE_DIGITS)))
+        # Remember values such as 1.1 and 1.10. If both forms occur, the column may hold version numbers.
         short_texts = fractions.filter(pc.less_equal(lengths, len("10.10")))
         self._examples |= {version: version for version in _VERSIONS if any_match(short_texts, _VERSIONS[version])}
         for fraction_texts in filter(len, (printed_doubles, fractions)):
@@ -170,7 +184,10 @@ class ColumnProfile:
             self._scale = max(self._scale, pc.max(pc.subtract(scales, exponents)).as_py())
 
     def _classify_cell(self, text: str, parser: ColumnParser) -> str | None:
-        """Return the kind of a CSV cell, or None if there is nothing more to record."""
+        """Return the kind of a CSV cell, and record its digits and any example for a warning.
+
+        Return None for a null, and for a date or time, whose kind `_try_time` has already recorded.
+        """
         if text in parser.null_words:
             return None
         if text.lower() in ("true", "false"):
@@ -203,6 +220,7 @@ class ColumnProfile:
         return None if self._try_time(text, parser) else "text"
 
     def _try_time(self, text: str, parser: ColumnParser) -> bool:
+        """Return whether the text is a date or time, and if so record its kind. Raises AmbiguousValue."""
         # Bare digits are a date only if a format such as %Y%m%d has exactly their length.
         if text.isdigit() and not any(_is_compact(pattern, len(text)) for pattern in parser.options.date_format):
             return False
@@ -228,6 +246,7 @@ class ColumnProfile:
         self.ambiguity = parser.source.error(line, f"column {parser.name!r}: {short_repr(text)} {error}")
 
     def _measure(self, number: Decimal, *, is_integer: bool) -> None:
+        """Update the column's digit counts with a number, and whether its values still fit int64 and double."""
         _, digits, exponent = number.as_tuple()
         integer_digits = number.adjusted() + 1
         self._digits, self._scale = max(self._digits, integer_digits), max(self._scale, -int(exponent))
@@ -288,7 +307,7 @@ class ColumnProfile:
         return pa.bool_() if "boolean" in self.kinds else pa.int64() if "integer" in self.kinds else pa.null()
 
     def add_parsed(self, values: pa.Array, parser: ColumnParser) -> bool:
-        """Record JSON values that pyarrow read as `json_type`. Return False if they have to pass through `add_json`."""
+        """Record JSON values that pyarrow parsed in bulk. Return False if `add_json` must examine each value."""
         is_ = pa.types
         arrow_type = values.type
         if "text" in self.kinds or values.null_count == len(values):
@@ -354,7 +373,10 @@ class ColumnProfile:
         return "." in self._decimal_separators and self._choose_type() != pa.string()
 
     def refuse_possible_lists(self) -> None:
-        """Raise InputError if nothing shows that values such as 2,4 are fractions. Other columns have points."""
+        """Raise InputError if values such as 2,4 could be either lists or fractions with a decimal comma.
+
+        Call this only if other columns use decimal points, which makes a decimal comma doubtful.
+        """
         if (
             self._possible_list is None
             or self._decimal_separators
@@ -389,18 +411,21 @@ class ColumnProfile:
         return arrow_type
 
     def _choose_type(self) -> pa.DataType:
+        """Return the narrowest type that holds all the recorded kinds of value, or else string."""
         kinds = self.kinds
         if kinds == {"object"} and self._fields:
             return pa.struct([(name, profile.arrow_type()) for name, profile in self._fields.items()])
         if kinds == {"list"} and self._item_profile:
             return pa.list_(self._item_profile.arrow_type())
-        if kinds <= {"boolean", "t", "f"} and ("boolean" in kinds or len(kinds) == 2):
+        is_boolean = kinds <= {"boolean", "t", "f"} and ("boolean" in kinds or len(kinds) == 2)
+        if is_boolean:
             return pa.bool_()
         if kinds in ({"date"}, {"local"}, {"date", "local"}, {"zoned"}):
             return _TIME_TYPES["local" if "local" in kinds else next(iter(kinds))]
         if kinds == {"integer"} and self._fits_int64:
             return pa.string() if self._may_be_codes() else pa.int64()
-        if kinds <= _NUMBER_KINDS and ("fraction" in kinds or kinds - {"non-finite"} == {"integer"}):
+        is_numeric = kinds <= _NUMBER_KINDS and ("fraction" in kinds or kinds - {"non-finite"} == {"integer"})
+        if is_numeric:
             if self._prefers_double:
                 return pa.float64()
             if "non-finite" not in kinds and self._digits + self._scale <= _MAX_DECIMAL_DIGITS:

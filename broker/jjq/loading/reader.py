@@ -31,11 +31,12 @@ _TEXT_TYPES = (pa.string(), pa.binary())
 def read_tables(
     source: InputSource, schema: pa.Schema | None, key: str | None = None, conventions: Conventions | None = None
 ) -> Iterator[pa.Table]:
-    """Yield batches of rows. They may lack some of the topic's columns.
+    """Yield a file's rows as tables that fit the topic, though they may lack some of its columns.
 
-    Without a `schema`, the topic stores plain values, and `key` names the JSON field that becomes the column `key`.
-    An export of such a topic keeps its metadata columns; see `exported.as_records`.
-    Without `conventions`, this file is the whole load.
+    Without a `schema`, the topic stores plain values, and `key` names the JSON field that becomes the column `key`. An
+    export of such a topic keeps its metadata columns; see `exported.as_records`.
+
+    `conventions` shares decimal separators and date orders among the files of a load. Omit it for a single file.
     """
     conventions = conventions or Conventions([source])
     if schema is not None:
@@ -79,6 +80,7 @@ def read_tables(
 
 
 def _partition_values(source: InputSource, schema: pa.Schema, conventions: Conventions) -> dict[str, pa.Scalar]:
+    """Return the values of the NAME=VALUE directories in a file's path, converted to their columns' types."""
     texts = list(source.input_file.partitions.values())
     names = target_names(source, list(source.input_file.partitions), schema.names)
     _require_known_columns(source.name, names.values(), schema)
@@ -113,6 +115,7 @@ class _Rejections:
         return functools.partial(self._reject_row, field)
 
     def _reject_row(self, field: pa.Field, row: int, error: Exception) -> None:
+        """Record a row with a bad value, and raise InputError with advice unless bad values are tolerated."""
         self._rejected_rows.add(row)
         if self._source.options.malformed != "fail" and not isinstance(error, AmbiguousValue):
             return
@@ -140,6 +143,7 @@ def _read_lines(source: InputSource, field: pa.Field) -> Iterator[pa.Table]:
 
 
 def _read_csv(source: InputSource, schema: pa.Schema, conventions: Conventions, *, plain: bool) -> Iterator[pa.Table]:
+    """Yield a CSV file's rows in the types of `schema`. `plain` means that the topic has no schema of its own."""
     reader = CsvReader(source, schema.names, binary=pa.binary() in schema.types)
     if not reader.names:
         raise EmptyInput(f"{source.name} is empty: it has no CSV columns to load")
@@ -157,6 +161,7 @@ def _read_csv(source: InputSource, schema: pa.Schema, conventions: Conventions, 
     _require_known_columns(location, reader.named_columns, schema)
     for block in reader.blocks():
         _require_known_columns(location, block.columns, schema)
+        # A stream cannot be read ahead, so search its current block to settle ambiguous numbers and dates.
         if source.size is None:
             conventions.scan_batch = functools.partial(evidence.in_blocks, [block])
         rejections = _Rejections(source, block.line_of, block)
@@ -174,6 +179,7 @@ def _read_csv(source: InputSource, schema: pa.Schema, conventions: Conventions, 
 
 
 def _read_json_values(source: InputSource, key: str | None) -> Iterator[pa.Table]:
+    """Yield each JSON document's text as a `value`, with the field named by `key` as its record key."""
     for batch in json_reader.document_batches(source, verbatim=True):
         values = []
         keys = []
@@ -197,6 +203,7 @@ def _json_key(source: InputSource, line: int, document: Any, key: str) -> bytes 
 
 
 def _read_json_rows(source: InputSource, schema: pa.Schema, conventions: Conventions) -> Iterator[pa.Table]:
+    """Yield JSON objects as tables of `schema`, parsing each batch in bulk if possible and otherwise by row."""
     known_names = set(schema.names)
     for batch in (
         smaller_batch
@@ -206,6 +213,7 @@ def _read_json_rows(source: InputSource, schema: pa.Schema, conventions: Convent
         if (table := json_reader.parse_fast(source, batch, schema)) is not None:
             yield table
             continue
+        # A stream cannot be read ahead, so search its current batch to settle ambiguous numbers and dates.
         if source.size is None:
             conventions.scan_batch = functools.partial(evidence.in_documents, source, [batch], known_names)
         rows = list(json_reader.parse_objects(source, batch, known_names))
@@ -248,13 +256,14 @@ def _read_columnar(source: InputSource, schema: pa.Schema | None) -> Iterator[pa
 
 
 def _apply_timezone(source: InputSource, table: pa.Table, schema: pa.Schema) -> pa.Table:
-    """Apply --timezone to local times that are bound for a column with a zone."""
+    """Apply --timezone to timestamps without a zone, where the topic's column requires one."""
     zone = source.options.timezone
     for index, (field, column) in enumerate(zip(schema, table.columns, strict=True)):
         if field.type == TIMESTAMP and pa.types.is_timestamp(column.type) and column.type.tz is None:
             if zone is None:
                 raise SchemaMismatch(f"column {field.name!r} has no time zone; use --timezone, as in --timezone UTC")
             try:
+                # A named zone has no fixed offset, so `utcoffset(None)` returns None for it.
                 if (offset := zone.utcoffset(None)) is None:
                     zoned_column = pc.assume_timezone(column, str(zone))
                 else:

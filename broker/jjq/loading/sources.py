@@ -90,7 +90,10 @@ def _open_delta_table(folder: TableFolder, file_format: str | None) -> InputFile
 
 
 def _find_data_files(directory: Path, file_format: str | None, notify: Notify) -> list[InputFile]:
-    """Choose a directory's files by their extensions. If none has that of `file_format`, all are chosen."""
+    """Return a directory's data files, chosen by their extensions.
+
+    If `file_format` is given but no file has a matching extension, return all the files.
+    """
     files = [InputFile.in_directory(directory, path) for path in _walk_files(directory)]
     formats = {file_format} if file_format else set(FORMAT_BY_SUFFIX.values())
     data_files = [file for file in files if FORMAT_BY_SUFFIX.get(file.suffix) in formats]
@@ -114,7 +117,7 @@ def _walk_files(directory: Path) -> Iterator[Path]:
     names = sorted(os.listdir(directory), key=lambda name: re.sub(r"\d+", lambda digits: digits[0].zfill(20), name))
     if markers := _MANAGED_DIRECTORY_MARKERS.keys() & names:
         raise InputError(f"{directory} is {_MANAGED_DIRECTORY_MARKERS[min(markers)]}, not a directory of data files")
-    # A table's data directory has the same obsolete files as the table.
+    # Also refuse an Iceberg table's `data` directory, whose metadata is in the parent directory.
     table = directory.resolve().parent if directory.resolve().name == "data" else directory
     if any(_ICEBERG_METADATA.fullmatch(file.name) for file in table.glob("metadata/*.metadata.json*")):
         raise InputError(
@@ -178,9 +181,11 @@ class InputSource:
         if self.file_format is None:
             chunks = self.chunks()
             head = next(chunks, b"")
+            # A pipe cannot be read again, so keep what was consumed for the next call of `chunks`.
             if self.size is None:
                 self._first_chunk = head
                 self._pending_chunks = chunks
+            # Drop byte order marks, leading white space, and the zero bytes of UTF-16.
             text = head[:4096].lstrip(b"\xef\xbb\xbf\xff\xfe\0 \t\r\n").replace(b"\0", b"")
             if head.startswith(b"PAR1"):
                 self.file_format = "parquet"

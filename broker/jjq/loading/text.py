@@ -37,7 +37,10 @@ def count_lines(data: bytes) -> int:
 
 
 def utf8_chunks(source: InputSource, *, binary: bool = False) -> Iterator[bytes]:
-    """Yield the content as UTF-8. With `binary`, content without a declared encoding passes unchanged."""
+    """Yield the content as UTF-8. With `binary`, content without a declared encoding passes unchanged.
+
+    Without a declared encoding, the first non-ASCII bytes decide between UTF-8 and Windows-1252.
+    """
     head, chunks = read_ahead(source.chunks(), lambda data: len(data) >= 4 or b"\n" in data)
     encoding = source.options.encoding or next((name for regex, name in _SIGNATURES if re.match(regex, head)), None)
     if binary and encoding is None:
@@ -47,6 +50,7 @@ def utf8_chunks(source: InputSource, *, binary: bool = False) -> Iterator[bytes]
     line = 1
     has_started = False
     for chunk in itertools.chain(filter(None, chunks), [b""]):
+        # ASCII needs no decoding, unless the decoder still holds the start of a character.
         if chunk and encoding in (None, "utf-8") and chunk.isascii() and not decoder.getstate()[0]:
             line = line + chunk.count(b"\n")
             has_started = True
@@ -57,7 +61,10 @@ def utf8_chunks(source: InputSource, *, binary: bool = False) -> Iterator[bytes]
         except UnicodeDecodeError as error:
             valid_prefix = error.object[: error.start]
             bad_line = line + valid_prefix.decode(encoding or "utf-8", "replace").count("\n")
-            if encoding is not None or not valid_prefix.isascii() or (not chunk and error.end - error.start > 1):
+            cannot_switch_encoding = (
+                encoding is not None or not valid_prefix.isascii() or (not chunk and error.end - error.start > 1)
+            )
+            if cannot_switch_encoding:
                 problem = f"byte {error.object[error.start]:#04x} is not valid {encoding or 'utf-8'}"
                 raise source.error(bad_line, f"{problem}; repair the file or set --encoding") from error
             _require_western(source, bad_line, error.object)

@@ -76,7 +76,10 @@ def parse_time(text: str, formats: Sequence[str], column: DateOrder) -> dt.date:
 
 
 def _parse_with_formats(text: str, formats: Sequence[str], column: DateOrder) -> dt.date | None:
-    """Apply --date-format. Where two formats disagree on the day and the month, the column's other dates decide."""
+    """Parse text with the --date-format patterns, or return None if none fits.
+
+    If two patterns disagree on the day and the month, the column's other dates decide.
+    """
     time_by_order: dict[str, dt.date] = {}
     for pattern in formats:
         with contextlib.suppress(ValueError):
@@ -84,6 +87,7 @@ def _parse_with_formats(text: str, formats: Sequence[str], column: DateOrder) ->
             time_by_order.setdefault(_format_order(pattern), time if re.search("%[HIXc]", pattern) else time.date())
     if time_by_order.keys() >= {"day", "month"} and time_by_order["day"] != time_by_order["month"]:
         return time_by_order[column.choose_order(text, "/")]
+    # If both orders were declared but only one fits, this value proves the column's order.
     if len(time_by_order) == 1 and "" not in time_by_order and {"day", "month"} <= set(map(_format_order, formats)):
         column.prove_order(next(iter(time_by_order)), "/")
     return next(iter(time_by_order.values()), None)
@@ -94,14 +98,16 @@ def _format_order(date_format: str) -> str:
 
 
 def _choose_order(match: re.Match[str], formats: Sequence[str], column: DateOrder) -> str:
+    """Return whether a numeric date such as 03/04/2024 starts with the "day" or the "month"."""
     first_number = int(match["day"])
     second_number = int(match["month"])
     separator = match["separator"]
-    # A format with slashes says nothing about dates with points.
+    # Formats with dots apply only to dates with dots, and other formats only to other dates.
     declared_orders = {_format_order(pattern) for pattern in formats if (pattern[2:3] == ".") == (separator == ".")}
     declared_orders.discard("")
     if len(declared_orders) == 1:
         return declared_orders.pop()
+    # The order does not matter if the date is the same in both orders, or invalid in both.
     if first_number == second_number or min(first_number, second_number) > 12 or not min(first_number, second_number):
         return "day"
     if max(first_number, second_number) <= 12:
@@ -131,7 +137,10 @@ def to_date(value: dt.date) -> dt.date:
 
 
 def to_timestamp(value: dt.date, zoned: bool, zone: dt.tzinfo | None) -> dt.datetime:
-    """Convert a value for a timestamp column with or without a zone. `zone` is that of local times."""
+    """Convert a date or datetime for a timestamp column, which has a time zone if `zoned` is true.
+
+    `zone` is the time zone in which local times are interpreted.
+    """
     time = value if isinstance(value, dt.datetime) else dt.datetime.combine(value, dt.time())
     if (time.tzinfo is not None) != zoned:
         if zone is None:

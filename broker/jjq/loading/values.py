@@ -84,7 +84,10 @@ class ColumnParser:
         return self.conventions.choose_order(self.path, text, separator)
 
     def points_are_decimal(self, numbers: pa.Array) -> bool:
-        """Return whether Arrow may read these plain numbers. Otherwise each one needs `normalize_number`."""
+        """Return whether the dots in these numbers are decimal points, so that Arrow can parse them in bulk.
+
+        If a dot may separate thousands, as in 1.234, each value needs `normalize_number` instead.
+        """
         separator = DECIMAL_SEPARATORS.get(self.options.decimal or "") or self.conventions.decimal_separator_of(
             self.path
         )
@@ -105,7 +108,10 @@ class ColumnParser:
             return False
 
     def convert(self, cells: pa.Array, kind: pa.DataType, reject: Callable[[int, Exception], None]) -> pa.Array:
-        """Convert CSV cells. `reject` receives each bad row, whose value becomes null unless it raises."""
+        """Convert CSV cells to a column of type `kind`.
+
+        `reject(row, error)` is called for each bad cell. If that call returns, the cell becomes null.
+        """
         if kind in (pa.string(), pa.binary()) and not self.options.null:
             cells = cells.fill_null(b"")
         elif self.options.spark_rules:
@@ -113,6 +119,7 @@ class ColumnParser:
         with contextlib.suppress(pa.ArrowException):
             if (cast_column := self._cast_in_bulk(cells, kind)) is not None:
                 return cast_column
+        # Convert each distinct cell only once.
         encoded_cells = cells.dictionary_encode()
         values: list[Any] = []
         errors: dict[int, Exception] = {}
@@ -140,9 +147,10 @@ class ColumnParser:
         texts = self.without_null_words(texts)
         if pa.types.is_integer(kind) and contains(texts, b"x", b"X"):
             return None  # large hexadecimal numbers would wrap around
-        if pa.types.is_decimal(kind) and any_match(
+        may_overflow = pa.types.is_decimal(kind) and any_match(
             texts, rf"[eE]|.{{38}}|^[-+]?\d{{{kind.precision - kind.scale + 1}}}"
-        ):
+        )
+        if may_overflow:
             return None  # Arrow does not detect every overflow
         if kind == TIMESTAMP and may_have_ranges(texts):
             return None
@@ -162,7 +170,7 @@ class ColumnParser:
         return pc.if_else(pc.is_in(texts, words), None, texts) if pc.is_in(short_texts, words).true_count else texts
 
     def build_column(self, values: list[Any], kind: pa.DataType, reject: Callable[[int, Exception], None]) -> pa.Array:
-        """Build a column under the same rules as pushed rows."""
+        """Build a column under the same rules as pushed rows. A bad value goes to `reject`, and becomes null."""
         schema = pa.schema([(self.name, kind)])
         rows = [{self.name: value} for value in values]
         with contextlib.suppress(SchemaMismatch):
@@ -176,6 +184,7 @@ class ColumnParser:
         return rows_to_table(rows, schema).column(0).combine_chunks()
 
     def from_text(self, text: str, kind: pa.DataType) -> Any:
+        """Convert a cell's text to a value of type `kind`. Nested types are written as JSON. Raises ValueError."""
         if pa.types.is_string(kind):
             return text
         text = text.strip()
@@ -190,15 +199,18 @@ class ColumnParser:
         except (ArithmeticError, pa.ArrowException):
             raise ValueError(f"{short_repr(text)} does not fit") from None
         except ValueError as error:
+            # Begin the message with the value, without repeating it if the error already does.
             cause = f"{short_repr(text)} {str(error).removeprefix(repr(text)).removeprefix(text).lstrip()}"
             raise (AmbiguousValue if isinstance(error, AmbiguousValue) else ValueError)(cause) from None
 
     def _parse_scalar(self, text: str, kind: pa.DataType) -> Any:
+        """Parse text as a value of the scalar type `kind`."""
         is_ = pa.types
         if is_.is_floating(kind):
             if NON_FINITE.fullmatch(text) or text == "-0":
                 return float(text)
             plain_text = self.normalize_number(text)
+            # An integer must convert to a float exactly, whereas a fraction may be rounded.
             is_integer = plain_text.lstrip("+-").isdigit() and len(plain_text) < 39
             if is_integer and not _is_shortest_float(plain_text, kind):
                 return fit_json_value(int(plain_text), kind)
@@ -255,6 +267,7 @@ class ColumnParser:
         if isinstance(value, Decimal) and value.adjusted() > 400:  # converting it to an integer could take minutes
             raise ValueError(f"{value} is too large")
         if spark_rules and pa.types.is_timestamp(kind) and (type(value) is int or isinstance(value, Decimal)):
+            # Spark reads a number as epoch seconds.
             return value * 1_000_000
         return fit_json_value(value, kind)
 
@@ -274,7 +287,10 @@ def may_have_ranges(texts: pa.Array) -> bool:
 
 
 def has_more_values(text: bytes, limit: int) -> bool:
-    """Count the values of JSON text without allocating them. A list or object counts twice."""
+    """Return whether JSON text has more than `limit` values, without parsing it.
+
+    The estimate counts commas and opening brackets outside strings, so a list or object counts twice.
+    """
 
     def count_values(start: int, end: int) -> int:
         return sum(text.count(token, start, end) for token in (b",", b"[", b"{"))

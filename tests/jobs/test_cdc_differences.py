@@ -303,7 +303,7 @@ def test_placeholders_are_looked_up_without_reading_the_history(query):
     table.update(id=0, n=1, note=UNCHANGED)
     table.change_key({"id": 1}, id=5, n=1, note=UNCHANGED)
     table.delete(id=2)
-    with mock.patch("jjq.debezium.history.History.", side_effect=AssertionError):
+    with mock.patch("jjq.debezium.history.History._scan", side_effect=AssertionError):
         query.run()
     assert current(query.store) == [(0, 1, "long 0"), (5, 1, "long 1")]
 

@@ -30,7 +30,7 @@ def spilling():
     """Tails of more than a few keys are spilled to disk, and compared and sorted in several parts."""
     with (
         mock.patch.multiple(latest, MAX_WINNER_BYTES=40, _MIN_PENDING_BYTES=1),
-        mock.patch.multiple(spill, BUFFER_BYTES=30, MEMBER_BYTES=1000),
+        mock.patch.multiple(spill, BUFFER_BYTES=30, ROUND_BYTES=1000),
     ):
         yield
 

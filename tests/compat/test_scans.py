@@ -1,5 +1,7 @@
 """Scans beside release 0.4.0."""
 
+import inspect
+
 import httpx
 import pytest
 
@@ -54,3 +56,26 @@ def test_renamed_helpers_keep_their_names_of_0_13(module):
     released = V0_13.python("-c", f"from {module.__name__} import __all__; print(*__all__)").split()
     assert released
     assert [name for name in released if not hasattr(module, name)] == []
+
+
+def test_documented_helpers_keep_their_parameters_of_0_13():
+    names = [
+        "Scan",
+        "plan_pieces",
+        "read_parts",
+        "read_feed",
+        "AppendingStage",
+        "Append",
+        "ChangeRows",
+        "Swap",
+        "plan_overwrite",
+        "ends_as_of",
+    ]
+    program = (
+        "import inspect; from jjq import integration\n"
+        f"for name in {names}: print(*inspect.signature(getattr(integration, name)).parameters)"
+    )
+    for name, line in zip(names, V0_13.python("-c", program).splitlines(), strict=True):
+        released_parameters = line.split()
+        parameters = list(inspect.signature(getattr(integration, name)).parameters)
+        assert parameters[: len(released_parameters)] == released_parameters, name

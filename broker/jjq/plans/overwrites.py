@@ -47,20 +47,21 @@ def plan_overwrite(
     store: WriteStore,
     topic: Topic,
     where: Predicate | None = None,
-    provenance: Provenance = _NO_ROWS,
+    rows: Provenance = _NO_ROWS,
     **definition: Any,
 ) -> WritePlan:
     """Plan to replace all rows of a topic, or those that match `where`. `definition` is as in `Store.draft_topic`.
 
+    `rows` says where the new rows come from.
     The files of a `Swap` are staged for its draft, and those of other plans for the topic.
     """
     predicate = where or ALL_ROWS
     return _plan_with_retries(
         store,
         topic,
-        provenance,
+        rows,
         None if definition else predicate,
-        lambda current_topic, point: _choose_plan(store, current_topic, point, predicate, provenance, definition),
+        lambda current_topic, point: _choose_plan(store, current_topic, point, predicate, rows, definition),
     )
 
 

@@ -23,7 +23,7 @@ HEADLINES = {
         Headline("The same with a Spark stream", "ingest-path", "Spark stream: .* 20,000"),
     ),
     "A new Spark job, against the same job on Parquet": (
-        Headline("Stream 1,000 rows, from the session's start", "spark-start", "a job of", "Parquet"),
+        Headline("Stream 1,000 rows, from the session's start", "spark-first-run", "the next job"),
         Headline("The same in a new container", "spark-first-run", "the first job"),
     ),
     "Spark, against its connector for Kafka": (

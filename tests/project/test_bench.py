@@ -14,7 +14,7 @@ from tests.bench import __main__ as command
 from tests.bench.__main__ import main
 from tests.bench.kafka import MEASURED, environment
 from tests.bench.kafka.artifacts import Artifacts, Missing, jars
-from tests.bench.layouts import LAYOUTS, comparisons
+from tests.bench.layouts import LAYOUTS, comparisons, cost_ratio
 from tests.bench.results import PAGE, TABLE, Results
 from tests.bench.run import Run, machine
 from tests.bench.services.delivery import saturation_rate
@@ -213,3 +213,7 @@ def test_both_sides_use_the_spark_version_of_the_connector(tmp_path: Path) -> No
 def test_small_sizes_are_shown_in_bytes():
     cells = Row("row size", "plain", "B", [27.7], [86e6]).cells()
     assert (cells[1], cells[3]) == ("28 B", "86 MB")
+
+
+def test_ratio_of_two_single_rates_comes_from_the_rates():
+    assert cost_ratio(["saturation rate", "200/s", "Kafka", "2.4k/s", "0.08"]) == ("12.00", "")

@@ -102,7 +102,7 @@ class DirectReader:
             raise FileNotFoundError("it is not accessible from here")
         return ColdReader(ObjectStore(check_url(url)), segment)
 
-    def matching_slices(self, slices: Sequence[Slice], probe: Probe) -> list[Slice]:
+    def matching(self, slices: Sequence[Slice], probe: Probe) -> list[Slice]:
         """Narrows slices to the batches that match `probe`. Only files that are readable from here are probed."""
         matches = list(slices)
         open_files = dict[Segment, SealedReader]()

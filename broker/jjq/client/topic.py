@@ -464,7 +464,7 @@ class RemoteReader:
         ]
 
     def matching(self, slices: Sequence[Slice], probe: Probe) -> list[Slice]:
-        return self._direct_reader.matching_slices(slices, probe)
+        return self._direct_reader.matching(slices, probe)
 
     def _classify_ranges(
         self, slices: Sequence[Slice], tests: Sequence[ColumnTest], columns: Sequence[str], *, batches: bool

@@ -10,13 +10,13 @@ import pytest
 
 import jjq
 from jjq.directory import coordinator as local
-from jjq.system import files, lockset, platform
+from jjq.system import descriptors, files, lockset, platform
 from jjq.system.liveness import LivenessLock
 
 
 @pytest.fixture(autouse=True)
 def low_limit(monkeypatch):
-    monkeypatch.setattr(platform, "open_file_limit", lambda: 16)
+    monkeypatch.setattr(platform, "open_file_limit", lambda: descriptors._RESERVED_FILES + 16)
 
 
 @pytest.fixture

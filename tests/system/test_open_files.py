@@ -42,3 +42,9 @@ def test_broker(tmp_path, workload, count, limit):
         result = run(workload, broker.flight, count, limit)
         assert result.returncode == 0, result.stderr
         assert "Too many open files" not in broker.log_path.read_text()
+
+
+def test_pools_leave_room_for_the_descriptors_of_an_idle_broker(tmp_path):
+    with serving(tmp_path / "store", through=limited(72)) as broker:
+        result = run("partitions", broker.flight, 32, 96)
+        assert result.returncode == 0, result.stderr

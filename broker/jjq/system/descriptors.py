@@ -18,6 +18,7 @@ from jjq.base.forks import register_at_fork
 from jjq.system import platform
 
 _MAX_LIMIT = 20_480  # a higher limit does not enlarge the pools
+_RESERVED_FILES = 32  # about what an idle broker has open: its catalog, pipes, listeners and event loops
 _MAX_GROUP = 128  # partitions that one thread works on at once
 
 Item = TypeVar("Item")
@@ -26,8 +27,9 @@ register_at_fork(after_in_child=_group_sizes.clear)
 
 
 def share_of_limit(divisor: int) -> int:
-    """The current limit on open files divided by `divisor`, and at least 1."""
-    return max(1, min(platform.open_file_limit(), _MAX_LIMIT) // divisor)
+    """The unreserved part of the current limit on open files, divided by `divisor`, and at least 1."""
+    usable_files = min(platform.open_file_limit() - _RESERVED_FILES, _MAX_LIMIT)
+    return max(1, usable_files // divisor)
 
 
 def run_in_groups(partitions: Sequence[Item], action: Callable[[Sequence[Item]], object]) -> None:

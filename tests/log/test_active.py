@@ -32,7 +32,7 @@ KNOWN = (
     "synced_offset",
     "synced_position",
     "opened_at",
-    "failed",
+    "sync_failed",
     "_entry_count",
 )
 

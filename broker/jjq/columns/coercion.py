@@ -62,7 +62,7 @@ def as_mapping(value: Any) -> Mapping[Any, Any] | None:
 
 
 def _read_attributes(instance: Any, kind: Any, names: Iterable[str]) -> dict[str, Any]:
-    """Return the attributes `names` of an instance of the class `kind`.
+    """Convert an object to a row, with one column for each attribute in `names`. `kind` is the object's class.
 
     Warn if an attribute is None but readers will get the field's default instead. The writer has to warn, because a
     reader cannot tell a pushed None from the null of a column that was added later.

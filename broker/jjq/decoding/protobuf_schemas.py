@@ -107,7 +107,9 @@ class ProtobufSchema:
         return matches[0]
 
     def message_by_indexes(self, indexes: Sequence[int], preferred_name: str | None) -> Any:
-        """Returns the message type at a path of Confluent's message indexes. Raises ValueError.
+        """Returns the message type that a record's Confluent prefix selects, or raises ValueError.
+
+        For example, the indexes [1, 0] select the first type that is nested in the file's second message.
 
         Serializers disagree on whether the indexes count the hidden entry types of maps, so both readings are tried for
         a schema that came as text. If they differ, `preferred_name` decides.

@@ -27,7 +27,10 @@ POINT_OR_THOUSANDS = r"^[-+]?[1-9][0-9]{0,2}\.[0-9]{3}$"
 
 
 def readings_by_separator(text: str, decimal_separators: str) -> dict[str, str]:
-    """Rewrite a number in Python's syntax, for each decimal separator that it could have. Raises ValueError."""
+    """Return the possible meanings of a formatted number, as text that `float` accepts, by decimal separator.
+
+    "1,234" gives "1234" for a decimal point, and "1.234" for a decimal comma. Raises ValueError if it is no number.
+    """
     if not text.isascii():
         text = text.translate(_PLAIN_DIGITS)
     if text.endswith((")", "-")) and (match := _ACCOUNTING_NEGATIVE.fullmatch(text)):

@@ -66,7 +66,7 @@ class ColumnParser:
             parser.report()
 
     def normalize_number(self, text: str) -> str:
-        """Rewrite a number in Python's syntax. Raises ValueError."""
+        """Convert a formatted number such as "1.234,5" to "1234.5". Raises ValueError if it is no number."""
         text_by_separator = readings_by_separator(text, self._decimal_separators)
         if len(text_by_separator) == 1:
             self.conventions.prove_separator(self.path, next(iter(text_by_separator)))

@@ -190,7 +190,10 @@ class PostgresAppender:
         mutex_and_group[1].submit(push, lambda pushes: self._write(topic_id, pushes))
 
     def _write(self, topic_id: str, pushes: list[_InlinePush]) -> None:
-        """Writes the pushes and sets the result of each. The caller holds the topic's mutex."""
+        """Appends the pushes' records to the database, and stores the offsets or the error in each push.
+
+        The caller holds the topic's mutex.
+        """
         may_roll = False
         try:
             while pending_pushes := [push for push in pushes if push.offset < 0 and push.error is None]:

@@ -25,7 +25,10 @@ class DriverCalls:
         pass
 
     def answer(self, message: Message) -> Message:
-        """Answer one request from the driver's JVM. Readers, writers and tasks travel as pickled attachments."""
+        """Run one request from the JVM of Spark's driver, and return the reply.
+
+        The JVM cannot hold Python objects, so messages carry readers, writers and tasks as pickled bytes.
+        """
         request: WriteRequest = message.value
         match request["operation"]:
             case "tasks":

@@ -191,7 +191,8 @@ class BackupContents:
             final_entry = last_entry(path, index.length)
             stream_path = path.with_suffix(layout.STREAM)
             has_more = final_entry.kind != CLOSE and lacks_entries(stream_path, final_entry.end_position)
-            # Batches beyond the index mean damage, unless the index has grown since the capture.
+            # The data file may have batches that the captured index does not list. If the index has grown since,
+            # they are new pushes. Otherwise the index has lost entries.
             if has_more and _size(path) == index.length:
                 raise damaged_source_error(path)
         name = self._find_unchanged_copy(row, final_entry) or uuid.uuid4().hex

@@ -115,7 +115,8 @@ class Redaction:
         for done_count, (partition, offsets) in enumerate(matches.items(), 1):
             if not self._selection.is_everything:
                 self._keys_end[str(partition)] = offsets[-1].as_py() + 1
-            # A condition on the key alone matches all records of a key or none, so it cannot uncover an older one.
+            # Erasing a key's latest record can make an older record current again. A filter on only the key
+            # erases the older records too, so it needs no such check.
             if set(self._selection.filter.stored_names) - {"_key"}:
                 plan = self._reader.plan(*self._ranges[partition], skip_lost=True)
                 positions += [

@@ -40,8 +40,9 @@ def fingerprint(file: StagedFile) -> StagedFile:
 
 
 def _check_inline_rows(topic: Topic, rows: StagedRows, now_us: int) -> None:
-    """Validate rows that a client sent inside its commit request, as a stage would have, since none may have seen them.
+    """Validate rows that a client sent inside its commit request.
 
+    A stage normally validates rows as they are written, but the client may have built these rows itself.
     This checks the schema version, the record sizes, any broker-assigned timestamps, and the keys.
     """
     if rows.schema_version != topic.schema_version:

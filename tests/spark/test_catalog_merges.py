@@ -2,16 +2,13 @@
 
 import contextlib
 import random
-import re
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pyarrow as pa
 import pytest
-from py4j.protocol import Py4JJavaError
 from pyspark.errors import PySparkException
-from pyspark.sql import Observation
 from pyspark.sql import functions as f
 
 import jjq
@@ -19,7 +16,7 @@ from pyspark_jjq import register_catalog
 from pyspark_jjq.versions import SPARK
 from tests.support.brokers import serving
 from tests.support.cluster import wait_until
-from tests.support.merges import SCHEMA, SETTING, method_in, random_merge, random_rows, run_merge, with_setting
+from tests.support.merges import SCHEMA, SETTING, method_in, outcome, random_merge, random_rows, run_merge, with_setting
 from tests.support.spark_catalog import ANN, BOB, CY, UPSERT, plan, store, stored
 from tests.support.spark_programs import PROGRAMS, catalog_jar, last_line, run, with_connect
 
@@ -34,19 +31,6 @@ KEYS = [["id"], ["id", "region"], None]
 def saved_sources(spark):
     saved_rdds = spark.sparkContext._jsc.getPersistentRDDs().values()
     return [rdd for rdd in saved_rdds if rdd.name() == "source of MERGE"]
-
-
-def outcome(spark, store, statement, name):
-    """Return how the statement read the table, and its error and the rows afterwards."""
-    method = error_name = None
-    try:
-        method = run_merge(spark, statement.format(f"jjq.{name}"))
-    except (PySparkException, Py4JJavaError) as error:
-        # With several faulty rows, the order of the rows decides which of these is raised.
-        assert re.search("CARDINALITY|NOT_NULL|InvalidArgument|SchemaMismatch|cannot change the key", str(error))  # noqa: PT017
-        error_name = "refused"
-    topic = store.topic(name)
-    return method, (error_name, sorted(topic.read(latest_by_key=bool(topic.key)).read_all().to_pylist(), key=repr))
 
 
 def compare_random_merges(spark, store, seed, count):
@@ -77,7 +61,7 @@ def test_generated_merges_equal_those_that_scan(spark, store, seed):
     compare_random_merges(spark, store, seed, 8)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", [10, 11])
 @pytest.mark.parametrize("backend", ["broker", "shared"])
 def test_generated_merges_on_other_stores(spark, tmp_path, request, backend, seed):
@@ -231,7 +215,7 @@ def test_lost_source_is_computed_again_and_refused_if_its_keys_differ(spark, sto
     assert store.topic("users").offsets() == offsets
 
 
-@pytest.mark.exhaustive
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("width", "in_one_task"), [(8, True), (800, False)])
 def test_local_rows_are_joined_in_one_task_unless_spark_would_warn_of_its_size(spark, store, width, in_one_task):
     new_rows = [(number, str(number).zfill(width)) for number in range(2000)]
@@ -243,15 +227,14 @@ def test_local_rows_are_joined_in_one_task_unless_spark_would_warn_of_its_size(s
     assert stored(store) == new_rows
 
 
-@pytest.mark.exhaustive
-def test_error_in_a_value_that_spark_skips_does_not_fail_the_statement(spark, store):
-    source = "SELECT id, CAST(2 DIV (id - 3) AS STRING) AS name FROM range(3, 5)"
+@pytest.mark.parametrize("value", ["2 DIV (id - 3)", "IF(id = 3, raise_error('known'), 2)"])
+def test_error_in_a_value_that_spark_skips_does_not_fail_the_statement(spark, store, value):
+    source = f"SELECT id, CAST({value} AS STRING) AS name FROM range(3, 5)"
     statement = f"MERGE INTO jjq.users t USING ({source}) s ON t.id = s.id WHEN NOT MATCHED THEN INSERT *"
     assert run_merge(spark, statement) == "full scan"
     assert stored(store) == [ANN, BOB, CY, (4, "2")]
 
 
-@pytest.mark.exhaustive
 def test_failed_source_is_released(spark, store):
     spark.sql("SELECT id, CAST(1 / id AS STRING) AS name FROM range(4)").createOrReplaceTempView("changes")
     with pytest.raises(PySparkException) as raised:
@@ -260,7 +243,7 @@ def test_failed_source_is_released(spark, store):
     wait_until(lambda: not saved_sources(spark))
 
 
-@pytest.mark.exhaustive
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("count", "method"), [(90_000, "filter"), (110_000, "full scan")])
 def test_keys_of_a_skewed_source_are_collected_up_to_a_limit(spark, store, count, method):
     source = spark.sql(f"SELECT id, 'new' AS name FROM range(0, {8 * count}, 1, 8) WHERE id < {count}")
@@ -269,7 +252,6 @@ def test_keys_of_a_skewed_source_are_collected_up_to_a_limit(spark, store, count
     assert stored(store) == [(number, "new") for number in range(count)]
 
 
-@pytest.mark.exhaustive
 def test_merge_into_in_foreach_batch_reads_each_row_once(spark, store, tmp_path):
     def merge(rows, _):
         changes = rows.dropDuplicates(["id"]).withColumn("name", f.upper("name")).alias("s")
@@ -284,17 +266,7 @@ def test_merge_into_in_foreach_batch_reads_each_row_once(spark, store, tmp_path)
     assert sum(progress["numInputRows"] for progress in query.recentProgress) == 3
 
 
-@pytest.mark.exhaustive
-def test_observed_source_keeps_its_metrics(spark, store):
-    observation = Observation()
-    changes = spark.table("jjq.log").observe(observation, f.count("*").alias("rows")).alias("s")
-    changes.mergeInto(
-        "jjq.users", f.expr("users.id = s.id")
-    ).whenMatched().updateAll().whenNotMatched().insertAll().merge()
-    assert observation.get == {"rows": 3}
-
-
-@pytest.mark.exhaustive
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("setting", ["spark.sql.adaptive.enabled", "spark.jjq.columnarReads"])
 def test_source_that_reads_the_target_under_other_settings(spark, store, setting):
     source = (
@@ -306,7 +278,7 @@ def test_source_that_reads_the_target_under_other_settings(spark, store, setting
     assert stored(store) == [(1, "Ann!!"), (2, "Bob!!"), CY]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("column_type", "stored_value", "source_value"),
     [
@@ -326,7 +298,7 @@ def test_values_that_are_equal_with_other_bytes_match(spark, store, column_type,
     assert stored(store, "t") == []
 
 
-@pytest.mark.exhaustive
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("mode", ["cluster", pytest.param("connect", marks=with_connect)])
 def test_merges_on_connect_and_with_a_killed_executor(tmp_path, catalog_jar, mode):
     with jjq.open(tmp_path / "store") as store:

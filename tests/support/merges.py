@@ -3,13 +3,17 @@
 import contextlib
 import random
 import re
+from collections import Counter
 from datetime import date
 
 import pyarrow as pa
+from py4j.protocol import Py4JJavaError
+from pyspark.errors import PySparkException
 
 from tests.support.spark_catalog import UPSERT
 
 SETTING = "spark.jjq.mergeByKeys"
+ADAPTIVE = "spark.sql.adaptive.enabled"
 SCHEMA = pa.schema({"id": pa.int32(), "region": pa.string(), "day": pa.date32(), "total": pa.int64()})
 REGIONS = ["north", "North", "süd", ""]
 CONDITIONS = {
@@ -28,13 +32,14 @@ CONDITIONS = {
     "day": ["t.day = s.day", "t.day <=> s.day", "t.day = CAST(s.day AS TIMESTAMP)"],
 }
 FURTHER_CONDITIONS = ["t.total > 20", "s.total > 20", "t.total <> s.total", "(t.total = s.total OR t.id > 2)"]
+INSERT_ONLY = "WHEN NOT MATCHED THEN INSERT *"
 CLAUSES = [
     UPSERT,
     "WHEN MATCHED AND s.total > t.total THEN UPDATE SET total = s.total WHEN NOT MATCHED THEN INSERT *",
     "WHEN MATCHED THEN UPDATE SET total = t.total + s.total",
     "WHEN MATCHED AND s.total < 30 THEN DELETE WHEN MATCHED THEN UPDATE SET total = s.total",
     "WHEN MATCHED THEN DELETE",
-    "WHEN NOT MATCHED THEN INSERT *",
+    INSERT_ONLY,
     "WHEN NOT MATCHED AND s.total > 50 THEN INSERT * WHEN NOT MATCHED AND s.id > 5 THEN INSERT *",
     "WHEN MATCHED THEN UPDATE SET total = 1 WHEN NOT MATCHED BY SOURCE THEN UPDATE SET total = t.total + 1",
 ]
@@ -46,6 +51,41 @@ SOURCES = [
     "SELECT * FROM {0} WHERE total > (SELECT min(total) FROM {0})",
     "SELECT * FROM {0} WHERE total > 1000",
 ]
+_REFUSALS = re.compile("CARDINALITY|NOT_NULL|InvalidArgument|SchemaMismatch|cannot change the key")
+_SHARED_STEP = "WITH step AS (SELECT /*+ REPARTITION(2) */ id, region, day, traced(total) AS total FROM {0})"
+# Each of these calls the UDF of `Trace`, so that a test sees how often its steps run.
+TRACED_SOURCES = {
+    "udf_filter": "SELECT * FROM {0} WHERE traced(id) % 5 > 0",
+    "subquery_under_or": "SELECT * FROM {0} WHERE id < 9 OR id IN (SELECT traced(id) FROM {0})",
+    "merged_subqueries": "SELECT * FROM {0} WHERE id BETWEEN (SELECT min(id) FROM {0}) AND (SELECT max(id) FROM {0}) "
+    "AND traced(id) >= 0",
+    "union": f"{_SHARED_STEP} SELECT * FROM step UNION ALL SELECT id + 30, region, day, total FROM step",
+    "self_join": "WITH sums AS (SELECT id, max(region) AS region, max(day) AS day, sum(traced(total)) AS total "
+    "FROM {0} GROUP BY id) SELECT a.id, b.region, a.day, a.total + b.total AS total FROM sums a JOIN sums b USING (id)",
+    # The table has the row with this ID, so a MERGE by the ID that only inserts never needs its region.
+    "skipped_error": "SELECT id, IF(id = -1, raise_error('known'), region) AS region, day, traced(total) AS total FROM {0}",
+}
+
+
+class Trace:
+    """Registers the UDF `traced`, which returns its argument and records the call."""
+
+    def __init__(self, spark, directory):
+        self._path = path = directory / "calls"
+        path.touch()
+
+        def record(number):
+            with path.open("a") as file:
+                file.write(f"{number}\n")
+            return number
+
+        spark.udf.register("traced", record, "long")
+
+    def take(self) -> Counter:
+        """Return how often the UDF has got each value since the last call."""
+        calls = Counter(self._path.read_text().split())
+        self._path.write_text("")
+        return calls
 
 
 def random_rows(generator: random.Random, count: int, not_null=()) -> pa.Table:
@@ -64,7 +104,9 @@ def random_rows(generator: random.Random, count: int, not_null=()) -> pa.Table:
     return pa.Table.from_pylist(rows, SCHEMA)
 
 
-def random_merge(generator: random.Random, key: list[str] | None, source_table: str) -> str:
+def random_merge(
+    generator: random.Random, key: list[str] | None, source_table: str, sources=SOURCES, clauses=CLAUSES
+) -> str:
     """Return a statement with a placeholder for its target."""
     names = key
     if key is None or generator.random() < 0.25:
@@ -72,8 +114,8 @@ def random_merge(generator: random.Random, key: list[str] | None, source_table: 
     terms = [generator.choice(CONDITIONS[name]) for name in names]
     if generator.random() < 0.25:
         terms.append(generator.choice(FURTHER_CONDITIONS))
-    source = generator.choice(SOURCES).format(source_table)
-    return f"MERGE INTO {{}} t USING ({source}) s ON {' AND '.join(terms)} {generator.choice(CLAUSES)}"
+    source = generator.choice(sources).format(source_table)
+    return f"MERGE INTO {{}} t USING ({source}) s ON {' AND '.join(terms)} {generator.choice(clauses)}"
 
 
 @contextlib.contextmanager
@@ -89,6 +131,20 @@ def method_in(plan_text: str) -> str | None:
     """Return how a plan reads its MERGE's target, if it says so."""
     match = re.search("MergeRead: (lookup or filter|lookup|filter|full scan)", plan_text)
     return match[1] if match else None
+
+
+def outcome(spark, store, statement, name):
+    """Return how the statement read the table, and its error and the rows afterwards."""
+    method = error_name = None
+    try:
+        method = run_merge(spark, statement.format(f"jjq.{name}"))
+    except (PySparkException, Py4JJavaError) as error:
+        # With several faulty rows, the order of the rows decides which of these is raised.
+        if not _REFUSALS.search(str(error)):
+            raise
+        error_name = "refused"
+    topic = store.topic(name)
+    return method, (error_name, sorted(topic.read(latest_by_key=bool(topic.key)).read_all().to_pylist(), key=repr))
 
 
 def run_merge(spark, statement: str) -> str | None:

@@ -5,23 +5,21 @@ import com.fasterxml.jackson.databind.node.ArrayNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.util.ArrayList;
 import java.util.List;
-import org.apache.spark.sql.catalyst.expressions.And;
 import org.apache.spark.sql.catalyst.expressions.Attribute;
 import org.apache.spark.sql.catalyst.expressions.Cast;
 import org.apache.spark.sql.catalyst.expressions.EqualNullSafe;
 import org.apache.spark.sql.catalyst.expressions.EqualTo;
 import org.apache.spark.sql.catalyst.expressions.EvalMode;
 import org.apache.spark.sql.catalyst.expressions.Expression;
-import org.apache.spark.sql.catalyst.expressions.Literal;
 import org.apache.spark.sql.catalyst.expressions.NamedExpression;
-import org.apache.spark.sql.catalyst.expressions.SubqueryExpression;
-import org.apache.spark.sql.catalyst.plans.logical.Filter;
 import org.apache.spark.sql.catalyst.plans.logical.Join;
+import org.apache.spark.sql.catalyst.plans.logical.LocalRelation$;
 import org.apache.spark.sql.catalyst.plans.logical.LogicalPlan;
 import org.apache.spark.sql.catalyst.plans.logical.Project;
 import org.apache.spark.sql.catalyst.plans.logical.Repartition;
 import org.apache.spark.sql.connector.read.Scan;
 import org.apache.spark.sql.execution.datasources.v2.DataSourceV2ScanRelation;
+import org.apache.spark.sql.internal.SQLConf;
 import org.apache.spark.sql.types.IntegralType;
 import org.apache.spark.sql.types.StructType;
 import scala.Option;
@@ -30,7 +28,8 @@ import scala.Option;
 @SuppressWarnings({"rawtypes", "unchecked", "cast"})
 final class MergeJoin {
   final TopicScan scan;
-  private final Join join;
+  final Join join;
+  final MergeSource source;
   private final int targetSide;
   private final LogicalPlan relation; // the leaf with that scan
   private final JsonNode rules; // see describe_target in merges.py
@@ -46,44 +45,42 @@ final class MergeJoin {
     this.relation = relation;
     scan = (TopicScan) relation.scan();
     rules = new Call("merge_target", scan.request()).answer();
-    sourceColumns = new ArrayList<Object>(Plans.list(side(join, 1 - targetSide).output()));
-    for (Object condition : conjuncts((Expression) join.condition().get())) {
+    Expression onClause = (Expression) join.condition().get();
+    source = new MergeSource(PlanNodes.child(join, 1 - targetSide), onClause.references());
+    sourceColumns = new ArrayList<Object>(Plans.list(source.savedPlan.output()));
+    for (Object condition : PlanNodes.conjuncts(onClause)) {
       conditions.add(takeKey((Expression) condition));
     }
   }
 
-  /** Returns null unless one side scans the written table, and the join drops that side's rows without a match. */
-  static MergeJoin find(Join join, LogicalPlan table) {
+  /** Finds the joins in which one side scans the written table, and loses its rows without a match. */
+  static List<Object> findAll(LogicalPlan plan, LogicalPlan table) {
+    List<Object> joins = new ArrayList<Object>();
     String[] droppingTypes = {"Inner|RightOuter", "Inner|LeftAnti"}; // by side
     for (int side = 0; side < 2; side++) {
-      DataSourceV2ScanRelation relation = targetRelation(side(join, side), table);
-      if (relation != null && join.condition().isDefined() && hasType(join, droppingTypes[side])) {
-        return new MergeJoin(join, side, relation);
+      boolean dropsRows = PlanNodes.isJoin(plan, droppingTypes[side]) && ((Join) plan).condition().isDefined();
+      DataSourceV2ScanRelation relation = dropsRows ? targetRelation(PlanNodes.child(plan, side), table) : null;
+      if (relation != null) {
+        joins.add(new MergeJoin((Join) plan, side, relation));
+        return joins;
       }
     }
-    return null;
+    for (Object child : Plans.list(plan.children())) {
+      joins.addAll(findAll((LogicalPlan) child, table));
+    }
+    return joins;
   }
 
   /** Spark applies a rule until the plan stays the same, so this ignores a scan that the rule has already replaced. */
   private static DataSourceV2ScanRelation targetRelation(LogicalPlan plan, LogicalPlan table) {
-    if (plan instanceof Project || plan instanceof Filter || isSubqueryJoin(plan)) {
-      return targetRelation(side(plan, 0), table);
+    if (CopiedFilters.isFilterStep(plan)) {
+      return targetRelation(PlanNodes.child(plan, 0), table);
     }
     Object scan = plan instanceof DataSourceV2ScanRelation ? (Object) ((DataSourceV2ScanRelation) plan).scan() : null;
     if (!(scan instanceof TopicScan) || ((TopicScan) scan).hasMergeNote()) {
       return null;
     }
-    return plan.outputSet().intersect(table.outputSet()).isEmpty() ? null : (DataSourceV2ScanRelation) plan;
-  }
-
-  /** Spark turns IN and EXISTS into such joins. */
-  private static boolean isSubqueryJoin(LogicalPlan plan) {
-    return plan instanceof Join && hasType((Join) plan, "LeftSemi|LeftAnti");
-  }
-
-  /** Avoids `JoinType.sql`, which throws for the join that Spark makes of a subquery under OR. */
-  private static boolean hasType(Join join, String typePattern) {
-    return join.joinType().toString().matches(typePattern);
+    return PlanNodes.reads(plan, table) ? (DataSourceV2ScanRelation) plan : null;
   }
 
   /** Records the condition's key, if it has one, and returns the condition that the rebuilt join tests. */
@@ -129,7 +126,7 @@ final class MergeJoin {
   }
 
   private boolean isSourceValue(Expression operand) {
-    return !operand.references().isEmpty() && operand.references().subsetOf(side(join, 1 - targetSide).outputSet());
+    return !operand.references().isEmpty() && operand.references().subsetOf(source.plan.outputSet());
   }
 
   /** A computed key is saved with its row, so that the join cannot get another value from a UDF. */
@@ -177,8 +174,32 @@ final class MergeJoin {
     return request;
   }
 
-  LogicalPlan source() {
-    return new Project(PlanNodes.seq(sourceColumns), side(join, 1 - targetSide));
+  LogicalPlan sourceWithKeys() {
+    return new Project(PlanNodes.seq(sourceColumns), source.savedPlan);
+  }
+
+  private LogicalPlan target() {
+    return PlanNodes.child(join, targetSide);
+  }
+
+  boolean hasCopiedFilters() {
+    return CopiedFilters.remove(target(), relation, true) != target();
+  }
+
+  /** Whether the rest of the statement may share a step with the source, which saving it would run a second time. */
+  boolean sharesSource(LogicalPlan statement) {
+    LogicalPlan placeholder = LocalRelation$.MODULE$.apply(new StructType());
+    return source.maySharePlanWith(PlanNodes.substitute(statement, join, placeholder));
+  }
+
+  /** Whether Spark can broadcast the target, and so prune the source or read a large one without a shuffle. */
+  boolean gainsFromBroadcast() {
+    if (!join.hint().isEmpty()) { // as when Spark must check that each of the target's rows has at most one match
+      return false;
+    }
+    long maxBytes = SQLConf.get().autoBroadcastJoinThreshold();
+    boolean isCostlyToSave = source.isPrunedBy(relation) || source.knownInputBytes() > maxBytes;
+    return isCostlyToSave && target().stats().sizeInBytes().doubleValue() <= maxBytes;
   }
 
   /** Says how the target may be read, while the source's keys are unknown. */
@@ -194,71 +215,30 @@ final class MergeJoin {
     return method + " by " + String.join(", ", (CharSequence[]) keySchema.fieldNames());
   }
 
-  /** Returns the join as it was, except that its plan shows a note. */
+  /** Returns the join without a saved source. Its plan shows a note. */
   LogicalPlan withNote(String note) {
-    Object[] sides = Plans.list(((LogicalPlan) join).children()).toArray();
-    sides[targetSide] = withScan(side(join, targetSide), scan.withMergeNote(note), true);
+    LogicalPlan target = Plans.isWriting() ? CopiedFilters.remove(target(), relation, true) : target();
+    target = withScan(target, scan.withMergeNote(note));
+    Object[] sides = new Object[2];
+    sides[targetSide] = target;
+    sides[1 - targetSide] = source.prunedBy(target, relation);
     return (LogicalPlan) PlanNodes.withChildren(join, sides);
   }
 
   /** Returns the join of the saved source with another scan of the target. */
   LogicalPlan rebuild(LogicalPlan savedSource, Scan targetScan, boolean inOneTask) {
     Object[] sides = new Object[2];
-    sides[targetSide] = withScan(side(join, targetSide), targetScan, false);
+    sides[targetSide] = withScan(CopiedFilters.remove(target(), relation, false), targetScan);
     sides[1 - targetSide] = savedSource;
     for (int side = 0; inOneTask && side < 2; side++) {
       sides[side] = new Repartition(1, false, (LogicalPlan) sides[side]);
     }
-    Object newJoin = PlanNodes.replace(join, join.condition(), Option.apply(allOf(conditions)));
-    return new Project(PlanNodes.seq(Plans.list(join.output())), (LogicalPlan) PlanNodes.withChildren(newJoin, sides));
+    Object newJoin = PlanNodes.replace(join, join.condition(), Option.apply(PlanNodes.allOf(conditions)));
+    List<Object> columns = source.computeDeferred(Plans.list(join.output()));
+    return new Project(PlanNodes.seq(columns), (LogicalPlan) PlanNodes.withChildren(newJoin, sides));
   }
 
-  /**
-   * Replaces the target's scan. Spark allows no subquery in ON, so any on this side is redundant: a Bloom filter, or a copy
-   * of the source's condition on a key. It would run a part of a saved source again, and could then drop matching rows.
-   */
-  private LogicalPlan withScan(LogicalPlan plan, Scan newScan, boolean keepsSubqueries) {
-    if (plan == relation) {
-      return (LogicalPlan) PlanNodes.replace(plan, scan, newScan);
-    }
-    LogicalPlan child = withScan(side(plan, 0), newScan, keepsSubqueries);
-    if (!keepsSubqueries && isSubqueryJoin(plan)) {
-      return child;
-    }
-    if (keepsSubqueries || !(plan instanceof Filter)) {
-      Object[] children = Plans.list(plan.children()).toArray();
-      children[0] = child;
-      return (LogicalPlan) PlanNodes.withChildren(plan, children);
-    }
-    List<Object> ownConditions = new ArrayList<Object>();
-    for (Object condition : conjuncts(((Filter) plan).condition())) {
-      if (!SubqueryExpression.hasSubquery((Expression) condition)) {
-        ownConditions.add(condition);
-      }
-    }
-    return new Filter(allOf(ownConditions), child);
-  }
-
-  private static LogicalPlan side(LogicalPlan plan, int index) {
-    return (LogicalPlan) plan.children().apply(index);
-  }
-
-  private static List<Object> conjuncts(Expression condition) {
-    List<Object> terms = new ArrayList<Object>();
-    if (condition instanceof And) {
-      terms.addAll(conjuncts((Expression) condition.children().apply(0)));
-      terms.addAll(conjuncts((Expression) condition.children().apply(1)));
-    } else {
-      terms.add(condition);
-    }
-    return terms;
-  }
-
-  private static Expression allOf(List<Object> terms) {
-    Expression conjunction = terms.isEmpty() ? (Expression) Literal.TrueLiteral() : (Expression) terms.get(0);
-    for (int i = 1; i < terms.size(); i++) {
-      conjunction = new And(conjunction, (Expression) terms.get(i));
-    }
-    return conjunction;
+  private LogicalPlan withScan(LogicalPlan target, Scan newScan) {
+    return PlanNodes.substitute(target, relation, PlanNodes.replace(relation, scan, newScan));
   }
 }

@@ -1,17 +1,18 @@
 package jjq.spark;
 
-import java.util.ArrayList;
 import java.util.List;
 import org.apache.spark.SparkThrowable;
+import org.apache.spark.api.python.PythonException;
 import org.apache.spark.sql.ExperimentalMethods;
-import org.apache.spark.sql.catalyst.plans.logical.Join;
 import org.apache.spark.sql.catalyst.plans.logical.LogicalPlan;
 import org.apache.spark.sql.catalyst.plans.logical.V2WriteCommand;
+import org.apache.spark.sql.catalyst.plans.logical.WithCTE;
 import org.apache.spark.sql.catalyst.rules.Rule;
 import org.apache.spark.sql.catalyst.trees.TreeNode;
 import org.apache.spark.sql.classic.SparkSession;
 import org.apache.spark.sql.execution.SparkPlan;
 import org.apache.spark.sql.internal.SQLConf;
+import org.apache.spark.unsafe.Platform;
 import org.slf4j.LoggerFactory;
 import scala.Option;
 
@@ -20,11 +21,15 @@ import scala.Option;
  *
  * <p>It fixes the statement's read point, runs the source and saves its rows, and gives their keys to Python. The join
  * then reads the saved rows and a {@link MergeScan}. It still tests the whole condition, so the scan may return extra rows.
+ * Where saving the source would cost more or change what it does, the rule only removes the {@link CopiedFilters}.
  */
 @SuppressWarnings({"rawtypes", "unchecked", "cast"})
 final class MergeRule extends Rule {
   private static final String SETTING = "spark.jjq.mergeByKeys";
-  private static final String DATA_EXCEPTIONS = "22"; // their class of SQLSTATE
+  // The classes of SQLSTATE that an expression can raise, unlike a cancelled job or a lost executor.
+  private static final String VALUE_ERRORS = "(22|23|39|42|54|P0).*";
+  private static final String FULL_SCAN = "full scan, because ";
+  private static final String INSEPARABLE = "the source cannot run separately";
   private static final long ONE_TASK_BYTES = 4L << 20; // one task joins this much sooner than Spark can shuffle it
   private static final MergeRule RULE = new MergeRule();
 
@@ -40,25 +45,62 @@ final class MergeRule extends Rule {
 
   @Override
   public TreeNode apply(TreeNode plan) {
-    TopicWrite write = plan instanceof V2WriteCommand ? writeOf(plan) : null;
+    // Spark puts merged subqueries above the command.
+    Object command = plan instanceof WithCTE ? (Object) ((WithCTE) plan).plan() : (Object) plan;
+    TopicWrite write = command instanceof V2WriteCommand ? writeOf(command) : null;
     if (write == null) {
       return plan;
     }
-    LogicalPlan table = (LogicalPlan) ((V2WriteCommand) plan).table();
-    if (!readsTarget((LogicalPlan) plan, table) || !isEnabled() || usesInputFile((LogicalPlan) plan)) {
+    LogicalPlan table = (LogicalPlan) ((V2WriteCommand) command).table();
+    boolean isMerge = PlanNodes.reads((LogicalPlan) command, table); // an INSERT reads another reference to its table
+    if (!isMerge || !isEnabled()) {
       return plan;
     }
-    return limitJoins((LogicalPlan) plan, table, write);
+    return rewrite((LogicalPlan) plan, (LogicalPlan) command, table, write);
   }
 
-  /** Unlike an INSERT, a MERGE reads and writes one reference to its table. */
-  private static boolean readsTarget(LogicalPlan command, LogicalPlan table) {
-    for (Object leaf : Plans.list(command.collectLeaves())) {
-      if (!((LogicalPlan) leaf).outputSet().intersect(table.outputSet()).isEmpty()) {
+  private static LogicalPlan rewrite(LogicalPlan plan, LogicalPlan command, LogicalPlan table, TopicWrite write) {
+    List<Object> joins = MergeJoin.findAll(plan, table);
+    if (joins.isEmpty()) {
+      return plan;
+    }
+    MergeJoin firstJoin = (MergeJoin) joins.get(0);
+    if (!Plans.isWriting()) { // as for EXPLAIN
+      String reason = reasonToScan(plan, firstJoin);
+      return withNotes(plan, joins, reason == null ? firstJoin.describeMethods() : FULL_SCAN + reason);
+    }
+    LogicalPlan wholePlan = plan;
+    List<Object> wholeJoins = joins;
+    // Pushing a join down can move a source's expression from ON to the target, where it would pass for a copy.
+    boolean onlyInserts = PlanNodes.isJoin(firstJoin.join, "LeftAnti");
+    boolean hasDoubtfulCopies = onlyInserts && hasCopiedFilters(joins);
+    if (hasDoubtfulCopies || (onlyInserts && (joins.size() > 1 || firstJoin.sharesSource(plan)))) {
+      wholePlan = WholeSource.replan(command);
+      wholeJoins = MergeJoin.findAll(wholePlan, table);
+    }
+    try {
+      return limit(wholePlan, wholeJoins, write);
+    } catch (FullScan scan) {
+      String note = FULL_SCAN + scan.getMessage();
+      return hasDoubtfulCopies ? withNotes(wholePlan, wholeJoins, note) : withNotes(plan, joins, note);
+    }
+  }
+
+  private static boolean hasCopiedFilters(List<Object> joins) {
+    for (Object join : joins) {
+      if (((MergeJoin) join).hasCopiedFilters()) {
         return true;
       }
     }
     return false;
+  }
+
+  private static LogicalPlan withNotes(LogicalPlan plan, List<Object> joins, String note) {
+    LogicalPlan notedPlan = plan;
+    for (Object join : joins) {
+      notedPlan = PlanNodes.substitute(notedPlan, ((MergeJoin) join).join, ((MergeJoin) join).withNote(note));
+    }
+    return notedPlan;
   }
 
   /** Returns jjq's write if the command may be a MERGE, and otherwise null. One that only inserts is an append. */
@@ -90,72 +132,83 @@ final class MergeRule extends Rule {
         return true;
       }
     }
-    return plan.children().size() == 1 && usesInputFile((LogicalPlan) plan.children().apply(0));
+    if (plan instanceof WithCTE) {
+      return usesInputFile(((WithCTE) plan).plan());
+    }
+    return plan.children().size() == 1 && usesInputFile(PlanNodes.child(plan, 0));
   }
 
-  /** Spark pushes the join of a MERGE that only inserts into each branch of a UNION, so there can be several. */
-  private static LogicalPlan limitJoins(LogicalPlan plan, LogicalPlan table, TopicWrite write) {
-    MergeJoin join = plan instanceof Join ? MergeJoin.find((Join) plan, table) : null;
-    if (join != null) {
-      return limit(join, write);
-    }
-    List<Object> children = new ArrayList<Object>();
-    for (Object child : Plans.list(plan.children())) {
-      children.add(limitJoins((LogicalPlan) child, table, write));
-    }
-    return (LogicalPlan) PlanNodes.withChildren(plan, children.toArray());
-  }
-
-  private static LogicalPlan limit(MergeJoin join, TopicWrite write) {
+  /** Returns why the source is not to be saved, or null. */
+  private static String reasonToScan(LogicalPlan plan, MergeJoin join) {
     if (!join.hasKeys()) {
-      return join.withNote("full scan, because ON has no usable equality");
+      return "ON has no usable equality";
     }
-    if (PlanNodes.has(join.source(), "CollectMetrics")) { // Spark takes the metrics from the statement's own plan
-      return join.withNote("full scan, because the source is observed");
+    if (join.source.isObserved()) {
+      return "the source is observed";
     }
-    if (!Plans.isWriting()) { // as for EXPLAIN
-      return join.withNote(join.describeMethods());
+    if (usesInputFile(plan) || PlanNodes.has(join.source.plan, "CTERelationRef")) {
+      return INSEPARABLE;
+    }
+    return join.gainsFromBroadcast() ? "the table is small enough to broadcast" : null;
+  }
+
+  private static LogicalPlan limit(LogicalPlan plan, List<Object> joins, TopicWrite write) throws FullScan {
+    if (joins.size() != 1 || ((MergeJoin) joins.get(0)).sharesSource(plan)) {
+      throw new FullScan(INSEPARABLE);
+    }
+    MergeJoin join = (MergeJoin) joins.get(0);
+    String reason = reasonToScan(plan, join);
+    if (reason != null) {
+      throw new FullScan(reason);
     }
     write.begin(); // the source may read the table too, so the read point must come first
-    SparkPlan sourcePlan = planSeparately(join.source());
-    if (sourcePlan == null) {
-      return join.withNote("full scan, because the source cannot run separately");
-    }
+    return PlanNodes.substitute(plan, join.join, withSavedSource(join));
+  }
+
+  private static LogicalPlan withSavedSource(MergeJoin join) throws FullScan {
+    SparkPlan sourcePlan = planSeparately(join.sourceWithKeys());
     StatementResources resources = StatementResources.ofRunningStatement();
     SavedSource source = save(sourcePlan, join, resources);
-    if (source == null) {
-      return join.withNote("full scan, because a row of the source has an error");
-    }
     List<Object> keys = source.keys(join.maxKeys());
     if (keys == null) {
-      return join.rebuild(source.plan(), join.scan.withMergeNote("full scan, because the source has too many keys"), false);
+      return join.rebuild(source.plan(), join.scan.withMergeNote(FULL_SCAN + "the source has too many keys"), false);
     }
     MergeScan target = new MergeScan(join, keys, resources);
     boolean isSmall = target.isLookup() && source.bytes() + target.lookedUpBytes() <= ONE_TASK_BYTES;
     return join.rebuild(source.plan(), target, isSmall && source.fitsOneTask());
   }
 
-  /** Returns null after an error in a value, such as a division by zero. Spark's own plan may never need that value. */
-  private static SavedSource save(SparkPlan source, MergeJoin join, StatementResources resources) {
+  /** Gives up after an error in a value, such as a division by zero, because Spark's own plan may never need that value. */
+  private static SavedSource save(SparkPlan source, MergeJoin join, StatementResources resources) throws FullScan {
     try {
       return new SavedSource(source, join.keyExpressions(), resources);
-    } catch (RuntimeException error) {
+    } catch (Exception error) {
       String sqlState = error instanceof SparkThrowable ? ((SparkThrowable) error).getSqlState() : null;
-      if (sqlState == null || !sqlState.startsWith(DATA_EXCEPTIONS)) {
-        throw error;
+      boolean isSkippable = sqlState != null && sqlState.matches(VALUE_ERRORS);
+      if (!isSkippable || error instanceof PythonException) { // a Python UDF gets every row in Spark's plan too
+        Platform.throwException(error); // unchanged, although Scala does not declare it
       }
-      return null;
+      throw new FullScan("a row of the source has an error");
     }
   }
 
-  /** Returns null if the source needs the rest of the statement, or this Spark differs. Any real error occurs again later. */
-  private static SparkPlan planSeparately(LogicalPlan source) {
+  /** Gives up if this Spark differs. Any real error occurs again later. */
+  private static SparkPlan planSeparately(LogicalPlan source) throws FullScan {
     try {
       SavedSource.checkSupported();
-      return PlanNodes.has(source, "CTERelationRef") ? null : PlanNodes.physicalPlan(source);
+      return PlanNodes.physicalPlan(source);
     } catch (Exception error) {
       LoggerFactory.getLogger("jjq.spark").debug("cannot plan the source of a MERGE separately", (Throwable) error);
-      return null;
+      throw new FullScan(INSEPARABLE);
+    }
+  }
+
+  /** Leaves the source to Spark. The message is the reason, which the plan shows. */
+  private static final class FullScan extends Exception {
+    private static final long serialVersionUID = 1L;
+
+    FullScan(String reason) {
+      super(reason);
     }
   }
 }

@@ -2,12 +2,16 @@ package jjq.spark;
 
 import java.lang.reflect.Constructor;
 import java.lang.reflect.Method;
+import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.List;
 import org.apache.spark.rdd.RDD;
 import org.apache.spark.sql.catalyst.expressions.Alias;
+import org.apache.spark.sql.catalyst.expressions.And;
 import org.apache.spark.sql.catalyst.expressions.Expression;
+import org.apache.spark.sql.catalyst.expressions.Literal;
 import org.apache.spark.sql.catalyst.expressions.NamedExpression;
+import org.apache.spark.sql.catalyst.plans.logical.Join;
 import org.apache.spark.sql.catalyst.plans.logical.LogicalPlan;
 import org.apache.spark.sql.catalyst.plans.logical.Statistics;
 import org.apache.spark.sql.catalyst.plans.physical.UnknownPartitioning;
@@ -18,6 +22,7 @@ import org.apache.spark.sql.execution.LogicalRDD;
 import org.apache.spark.sql.execution.QueryExecution;
 import org.apache.spark.sql.execution.SparkPlan;
 import org.apache.spark.sql.execution.adaptive.AdaptiveExecutionContext;
+import org.apache.spark.sql.execution.reuse.ReuseExchangeAndSubquery;
 import org.apache.spark.sql.internal.SQLConf;
 import scala.Option;
 import scala.Product;
@@ -44,6 +49,65 @@ final class PlanNodes {
       }
     }
     return false;
+  }
+
+  /** Returns every node of the expressions of one plan node. */
+  static List<Object> expressionsOf(Object planNode) {
+    List<Object> expressions = new ArrayList<Object>();
+    for (Object expression : Plans.list(((LogicalPlan) planNode).expressions())) {
+      expressions.addAll(Plans.nodes(expression));
+    }
+    return expressions;
+  }
+
+  /** Whether a plan has a leaf with this reference's columns. Another read of the same table has columns of its own. */
+  static boolean reads(LogicalPlan plan, LogicalPlan table) {
+    for (Object leaf : Plans.list(plan.collectLeaves())) {
+      if (!((LogicalPlan) leaf).outputSet().intersect(table.outputSet()).isEmpty()) {
+        return true;
+      }
+    }
+    return false;
+  }
+
+  static LogicalPlan child(LogicalPlan plan, int index) {
+    return (LogicalPlan) plan.children().apply(index);
+  }
+
+  /** Avoids `JoinType.sql`, which throws for the join that Spark makes of a subquery under OR. */
+  static boolean isJoin(Object plan, String typePattern) {
+    return plan instanceof Join && ((Join) plan).joinType().toString().matches(typePattern);
+  }
+
+  static List<Object> conjuncts(Expression condition) {
+    List<Object> terms = new ArrayList<Object>();
+    if (condition instanceof And) {
+      terms.addAll(conjuncts((Expression) condition.children().apply(0)));
+      terms.addAll(conjuncts((Expression) condition.children().apply(1)));
+    } else {
+      terms.add(condition);
+    }
+    return terms;
+  }
+
+  static Expression allOf(List<Object> terms) {
+    Expression conjunction = terms.isEmpty() ? (Expression) Literal.TrueLiteral() : (Expression) terms.get(0);
+    for (int i = 1; i < terms.size(); i++) {
+      conjunction = new And(conjunction, (Expression) terms.get(i));
+    }
+    return conjunction;
+  }
+
+  /** Returns a copy of a plan in which one node is replaced. */
+  static LogicalPlan substitute(LogicalPlan plan, Object oldNode, Object newNode) {
+    if (plan == oldNode) {
+      return (LogicalPlan) newNode;
+    }
+    Object[] children = Plans.list(plan.children()).toArray();
+    for (int i = 0; i < children.length; i++) {
+      children[i] = substitute((LogicalPlan) children[i], oldNode, newNode);
+    }
+    return (LogicalPlan) withChildren(plan, children);
   }
 
   static Object[] arguments(Object node) {
@@ -99,7 +163,8 @@ final class PlanNodes {
       List types = Arrays.asList((Object[]) method.getParameterTypes());
       boolean takesPlan = method.getName().equals("prepareExecutedPlan") && types.contains(LogicalPlan.class);
       if (takesPlan && types.contains(AdaptiveExecutionContext.class) == isAdaptive) {
-        return (SparkPlan) method.invoke(null, byType(method.getParameterTypes(), candidates));
+        SparkPlan subquery = (SparkPlan) method.invoke(null, byType(method.getParameterTypes(), candidates));
+        return ReuseExchangeAndSubquery.apply(subquery); // Spark leaves this step to the subquery's outer plan
       }
     }
     throw new NoSuchMethodException("prepareExecutedPlan");

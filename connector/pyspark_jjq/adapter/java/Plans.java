@@ -48,6 +48,7 @@ final class Plans {
       if (node instanceof V2WriteCommand) {
         V2WriteCommand write = (V2WriteCommand) node;
         arguments.put("by_name", write.isByName()).put("narrows", narrows(write)).put("merges", readsTarget(write));
+        arguments.put("is_sql", ((TreeNode<?>) node).origin().sqlText().isDefined());
         describeFilled(arguments.putArray("filled_columns"), write);
         describeOwnReads(arguments.putArray("own_reads"), write, table);
         if (readsTarget(write) && arguments.path("command").asText("MERGE").equals("MERGE")) {
@@ -60,7 +61,7 @@ final class Plans {
     }
   }
 
-  private static QueryExecution running() {
+  static QueryExecution running() {
     String execution = SparkSession.active().sparkContext().getLocalProperty(SQLExecution.EXECUTION_ID_KEY());
     return execution == null ? null : SQLExecution.getQueryExecution(Long.parseLong(execution));
   }

@@ -1,0 +1,177 @@
+package jjq.spark;
+
+import java.util.ArrayList;
+import java.util.HashMap;
+import java.util.LinkedHashSet;
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
+import org.apache.spark.sql.catalyst.expressions.Alias;
+import org.apache.spark.sql.catalyst.expressions.AttributeSet;
+import org.apache.spark.sql.catalyst.expressions.DynamicPruningSubquery;
+import org.apache.spark.sql.catalyst.expressions.Expression;
+import org.apache.spark.sql.catalyst.expressions.NamedExpression;
+import org.apache.spark.sql.catalyst.expressions.SubqueryExpression;
+import org.apache.spark.sql.catalyst.expressions.UserDefinedExpression;
+import org.apache.spark.sql.catalyst.optimizer.CollapseProject;
+import org.apache.spark.sql.catalyst.plans.logical.Filter;
+import org.apache.spark.sql.catalyst.plans.logical.LogicalPlan;
+import org.apache.spark.sql.catalyst.plans.logical.Project;
+import org.apache.spark.sql.execution.columnar.CachedRDDBuilder;
+import org.apache.spark.sql.execution.columnar.InMemoryRelation;
+
+/** The source's side of a MERGE's join: the part of it that can be saved, and what saving it would change. */
+@SuppressWarnings({"rawtypes", "unchecked", "cast"})
+final class MergeSource {
+  private static final double UNKNOWN_BYTES = 1e15; // Spark reports an unknown size as some share of the largest long
+
+  final LogicalPlan plan;
+  final LogicalPlan savedPlan;
+  private final Map<Object, Object> deferredColumns = new HashMap<Object, Object>(); // by expression ID
+
+  MergeSource(LogicalPlan plan, AttributeSet joinedColumns) {
+    this.plan = plan;
+    savedPlan = hasUdf() ? deferColumns(CollapseProject.apply(plan), joinedColumns) : plan;
+  }
+
+  /**
+   * Leaves the last computed columns until after the join. An error in a row that no clause needs would otherwise make
+   * the source run again, with its UDFs.
+   */
+  private LogicalPlan deferColumns(LogicalPlan source, AttributeSet joinedColumns) {
+    if (!(source instanceof Project)) {
+      return source;
+    }
+    Set<Object> savedColumns = new LinkedHashSet<Object>();
+    for (Object column : Plans.list(((Project) source).projectList())) {
+      if (column instanceof Alias && !joinedColumns.contains((NamedExpression) column) && isRepeatable((Expression) column)) {
+        deferredColumns.put(((NamedExpression) column).exprId(), column);
+        savedColumns.addAll(Plans.list(((Expression) column).references().toSeq()));
+      } else {
+        savedColumns.add(column);
+      }
+    }
+    return new Project(PlanNodes.seq(new ArrayList<Object>(savedColumns)), PlanNodes.child(source, 0));
+  }
+
+  private static boolean isRepeatable(Expression value) {
+    return value.deterministic() && !SubqueryExpression.hasSubquery(value) && !includesUdf(Plans.nodes(value));
+  }
+
+  /** Returns the expressions that give these columns of the join, once that reads the saved rows. */
+  List<Object> computeDeferred(List<?> columns) {
+    List<Object> expressions = new ArrayList<Object>();
+    for (Object column : columns) {
+      expressions.add(deferredColumns.getOrDefault(((NamedExpression) column).exprId(), column));
+    }
+    return expressions;
+  }
+
+  private boolean hasUdf() {
+    return includesUdf(allExpressions());
+  }
+
+  private static boolean includesUdf(List<Object> expressions) {
+    for (Object expression : expressions) {
+      if (expression instanceof UserDefinedExpression) {
+        return true;
+      }
+    }
+    return false;
+  }
+
+  private List<Object> allExpressions() {
+    List<Object> expressions = new ArrayList<Object>();
+    for (Object node : Plans.nodes(plan)) {
+      expressions.addAll(PlanNodes.expressionsOf(node));
+    }
+    return expressions;
+  }
+
+  /** Whether another plan reads the same input, so that Spark may reuse a step whose second run could differ. */
+  boolean maySharePlanWith(LogicalPlan otherPlan) {
+    if (plan.deterministic() && !hasUdf()) {
+      return false;
+    }
+    for (Object otherLeaf : leaves(otherPlan)) {
+      for (Object leaf : leaves(plan)) {
+        if (((LogicalPlan) leaf).sameResult((LogicalPlan) otherLeaf)) {
+          return true;
+        }
+      }
+    }
+    return false;
+  }
+
+  /** Includes the leaves of subqueries. */
+  private static List<Object> leaves(LogicalPlan root) {
+    List<Object> leaves = new ArrayList<Object>();
+    for (Object node : Plans.nodes(root)) {
+      if (((LogicalPlan) node).children().isEmpty()) {
+        leaves.add(node);
+      }
+    }
+    return leaves;
+  }
+
+  /** Whether the source computes the metrics of `observe`, which Spark takes from the statement's own plan. */
+  boolean isObserved() {
+    for (Object leaf : leaves(plan)) {
+      CachedRDDBuilder cache = leaf instanceof InMemoryRelation ? ((InMemoryRelation) leaf).cacheBuilder() : null;
+      if (cache != null && PlanNodes.has(cache.logicalPlan(), "CollectMetrics") && !cache.isCachedColumnBuffersLoaded()) {
+        return true;
+      }
+    }
+    return PlanNodes.has(plan, "CollectMetrics");
+  }
+
+  /** Returns the size of the inputs whose size Spark knows. */
+  double knownInputBytes() {
+    double totalBytes = 0;
+    for (Object leaf : Plans.list(plan.collectLeaves())) {
+      double bytes = ((LogicalPlan) leaf).stats().sizeInBytes().doubleValue();
+      if (bytes < UNKNOWN_BYTES) {
+        totalBytes += bytes;
+      }
+    }
+    return totalBytes;
+  }
+
+  /** Whether Spark plans to skip the source's partitions that match no row of the target. */
+  boolean isPrunedBy(LogicalPlan relation) {
+    for (Object expression : allExpressions()) {
+      if (prunesBy(expression, relation)) {
+        return true;
+      }
+    }
+    return false;
+  }
+
+  private static boolean prunesBy(Object filter, LogicalPlan relation) {
+    return filter instanceof DynamicPruningSubquery && PlanNodes.reads(((DynamicPruningSubquery) filter).buildQuery(), relation);
+  }
+
+  /** Returns the source for a changed target. Spark prunes only by a plan that equals the broadcast side of the join. */
+  LogicalPlan prunedBy(LogicalPlan targetSide, LogicalPlan relation) {
+    LogicalPlan source = plan;
+    for (Object node : Plans.nodes(plan)) { // parents come first, so a substitution leaves the later nodes in place
+      if (node instanceof Filter) {
+        source = PlanNodes.substitute(source, node, withPruning((Filter) node, targetSide, relation));
+      }
+    }
+    return source;
+  }
+
+  private static Filter withPruning(Filter filter, LogicalPlan targetSide, LogicalPlan relation) {
+    List<Object> terms = PlanNodes.conjuncts(filter.condition());
+    Filter newFilter = filter;
+    for (int i = 0; i < terms.size(); i++) {
+      if (prunesBy(terms.get(i), relation)) {
+        Expression pruning = ((SubqueryExpression) terms.get(i)).withNewPlan(targetSide);
+        terms.set(i, pruning.resolved() ? (Object) pruning : terms.get(i));
+        newFilter = new Filter(PlanNodes.allOf(terms), PlanNodes.child(filter, 0));
+      }
+    }
+    return newFilter;
+  }
+}

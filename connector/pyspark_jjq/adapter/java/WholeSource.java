@@ -1,0 +1,33 @@
+package jjq.spark;
+
+import org.apache.spark.sql.catalyst.optimizer.PushDownLeftSemiAntiJoin;
+import org.apache.spark.sql.catalyst.optimizer.PushLeftSemiLeftAntiThroughJoin;
+import org.apache.spark.sql.catalyst.plans.logical.LogicalPlan;
+import org.apache.spark.sql.catalyst.plans.logical.V2WriteCommand;
+import org.apache.spark.sql.classic.SparkSession;
+import org.apache.spark.sql.internal.SQLConf;
+import scala.runtime.AbstractFunction0;
+
+/**
+ * Optimises a MERGE that only inserts again, so that its join stays above the whole source.
+ *
+ * <p>Spark otherwise pushes that join into each branch of a union, into one side of a join, and below the source's columns.
+ */
+@SuppressWarnings("cast")
+final class WholeSource {
+  private static final String EXCLUDED_RULES = "spark.sql.optimizer.excludedRules";
+
+  private WholeSource() {}
+
+  /** Returns the running statement's optimised command with the new query. */
+  static LogicalPlan replan(LogicalPlan command) {
+    final LogicalPlan query = (LogicalPlan) ((V2WriteCommand) Plans.running().withCachedData()).query().clone();
+    SQLConf settings = (SQLConf) SQLConf.get().clone(); // other threads share the session's
+    String pushingRules = PushDownLeftSemiAntiJoin.ruleName() + "," + PushLeftSemiLeftAntiThroughJoin.ruleName();
+    settings.setConfString(EXCLUDED_RULES, pushingRules + "," + settings.getConfString(EXCLUDED_RULES, ""));
+    Object newQuery = SQLConf.withExistingConf(settings, new AbstractFunction0<Object>() {
+      @Override public Object apply() { return SparkSession.active().sessionState().optimizer().execute(query); }
+    });
+    return (LogicalPlan) PlanNodes.withChildren(command, new Object[] {newQuery});
+  }
+}

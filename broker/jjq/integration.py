@@ -22,7 +22,7 @@ from jjq.api.produce.appending_stage import AppendingStage
 from jjq.api.produce.checking_stage import CheckingStage
 from jjq.api.settings import DecodingOptions
 from jjq.api.views import Views, find_view
-from jjq.api.writer_positions import SubscriberOwner
+from jjq.api.writer_positions import SubscriberOwner, TableQuery
 from jjq.backends import preload
 from jjq.base.background import map_concurrently
 from jjq.base.backoff import Backoff
@@ -67,7 +67,7 @@ from jjq.format.fields import leaf_paths, select_field_paths, statistics_name
 from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.format.snapshots import BATCH_ROWS as SNAPSHOT_BATCH_ROWS
 from jjq.format.statistics import Bounds
-from jjq.history.queries import QueryInfo, QueryRecord, WrittenTopic, topics_in, unselected_topics_in
+from jjq.history.queries import QueryInfo, QueryRecord, ReadTopic, WrittenTopic, topics_in, unselected_topics_in
 from jjq.history.run_ids import PER_TABLE, RunId, run_with_call
 from jjq.history.sink_dead_letters import POSITION_HEADER, TRUNCATED_HEADER, TargetPosition
 from jjq.history.versions import ANY_VERSION, Change
@@ -189,6 +189,7 @@ __all__ = [
     "Provenance",
     "QueryInfo",
     "QueryRecord",
+    "ReadTopic",
     "RecordScan",
     "RemovalWatch",
     "RowSummary",
@@ -198,6 +199,7 @@ __all__ = [
     "SubscriberOwner",
     "Swap",
     "TablePart",
+    "TableQuery",
     "TableRead",
     "TableRules",
     "TableSnapshot",

@@ -38,6 +38,7 @@ class Features(NamedTuple):
     writer_positions: bool = True  # the store checks where a query starts, and gives each subscriber to one writer
     job_failures: bool = True  # a query can report that it has failed, and that it runs again
     revives_chosen: bool = True  # `revive` takes the offsets of dead letters
+    table_queries: bool = True  # the store lists a table's queries, and a job in foreachBatch owns its subscriber
 
     @classmethod
     def from_hello(cls, hello: Mapping[str, Any]) -> Features:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
-from jjq.history.queries import ReadTopic
+from jjq.history.queries import QueryRecord, ReadTopic
 
 
 class Removal(NamedTuple):
@@ -24,6 +24,39 @@ class SubscriberOwner(NamedTuple):
     sources: list[ReadTopic]
 
 
+class TableQuery(NamedTuple):
+    """A writer of a streaming query, as of its last commit to a table. The defaults describe a sink before 0.13.0."""
+
+    writer: str
+    query_id: str | None
+    committed_at: int
+    started_at: int = 0
+    has_unknown_partitioning: bool = True
+    can_resume: bool = False
+    application_id: str | None = None
+    subscribers: Sequence[str] = ()
+    sources: Sequence[ReadTopic] | None = None  # None if the commit has no source offsets
+    was_emptied: bool = False  # the table is empty, or has been emptied since
+    was_reset: bool = False  # such a writer stays listed only if its partitioning is unknown
+
+    @classmethod
+    def of(cls, writer: str, query_id: str | None, committed_at: int, record: QueryRecord | None) -> TableQuery | None:
+        """Describe a writer's last commit. Return None unless it is known to come from a streaming query."""
+        if record is None:
+            return cls(writer, query_id, committed_at) if writer == f"spark:{query_id}" else None
+        return cls(
+            writer,
+            query_id,
+            committed_at,
+            started_at=record.started_at,
+            has_unknown_partitioning=record.has_unknown_partitioning,
+            can_resume=record.can_resume,
+            application_id=record.info.application_id,
+            subscribers=record.subscribers,
+            sources=record.info.sources if record.info.source_offsets else None,
+        )
+
+
 class WriterPositions(Protocol):
     def accept(self, writer_id: str) -> None:
         """Let the writer's next commit leave a gap or repeat rows. The writer need not exist yet."""
@@ -34,5 +67,8 @@ class WriterPositions(Protocol):
     def removals(self, writer_id: str) -> list[Removal]:
         """Return each truncation, overwrite or delete since the writer's last commit that has left a target empty."""
 
-    def owners(self, subscribers: Sequence[str]) -> list[SubscriberOwner]:
-        """Return the writers beyond whose commits these subscribers must not move."""
+    def owners(self, subscribers: Sequence[str], query_id: str | None = None) -> list[SubscriberOwner]:
+        """Return the writers beyond whose commits a query must not move these subscribers."""
+
+    def table_queries(self, topic_id: str) -> list[TableQuery]:
+        """Return the queries that have committed to a table since it was last replaced, newest first."""

@@ -58,6 +58,7 @@ class Meta(enum.Enum):
     PROGRESS = "progress {}", WRITER, KEEP, DROP, KEEP
     FAILURE = "failure {}", WRITER, KEEP, DROP, KEEP
     EXPORTS = "exports {}", TABLE, KEEP, DROP, KEEP
+    RESET_STREAM = "reset stream {}", TABLE, KEEP, DROP, KEEP
     OVERWRITES = "overwrites {}", TOPIC, KEEP, DROP, DROP
     TRIMMED = "trimmed {}", TOPIC, KEEP, DROP, DROP
     LAST_LOAD = "last load {}", TOPIC, KEEP, DROP, DROP

@@ -85,7 +85,7 @@ def all_last_batches(reads: Driver) -> list[BatchRecord]:
 
 
 def last_batches_with_subscribers(reads: Driver, subscribers: Sequence[str]) -> list[BatchRecord]:
-    """Return the last batches that may list any of these subscribers, newest first."""
+    """Return the last batches that may list any of these subscribers, as owned or denied, newest first."""
     prefix = os.path.commonprefix(subscribers)  # noqa: RUF071 - these are not paths
     pattern = f'%"subscribers":[%"{prefix}%'
     return [_last_batch_record(row) for row in reads.rows("last_batches_like", pattern=pattern)]

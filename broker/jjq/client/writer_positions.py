@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 from jjq.api.features import require
-from jjq.api.writer_positions import Removal, SubscriberOwner
+from jjq.api.writer_positions import Removal, SubscriberOwner, TableQuery
 from jjq.client.session import ClientSession
 from jjq.history.queries import ReadTopic
 
 
 class RemoteWriterPositions:
-    """Implements `WriterPositions`. An older broker knows no removals or owners."""
+    """Implements `WriterPositions`. An older broker knows no removals, owners or queries."""
 
     def __init__(self, session: ClientSession) -> None:
         self._session = session
@@ -29,11 +30,26 @@ class RemoteWriterPositions:
             return []
         return [Removal(*fields) for fields in self._session.connection.ask("writer_removals", writer_id=writer_id)]
 
-    def owners(self, subscribers: Sequence[str]) -> list[SubscriberOwner]:
-        if not self._session.current_features().writer_positions:
+    def owners(self, subscribers: Sequence[str], query_id: str | None = None) -> list[SubscriberOwner]:
+        features = self._session.current_features()
+        if not features.writer_positions:
             return []
-        owners = []
-        for writer, names, sources in self._session.connection.ask("subscriber_owners", subscribers=list(subscribers)):
-            topics = [ReadTopic(name, topic_id, dict(offsets)) for name, topic_id, offsets in sources]
-            owners.append(SubscriberOwner(writer, names, topics))
-        return owners
+        arguments: dict[str, Any] = {"subscribers": list(subscribers)}
+        if features.table_queries:
+            arguments["query_id"] = query_id
+        owners = self._session.connection.ask("subscriber_owners", **arguments)
+        return [SubscriberOwner(writer, names, _decode_sources(sources)) for writer, names, sources in owners]
+
+    def table_queries(self, topic_id: str) -> list[TableQuery]:
+        if not self._session.current_features().table_queries:
+            return []
+        queries = []
+        for fields in self._session.connection.ask("table_queries", topic_id=topic_id):
+            if fields["sources"] is not None:
+                fields["sources"] = _decode_sources(fields["sources"])
+            queries.append(TableQuery(*(fields[name] for name in TableQuery._fields)))
+        return queries
+
+
+def _decode_sources(sources: Sequence[Any]) -> list[ReadTopic]:
+    return [ReadTopic(name, topic_id, dict(offsets)) for name, topic_id, offsets in sources]

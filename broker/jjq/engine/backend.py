@@ -38,6 +38,7 @@ from jjq.engine.maintenance.reclaiming import reclaimer
 from jjq.engine.maintenance.scheduler import MaintenanceScheduler, is_attended, reduce_backlog, release_files_while_open
 from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.read import WaitingRead
+from jjq.engine.resuming.table_queries import remember_unknown_partitioning
 from jjq.engine.swaps import drafts, hidden_topics, reverts, swap
 from jjq.engine.topic_log import all_topics, find_topic, log_reader, open_topic
 from jjq.engine.transactions.pending_transactions import PendingTransactions
@@ -244,6 +245,7 @@ class Engine(Backend):
         return EngineWriterPositions(self.context)
 
     def reset_writer(self, writer_id: str) -> bool:
+        remember_unknown_partitioning(self.context, writer_id)
         return table_writers.reset(self.context, writer_id)
 
     def stage_object(self, topic_id: str, content: bytes) -> None:

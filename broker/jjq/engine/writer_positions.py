@@ -9,13 +9,14 @@ from dataclasses import replace
 
 from jjq.access.offset_translation import translate
 from jjq.access.stage import CommitRequest
-from jjq.api.writer_positions import Removal, SubscriberOwner
+from jjq.api.writer_positions import Removal, SubscriberOwner, TableQuery
 from jjq.base.checks import check_int
 from jjq.catalog.writers import writer_lookup
 from jjq.engine.consume import subscriber_admin
 from jjq.engine.resuming import acceptances
 from jjq.engine.resuming.rewinds import Rewind
 from jjq.engine.resuming.subscriber_owners import limiting_commits
+from jjq.engine.resuming.table_queries import find_table_queries
 from jjq.engine.resuming.target_history import TargetHistory
 from jjq.engine.topic_log import open_topic
 from jjq.engine.write import staging
@@ -90,10 +91,13 @@ class EngineWriterPositions:
                 removals.append(Removal(target.name, state.version, state.operation))
         return removals
 
-    def owners(self, subscribers: Sequence[str]) -> list[SubscriberOwner]:
+    def owners(self, subscribers: Sequence[str], query_id: str | None = None) -> list[SubscriberOwner]:
         owners: dict[str, SubscriberOwner] = {}
-        for subscriber, record in limiting_commits(self._context, subscribers).items():
+        for subscriber, record in limiting_commits(self._context, subscribers, query_id).items():
             if record.writer not in owners:
                 owners[record.writer] = SubscriberOwner(record.writer, [], record.query.info.sources)
             owners[record.writer].subscribers.append(subscriber)
         return list(owners.values())
+
+    def table_queries(self, topic_id: str) -> list[TableQuery]:
+        return find_table_queries(self._context, topic_id)

@@ -91,6 +91,20 @@ class QueryRecord:
     former_writer: str = ""  # the writer that the query had before its writerId changed
     changed_target: str = ""  # set by a rebuild of the catalog: a target that may have been restored since
     start_offsets: tuple[str, ...] = ()  # in a first micro-batch: where the starting options made each source begin
+    knows_partitioning: bool = False  # a format("jjq") sink has no partitionBy, or its table declares those columns
+    denied_subscribers: tuple[str, ...] = ()  # those of the sources that belong to another job
+
+    @property
+    def has_unknown_partitioning(self) -> bool:
+        """Whether Spark may have dropped the sink's partitionBy."""
+        return self.is_sink and not self.is_to_table and not self.knows_partitioning
+
+    @property
+    def can_resume(self) -> bool:
+        """Whether resumeWriter can continue after this commit."""
+        offsets = self.info.source_offsets
+        reads_only_jjq = bool(offsets) and all(topics_in(line) is not None for line in offsets)
+        return reads_only_jjq and self.is_sink and not self.has_state
 
     @property
     def may_be_rewound(self) -> bool:
@@ -123,6 +137,8 @@ class QueryRecord:
                 changed_target=_check_type(values.get("changed_target", ""), str),
                 start_offsets=_check_strings(values.get("start_offsets", ())),
                 is_to_table=_check_type(values.get("is_to_table", False), bool),
+                knows_partitioning=_check_type(values.get("knows_partitioning", False), bool),
+                denied_subscribers=_check_strings(values.get("denied_subscribers", ())),
             )
         except (ValueError, LookupError, TypeError, RecursionError):
             return None

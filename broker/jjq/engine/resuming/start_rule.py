@@ -16,7 +16,7 @@ from jjq.engine.resuming.shared_targets import other_writers_advice
 from jjq.engine.resuming.target_history import TargetHistory
 from jjq.engine.resuming.version_contents import OpenTopic
 from jjq.errors import Hint, InvalidArgument, WriterConflict
-from jjq.history.queries import QueryRecord, WrittenTopic, topics_in
+from jjq.history.queries import QueryRecord, WrittenTopic
 from jjq.history.undone_commits import Undo
 from jjq.storage.context import Context
 
@@ -182,7 +182,7 @@ def _judge_other_query(context: Context, batch: MicroBatch, last_commit: BatchRe
         if not batch.query.has_resume_writer:
             return None
         return _StartRefusal(reason, _write_rest_advice(context, batch, last_commit), "continue from this checkpoint")
-    if batch.query.is_sink and last_commit.query.info.source_offsets and not _can_resume(last_commit.query):
+    if batch.query.is_sink and last_commit.query.info.source_offsets and not last_commit.query.can_resume:
         return _StartRefusal(
             f"{reason}, so batch {batch.number} may be a duplicate", _write_rest_advice(context, batch, last_commit)
         )
@@ -290,12 +290,6 @@ def _is_target_recreated(batch: MicroBatch, last_commit: BatchRecord) -> bool:
     return any(table_ids.get(target.name, target.origin) != target.origin for target in batch.query.info.targets)
 
 
-def _can_resume(query: QueryRecord) -> bool:
-    offsets = query.info.source_offsets
-    reads_only_jjq = bool(offsets) and all(topics_in(line) is not None for line in offsets)
-    return reads_only_jjq and query.is_sink and not query.has_state
-
-
 def _resume_advice(writer: str) -> str:
     return f"to continue after that writer's last commit, set resumeWriter and writerId to {writer!r}, and use a new checkpoint"
 
@@ -308,7 +302,7 @@ def _write_rest_advice(context: Context, batch: MicroBatch, last_commit: BatchRe
         f"give each jjq or Kafka source the startingOffsets that `jjq writer show {last_commit.writer}` prints, and "
         "use a new checkpoint and a new writerId"
     )
-    if _can_resume(last_commit.query):
+    if last_commit.query.can_resume:
         return f"{_resume_advice(last_commit.writer)}. If the query reads another store, {manual_steps}"
     return (
         f"to continue after that commit, {manual_steps}. Other sources, such as files, have no such offsets: "

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
 from jjq.access.rollbacks import rollbacks_of
@@ -17,6 +17,7 @@ from jjq.model import PartitionOffsets
 from jjq.storage.context import Context
 
 _REMOVALS = ("empty", "overwrite", "replace", "delete")
+_LISTED_VERSIONS = 1000  # see thin_versions in catalog/queries/versions.sql
 _SPARE_VERSIONS = 8  # that other writers may add between two reads
 
 
@@ -27,19 +28,19 @@ class TargetHistory:
 
     def states(self, last_commit: BatchRecord, count: int | None = None) -> list[TableState]:
         """Return the last `count` versions, oldest first."""
-        rows = versions.find(self._context.catalog.driver, self._target.origin, count)
-        return [
-            TableState(
-                version=row.number,
-                recorded_at=row.recorded_at,
-                operation=row.summary.operation,
-                topic_id=row.state.topic_id,
-                records=row.state.records,
-                end_offsets=row.state.ends,
-                is_by_writer=row.summary.writer == last_commit.writer,
-            )
-            for row in reversed(rows)
-        ]
+        return _as_states(versions.find(self._context.catalog.driver, self._target.origin, count), last_commit)
+
+    def operations_since(self, commits: Sequence[BatchRecord]) -> Iterator[set[str] | None]:
+        """Yield what others have done to the table since each commit, or None if its versions no longer reach back."""
+        rows = versions.find(self._context.catalog.driver, self._target.origin, None)
+        for commit in commits:
+            states = _as_states(rows, commit)
+            checked_version = _checked_version(states, commit)
+            later_states = [state for state in states if state.version > checked_version]
+            if len(later_states) == len(states) >= _LISTED_VERSIONS:
+                yield None
+            else:
+                yield {state.operation for state in later_states if not state.is_by_writer}
 
     def undo_since(self, last_commit: BatchRecord, newest_version: int | None, open_topic: OpenTopic) -> Undo | None:
         """Return the change of the table that has undone the writer's commits since `last_commit`, or None.
@@ -136,6 +137,21 @@ class TargetHistory:
         if topic is None:
             return []
         return self._context.reader(topic.id, topic.name).source.offsets(range(topic.partitions))
+
+
+def _as_states(rows: Sequence[versions.VersionRow], last_commit: BatchRecord) -> list[TableState]:
+    return [
+        TableState(
+            version=row.number,
+            recorded_at=row.recorded_at,
+            operation=row.summary.operation,
+            topic_id=row.state.topic_id,
+            records=row.state.records,
+            end_offsets=row.state.ends,
+            is_by_writer=row.summary.writer == last_commit.writer,
+        )
+        for row in reversed(rows)
+    ]
 
 
 def _checked_version(states: list[TableState], last_commit: BatchRecord) -> int:

@@ -88,8 +88,9 @@ def resolve(context: Context, open_topic: OpenTopic, request: CommitRequest) -> 
             if last_commit is not None and last_commit.query_id == query_id
             else context.now_us()
         )
-        subscribers = () if is_copy else granted_subscribers(context, writer, record)
-        record = replace(record, subscribers=subscribers, started_at=started_at)
+        subscribers = () if is_copy else granted_subscribers(context, writer, query_id, record)
+        denied_names = tuple(name for name in record.subscribers if name not in subscribers)
+        record = replace(record, subscribers=subscribers, denied_subscribers=denied_names, started_at=started_at)
         if batch % REMEMBERED_BATCHES == 0 and last_commit is not None and last_commit.query.may_be_rewound:
             forget_unreachable_batches(context, last_commit)
     elif last_commit is not None:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from jjq.base.checks import check_list
+from jjq.history.queries import ReadTopic
 from jjq.model import check_name
 from jjq.server.flight.actions import FlightCall, action
 from jjq.server.operations.internals import writer_positions
@@ -32,15 +34,33 @@ def writer_removals(call: FlightCall, writer_id: Any) -> list[Any]:
 
 
 @action
-def subscriber_owners(call: FlightCall, subscribers: Any) -> list[Any]:
+def subscriber_owners(call: FlightCall, subscribers: Any, query_id: Any = None) -> list[Any]:
     """List the writers of some subscribers, with their offsets in the topics that the caller may read."""
     names = [
         check_name(name, "subscriber") for name in check_list(subscribers, str, "subscribers must be a list of names")
     ]
     owners = []
-    for owner in writer_positions(call.store).owners(names):
-        readable_topics = [topic for topic in owner.sources if call.can("read", topic.name)]
-        sources = [[topic.name, topic.id, list(topic.offsets.items())] for topic in readable_topics]
+    for owner in writer_positions(call.store).owners(names, query_id):
+        sources = _encode_readable(call, owner.sources)
         if sources:
             owners.append([owner.writer, owner.subscribers, sources])
     return owners
+
+
+@action
+def table_queries(call: FlightCall, topic_id: Any) -> list[dict[str, Any]]:
+    """List the streaming queries of a table. A caller that may not read a query's sources learns nothing of them."""
+    topic = call.refreshed_topic("commit", topic_id)
+    descriptions = []
+    for query in writer_positions(call.store).table_queries(topic.id):
+        fields = query._asdict()
+        if query.sources is not None:
+            fields["sources"] = _encode_readable(call, query.sources)
+        if not query.sources or len(fields["sources"]) < len(query.sources):
+            fields |= {"subscribers": [], "application_id": None}
+        descriptions.append(fields)
+    return descriptions
+
+
+def _encode_readable(call: FlightCall, sources: Sequence[ReadTopic]) -> list[Any]:
+    return [[topic.name, topic.id, list(topic.offsets.items())] for topic in sources if call.can("read", topic.name)]

@@ -46,11 +46,14 @@ def register(spark: SparkSession) -> None:
     either fails, a warning is logged, and the format runs without the adapter.
     A Spark Connect server must already have the adapter.
 
+    It wraps PySpark's stream writer, so that a `format("jjq")` stream's `partitionBy` reaches its table.
+
     The source also runs with `PYSPARK_PYTHON` from then on. Otherwise, Spark searches for it once, with
-    `PYSPARK_DRIVER_PYTHON`, and runs that program on executors too. `register_catalog` does all this, except on Spark
-    Connect.
+    `PYSPARK_DRIVER_PYTHON`, and runs that program on executors too. `register_catalog` does all this, but on Spark
+    Connect it only wraps the writer.
     """
     require_spark_4()
+    _wrap_stream_writer(spark)
     if is_remote(spark):
         _register_source(spark)
         return
@@ -65,6 +68,12 @@ def register(spark: SparkSession) -> None:
         if reason == OLD_JAR:  # the old jar would refuse every read and write
             spark.conf.set(_ADAPTER_SETTING, "false")
         _register_locally(spark)
+
+
+def _wrap_stream_writer(spark: SparkSession) -> None:
+    from pyspark_jjq.stream_partitioning import wrap_stream_writer
+
+    wrap_stream_writer(is_connect=is_remote(spark))
 
 
 def _start_adapter(spark: SparkSession) -> None:
@@ -234,6 +243,7 @@ def register_catalog(spark: SparkSession, name: str = "jjq", **options: Unpack[C
         raise InvalidArgument(
             f"on Spark Connect, catalog {name!r} keeps the options that it has; choose another name, or start a new session"
         )
+    _wrap_stream_writer(spark)
     if not is_connect:
         _start_adapter(spark)
     for key in old_settings.keys() - settings.keys():

@@ -85,17 +85,16 @@ WRITES = [insert_into, save_as_table, save_as_wider_table, save_format, save_wit
 
 @pytest.mark.embedded
 @pytest.mark.parametrize("start", WRITES)
-def test_dynamic_session_cannot_shrink_a_streams_table_by_more_than_half(store, start, caplog):
+def test_unknown_partitioning_refuses_the_dynamic_option_and_warns_of_a_dynamic_session(store, start, caplog):
     micro_batch(sink(store), [days(10, 20, 30, 40)])
-    for rows in (days(), days(21)):
-        with pytest.raises(jjq.InvalidArgument):
-            start(store, rows)()
+    with pytest.raises(jjq.InvalidArgument):
+        start(store, days(11, 21, 31, 41), partitionOverwriteMode="dynamic")()
     assert ids(store) == [10, 20, 30, 40]
     assert draft_count(store) == 0
     assert not caplog.records
 
-    start(store, days(11, 21))()
-    assert ids(store) == [11, 21]
+    start(store, days(21))()
+    assert ids(store) == [21]
     assert caplog.text.count(PARTITIONED_BY) == 1
 
 
@@ -120,22 +119,22 @@ def test_full_refresh_of_a_table_without_a_stream_is_quiet(store, start, caplog)
 
 
 @pytest.mark.parametrize("key", ["id", None])
-def test_only_current_rows_count_as_replaced(store, key):
+def test_table_without_current_rows_takes_any_overwrite(store, key, caplog):
     micro_batch(sink(store, key=key), [days(10, 20, 30)])
-    with pytest.raises(jjq.InvalidArgument):
-        insert_into(store, days(21))()
     store.topic("t").keep_offsets()
-    store.delete_rows("t", "id = 20")
-    insert_into(store, days(21))()
+    store.delete_rows("t", "id > 0")
+    insert_into(store, days(21), partitionOverwriteMode="dynamic")()
     assert ids(store) == [21]
+    assert not caplog.records
 
 
 @pytest.mark.parametrize("key", ["id", None])
-def test_repeated_refresh_is_skipped_after_the_table_has_grown(store, key):
-    micro_batch(sink(store, key=key), [days(10)])
-    save_format(store, days(11), writerId="refresh", batchId=0)()
-    micro_batch(sink(store), [days(20, 30)], 1)
-    save_format(store, days(11), writerId="refresh", batchId=0)()
+def test_repeated_refresh_is_skipped_after_a_stream_has_begun(store, key):
+    options = {"writerId": "refresh", "batchId": 0, "partitionOverwriteMode": "dynamic"}
+    save(sink(store, key=key), days(10))
+    save_format(store, days(11), **options)()
+    micro_batch(sink(store), [days(20, 30)])
+    save_format(store, days(11), **options)()
     assert ids(store) == [11, 20, 30]
     assert draft_count(store) == 0
 

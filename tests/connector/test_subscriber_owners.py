@@ -4,9 +4,11 @@ import shutil
 
 import pytest
 
+import jjq
+from tests.support.connector_broker import broker
 from tests.support.resumed_jobs import SCHEMA, append_in_foreach_batch, job
 
-__all__ = ["job"]
+__all__ = ["broker", "job"]
 
 
 def subscriber_offset(job):
@@ -45,9 +47,9 @@ def test_trial_leaves_the_subscriber_of_its_job(job, trial):
     assert subscriber_offset(job) == 2
 
 
-def run_foreach_batch(job, topics):
+def run_foreach_batch(job, topics, **options):
     """Run a micro-batch whose function appends to these topics, and then an idle trigger."""
-    query = job.start()
+    query = job.start(**options)
     query.log_offsets()
     for topic in topics:
         append_in_foreach_batch(job, query, topic)
@@ -56,9 +58,10 @@ def run_foreach_batch(job, topics):
     query.log_offsets()
 
 
+@pytest.mark.parametrize("knows_id", [True, False])
 @pytest.mark.parametrize("move", ["path", "host"])
 @pytest.mark.parametrize("next_topics", [["out"], ["rare"], []])
-def test_subscriber_follows_a_foreach_batch_job_that_has_moved(job, move, next_topics, monkeypatch, caplog):
+def test_subscriber_follows_a_foreach_batch_job_that_has_moved(job, move, next_topics, knows_id, monkeypatch, caplog):
     job.source["subscriber"] = "job"
     job.name(None)
     job.push(1)
@@ -68,9 +71,55 @@ def test_subscriber_follows_a_foreach_batch_job_that_has_moved(job, move, next_t
     else:
         monkeypatch.setattr("socket.gethostname", lambda: "another-pod")
     job.push(2)
-    run_foreach_batch(job, next_topics)
+    run_foreach_batch(job, next_topics, knows_id=knows_id)
     assert subscriber_offset(job) == 2
     assert caplog.records == []
+
+
+@pytest.mark.parametrize(("trial_topics", "knows_id"), [(["trial"], True), (["trial"], False), ([], True)])
+def test_trial_leaves_the_subscriber_of_a_foreach_batch_job(job, trial_topics, knows_id):
+    job.source["subscriber"] = "job"
+    job.name(None)
+    job.push(1)
+    run_foreach_batch(job, ["out"])
+    original = job.checkpoint
+    job.lose_checkpoint()
+    for number in (2, 3):
+        job.push(number)
+        run_foreach_batch(job, trial_topics, knows_id=knows_id)
+        assert subscriber_offset(job) == 1
+    job.checkpoint = original
+    run_foreach_batch(job, ["out"], knows_id=knows_id)
+    assert subscriber_offset(job) == 3
+
+
+@pytest.mark.parametrize("next_topic", ["out", "audit", "other"])
+def test_foreach_batch_job_passes_its_subscriber_on_by_any_target_or_when_retired(job, next_topic, caplog):
+    job.source["subscriber"] = "job"
+    job.name(None)
+    job.push(1)
+    run_foreach_batch(job, ["out", "audit"])
+    job.lose_checkpoint()
+    job.push(2)
+    run_foreach_batch(job, [next_topic])
+    assert subscriber_offset(job) == (1 if next_topic == "other" else 2)
+    assert len(caplog.records) == (1 if next_topic == "other" else 0)
+    job.follow(caplog.text, accepts=False)
+    job.push(3)
+    run_foreach_batch(job, [next_topic])
+    assert subscriber_offset(job) == 3
+
+
+@pytest.mark.embedded
+def test_broker_limits_only_other_queries_than_the_foreach_batch_job(job, broker):
+    job.source["subscriber"] = "job"
+    job.name(None)
+    run_foreach_batch(job, ["out"])
+    with jjq.connect(broker["broker"], token=broker["token"]) as remote:
+        positions = remote.backend.writer_positions()
+        assert positions.owners(["job"], job.start().id) == []
+        assert positions.owners(["job"]) == []  # as an older client asks
+        assert [owner.subscribers for owner in positions.owners(["job"], "trial")] == [["job"]]
 
 
 def test_trial_with_a_sink_does_not_take_the_subscriber_of_a_foreach_batch_job(job):
@@ -116,6 +165,6 @@ def test_subscriber_passes_to_a_redeployment_or_from_a_retired_job(job, target, 
     job.lose_checkpoint()
     job.copy(2)
     assert subscriber_offset(job) == (2 if target == "out" else 1)
-    job.follow(caplog.text, accepts=False)
+    job.follow(" ".join(line for line in caplog.messages if "subscriber" in line), accepts=False)
     job.copy(3)
     assert subscriber_offset(job) == 3

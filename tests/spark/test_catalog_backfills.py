@@ -1,17 +1,22 @@
 """Backfills as Spark sends them. Each test follows the advice that it gets."""
 
+import os
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from pyspark.sql import functions
 
 from pyspark_jjq import register, register_catalog
-from pyspark_jjq.write.partition_columns import PARTITIONED_BY, SESSION_MODE
+from pyspark_jjq.write.partition_columns import SESSION_MODE
+from tests.compat.harness import ROOT
 from tests.support.cluster import wait_until
-from tests.support.spark_catalog import ANN, BOB, CY, PEOPLE, store, stored
+from tests.support.spark_catalog import store, stored
+from tests.support.spark_programs import PROGRAMS, catalog_jar, run, with_connect
 from tests.support.spark_warnings import jjq_warnings
+from tests.support.stream_overwrites import CHECKS, Streams
 
-__all__ = ["jjq_warnings", "store"]
+__all__ = ["catalog_jar", "jjq_warnings", "store"]
 
 
 @pytest.fixture
@@ -23,35 +28,18 @@ def session(spark, store):
     return session
 
 
-def test_dynamic_session_erases_no_streams_table(session, store, tmp_path):
-    stream = (
-        session.readStream.table("jjq.log").writeStream.format("jjq").partitionBy("name").trigger(availableNow=True)
-    )
-    stream.start(store.location, topic="t", checkpointLocation=str(tmp_path / "checkpoint")).awaitTermination()
-    frame = session.sql("SELECT 4L id, 'Bob' name")
-    for write in (
-        lambda: frame.write.insertInto("jjq.t", overwrite=True),
-        lambda: session.sql("INSERT OVERWRITE jjq.t VALUES (4, 'Bob')"),
-        lambda: frame.write.saveAsTable("jjq.t", mode="overwrite"),
-        lambda: frame.select("name").write.saveAsTable("jjq.t", mode="overwrite"),
-        lambda: frame.write.format("jjq").save(store.location, topic="t", mode="overwrite"),
-    ):
-        with pytest.raises(Exception, match=PARTITIONED_BY):
-            write()
-    assert stored(store, "t") == [ANN, BOB, CY]
+@pytest.mark.parametrize("check", CHECKS)
+def test_overwrites_of_a_streams_table(session, store, tmp_path, jjq_warnings, check):
+    check(Streams(session, store, tmp_path))
+    wait_until(lambda: len(jjq_warnings()) >= CHECKS[check])
+    assert len(jjq_warnings()) == CHECKS[check], jjq_warnings()
 
-    frame.write.option("partitionedBy", "name").insertInto("jjq.t", overwrite=True)
-    assert stored(store, "t") == [ANN, CY, (4, "Bob")]
-    for replace_all in (
-        lambda: frame.write.mode("overwrite").option("partitionOverwriteMode", "static").insertInto("jjq.t"),
-        lambda: frame.writeTo("jjq.t").overwrite(functions.lit(True)),
-        lambda: session.sql("INSERT INTO jjq.t REPLACE WHERE true VALUES (4, 'Bob')"),
-        lambda: session.sql("INSERT INTO jjq.t REPLACE WHERE 1 = 1 VALUES (4, 'Bob')"),
-        frame.writeTo("jjq.t").createOrReplace,
-    ):
-        replace_all()
-        assert stored(store, "t") == [(4, "Bob")]
-        store.topic("t").push_table(PEOPLE)
+
+@with_connect
+def test_overwrites_give_the_same_rows_on_connect(tmp_path, catalog_jar):
+    python_path = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
+    output = run(sys.executable, PROGRAMS / "overwrites_job.py", catalog_jar, where=tmp_path, PYTHONPATH=python_path)
+    assert {check.__name__ for check in CHECKS} <= set(output.split())
 
 
 def test_local_days_get_a_warning_until_a_date_column_partitions_them(session, store, jjq_warnings):

@@ -215,34 +215,6 @@ def test_partition_by_keeps_the_other_partitions_of_a_table_that_declares_none(s
         writer(8).partitionBy("id").saveAsTable("jjq.log")
 
 
-def test_backfill_after_a_format_stream_is_refused_until_it_names_its_columns(spark, store, setting, tmp_path):
-    def stream(checkpoint):
-        writer = spark.readStream.table("jjq.log").writeStream.trigger(availableNow=True)
-        return writer.option("checkpointLocation", str(tmp_path / checkpoint))
-
-    stream("format").format("jjq").partitionBy("name").start(store.location, topic="sales").awaitTermination()
-    frame = spark.sql("SELECT 4L id, 'Bob' name")
-    dynamic = {"mode": "overwrite", "partitionOverwriteMode": "dynamic"}
-    for session_mode in ("dynamic", "static"):
-        setting(SESSION_MODE, session_mode)
-        for write in (
-            lambda: frame.write.format("jjq").save(store.location, topic="sales", **dynamic),
-            lambda: frame.write.saveAsTable("jjq.sales", **dynamic),
-            lambda: frame.select("name").write.saveAsTable("jjq.sales", **dynamic),
-            frame.writeTo("jjq.sales").overwritePartitions,
-        ):
-            with pytest.raises(Exception, match=PARTITIONED_BY):
-                write()
-    frame.writeTo("jjq.sales").option("partitionedBy", "name").overwritePartitions()
-    spark.sql(f"ALTER TABLE jjq.sales SET TBLPROPERTIES ('{PARTITIONED_BY}' 'name')")
-    frame.writeTo("jjq.sales").overwritePartitions()
-    assert stored(store, "sales") == [ANN, CY, (4, "Bob")]
-
-    stream("table").toTable("jjq.plain").awaitTermination()  # this would have passed on a partitionBy
-    frame.writeTo("jjq.plain").overwritePartitions()
-    assert stored(store, "plain") == [(4, "Bob")]
-
-
 @pytest.mark.parametrize(
     ("transform", "shown", "kept_ids"),
     [

@@ -5,6 +5,7 @@ import pytest
 import jjq
 import pyspark_jjq
 from pyspark_jjq.write.partition_columns import SESSION_MODE
+from tests.support.cluster import wait_until
 from tests.support.ordinary_jobs import COLUMNS, CORRECTION, JOBS, Order, Shop
 from tests.support.spark_catalog import stored
 from tests.support.spark_warnings import jjq_warnings
@@ -80,3 +81,31 @@ def test_recommended_job_stays_correct_healthy_and_quiet(shop, jjq_warnings):
 @pytest.mark.parametrize("name", [name for name in JOBS if name != CORE_JOB])
 def test_job_stays_correct_healthy_and_quiet(shop, jjq_warnings, name):
     check_life_of(JOBS[name], shop, jjq_warnings)
+
+
+def test_trial_does_not_move_the_subscriber_of_a_merge_job(shop):
+    create_tables(shop, JOBS["merge_upsert"])
+    shop.receive(orders_of(0))
+    JOBS["merge_upsert"].run(shop)
+    shop.receive(orders_of(1))
+    shop.run(shop.orders_table().writeStream.format("noop"), checkpoint="trial")
+    assert sum(lag.records for lag in shop.store.subscriber("job").lag()) == 2
+
+
+def test_new_writer_is_warned_of_a_stopped_query_but_not_of_a_running_one(shop, jjq_warnings):
+    def run_new_writer(name):
+        shop.run(shop.sink(shop.orders(resumeWriter=name), writerId=name), checkpoint=name)
+        shop.store.reset_writer(name)
+
+    create_tables(shop, JOBS[CORE_JOB])
+    shop.receive(orders_of(0))
+    first_query = shop.sink(shop.orders()).start(checkpointLocation=str(shop.checkpoints / "first"))
+    try:
+        first_query.processAllAvailable()
+        run_new_writer("beside")
+    finally:
+        first_query.stop()
+    run_new_writer("afterwards")
+    wait_until(lambda: any("'afterwards'" in line for line in jjq_warnings()))
+    [warning] = jjq_warnings()
+    assert str(first_query.id) in warning

@@ -1,7 +1,9 @@
 """A streaming query without a JVM: it calls the source and the sink in Spark's order, and keeps a checkpoint like Spark's."""
 
 import json
+import math
 import threading
+import time
 import uuid
 from pathlib import Path
 
@@ -17,7 +19,7 @@ _TASK_CONTEXT = threading.Lock()  # `run_task` replaces it for the whole process
 class Query:
     """One run of a query that copies the union of `sources`, which are read options. Drop the object to kill the run."""
 
-    def __init__(self, store, checkpoint: Path, sources, *, is_legacy=False, task=0, **sink_options):
+    def __init__(self, store, checkpoint: Path, sources, *, is_legacy=False, knows_id=True, task=0, **sink_options):
         self.checkpoint = checkpoint
         self._task = task
         self._sink = sink(store, **{"topic": "out", "checkpointLocation": checkpoint} | sink_options)
@@ -32,6 +34,9 @@ class Query:
             (checkpoint / "commits").mkdir(exist_ok=True)
             self._save("metadata", json.dumps({"id": str(uuid.uuid4())}))
         self.id = json.loads((checkpoint / "metadata").read_text())["id"]
+        if knows_id and not is_legacy:  # as with the adapter
+            for reader in self._readers:
+                reader.query_id = self.id
         self.batch = len(list((checkpoint / "commits").iterdir()))
 
     def log_offsets(self):
@@ -45,7 +50,8 @@ class Query:
             ends = [reader.next_end(start, limited=True) for reader, start in starts]
         if self.batch and ends == self._starts():
             return False
-        self._save(f"offsets/{self.batch}", "\n".join(["v1", "{}", *map(json.dumps, ends)]))
+        settings = json.dumps({"batchTimestampMs": math.ceil(time.time() * 1000)}, separators=(",", ":"))
+        self._save(f"offsets/{self.batch}", "\n".join(["v1", settings, *map(json.dumps, ends)]))
         if self.batch:
             for reader, start in zip(self._readers, self._starts(), strict=True):
                 reader.commit(start)

@@ -162,14 +162,14 @@ def merge(actions):
     return write
 
 
-@job(backfill=save_partition)
+@job(backfill=overwrite_partitions)
 def format_copy(shop):
     shop.run(shop.sink(shop.orders()).partitionBy("day"))
 
 
 @job(backfill=insert_into, needs_checkpoint=False)
 def resumable_copy(shop):
-    shop.run(shop.sink(shop.orders(resumeWriter="job"), writerId="job", partitionedBy="day", deadLetter="dead"))
+    shop.run(shop.sink(shop.orders(resumeWriter="job"), writerId="job", deadLetter="dead").partitionBy("day"))
 
 
 @job(backfill=overwrite_partitions)

@@ -74,7 +74,7 @@ class Job:
             if command.startswith("writer accept") != accepts:
                 continue
             arguments = shlex.split(command.replace("--version N", f"--version {self.versions.get(1)}"))
-            if arguments[1] in ("empty", "reset"):
+            if arguments[1] in ("empty", "reset", "restore"):
                 arguments.append("--yes")
             [(kind, location)] = self.location.items()
             flag = "--broker" if kind == "broker" else "--store"

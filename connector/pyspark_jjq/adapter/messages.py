@@ -73,8 +73,8 @@ class StreamRequest(ReadRequest, total=False):
     limited: bool
     real_time: bool
     before: int  # an event time
-    # Of a finished micro-batch:
     query_id: str
+    # Of a finished micro-batch:
     checkpoint: str
     source_offsets: list[str]
 
@@ -83,8 +83,6 @@ class WriteRequest(Request, total=False):
     columns: SchemaText
     overwrite: bool
     dynamic: bool
-    overwrites_partitions: bool  # the caller is overwritePartitions()
-    has_condition: bool  # overwrite(condition) or REPLACE WHERE, although Spark drops a condition that is always true
     is_first_load: bool  # see `Statement`
     time_zone: str  # the session's, in an overwrite
     session_mode: str  # the session's partitionOverwriteMode, in a write of the format
@@ -103,6 +101,7 @@ class WriteRequest(Request, total=False):
     changes_rows: bool
     edits_rows: bool
     by_name: bool
+    is_sql: bool
     narrows: bool
     merges: bool
     filled_columns: list[str]
@@ -115,6 +114,7 @@ class WriteRequest(Request, total=False):
     offset_log: str
     checkpoint: str
     has_state: bool
+    running_queries: list[str]  # the IDs of the application's queries, in a first micro-batch
     output_mode: str
     aggregates: bool
     is_first: bool

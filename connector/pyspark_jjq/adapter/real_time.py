@@ -23,7 +23,7 @@ from pyspark_jjq.real_time.sink import RealTimeSink
 from pyspark_jjq.real_time.source import RealTimeSource
 from pyspark_jjq.session_tables import options_for_read
 from pyspark_jjq.stores import open_store
-from pyspark_jjq.write.stream_targets import protect_real_time_target
+from pyspark_jjq.write.stream_targets import record_real_time_partitioning
 from pyspark_jjq.write.validation import resolve_destination
 from pyspark_jjq.write.writer import sink_options, store_for_stream, warn_if_new
 
@@ -94,8 +94,8 @@ def create_sink(request: WriteRequest) -> RealTimeSink:
     target = resolve_destination(options, schema, streaming=True)
     if "format" in request:
         store = store_for_stream(target, request["batch"])  # creates a missing topic
-        if target.target_schema is not None and not options.partitioned_by:
-            protect_real_time_target(store, store.topic(str(options.topic)))
+        if target.target_schema is not None and not target.new_partitioning:
+            record_real_time_partitioning(store, store.topic(str(options.topic)), is_known=target.knows_partitioning)
     elif request["aggregates"]:  # Spark requires update mode even of a query that only appends
         check_update_mode(target)
     target.warn()

@@ -110,12 +110,13 @@ def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
 
 
 def _is_dynamic_insert(request: WriteRequest) -> bool:
-    """Return whether this is an INSERT OVERWRITE in a dynamic session, into a table without partition columns.
+    """Return whether this is an `insertInto` in a dynamic session, into a table without partition columns.
 
-    Spark sends such a statement as a static overwrite.
+    Spark sends that as a static overwrite. It sends an overwrite whose condition is always true in the same way, but
+    that one is in SQL or matches its columns by name.
     """
     is_prepared = "draft" in request or "partitioned_by" in request  # `ddl.prepare` has chosen the mode
-    if not request.get("overwrite") or is_prepared or request.get("has_condition"):
+    if not request.get("overwrite") or is_prepared or request.get("by_name") or request.get("is_sql"):
         return False
     options = {name.lower(): value for name, value in request["options"].items()}
     mode = options.get("partitionoverwritemode", request.get("session", {}).get(SESSION_MODE))
@@ -123,10 +124,8 @@ def _is_dynamic_insert(request: WriteRequest) -> bool:
 
 
 def _overwrites_partitions(request: WriteRequest) -> bool:
-    """Return whether the write itself asks for dynamic mode, and not only its session."""
-    if is_dynamic(request.get("session", {}).get(SESSION_MODE)):
-        return request.get("overwrites_partitions", False)
-    return request.get("dynamic", False)
+    """Return whether the write is dynamic although its session is not."""
+    return request.get("dynamic", False) and not is_dynamic(request.get("session", {}).get(SESSION_MODE))
 
 
 def _selecting_columns(request: WriteRequest) -> list[str]:
@@ -201,9 +200,13 @@ def stream_writer(text: str, schema: StructType) -> writer.StreamWriter:
     check_defaults(request, schema)
     overwrite = request.get("overwrite", False)
     is_first = request.get("is_first", False)
+    options = _writer_options(request)
+    query_ids = request.get("running_queries", ())
     if "format" in request:  # update mode appends, as in Kafka's sink
-        return writer.StreamWriter(_writer_options(request), schema, overwrite)
-    table_writer = writer.StreamWriter(_writer_options(request), schema, overwrite, is_table=True, is_first=is_first)
+        return writer.StreamWriter(options, schema, overwrite, running_query_ids=query_ids)
+    table_writer = writer.StreamWriter(
+        options, schema, overwrite, is_table=True, is_first=is_first, running_query_ids=query_ids
+    )
     if request.get("output_mode") == "Update" and request.get("aggregates", True):
         check_update_mode(table_writer.target)
     return table_writer

@@ -59,6 +59,7 @@ class DriverCalls:
     def _answer_stream(self, request: StreamRequest) -> Message:
         """Answer a stream's request. Offsets travel as text, because Spark compares them as text."""
         stream = self._stream
+        stream.query_id = request.get("query_id") or stream.query_id
         offsets = None
         start = json.loads(request.get("start", "{}"))
         end = json.loads(request.get("end", "{}"))

@@ -111,7 +111,7 @@ SINK_OPTIONS = (
     Option("mergeSchema", "false", "add the DataFrame's extra columns and fields to the topic, and widen types"),
     Option("overwriteSchema", "false", "an overwrite replaces the topic's columns with the DataFrame's"),
     Option("replaceWhere", "-", "a SQL predicate: an overwrite replaces only the rows that match it"),
-    Option("partitionedBy", "-", "the partition columns, separated by commas; a stream needs it for its partitionBy"),
+    Option("partitionedBy", "-", "the partition columns, separated by commas; like partitionBy, but needs no register"),
     Option("partitionOverwriteMode", "-", "dynamic: an overwrite replaces only the partition values that it writes"),
     Option("key", "-", "the key columns of a new keyed topic, separated by commas; an existing topic must match"),
     Option("sequenceBy", "-", "the column whose highest value wins among the records of a key, in a new keyed topic"),

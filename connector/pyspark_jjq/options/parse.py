@@ -148,6 +148,7 @@ class SinkOptions:
     overwrite_schema: bool = False
     replace_where: str | None = None
     partitioned_by: str = ""
+    stream_columns: tuple[str, ...] | None = None  # a stream's partitionBy, or None if that is unknown
     partition_overwrite_mode: str | None = None
     partitions: int | None = None
     key: tuple[str, ...] | None = None

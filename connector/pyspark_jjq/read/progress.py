@@ -139,7 +139,7 @@ class ProgressReporter:
     """Moves the subscribers of one query. The query itself always resumes from its checkpoint.
 
     A query on a single named topic uses the subscriber `name`. Other queries use `name:topic` for each topic.
-    If a writer owns a subscriber, no query moves it beyond that writer's last commit.
+    If a writer owns a subscriber, no other query moves it beyond that writer's last commit.
     """
 
     def __init__(self, path: str, name: str, selection: Selection, skips_corrections: bool) -> None:
@@ -155,7 +155,9 @@ class ProgressReporter:
         self._provisional_topics: set[str] = set()  # the topics whose provisional offsets were reported
         self._has_reported = False
 
-    def report(self, offsets: StreamOffsets, *, is_provisional: bool, respects_owner: bool) -> None:
+    def report(
+        self, offsets: StreamOffsets, *, is_provisional: bool, respects_owner: bool, query_id: str | None
+    ) -> None:
         """Move the subscribers to `offsets`, forwards or backwards, creating any that are missing.
 
         Provisional offsets leave existing subscribers as they are.
@@ -176,7 +178,7 @@ class ProgressReporter:
             if is_provisional and topic in self._provisional_topics:
                 continue
             moved_topics[topic] = positions
-        owners = self._find_owners(moved_topics) if respects_owner else {}
+        owners = self._find_owners(moved_topics, query_id) if respects_owner else {}
         for topic, positions in moved_topics.items():
             try:
                 owner = owners.get(self.name_for(topic))
@@ -196,12 +198,12 @@ class ProgressReporter:
             except InvalidName as error:
                 self._warn_once("no subscriber shows the query's progress in topic %r: %s", topic, error)
 
-    def _find_owners(self, topics: Mapping[str, TopicPositions]) -> dict[str, SubscriberOwner]:
+    def _find_owners(self, topics: Mapping[str, TopicPositions], query_id: str | None) -> dict[str, SubscriberOwner]:
         """Return the writers that own the subscribers of these topics, by subscriber."""
         if not topics:
             return {}
         names = subscriber_names(self._name, self._selection, topics)
-        owners = open_store(self._path).backend.writer_positions().owners(names)
+        owners = open_store(self._path).backend.writer_positions().owners(names, query_id)
         return {subscriber: owner for owner in owners for subscriber in owner.subscribers}
 
     def _is_committed(self, owner: SubscriberOwner, topic: str, positions: TopicPositions) -> bool:

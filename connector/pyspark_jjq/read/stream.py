@@ -66,6 +66,7 @@ class BaseStreamReader(DataSourceStreamReader):
         self._disorder = DisorderWatch(options)
         self._topics_with_hidden_deletes = [topic.name for topic in topics if hides_deletes(rows, topic)]
         self._reporter: ProgressReporter | None = None
+        self.query_id: str | None = None  # only the adapter knows it
         self._checkpoint = CheckpointTracker(asynchronous=options.async_progress)
         self._initial_offsets: StreamOffsets | None = None
         self._initial_error: JjqError | None = None  # why there is no initial offset
@@ -496,7 +497,9 @@ class BaseStreamReader(DataSourceStreamReader):
         reporter = self._reporter
         is_provisional = self._checkpoint.is_provisional
         with_retries(
-            lambda: reporter.report(offsets, is_provisional=is_provisional, respects_owner=not self.is_real_time)
+            lambda: reporter.report(
+                offsets, is_provisional=is_provisional, respects_owner=not self.is_real_time, query_id=self.query_id
+            )
         )
 
     @message_first()

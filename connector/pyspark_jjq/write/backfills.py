@@ -1,6 +1,7 @@
 """Checks that a backfill removes only the rows that its author means to replace.
 
-Every batch overwrite passes through here. The checks run in its commit, because only then are its rows known.
+Every batch overwrite passes through here. The checks run in its commit, because only then are its periods and, without the
+adapter, its session's mode known.
 """
 
 from __future__ import annotations
@@ -18,22 +19,21 @@ from jjq.integration import (
     RowSummary,
     WritePlan,
     WriterBatch,
-    counted,
     find_erased_period,
     matching_values,
 )
 from pyspark_jjq.stores import find_topic
 from pyspark_jjq.write.partition_columns import DECLARATION_SQL, SESSION_MODE, is_dynamic
-from pyspark_jjq.write.stream_targets import has_format_stream
+from pyspark_jjq.write.stream_targets import has_unknown_partitioning
 
 log = logging.getLogger("jjq.spark")
 
-_MAX_SHRINK_FACTOR = 2  # an overwrite that shrinks a stream's table by more is taken for a backfill
 _STREAM_ADVICE = (
-    'The table has no partition columns: a format("jjq") stream fills it, and Spark does not pass on the partitionBy of '
-    'such a stream. To replace only the written values, name their columns with .option("partitionedBy", "day") in '
-    f"this write, or declare them with {DECLARATION_SQL}. To replace all rows, use "
-    f'.mode("overwrite").option("partitionOverwriteMode", "static"), or in SQL first run SET {SESSION_MODE}=static'
+    'The table has no partition columns, but the partitionBy of the format("jjq") stream that fills it has not reached '
+    "it. To settle that, let the stream commit after pyspark_jjq.register(spark). To replace only the written values, "
+    f'name their columns with .option("partitionedBy", "day") in this write, or declare them with {DECLARATION_SQL}. '
+    'To replace all rows, use .mode("overwrite").option("partitionOverwriteMode", "static"), or in SQL first run '
+    f"SET {SESSION_MODE}=static"
 )
 
 
@@ -72,7 +72,7 @@ class BackfillGuard:
             warning = self._check_local_periods(plan, store, RowSummary.combine(summaries), session)
         elif is_dynamic_write and (topic := find_topic(store, self.topic_name)) is not None:
             try:
-                warning = self._check_full_replacement(store, topic, sum(file.rows for file in files))
+                warning = self._check_full_replacement(store, topic)
             except InvalidArgument as refusal:
                 return plan.refuse_unless_repeated(store, topic, files, batch, refusal)
         commit = plan.commit(store, files, batch, summaries)
@@ -80,27 +80,27 @@ class BackfillGuard:
             log.warning("%s", warning)
         return commit
 
-    def _check_full_replacement(self, store: Store, topic: Topic, new_row_count: int) -> str | None:
+    def _check_full_replacement(self, store: Store, topic: Topic) -> str | None:
         """Check a dynamic overwrite that has no partition columns. Return its warning, or raise InvalidArgument."""
         effect = f"this dynamic overwrite replaced all rows of table {topic.name!r}; `jjq topic restore` undoes that"
         if topic.schema is None and not self.is_explicit:  # it cannot have partition columns
             return None
-        if not has_format_stream(store, topic):
+        if not has_unknown_partitioning(store, topic):
             if not self.is_explicit:  # a full refresh
                 return None
             return (
                 f"{effect}. The table has no partition columns. To replace only the written values, declare their "
                 f"columns with {DECLARATION_SQL}"
             )
-        limit = 0 if self.is_explicit else _MAX_SHRINK_FACTOR * new_row_count
-        old_row_count = _count_rows(topic, limit)
-        if old_row_count > limit:
+        if _is_empty(topic):
+            return None
+        if self.is_explicit:
             raise InvalidArgument(
-                f"this dynamic overwrite of {counted(new_row_count, 'row')} would replace all rows of table "
-                f"{topic.name!r}, so nothing was written. {_STREAM_ADVICE}",
+                f"this dynamic overwrite would replace all rows of table {topic.name!r}, so nothing was written. "
+                f"{_STREAM_ADVICE}",
                 option="partitionedBy",
             )
-        return f"{effect}. {_STREAM_ADVICE}" if old_row_count else None
+        return f"{effect}. {_STREAM_ADVICE}"
 
     def _check_local_periods(
         self, plan: Overwrite, store: Store, summary: RowSummary, session: TaskSession
@@ -129,15 +129,9 @@ class BackfillGuard:
         )
 
 
-def _count_rows(topic: Topic, limit: int) -> int:
-    """Count a table's rows, but stop once there are more than `limit`."""
+def _is_empty(topic: Topic) -> bool:
     scan = RecordScan.at_point(topic, ReadPoint.of(topic))._replace(skips_loss=True)
-    count = 0
     try:
-        for batch in scan.read(()):
-            count += len(batch)
-            if count > limit:
-                break
+        return not any(len(batch) for batch in scan.read(()))
     except Forbidden:  # a token may allow an overwrite but no read
-        return sum(offsets.end - offsets.start for offsets in topic.offsets())
-    return count
+        return all(offsets.end == offsets.start for offsets in topic.offsets())

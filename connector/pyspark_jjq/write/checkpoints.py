@@ -17,6 +17,7 @@ from pyspark import TaskContext
 from jjq import InvalidArgument
 from pyspark_jjq.options.parse import to_local_path
 
+_BATCH_TIME = re.compile(rb'"batchTimestampMs":(\d+)')
 _REMOTE_SCHEME = re.compile(r"(?!file:)[A-Za-z][A-Za-z0-9+.-]*:")
 
 
@@ -27,6 +28,7 @@ class LoggedBatch(NamedTuple):
     offsets: Sequence[str] = ()  # the end of each source
     location: str = ""  # a digest of the checkpoint's location
     has_state: bool = False
+    planned_at: int = 0  # in microseconds, by the driver's clock
 
     @classmethod
     def parse(cls, log_entry: bytes, checkpoint: str, *, has_state: bool = False) -> LoggedBatch:
@@ -37,7 +39,7 @@ class LoggedBatch(NamedTuple):
         offsets = [line.decode(errors="replace") for line in lines]
         if log_entry.startswith(b"v2"):  # each line begins with the source's ID
             offsets = [line.partition(":")[2] for line in offsets]
-        return cls(_digest(b"\n".join(lines)), offsets, location_digest(checkpoint), has_state)
+        return cls(_digest(b"\n".join(lines)), offsets, location_digest(checkpoint), has_state, _planned_at(log_entry))
 
     def to_option(self) -> str:
         return json.dumps(self)
@@ -47,6 +49,11 @@ class LoggedBatch(NamedTuple):
         if not text:
             return cls()
         return cls(*json.loads(text))
+
+
+def _planned_at(log_entry: bytes) -> int:
+    match = _BATCH_TIME.search(log_entry)
+    return 0 if match is None else 1000 * int(match[1])
 
 
 def _digest(text: bytes) -> str:

@@ -81,17 +81,27 @@ class Destination(abc.ABC):
     has_change_columns: bool = False  # batches go on with CHANGE_COLUMNS after those of `schema`
     needs_static_session: bool = False  # it replaces all partition values, and only its tasks see the session's mode
     new_partitioning: str = ""  # the value that the write gives the property PARTITIONED_BY
+    partitioning_problem: str = ""  # why the table cannot get a stream's partitionBy
     topic_id: str = ""  # if the topic existed
     table_id: str = ""  # stays the same when the topic is replaced
     driver_path: DriverPath | None = None
     ignores_timestamps: bool = False  # the frame has record times, but the topic assigns its own
     ignored_settings: str = ""  # the options for a new topic that differ from the existing one
 
+    @property
+    def knows_partitioning(self) -> bool:
+        """Whether a stream is known to have no partitionBy, or has columns that its table declares."""
+        if self.partitioning_problem or (self.new_partitioning and not self.is_new):
+            return False
+        return self.options.stream_columns is not None or bool(self.options.partitioned_by)
+
     def warn(self) -> None:
         """Logs what the write will ignore, such as a key's collation. Called on the driver, where the user sees it."""
         warn_ignored(self.options.ignored_names)
         if self.ignored_settings:
             notices.warn_settings_ignored(self.options.path, self.options.topic, self.ignored_settings)
+        if self.partitioning_problem:
+            notices.warn_partitioning_ignored(self.options.path, self.options.topic, self.partitioning_problem)
         if self.ignores_timestamps:
             notices.warn_timestamps_ignored(self.options.path, self.options.topic)
         if self.is_new and not self._key_columns() and (extra_names := columns_beyond_kafka(self.schema)):

@@ -41,3 +41,8 @@ def warn_timestamps_ignored(path: str, topic: str) -> None:
         "times by writing to a topic created with `jjq topic create --timestamps producer`",
         topic,
     )
+
+
+@lru_cache(1024)
+def warn_partitioning_ignored(path: str, topic: str | None, problem: str) -> None:
+    log.warning("this stream's partitionBy has no effect, so remove or correct it: %s", problem)

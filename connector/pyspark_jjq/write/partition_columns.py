@@ -27,6 +27,7 @@ PERIODS = {
     **dict.fromkeys(("years", "year"), "year"),
 }
 
+_QUOTED_NAME = re.compile(r"`.+`")
 _TRANSFORM = re.compile(r"(?P<name>\w+)\s*\((?P<column>.+)\)")
 _forbidden_topics = set[tuple[str, str]]()  # store IDs and topic names, so that a stream asks and warns only once
 
@@ -103,7 +104,21 @@ def undeclared_columns(options: SinkOptions, schema: pa.Schema | None, topic: To
     return property_text(columns)
 
 
-def set_property(store: Store, topic_name: str, property_name: str, text: str) -> None:
+def stream_partitioning(names: Iterable[str], schema: pa.Schema | None) -> str:
+    """Return a stream's partitionBy as the text of the property. Raises InvalidArgument if it does not name columns."""
+    column_names = {field.name.lower() for field in schema or ()}
+    terms = []
+    for name in names:
+        term = name
+        if name.lower() not in column_names and _QUOTED_NAME.fullmatch(name):
+            term = name[1:-1].replace("``", "`")
+        if not term or "," in term or term != term.strip():
+            raise InvalidArgument(f"the name {name!r} is empty, has a comma, or begins or ends with a space")
+        terms.append(term)
+    return ",".join(terms)
+
+
+def set_property(store: Store, topic_name: str, property_name: str, text: str | None) -> None:
     """Set a topic's property. Once this has raised Forbidden for a topic, later calls for it do nothing."""
     if (store.id, topic_name) in _forbidden_topics:
         return

@@ -76,7 +76,7 @@ class Statement:
     source: Literal["itself", "elsewhere", "unknown"] = "unknown"  # of an overwrite's rows
     may_read_later: bool = True  # some read of the topic may go beyond `read_at`
     is_dynamic: bool | None = None  # by the statement or the session; None if only the tasks can see the session's mode
-    overwrites_partitions: bool = False  # it is overwritePartitions(), which is dynamic in any session
+    overwrites_partitions: bool = False  # it is dynamic in a static session, as overwritePartitions() is
     is_first_load: bool = False  # its draft stands for only some rows of a table that does not exist yet
     time_zone: str | None = None  # the session's, unless only the tasks can see it
 

@@ -42,7 +42,7 @@ from pyspark_jjq.write.columns import (
     timestamp_column,
 )
 from pyspark_jjq.write.destination import Destination, KafkaDestination, SchemaDestination, check_producer_time
-from pyspark_jjq.write.partition_columns import undeclared_columns
+from pyspark_jjq.write.partition_columns import stream_partitioning, undeclared_columns
 
 
 def resolve_destination(
@@ -136,7 +136,15 @@ def _choose_destination(options: SinkOptions, schema: StructType, streaming: boo
 
 
 def _with_partition_columns(target: Destination, topic: Topic | None) -> Destination:
-    return replace(target, new_partitioning=undeclared_columns(target.options, target.target_schema, topic))
+    """Add the columns that the write declares. A stream's partitionBy never fails it, unlike the option partitionedBy."""
+    options = target.options
+    if options.partitioned_by or not options.stream_columns:
+        return replace(target, new_partitioning=undeclared_columns(options, target.target_schema, topic))
+    try:
+        options = replace(options, partitioned_by=stream_partitioning(options.stream_columns, target.target_schema))
+        return replace(target, new_partitioning=undeclared_columns(options, target.target_schema, topic))
+    except InvalidArgument as error:
+        return replace(target, partitioning_problem=error.message)
 
 
 def _with_other_columns(options: SinkOptions, schema: StructType, topic: Topic) -> Destination | None:

@@ -7,6 +7,7 @@ also records (writer, batch). Task retries, driver crashes and replayed micro-ba
 from __future__ import annotations
 
 import functools
+import json
 import logging
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
@@ -40,12 +41,14 @@ from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.parse import SinkOptions, parse_sink
 from pyspark_jjq.session_tables import options_for_write
 from pyspark_jjq.stores import freeze_gc, open_store, with_retries
+from pyspark_jjq.stream_partitioning import STREAM_COLUMNS_OPTION
 from pyspark_jjq.unrecorded_offsets import warn_if_expected
 from pyspark_jjq.versions import DataSourceStreamArrowWriter
 from pyspark_jjq.write.backfills import TaskSession
 from pyspark_jjq.write.checkpoints import LoggedBatch, default_checkpoint, read_local
 from pyspark_jjq.write.dead_letters import DeadLetterSource, check_appends, find_dead_letter_topic
 from pyspark_jjq.write.destination import Destination
+from pyspark_jjq.write.earlier_queries import FirstStart
 from pyspark_jjq.write.identity import BATCH_ID, QUERY_ID, RUN_ID, RUN_OPTION, SOURCE_OPTION, QueryRun, run_id_of
 from pyspark_jjq.write.partition_columns import SESSION_MODE, is_dynamic
 from pyspark_jjq.write.planning import Statement, plan_batch, with_plan
@@ -62,6 +65,8 @@ from pyspark_jjq.write.transactions import batch_owner
 from pyspark_jjq.write.validation import resolve_destination
 
 log = logging.getLogger("jjq.spark")
+
+_PRIVATE_OPTIONS = (RUN_OPTION, SOURCE_OPTION, STREAM_COLUMNS_OPTION)
 
 
 def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: bool) -> TaskOutput:
@@ -252,8 +257,10 @@ def abort_messages(target: Destination, messages: Sequence[WriterCommitMessage |
 
 def sink_options(raw_options: Mapping[str, str], schema: StructType) -> SinkOptions:
     """Parse and check a write's options, apart from the connector's private ones."""
-    public_options = {name: value for name, value in raw_options.items() if name not in (RUN_OPTION, SOURCE_OPTION)}
+    public_options = {name: value for name, value in raw_options.items() if name not in _PRIVATE_OPTIONS}
     options = parse_sink(options_for_write(public_options, schema))
+    if STREAM_COLUMNS_OPTION in raw_options:
+        options = replace(options, stream_columns=tuple(json.loads(raw_options[STREAM_COLUMNS_OPTION])))
     takes_any_name = options.is_per_table and options.batch_id is not None  # as Delta Lake's txnAppId does
     if options.writer_id is not None and not takes_any_name:
         check_name(options.writer_id, "writer")
@@ -411,6 +418,7 @@ class StreamWriter(DataSourceStreamArrowWriter):
         *,
         is_table: bool = False,
         is_first: bool = False,
+        running_query_ids: Sequence[str] = (),
     ) -> None:
         """Validate and plan a micro-batch's write.
 
@@ -419,6 +427,7 @@ class StreamWriter(DataSourceStreamArrowWriter):
         self.logged_batch = LoggedBatch.from_option(raw_options.get(SOURCE_OPTION))
         self.is_table = is_table
         self.is_first = is_first
+        self.running_query_ids = running_query_ids
         self.is_complete = overwrite
         options = sink_options(raw_options, schema)
         self.options = options
@@ -457,6 +466,7 @@ class StreamWriter(DataSourceStreamArrowWriter):
         )
         record = replace(record, is_to_table=self.is_table)
         record = replace(record, is_complete=self.is_complete)
+        record = replace(record, knows_partitioning=self.target.knows_partitioning)
         if record.resumed_at and self.target.is_new:
             raise TopicNotFound(
                 f"writer {writer!r} has committed before, but topic {self.options.topic!r} does not exist. If it was "
@@ -472,7 +482,13 @@ class StreamWriter(DataSourceStreamArrowWriter):
         run_id = _micro_batch_id(run, self.target, record, logged_batch)
         # A non-deterministic query may replay different rows. The first commit wins.
         batch = WriterBatch(writer, batchId, query_id, run_id, rows_may_differ=True, retry=with_retries)
+        warning = None
+        if batchId == 0 and not self.target.is_new:
+            first_start = FirstStart(writer, query_id, record, logged_batch, self.running_query_ids)
+            warning = first_start.find_warning(store, is_keyed=bool(self.target.key))
         commit_messages(self.target, store, messages, batch, record)
+        if warning is not None:
+            log.warning("%s", warning)
         if not logged_batch.offsets:
             warn_if_expected(writer)
 

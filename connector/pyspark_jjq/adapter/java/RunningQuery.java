@@ -1,10 +1,12 @@
 package jjq.spark;
 
+import com.fasterxml.jackson.databind.node.ArrayNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.io.IOException;
 import java.io.InputStream;
 import java.nio.charset.StandardCharsets;
 import java.util.List;
+import java.util.Map;
 import java.util.UUID;
 import org.apache.hadoop.fs.Path;
 import org.apache.spark.sql.catalyst.plans.logical.Aggregate;
@@ -19,9 +21,8 @@ final class RunningQuery {
 
   /** Returns null outside a streaming query. */
   static Object current() {
-    SparkSession session = activeSession();
-    String id = session.sparkContext().getLocalProperty("sql.streaming.queryId");
-    return id == null ? null : session.sharedState().activeStreamingQueries().get(UUID.fromString(id));
+    String id = id();
+    return id == null ? null : activeSession().sharedState().activeStreamingQueries().get(UUID.fromString(id));
   }
 
   static boolean isRealTime() {
@@ -42,8 +43,9 @@ final class RunningQuery {
     return batch == null ? 0L : Long.parseLong(batch);
   }
 
+  /** Returns null outside a streaming query. */
   static String id() {
-    return property(current(), "id").toString();
+    return activeSession().sparkContext().getLocalProperty(Session.QUERY_ID);
   }
 
   /** The plan whose leaves have the query's streams. */
@@ -93,6 +95,12 @@ final class RunningQuery {
     }
     arguments.put("output_mode", property(query, "outputMode").toString());
     arguments.put("checkpoint", checkpoint(query));
+    if (batch() == 0) {
+      ArrayNode queryIds = arguments.putArray("running_queries");
+      for (Object queryId : ((Map<?, ?>) session.sharedState().activeStreamingQueries()).keySet()) {
+        queryIds.add(queryId.toString());
+      }
+    }
     try {
       arguments.put("offset_log", read(session, new Path(checkpoint(query), "offsets/" + batch)));
     } catch (IOException notWrittenYet) {

@@ -221,7 +221,7 @@ class TopicStream implements MicroBatchStream, ReportsSourceMetrics, SupportsTri
 
   /** The end of the next micro-batch, without regard to other streams. */
   Offset ownEnd(Offset start, ReadLimit limit) {
-    ObjectNode request = request("end").put("real_time", RunningQuery.isRealTime());
+    ObjectNode request = request("end").put("query_id", RunningQuery.id()).put("real_time", RunningQuery.isRealTime());
     return ask(request.put("limited", !(limit instanceof ReadAllAvailable)), start);
   }
 
@@ -242,6 +242,11 @@ class TopicStream implements MicroBatchStream, ReportsSourceMetrics, SupportsTri
   }
 
   @Override
+  public void commit(Offset end) {
+    call(request("commit").put("query_id", RunningQuery.id()).put("end", end.json()));
+  }
+
+  @Override
   public void stop() {
     isStopped = true;
     try {
@@ -255,7 +260,6 @@ class TopicStream implements MicroBatchStream, ReportsSourceMetrics, SupportsTri
 
   @Override public Offset latestOffset() { throw new UnsupportedOperationException("a poll needs its start"); }
   @Override public Offset deserializeOffset(String json) { return new Offsets(json); }
-  @Override public void commit(Offset end) { call(request("commit").put("end", end.json())); }
   @Override public String toString() { return "jjq[" + name + "]"; }
 
   private static final class Offsets extends Offset {

@@ -8,7 +8,6 @@ import org.apache.spark.sql.connector.write.SupportsOverwriteV2;
 import org.apache.spark.sql.connector.write.Write;
 import org.apache.spark.sql.connector.write.WriteBuilder;
 import org.apache.spark.sql.connector.write.streaming.StreamingWrite;
-import org.apache.spark.sql.internal.SQLConf;
 import org.apache.spark.sql.internal.connector.SupportsStreamingUpdateAsAppend;
 import org.apache.spark.sql.types.StructType;
 
@@ -31,15 +30,8 @@ final class TopicWrite implements SupportsOverwriteV2, SupportsDynamicOverwrite,
   @Override
   public WriteBuilder truncate() {
     arguments.put("overwrite", true).put("dynamic", arguments.path("dynamic").asBoolean());
-    arguments.put("has_condition", Catalog.isCalledBy(".DataFrameWriterV2", "overwrite") || isReplaceWhere());
     arguments.put("time_zone", Session.timeZone());
     return this;
-  }
-
-  /** In a dynamic session, SQL's INSERT OVERWRITE arrives as dynamic, so a static overwrite is a REPLACE WHERE. */
-  private boolean isReplaceWhere() {
-    boolean isDynamicSession = SQLConf.get().getConfString(Session.OVERWRITE_MODE).trim().equalsIgnoreCase("dynamic");
-    return isDynamicSession && !arguments.path("dynamic").asBoolean() && Catalog.isCalledBy(".SparkSession", "sql");
   }
 
   @Override
@@ -51,7 +43,6 @@ final class TopicWrite implements SupportsOverwriteV2, SupportsDynamicOverwrite,
   @Override
   public WriteBuilder overwriteDynamicPartitions() {
     arguments.put("dynamic", true);
-    arguments.put("overwrites_partitions", Catalog.isCalledBy(".DataFrameWriterV2", "overwritePartitions"));
     return truncate();
   }
 

@@ -21,10 +21,12 @@ from tests.compat import (
     continued_fixture,
     corrected_fixture,
     feed_fixture,
+    json_fixture,
     kept_fixture,
     lake_fixture,
     mirrored_fixture,
     reloaded_fixture,
+    revived_fixture,
     table_fixture,
     versioned_fixture,
 )
@@ -211,6 +213,28 @@ def write_backdated_shared_store(directory: Path, release: Release) -> None:
     with backed_up(directory) as url, jjq.open(url, maintenance=False) as store:
         create_backdated(store)
     pack(release, "backdated_shared_store", directory)
+
+
+def write_json_store(directory: Path, release: Release) -> None:
+    json_fixture.fill(str(directory / "store"), release)
+    pack(release, "json_store", directory)
+
+
+def write_json_shared_store(directory: Path, release: Release) -> None:
+    with backed_up(directory) as url:
+        json_fixture.fill(url, release)
+    pack(release, "json_shared_store", directory)
+
+
+def write_revived_store(directory: Path, release: Release) -> None:
+    revived_fixture.fill(str(directory / "store"))
+    pack(release, "revived_store", directory)
+
+
+def write_revived_shared_store(directory: Path, release: Release) -> None:
+    with backed_up(directory) as url:
+        revived_fixture.fill(url)
+    pack(release, "revived_shared_store", directory)
 
 
 def write_feed_store(directory: Path, release: Release) -> None:

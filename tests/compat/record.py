@@ -30,6 +30,7 @@ FIXTURES = {
         *("lake_store", "lake_shared_store"),
         *("backdated_store", "backdated_shared_store", "resumed_checkpoint"),
         *("partitioned_checkpoint", "rewound_checkpoint"),
+        *("json_store", "json_shared_store", "revived_store", "revived_shared_store"),
     )
 }
 # Saved exactly as observed.

@@ -1,5 +1,6 @@
 """A program that uses the Python API on an embedded or a remote store."""
 
+import asyncio
 import contextlib
 import dataclasses
 import io
@@ -7,7 +8,9 @@ import json
 import sys
 import tempfile
 import threading
+import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +31,7 @@ from tests.compat.harness import (
     V0_11,
     V0_12,
     V0_13,
+    V0_15,
     Release,
     broker,
     release_named,
@@ -338,12 +342,76 @@ def since_0_13(store: jjq.Store) -> Steps:
     yield "retire an unknown job", store.retire_job("unknown")
 
 
+def since_0_15(store: jjq.Store) -> Steps:
+    yield from read_shortcuts(store)
+    yield from filter_parameters(store)
+    yield from json_columns(store)
+    yield from chosen_revivals(store)
+
+
+def read_shortcuts(store: jjq.Store) -> Steps:
+    topic = store.create_topic("counted", schema=TABLE.schema, key="city")
+    topic.push_table(TABLE)
+    yield "name in store", ["counted" in store, "missing" in store]
+    yield "apush", asyncio.run(topic.apush({"city": "Oslo", "number": 5}))
+    yield "aget", [asyncio.run(topic.aget(city, columns=["number"])) for city in ("Oslo", "Rome")]
+    yield "aget_many", asyncio.run(topic.aget_many(["Lima", "Oslo"])).to_pylist()
+    yield "count", [topic.count(latest_by_key=False), topic.count(latest_by_key=True)]
+    yield "head", topic.head(2, latest_by_key=False, columns=["city"]).to_pylist()
+    yield "to_polars", topic.to_polars(latest_by_key=True, where="number = 5").to_dicts()
+    yield "params of a feed", topic.change_feed(where="city = ?", params=["Oslo"])
+
+
+def filter_parameters(store: jjq.Store) -> Steps:
+    topic = store.create_topic("filtered", schema=TABLE.schema)
+    topic.push_table(TABLE)
+    yield "positional params", topic.read(where="city = ? OR number = ?", params=["Oslo", 2**60 + 1])
+    yield "named params", topic.read(where="city IN $cities", params={"cities": ["Lima", "O'Fallon"]})
+    yield "empty list in params", topic.count(where="city NOT IN ?", params=[[]])
+    yield "too few params", failure(lambda: topic.count(where="city = ? OR city = ?", params=["Oslo"]))
+    yield "params of a delete", store.delete_rows("filtered", "number = ?", params=[1])
+    yield "params of a redaction", store.redact("filtered", "number = ?", params=[2])
+    topic = store.overwrite_topic("filtered", [{"city": "Bern", "number": 4}], "city = ?", params=["Bern"])
+    yield "params of an overwrite", topic.read()
+    identified = store.create_topic("identified", schema={"id": uuid.UUID})
+    identified.push_many([{"id": uuid.UUID(int=number)} for number in range(3)])
+    yield "UUIDs in params", identified.count(where="id IN ?", params=[[uuid.UUID(int=1), uuid.UUID(int=2)]])
+
+
+def json_columns(store: jjq.Store) -> Steps:
+    event = dataclasses.make_dataclass("Event", [("details", dict[str, Any])])
+    topic = store.create_topic("detailed", schema=event)
+    topic.push(event({"city": "東京", "numbers": [1, None]}))
+    yield "JSON column", [topic.schema, topic.read()]
+    yield "dict that JSON would change", failure(topic.push, event({1: "a"}))
+    with store.create_subscriber("detailed", "restoring", start=0) as subscriber:
+        yield "dict from a subscriber", subscriber.pop(timeout=timedelta(minutes=1)).to(event)
+    with store.channel("detailed", "restoring", create=True) as channel:
+        yield "dict from a channel", channel.receive(timeout=timedelta(minutes=1))[0].record.to(event)
+
+
+def chosen_revivals(store: jjq.Store) -> Steps:
+    topic = store.create_topic("revived")
+    topic.push_many([b"a", b"b", b"c"])
+    with store.channel("revived", "work", create=True, max_attempts=2) as channel:
+        for delivery in channel.receive(3):
+            delivery.reject()
+        yield "problem of dead letters", [reader["problems"] for reader in store.stats("revived")["readers"]]
+        yield "revive an unknown offset", failure(channel.revive, [0, 9])
+        yield "revive chosen offsets", [channel.revive([]), channel.revive([1]), channel.revive([1])]
+        tomorrow = datetime.now(UTC) + timedelta(days=1)
+        channel.receive()[0].requeue(delay=tomorrow)
+        topic.push(b"later", delay=tomorrow)
+        yield "revive the others", channel.revive()
+        yield "records that are due", [delivery.record.value for delivery in channel.receive(9)]
+
+
 def observe(store: jjq.Store, release: Release) -> dict[str, Any]:
     with store:
         groups = [topics, transactions, consumers, administration]
         added = {V0_2: since_0_2, V0_3: since_0_3, V0_4: since_0_4, V0_5: since_0_5, V0_6: since_0_6, V0_7: since_0_7}
         added |= {V0_8: since_0_8, V0_9: since_0_9, V0_10: since_0_10, V0_11: since_0_11, V0_12: since_0_12}
-        added |= {V0_13: since_0_13}
+        added |= {V0_13: since_0_13, V0_15: since_0_15}
         groups += [group for first, group in added.items() if release >= first]
         return {name: plain(value) for group in groups for name, value in group(store)}
 

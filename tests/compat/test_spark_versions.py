@@ -76,7 +76,8 @@ def test_lookup(version: str) -> None:
 
 @pytest.mark.parametrize("version", ["4.0.0", "4.2.0"])
 def test_merge_by_keys(version: str) -> None:
-    output = python("-m", "tests.compat.on_spark", version, "-q", "--all", "tests/spark/test_catalog_merges.py")
+    files = ["tests/spark/test_catalog_merges.py", "tests/spark/test_catalog_merge_sources.py"]
+    output = python("-m", "tests.compat.on_spark", version, "-q", "--all", *files)
     assert f"Spark {version}" in output
     assert " passed" in output
 

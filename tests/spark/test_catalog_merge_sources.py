@@ -36,6 +36,14 @@ def trace(spark, tmp_path):
     return Trace(spark, tmp_path)
 
 
+@pytest.fixture
+def payments(spark, trace, tmp_path):
+    """A view with a partition for each ID. `trace` gets the cents of each row that is read."""
+    spark.range(6).selectExpr("id", "id * 10 AS cents").write.partitionBy("id").parquet(str(tmp_path / "payments"))
+    payments = spark.read.schema("cents long, id long").parquet(str(tmp_path / "payments"))
+    payments.where("traced(cents) >= 0").createOrReplaceTempView("payments")
+
+
 def distinct_rows(generator, count):
     """Return rows with different IDs, of which one is -1."""
     rows = random_rows(generator, count, SCHEMA.names)
@@ -137,14 +145,20 @@ def test_source_whose_python_udf_fails_does_not_run_again(spark, store, trace):
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("is_adaptive", [False, True])
-def test_small_table_prunes_the_partitions_of_its_source(spark, store, trace, tmp_path, is_adaptive):
-    spark.range(6).selectExpr("id", "id * 10 AS cents").write.partitionBy("id").parquet(str(tmp_path / "payments"))
-    payments = spark.read.schema("cents long, id long").parquet(str(tmp_path / "payments"))
-    payments.where("traced(cents) >= 0").createOrReplaceTempView("payments")
+def test_small_table_prunes_the_partitions_of_its_source(spark, store, trace, payments, is_adaptive):
     with with_setting(spark, ADAPTIVE, is_adaptive):
         spark.sql("MERGE INTO jjq.users t USING payments s ON t.id = s.id AND t.name = 'Bob' WHEN MATCHED THEN DELETE")
     assert trace.take() == {"20": 1}
     assert stored(store) == [ANN, CY]
+
+
+@pytest.mark.parametrize("key", ["p.cents", "u.id"])
+def test_insert_keeps_the_pruning_within_its_source(spark, store, trace, payments, key):
+    store.create_topic("paid", schema={"id": int, "name": str}).push({"id": -1, "name": ""})
+    source = f"SELECT {key} AS id, u.name FROM payments p JOIN jjq.users u ON p.id = u.id WHERE u.name = 'Bob'"
+    spark.sql(f"MERGE INTO jjq.paid t USING ({source}) s ON t.id = s.id {INSERT_ONLY}")
+    assert trace.take() == {"20": 1}
+    assert stored(store, "paid") == [(-1, ""), (20 if key == "p.cents" else 2, "Bob")]
 
 
 def test_large_source_is_not_saved_for_a_table_that_spark_broadcasts(spark, store):

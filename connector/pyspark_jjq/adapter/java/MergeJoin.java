@@ -192,13 +192,19 @@ final class MergeJoin {
     return source.maySharePlanWith(PlanNodes.substitute(statement, join, placeholder));
   }
 
+  /** Whether this join has only a part of the source, which another part may prune or share a step with. */
+  boolean needsRestOfSource(LogicalPlan statement) {
+    boolean isPartial = statement.collectLeaves().size() > ((LogicalPlan) join).collectLeaves().size();
+    return isPartial && (source.hasPruning() || sharesSource(statement));
+  }
+
   /** Whether Spark can broadcast the target, and so prune the source or read a large one without a shuffle. */
   boolean gainsFromBroadcast() {
     if (!join.hint().isEmpty()) { // as when Spark must check that each of the target's rows has at most one match
       return false;
     }
     long maxBytes = SQLConf.get().autoBroadcastJoinThreshold();
-    boolean isCostlyToSave = source.isPrunedBy(relation) || source.knownInputBytes() > maxBytes;
+    boolean isCostlyToSave = MergeSource.isPrunedBy(source.plan, relation) || source.knownInputBytes() > maxBytes;
     return isCostlyToSave && target().stats().sizeInBytes().doubleValue() <= maxBytes;
   }
 

@@ -74,7 +74,10 @@ final class MergeRule extends Rule {
     // Pushing a join down can move a source's expression from ON to the target, where it would pass for a copy.
     boolean onlyInserts = PlanNodes.isJoin(firstJoin.join, "LeftAnti");
     boolean hasDoubtfulCopies = onlyInserts && hasCopiedFilters(joins);
-    if (hasDoubtfulCopies || (onlyInserts && (joins.size() > 1 || firstJoin.sharesSource(plan)))) {
+    if (onlyInserts && !hasDoubtfulCopies && MergeSource.isPrunedBy(plan, table)) {
+      return plan; // the join's result prunes another input of the source, which any change of its plan would prevent
+    }
+    if (hasDoubtfulCopies || (onlyInserts && (joins.size() > 1 || firstJoin.needsRestOfSource(plan)))) {
       wholePlan = WholeSource.replan(command);
       wholeJoins = MergeJoin.findAll(wholePlan, table);
     }

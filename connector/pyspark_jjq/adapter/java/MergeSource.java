@@ -68,7 +68,7 @@ final class MergeSource {
   }
 
   private boolean hasUdf() {
-    return includesUdf(allExpressions());
+    return includesUdf(allExpressions(plan));
   }
 
   private static boolean includesUdf(List<Object> expressions) {
@@ -80,7 +80,7 @@ final class MergeSource {
     return false;
   }
 
-  private List<Object> allExpressions() {
+  private static List<Object> allExpressions(LogicalPlan plan) {
     List<Object> expressions = new ArrayList<Object>();
     for (Object node : Plans.nodes(plan)) {
       expressions.addAll(PlanNodes.expressionsOf(node));
@@ -137,9 +137,18 @@ final class MergeSource {
     return totalBytes;
   }
 
-  /** Whether Spark plans to skip the source's partitions that match no row of the target. */
-  boolean isPrunedBy(LogicalPlan relation) {
-    for (Object expression : allExpressions()) {
+  boolean hasPruning() {
+    for (Object expression : allExpressions(plan)) {
+      if (expression instanceof DynamicPruningSubquery) {
+        return true;
+      }
+    }
+    return false;
+  }
+
+  /** Whether the target's rows decide which partitions of a plan's inputs Spark skips. */
+  static boolean isPrunedBy(LogicalPlan plan, LogicalPlan relation) {
+    for (Object expression : allExpressions(plan)) {
       if (prunesBy(expression, relation)) {
         return true;
       }

@@ -129,6 +129,17 @@ def test_recorded_durations_move_costly_cases_from_core_to_rest(tmp_path: Path) 
     assert before["grid"][0] in rest["grid"]
 
 
+def test_table_of_durations_keeps_the_files_that_a_run_leaves_out(tmp_path: Path) -> None:
+    table = tmp_path / durations.TABLES / "rest.tsv"
+    table.parent.mkdir(parents=True)
+    (tmp_path / "test_other.py").touch()
+    old_rows = [f"test_{name}.py\ttest_old\t1\t9.0" for name in ("deleted", "other", "suite")]
+    table.write_text("\n".join(["header", *old_rows]))
+    run(tmp_path, "--rest", "--record-durations", "-k", "test_slow or test_spark")
+    rows = [line.split("\t")[:3] for line in table.read_text().splitlines()[1:]]
+    assert rows == [["test_other.py", "test_old", "1"], ["test_suite.py", "(others)", "2"]]
+
+
 def test_repetitions_move_first_and_each_file_keeps_its_median_case() -> None:
     costs = {"a::quick": 1, "a::usual": 2, "a::grid[1]": 3, "a::grid[2]": 6, "a::long": 9, "b::only": 99}
     assert durations.choose(costs, set(), 0) == []

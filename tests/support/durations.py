@@ -1,7 +1,8 @@
-"""Move the costliest cases of `./run test` to `--extended`, by their recorded durations.
+"""Record how long the tests take, and move the costliest cases of `./run test` to `--extended`.
 
     ./run test --record-durations                 # also runs the cases that were moved before
     python -m tests.support.durations MINUTES     # rewrites tests/costly.txt
+    ./run test --rest --record-durations          # times the rest of CI, or one --part of it
 
 Some cases always stay: those marked `core` or `sampled(each=...)`, the history checker, and one of each file.
 """
@@ -17,6 +18,7 @@ import pytest
 
 RECORD = "build/durations.json"
 COSTLY = "tests/costly.txt"
+TABLES = "tests/durations"
 HEADER = "# These cases run from --extended on. Written by tests/support/durations.py."
 PINNED = ("pinned", True)  # a property of a test's reports
 
@@ -65,6 +67,39 @@ class Recorder:
         path = session.config.rootpath / RECORD
         path.parent.mkdir(exist_ok=True)
         path.write_text(json.dumps(record, indent=1))
+
+
+class Table:
+    """A pytest plugin that updates a tier's committed table of durations, for the files that it runs."""
+
+    def __init__(self, tier: str) -> None:
+        self._tier = tier
+        self._seconds: dict[str, float] = defaultdict(float)  # by case, with its fixtures
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        self._seconds[report.nodeid] += report.duration
+
+    def pytest_sessionfinish(self, session: pytest.Session) -> None:
+        root = session.config.rootpath
+        path = root / TABLES / f"{self._tier}.tsv"
+        old_lines = path.read_text(encoding="utf-8").splitlines()[1:] if path.exists() else []
+        timed_files = {case.partition("::")[0] for case in self._seconds}
+        lines = self._lines()
+        for line in old_lines:
+            file = line.partition("\t")[0]
+            if file not in timed_files and (root / file).exists():
+                lines.append(line)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text("\n".join(["file\ttest\tcases\tseconds", *sorted(lines), ""]), encoding="utf-8")
+
+    def _lines(self) -> list[str]:
+        """Return a line for each test that takes a second, and one for all the other tests of its file."""
+        seconds_by_row = defaultdict(list)
+        for cases in _grouped(self._seconds, "["):
+            file, _, test = cases[0].partition("[")[0].partition("::")
+            seconds = [self._seconds[case] for case in cases]
+            seconds_by_row[file, test if sum(seconds) >= 1 else "(others)"] += seconds
+        return [f"{file}\t{test}\t{len(times)}\t{sum(times):.1f}" for (file, test), times in seconds_by_row.items()]
 
 
 def _grouped(costs: dict[str, float], separator: str) -> list[list[str]]:

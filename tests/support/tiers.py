@@ -33,7 +33,7 @@ from typing import Any, TypeVar
 import pytest
 
 from tests.compat.harness import LATEST, RELEASES, Release, rotating_release
-from tests.support.durations import PINNED, Recorder, costly_cases, is_pinned
+from tests.support.durations import PINNED, Recorder, Table, costly_cases, is_pinned
 from tests.support.scaling import SCALING, scaled_names
 
 T = TypeVar("T")
@@ -126,7 +126,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption("--extended", action="store_true", help="also run the slow tests; this is the default")
     group.addoption("--rest", action="store_true", help="run what --extended adds to --core")
     group.addoption("--all", action="store_true", help="run every test and every case of each sweep")
-    group.addoption("--record-durations", action="store_true", help="time --core, including its costly cases")
+    group.addoption("--record-durations", action="store_true", help="time --core with its costly cases, or --rest")
     group.addoption("--long-soak", action="store_true", help="run the selected soak tests for hours")
     group.addoption("--sample-seed", type=int, help="seed for the samples of the sweeps (default: from the commit)")
     group.addoption("--part", action="append", choices=PARTS, help="run only this part of the tier; can be repeated")
@@ -149,9 +149,11 @@ def pytest_configure(config: pytest.Config) -> None:
     _seed = config.option.sample_seed
     _long_soak = config.option.long_soak
     if config.option.record_durations and not hasattr(config, "workerinput"):
-        if _tier != "core":
-            raise pytest.UsageError("--record-durations applies only to the core tier")
-        config.pluginmanager.register(Recorder())
+        if chosen not in (["core"], ["rest"]):
+            raise pytest.UsageError("--record-durations applies only to the core tier and to --rest")
+        config.pluginmanager.register(Table(*chosen))
+        if _tier == "core":
+            config.pluginmanager.register(Recorder())
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:
@@ -174,7 +176,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     repeated: set[pytest.Item] = set()  # those that `--core` runs in the same way
     sweeps: dict[str, list[pytest.Item]] = defaultdict(list)
     failed = config.cache.get("cache/lastfailed", {}) if config.getoption("lf", False) else {}
-    listed = set() if config.option.record_durations else costly_cases(config.rootpath)
+    listed = set() if config.option.record_durations and is_quick() else costly_cases(config.rootpath)
     costly: set[pytest.Item] = set()
     runnable = _runnable_releases(config)
     for item in items:

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pyarrow as pa
 import pytest
-from pyspark.errors import PythonException
+from pyspark.errors import PySparkException, PythonException
 from pyspark.sql import Observation
 from pyspark.sql import functions as f
 
@@ -61,7 +61,7 @@ def test_generated_merge_gives_sparks_rows_and_runs_its_source_no_more_often(spa
     store.create_topic("source", schema=SCHEMA).push_table(distinct_rows(generator, 8))
     source = TRACED_SOURCES[shape]
     statements = [f"MERGE INTO {{}} t USING ({source.format('jjq.source')}) s ON t.id = s.id {INSERT_ONLY}"]
-    if shape != "skipped_error":  # with other clauses, Spark's own plan may fail on a value that the rule never needs
+    if "error" not in shape:  # with other clauses, Spark's own plan may fail on a value that the rule never needs
         statements.append(random_merge(generator, ["id"], "jjq.source", [source], CLAUSES[:4]))
     with with_setting(spark, ADAPTIVE, seed >= 2):
         for statement in statements:
@@ -97,6 +97,28 @@ def test_udf_in_on_still_filters_the_target(spark, store, trace, clauses, functi
     statement = f"MERGE INTO jjq.log t USING ({source}) s ON t.id = s.id AND {function}(t.id) < 3 {clauses}"
     assert run_merge(spark, statement) == "filter"
     assert stored(store, "log") == [ANN, (2, "new") if clauses == UPSERT else BOB, CY, (3, "new")]
+
+
+def test_udf_of_the_sources_filter_gets_no_key_of_the_target_although_a_clause_calls_it(spark, store, trace):
+    source = "SELECT id, 'new' AS name FROM range(3, 5) WHERE traced(id) > 0"
+    spark.sql(f"MERGE INTO jjq.log t USING ({source}) s ON t.id = s.id WHEN MATCHED THEN UPDATE SET id = traced(-t.id)")
+    assert trace.take() == {"3": 1, "4": 1, "-3": 1}
+    assert stored(store, "log") == [(-3, "Cy"), ANN, BOB]
+
+
+@either_clause
+def test_udf_that_on_applies_to_the_source_gets_no_key_of_the_target(spark, store, trace, clauses):
+    source = "SELECT id, 'new' AS name FROM range(2, 4)"
+    spark.sql(f"MERGE INTO jjq.log t USING ({source}) s ON t.id = s.id AND traced(s.id) > 2 {clauses}")
+    assert trace.take() == {"2": 1, "3": 1}
+    assert stored(store, "log") == [ANN, BOB, (2, "new"), (3, "new") if clauses == UPSERT else CY]
+
+
+@either_clause
+def test_udf_that_on_applies_to_a_constant_of_the_source_still_decides_the_match(spark, store, trace, clauses):
+    source = "SELECT id, 'new' AS name, 0 AS flag FROM range(3, 4)"
+    spark.sql(f"MERGE INTO jjq.log t USING ({source}) s ON t.id = s.id AND traced(s.flag) > 0 {clauses}")
+    assert stored(store, "log") == [ANN, BOB, CY, (3, "new")]
 
 
 @pytest.mark.parametrize("limit", ["(SELECT max(id) FROM range(3))", "traced(2)"])
@@ -141,6 +163,40 @@ def test_source_whose_python_udf_fails_does_not_run_again(spark, store, trace):
     with pytest.raises(PythonException):
         spark.sql(f"MERGE INTO jjq.users t USING ({source}) s ON t.id = s.id {UPSERT}")
     assert trace.take() == {"0": 1}
+
+
+@pytest.mark.sampled(2, each="error")
+@either_clause
+@pytest.mark.parametrize("error", ["raise_error('bad row')", "1 DIV (id - 4)"], ids=["raised", "division"])
+def test_source_with_a_udf_does_not_run_again_after_an_error_in_its_key(spark, store, trace, clauses, error):
+    source = f"SELECT IF(id = 4, {error}, id) AS id, string(traced(id)) AS name FROM range(4, 5) WHERE traced(-id) < 0"
+    with pytest.raises(PySparkException) as raised:
+        spark.sql(f"MERGE INTO jjq.users t USING ({source}) s ON t.id = s.id {clauses}")
+    assert raised.value.getCondition() in ("USER_RAISED_EXCEPTION", "DIVIDE_BY_ZERO")
+    assert trace.take()["-4"] == 1
+    assert stored(store) == [ANN, BOB, CY]
+
+
+def test_udf_of_a_stream_runs_once_although_its_merge_skips_an_error(spark, store, trace, tmp_path):
+    def merge(rows, _):
+        rows.createOrReplaceTempView("changes")
+        source = "SELECT id, IF(id < 4, raise_error('known'), name) AS name FROM changes"
+        rows.sparkSession.sql(f"MERGE INTO jjq.users t USING ({source}) s ON t.id = s.id {INSERT_ONLY}")
+
+    stream = spark.readStream.table("jjq.log").selectExpr("traced(id + 1) AS id", "name").writeStream
+    query = stream.foreachBatch(merge).trigger(availableNow=True).start(checkpointLocation=str(tmp_path / "checkpoint"))
+    query.awaitTermination()
+    assert trace.take() == {"2": 1, "3": 1, "4": 1}
+    assert stored(store) == [ANN, BOB, CY, (4, "Cy")]
+
+
+def test_large_union_that_is_only_inserted_runs_its_shared_step_once(spark, store, trace):
+    step = "SELECT /*+ REPARTITION(2) */ id, string(traced(id)) AS name FROM range(2000000) WHERE id = 4"
+    source = f"WITH step AS ({step}) SELECT * FROM step UNION ALL SELECT id + 1, name FROM step"
+    with with_setting(spark, ADAPTIVE, False):
+        spark.sql(f"MERGE INTO jjq.users t USING ({source}) s ON t.id = s.id {INSERT_ONLY}")
+    assert trace.take() == {"4": 1}
+    assert stored(store) == [ANN, BOB, CY, (4, "4"), (5, "4")]
 
 
 @pytest.mark.sampled(1)

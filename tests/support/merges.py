@@ -64,6 +64,9 @@ TRACED_SOURCES = {
     "FROM {0} GROUP BY id) SELECT a.id, b.region, a.day, a.total + b.total AS total FROM sums a JOIN sums b USING (id)",
     # The table has the row with this ID, so a MERGE by the ID that only inserts never needs its region.
     "skipped_error": "SELECT id, IF(id = -1, raise_error('known'), region) AS region, day, traced(total) AS total FROM {0}",
+    "skipped_error_in_union": "SELECT id + 30 AS id, upper(region) AS region, day, id * total AS total FROM {0} UNION ALL "
+    "SELECT id, IF(id = -1, raise_error('known'), region), day, traced(total) + 1 FROM {0} UNION ALL "
+    "SELECT id + 60, 'west', day + 1, total FROM {0}",
 }
 
 

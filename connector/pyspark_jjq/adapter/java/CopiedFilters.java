@@ -8,6 +8,7 @@ import org.apache.spark.sql.catalyst.expressions.SubqueryExpression;
 import org.apache.spark.sql.catalyst.expressions.UserDefinedExpression;
 import org.apache.spark.sql.catalyst.plans.logical.BaseEvalPython;
 import org.apache.spark.sql.catalyst.plans.logical.Filter;
+import org.apache.spark.sql.catalyst.plans.logical.Join;
 import org.apache.spark.sql.catalyst.plans.logical.LogicalPlan;
 import org.apache.spark.sql.catalyst.plans.logical.Project;
 
@@ -16,14 +17,15 @@ import org.apache.spark.sql.catalyst.plans.logical.Project;
  *
  * <p>From `t.id = s.id` and the source's filter `is_due(s.id)`, Spark infers the filter `is_due(t.id)`. If that copy gives
  * another answer, it drops a matching row, and the MERGE inserts a duplicate. Spark allows no subquery in ON, so every
- * subquery on this side is a copy. A UDF is one unless the statement also calls it outside its source.
+ * subquery on this side is a copy. A UDF is one unless ON also calls it in a condition on the target.
  */
 @SuppressWarnings({"rawtypes", "unchecked", "cast"})
 final class CopiedFilters {
   private static final String SUBQUERY_JOINS = "LeftSemi|LeftAnti|ExistenceJoin.*"; // what Spark makes of IN and EXISTS
   private static final String RUNTIME_FILTERS = "BloomFilterMightContain|DynamicPruning.*";
 
-  private final List<Object> ownFunctions = new ArrayList<Object>();
+  private final List<Object> onFunctions = new ArrayList<Object>(); // all that ON calls
+  private final List<Object> targetFunctions = new ArrayList<Object>(); // those in its conditions on the target
   private final boolean keepsRuntimeFilters;
 
   private CopiedFilters(boolean keepsRuntimeFilters) {
@@ -44,19 +46,39 @@ final class CopiedFilters {
     return addsColumns || plan instanceof Filter || PlanNodes.isJoin(plan, SUBQUERY_JOINS);
   }
 
-  /** In the analysed statement, the nodes above the target have ON and the clauses. */
+  /** In the analysed statement, ON is the condition of the join and the filter above the target. */
   private void collectOwnFunctions(LogicalPlan plan, LogicalPlan relation) {
     if (!PlanNodes.reads(plan, relation)) {
       return;
     }
-    for (Object expression : PlanNodes.expressionsOf(plan)) {
-      if (expression instanceof UserDefinedExpression) {
-        ownFunctions.add(functionOf(expression));
+    if (plan instanceof Join || plan instanceof Filter) {
+      for (Object condition : Plans.list(plan.expressions())) {
+        for (Object term : PlanNodes.conjuncts((Expression) condition)) {
+          collectOwnFunctions((Expression) term, relation);
+        }
       }
     }
     for (Object child : Plans.list(plan.children())) {
       collectOwnFunctions((LogicalPlan) child, relation);
     }
+  }
+
+  private void collectOwnFunctions(Expression term, LogicalPlan relation) {
+    boolean isOnTarget = !term.references().intersect(relation.outputSet()).isEmpty();
+    for (Object node : Plans.nodes(term)) {
+      if (node instanceof UserDefinedExpression) {
+        onFunctions.add(functionOf(node));
+        if (isOnTarget) {
+          targetFunctions.add(functionOf(node));
+        }
+      }
+    }
+  }
+
+  /** A condition of ON on the source moves to the target only if Spark has replaced its columns with constants. */
+  private boolean isOwnUdf(Expression udf) {
+    List<Object> functions = udf.references().isEmpty() ? onFunctions : targetFunctions;
+    return functions.contains(functionOf(udf));
   }
 
   private static Object functionOf(Object udf) {
@@ -118,7 +140,7 @@ final class CopiedFilters {
       return !keepsRuntimeFilters;
     }
     for (Object node : Plans.nodes(expression)) {
-      if (node instanceof UserDefinedExpression && !ownFunctions.contains(functionOf(node))) {
+      if (node instanceof UserDefinedExpression && !isOwnUdf((Expression) node)) {
         return true;
       }
     }

@@ -240,7 +240,7 @@ final class MergeJoin {
       sides[side] = new Repartition(1, false, (LogicalPlan) sides[side]);
     }
     Object newJoin = PlanNodes.replace(join, join.condition(), Option.apply(PlanNodes.allOf(conditions)));
-    List<Object> columns = source.computeDeferred(Plans.list(join.output()));
+    List<Object> columns = source.deferredColumns.compute(Plans.list(join.output()));
     return new Project(PlanNodes.seq(columns), (LogicalPlan) PlanNodes.withChildren(newJoin, sides));
   }
 

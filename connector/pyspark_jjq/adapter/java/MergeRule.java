@@ -65,14 +65,15 @@ final class MergeRule extends Rule {
       return plan;
     }
     MergeJoin firstJoin = (MergeJoin) joins.get(0);
+    boolean onlyInserts = PlanNodes.isJoin(firstJoin.join, "LeftAnti");
+    boolean splitsSharedStep = onlyInserts && splitsSharedStep(plan, joins);
     if (!Plans.isWriting()) { // as for EXPLAIN
-      String reason = reasonToScan(plan, firstJoin);
+      String reason = reasonToScan(plan, firstJoin, splitsSharedStep);
       return withNotes(plan, joins, reason == null ? firstJoin.describeMethods() : FULL_SCAN + reason);
     }
     LogicalPlan wholePlan = plan;
     List<Object> wholeJoins = joins;
     // Pushing a join down can move a source's expression from ON to the target, where it would pass for a copy.
-    boolean onlyInserts = PlanNodes.isJoin(firstJoin.join, "LeftAnti");
     boolean hasDoubtfulCopies = onlyInserts && hasCopiedFilters(joins);
     if (onlyInserts && !hasDoubtfulCopies && MergeSource.isPrunedBy(plan, table)) {
       return plan; // the join's result prunes another input of the source, which any change of its plan would prevent
@@ -82,11 +83,21 @@ final class MergeRule extends Rule {
       wholeJoins = MergeJoin.findAll(wholePlan, table);
     }
     try {
-      return limit(wholePlan, wholeJoins, write);
+      return limit(wholePlan, wholeJoins, write, splitsSharedStep);
     } catch (FullScan scan) {
       String note = FULL_SCAN + scan.getMessage();
       return hasDoubtfulCopies ? withNotes(wholePlan, wholeJoins, note) : withNotes(plan, joins, note);
     }
+  }
+
+  /** Whether Spark has pushed the join into a step that the source uses twice, and may therefore run twice. */
+  private static boolean splitsSharedStep(LogicalPlan plan, List<Object> joins) {
+    for (Object join : joins) {
+      if (((MergeJoin) join).sharesSource(plan)) {
+        return true;
+      }
+    }
+    return false;
   }
 
   private static boolean hasCopiedFilters(List<Object> joins) {
@@ -142,7 +153,7 @@ final class MergeRule extends Rule {
   }
 
   /** Returns why the source is not to be saved, or null. */
-  private static String reasonToScan(LogicalPlan plan, MergeJoin join) {
+  private static String reasonToScan(LogicalPlan plan, MergeJoin join, boolean splitsSharedStep) {
     if (!join.hasKeys()) {
       return "ON has no usable equality";
     }
@@ -152,15 +163,16 @@ final class MergeRule extends Rule {
     if (usesInputFile(plan) || PlanNodes.has(join.source.plan, "CTERelationRef")) {
       return INSEPARABLE;
     }
-    return join.gainsFromBroadcast() ? "the table is small enough to broadcast" : null;
+    return !splitsSharedStep && join.gainsFromBroadcast() ? "the table is small enough to broadcast" : null;
   }
 
-  private static LogicalPlan limit(LogicalPlan plan, List<Object> joins, TopicWrite write) throws FullScan {
+  private static LogicalPlan limit(LogicalPlan plan, List<Object> joins, TopicWrite write, boolean splitsSharedStep)
+      throws FullScan {
     if (joins.size() != 1 || ((MergeJoin) joins.get(0)).sharesSource(plan)) {
       throw new FullScan(INSEPARABLE);
     }
     MergeJoin join = (MergeJoin) joins.get(0);
-    String reason = reasonToScan(plan, join);
+    String reason = reasonToScan(plan, join, splitsSharedStep);
     if (reason != null) {
       throw new FullScan(reason);
     }
@@ -181,14 +193,17 @@ final class MergeRule extends Rule {
     return join.rebuild(source.plan(), target, isSmall && source.fitsOneTask());
   }
 
-  /** Gives up after an error in a value, such as a division by zero, because Spark's own plan may never need that value. */
+  /**
+   * Gives up after an error in a value, such as a division by zero, because Spark's own plan may never need that value.
+   * A source with a UDF fails instead, because a second run could silently give other rows.
+   */
   private static SavedSource save(SparkPlan source, MergeJoin join, StatementResources resources) throws FullScan {
     try {
       return new SavedSource(source, join.keyExpressions(), resources);
     } catch (Exception error) {
       String sqlState = error instanceof SparkThrowable ? ((SparkThrowable) error).getSqlState() : null;
       boolean isSkippable = sqlState != null && sqlState.matches(VALUE_ERRORS);
-      if (!isSkippable || error instanceof PythonException) { // a Python UDF gets every row in Spark's plan too
+      if (!isSkippable || error instanceof PythonException || join.source.mustRunOnce()) {
         Platform.throwException(error); // unchanged, although Scala does not declare it
       }
       throw new FullScan("a row of the source has an error");

@@ -1,22 +1,15 @@
 package jjq.spark;
 
 import java.util.ArrayList;
-import java.util.HashMap;
-import java.util.LinkedHashSet;
 import java.util.List;
-import java.util.Map;
-import java.util.Set;
-import org.apache.spark.sql.catalyst.expressions.Alias;
 import org.apache.spark.sql.catalyst.expressions.AttributeSet;
 import org.apache.spark.sql.catalyst.expressions.DynamicPruningSubquery;
 import org.apache.spark.sql.catalyst.expressions.Expression;
-import org.apache.spark.sql.catalyst.expressions.NamedExpression;
 import org.apache.spark.sql.catalyst.expressions.SubqueryExpression;
 import org.apache.spark.sql.catalyst.expressions.UserDefinedExpression;
 import org.apache.spark.sql.catalyst.optimizer.CollapseProject;
 import org.apache.spark.sql.catalyst.plans.logical.Filter;
 import org.apache.spark.sql.catalyst.plans.logical.LogicalPlan;
-import org.apache.spark.sql.catalyst.plans.logical.Project;
 import org.apache.spark.sql.execution.columnar.CachedRDDBuilder;
 import org.apache.spark.sql.execution.columnar.InMemoryRelation;
 
@@ -27,52 +20,22 @@ final class MergeSource {
 
   final LogicalPlan plan;
   final LogicalPlan savedPlan;
-  private final Map<Object, Object> deferredColumns = new HashMap<Object, Object>(); // by expression ID
+  final DeferredColumns deferredColumns;
 
   MergeSource(LogicalPlan plan, AttributeSet joinedColumns) {
     this.plan = plan;
-    savedPlan = hasUdf() ? deferColumns(CollapseProject.apply(plan), joinedColumns) : plan;
+    deferredColumns = new DeferredColumns(joinedColumns);
+    savedPlan = mustRunOnce() ? deferredColumns.deferFrom(CollapseProject.apply(plan)) : plan;
   }
 
-  /**
-   * Leaves the last computed columns until after the join. An error in a row that no clause needs would otherwise make
-   * the source run again, with its UDFs.
-   */
-  private LogicalPlan deferColumns(LogicalPlan source, AttributeSet joinedColumns) {
-    if (!(source instanceof Project)) {
-      return source;
-    }
-    Set<Object> savedColumns = new LinkedHashSet<Object>();
-    for (Object column : Plans.list(((Project) source).projectList())) {
-      if (column instanceof Alias && !joinedColumns.contains((NamedExpression) column) && isRepeatable((Expression) column)) {
-        deferredColumns.put(((NamedExpression) column).exprId(), column);
-        savedColumns.addAll(Plans.list(((Expression) column).references().toSeq()));
-      } else {
-        savedColumns.add(column);
-      }
-    }
-    return new Project(PlanNodes.seq(new ArrayList<Object>(savedColumns)), PlanNodes.child(source, 0));
+  /** Whether the source calls a UDF, which may have state. In foreachBatch, the stream's own steps are part of it. */
+  boolean mustRunOnce() {
+    boolean readsMicroBatch = PlanNodes.has(plan, "LogicalRDD") && RunningQuery.current() != null;
+    return hasUdf(plan) || (readsMicroBatch && hasUdf(RunningQuery.plan()));
   }
 
-  private static boolean isRepeatable(Expression value) {
-    return value.deterministic() && !SubqueryExpression.hasSubquery(value) && !includesUdf(Plans.nodes(value));
-  }
-
-  /** Returns the expressions that give these columns of the join, once that reads the saved rows. */
-  List<Object> computeDeferred(List<?> columns) {
-    List<Object> expressions = new ArrayList<Object>();
-    for (Object column : columns) {
-      expressions.add(deferredColumns.getOrDefault(((NamedExpression) column).exprId(), column));
-    }
-    return expressions;
-  }
-
-  private boolean hasUdf() {
-    return includesUdf(allExpressions(plan));
-  }
-
-  private static boolean includesUdf(List<Object> expressions) {
-    for (Object expression : expressions) {
+  private static boolean hasUdf(LogicalPlan plan) {
+    for (Object expression : allExpressions(plan)) {
       if (expression instanceof UserDefinedExpression) {
         return true;
       }
@@ -90,7 +53,7 @@ final class MergeSource {
 
   /** Whether another plan reads the same input, so that Spark may reuse a step whose second run could differ. */
   boolean maySharePlanWith(LogicalPlan otherPlan) {
-    if (plan.deterministic() && !hasUdf()) {
+    if (plan.deterministic() && !hasUdf(plan)) {
       return false;
     }
     for (Object otherLeaf : leaves(otherPlan)) {

@@ -8,6 +8,7 @@ import java.util.List;
 import org.apache.spark.rdd.RDD;
 import org.apache.spark.sql.catalyst.expressions.Alias;
 import org.apache.spark.sql.catalyst.expressions.And;
+import org.apache.spark.sql.catalyst.expressions.ExprId;
 import org.apache.spark.sql.catalyst.expressions.Expression;
 import org.apache.spark.sql.catalyst.expressions.Literal;
 import org.apache.spark.sql.catalyst.expressions.NamedExpression;
@@ -24,6 +25,7 @@ import org.apache.spark.sql.execution.SparkPlan;
 import org.apache.spark.sql.execution.adaptive.AdaptiveExecutionContext;
 import org.apache.spark.sql.execution.reuse.ReuseExchangeAndSubquery;
 import org.apache.spark.sql.internal.SQLConf;
+import org.apache.spark.sql.types.DataType;
 import scala.Option;
 import scala.Product;
 import scala.collection.immutable.Seq;
@@ -134,7 +136,15 @@ final class PlanNodes {
   }
 
   static NamedExpression alias(Expression value, String name) {
-    return new Alias(value, name, NamedExpression.newExprId(), NOTHING, (Option) Option.empty(), NOTHING);
+    return alias(value, name, NamedExpression.newExprId());
+  }
+
+  static NamedExpression alias(Expression value, String name, ExprId id) {
+    return new Alias(value, name, id, NOTHING, (Option) Option.empty(), NOTHING);
+  }
+
+  static Expression nullOf(Object dataType) {
+    return new Literal(null, (DataType) dataType);
   }
 
   /** Returns a leaf that reads an RDD of a known size. */

@@ -13,7 +13,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-STREAM_COLUMNS_OPTION = "jjq.partitionby"  # a private write option: a JSON list, which is empty without partitionBy
+# A private write option: a JSON list, which is empty without partitionBy. An older jjq on a Spark Connect server ignores
+# options with this prefix, and would refuse any other.
+STREAM_COLUMNS_OPTION = "kafka.jjq.partitionby"
 
 _FORMAT_NAMES = ("jjq", "jjq_python", "jjq.defaultsource")
 _STATE_ATTRIBUTE = "_jjq_state"

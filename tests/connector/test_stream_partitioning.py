@@ -136,6 +136,20 @@ def test_replacing_the_table_ends_unknown_partitioning_until_the_stream_commits_
     assert is_unknown(store)
 
 
+@pytest.mark.parametrize("undo", ["restore", "revert"])
+def test_undoing_the_replacement_makes_the_partitioning_unknown_again(store, undo):
+    micro_batch(sink(store), [ROWS])
+    [version] = store.topic("t").versions(1)
+    store.swap_topic(store.draft_topic("t", schema=ROWS.schema))
+    if undo == "restore":
+        store.restore_topic("t", version=version.version)
+    else:
+        store.revert_topic("t")
+    assert is_unknown(store)
+    store.swap_topic(store.draft_topic("t", schema=ROWS.schema))
+    assert not is_unknown(store)
+
+
 @pytest.mark.embedded
 def test_real_time_stream_marks_its_table_only_while_its_partitioning_is_unknown(store):
     def start(**options):

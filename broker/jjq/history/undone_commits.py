@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-_ROLLBACKS = ("restore", "revert")
+ROLLBACKS = ("restore", "revert")
 
 
 class TableState(NamedTuple):
@@ -34,7 +34,7 @@ class TableState(NamedTuple):
 
     @property
     def may_undo(self) -> bool:
-        return self.operation in _ROLLBACKS or (self.operation == "replace" and not self.records)
+        return self.operation in ROLLBACKS or (self.operation == "replace" and not self.records)
 
 
 class Undo(NamedTuple):

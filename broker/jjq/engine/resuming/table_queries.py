@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from itertools import takewhile
 
 from jjq.api.writer_positions import TableQuery
 from jjq.catalog import versions
@@ -11,6 +12,7 @@ from jjq.catalog.writers import BatchRecord, all_last_batches, writer_lookup
 from jjq.engine.resuming.target_history import TargetHistory
 from jjq.history.queries import WrittenTopic
 from jjq.history.run_ids import RunId
+from jjq.history.undone_commits import ROLLBACKS
 from jjq.storage.context import Context
 
 
@@ -31,11 +33,15 @@ def find_table_queries(context: Context, topic_id: str) -> list[TableQuery]:
     queries = []
     for commit, operations in zip(commits, history.operations_since(commits), strict=True):
         query = TableQuery.of(commit.writer, commit.query_id, commit.updated_at, commit.run.query)
-        if query is not None and operations is not None and "replace" not in operations:
-            queries.append(
-                query._replace(was_emptied=is_empty or "empty" in operations, was_reset=commit is reset_commit)
-            )
+        if query is not None and operations is not None and not _has_lasted("replace", operations):
+            was_emptied = is_empty or _has_lasted("empty", operations)
+            queries.append(query._replace(was_emptied=was_emptied, was_reset=commit is reset_commit))
     return queries
+
+
+def _has_lasted(operation: str, operations: list[str]) -> bool:
+    """Return whether an operation has occurred since the last rollback, which may have undone any earlier one."""
+    return operation in takewhile(lambda name: name not in ROLLBACKS, reversed(operations))
 
 
 def remember_unknown_partitioning(context: Context, writer_id: str) -> None:

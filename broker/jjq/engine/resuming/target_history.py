@@ -30,8 +30,8 @@ class TargetHistory:
         """Return the last `count` versions, oldest first."""
         return _as_states(versions.find(self._context.catalog.driver, self._target.origin, count), last_commit)
 
-    def operations_since(self, commits: Sequence[BatchRecord]) -> Iterator[set[str] | None]:
-        """Yield what others have done to the table since each commit, or None if its versions no longer reach back."""
+    def operations_since(self, commits: Sequence[BatchRecord]) -> Iterator[list[str] | None]:
+        """Yield others' operations since each commit, oldest first, or None if the table's versions do not reach back."""
         rows = versions.find(self._context.catalog.driver, self._target.origin, None)
         for commit in commits:
             states = _as_states(rows, commit)
@@ -40,7 +40,7 @@ class TargetHistory:
             if len(later_states) == len(states) >= _LISTED_VERSIONS:
                 yield None
             else:
-                yield {state.operation for state in later_states if not state.is_by_writer}
+                yield [state.operation for state in later_states if not state.is_by_writer]
 
     def undo_since(self, last_commit: BatchRecord, newest_version: int | None, open_topic: OpenTopic) -> Undo | None:
         """Return the change of the table that has undone the writer's commits since `last_commit`, or None.

@@ -176,7 +176,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     repeated: set[pytest.Item] = set()  # those that `--core` runs in the same way
     sweeps: dict[str, list[pytest.Item]] = defaultdict(list)
     failed = config.cache.get("cache/lastfailed", {}) if config.getoption("lf", False) else {}
-    listed = set() if config.option.record_durations and is_quick() else costly_cases(config.rootpath)
+    listed = set() if config.option.record_durations else costly_cases(config.rootpath)
     costly: set[pytest.Item] = set()
     runnable = _runnable_releases(config)
     for item in items:

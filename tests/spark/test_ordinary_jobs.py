@@ -1,9 +1,13 @@
 """Healthy jobs get no refusal, warning or problem. A new guard must pass every job of `ordinary_jobs.py`."""
 
+import re
+import shlex
+
 import pytest
 
 import jjq
 import pyspark_jjq
+from jjq.cli import main
 from pyspark_jjq.write.partition_columns import SESSION_MODE
 from tests.support.cluster import wait_until
 from tests.support.ordinary_jobs import COLUMNS, CORRECTION, JOBS, Order, Shop
@@ -108,4 +112,23 @@ def test_new_writer_is_warned_of_a_stopped_query_but_not_of_a_running_one(shop, 
     run_new_writer("afterwards")
     wait_until(lambda: any("'afterwards'" in line for line in jjq_warnings()))
     [warning] = jjq_warnings()
+    assert warning.startswith("WARNING jjq.spark")
     assert str(first_query.id) in warning
+
+
+def test_write_batches_with_a_new_checkpoint_is_warned_and_the_advice_gives_each_row_once(shop, jjq_warnings):
+    def run(checkpoint):
+        write = pyspark_jjq.write_batches(path=shop.store.location, topic="copy")
+        shop.run(shop.orders().writeStream.foreachBatch(write), checkpoint=checkpoint)
+
+    create_tables(shop, JOBS[CORE_JOB])
+    shop.receive(orders_of(0))
+    run("first")
+    rows = stored(shop.store, "copy")
+    run("second")
+    wait_until(jjq_warnings)
+    [warning] = jjq_warnings()
+    for command in re.findall(r"run `jjq (.*?)`", warning):
+        assert main([*shlex.split(command), "--yes", "--store", shop.store.location]) == 0
+    run("first")
+    assert stored(shop.store, "copy") == rows

@@ -75,6 +75,18 @@ def backfill_keeps_the_other_partitions(streams):
     streams.check_each("parts", writes, [ANN, CY, NEW_BOB])
 
 
+def ignored_static_option_warns_and_its_advice_replaces_all_rows(streams):
+    streams.writer("days").format("jjq").start(streams.store.location, partitionBy="name").awaitTermination()
+    streams.spark.conf.set(SESSION_MODE, "dynamic")
+    insert_into, save_as_table, save, _ = streams.overwrites("days", partitionOverwriteMode="static")
+    streams.check_each("days", [insert_into], [ANN, CY, NEW_BOB])
+    advised_writes = [
+        lambda: streams.new_rows().writeTo("jjq.days").overwrite(functions.lit(True)),
+        lambda: streams.spark.sql("INSERT INTO jjq.days REPLACE WHERE true VALUES (4, 'Bob')"),
+    ]
+    streams.check_each("days", [*advised_writes, save, save_as_table], [NEW_BOB])
+
+
 def table_without_partitions_takes_every_overwrite(streams):
     streams.writer("plain").format("jjq").start(streams.store.location).awaitTermination()
     streams.spark.conf.set(SESSION_MODE, "dynamic")
@@ -121,6 +133,7 @@ def unknown_partitioning_refuses_only_explicit_dynamic_overwrites(streams):
 CHECKS = {
     every_spelling_declares_the_columns: 0,
     backfill_keeps_the_other_partitions: 0,
+    ignored_static_option_warns_and_its_advice_replaces_all_rows: 1,
     table_without_partitions_takes_every_overwrite: 6,  # for lost timestamps, and for each that asks for partitions
     unknown_partitioning_refuses_only_explicit_dynamic_overwrites: 2,  # for the plain insertInto, and the last write
 }

@@ -146,7 +146,8 @@ def _format_writer(request: WriteRequest, schema: StructType) -> writer.BatchWri
         if "session_mode" in request:  # an older jar does not send it
             mode = options.partition_overwrite_mode or request["session_mode"]
             statement = replace(statement, is_dynamic=is_dynamic(mode), time_zone=request.get("time_zone"))
-    return writer.BatchWriter(raw_options, schema, overwrite, statement)
+    query_ids = request.get("running_queries", ())
+    return writer.BatchWriter(raw_options, schema, overwrite, statement, running_query_ids=query_ids)
 
 
 def _format_overwrite(topic: Topic, points: Sequence[ReadPoint | None]) -> Statement:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import faulthandler
 import importlib.util
+import logging
 import os
 import signal
 import sys
@@ -22,6 +23,7 @@ def _has_pyspark(version: str) -> bool:
 def main(link_version: str, spark_version: str, spark_path: str) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl+C in a shell or notebook reaches the whole process group
     faulthandler.enable()
+    logging.basicConfig(format="%(levelname)s %(name)s: %(message)s")  # the lines go into Spark's log
     if link_version not in SERVED_VERSIONS:
         sys.exit(OLD_JAR)
     if not _has_pyspark(spark_version):  # Spark's own copy is a zip file, which Python compiles at every start

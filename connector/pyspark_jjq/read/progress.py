@@ -222,7 +222,8 @@ class ProgressReporter:
                 return True
         self._warn_once(
             "subscriber %r belongs to writer %r, which has not committed as far as this query, so this query does not "
-            "move it. Give this query another subscriber, or if that job has ended, run `jjq writer retire %s`",
+            "move it until it writes to the same target. If it is another job, give it another subscriber, or if the "
+            "first job has ended, run `jjq writer retire %s`",
             self.name_for(topic),
             owner.writer,
             owner.writer,

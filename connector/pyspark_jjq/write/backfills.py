@@ -28,12 +28,12 @@ from pyspark_jjq.write.stream_targets import has_unknown_partitioning
 
 log = logging.getLogger("jjq.spark")
 
+_FULL_OVERWRITE_ADVICE = "use writeTo(...).overwrite(lit(True)), or INSERT INTO … REPLACE WHERE true"
 _STREAM_ADVICE = (
     'The table has no partition columns, but the partitionBy of the format("jjq") stream that fills it has not reached '
     "it. To settle that, let the stream commit after pyspark_jjq.register(spark). To replace only the written values, "
     f'name their columns with .option("partitionedBy", "day") in this write, or declare them with {DECLARATION_SQL}. '
-    'To replace all rows, use .mode("overwrite").option("partitionOverwriteMode", "static"), or in SQL first run '
-    f"SET {SESSION_MODE}=static"
+    f"To replace all rows, {_FULL_OVERWRITE_ADVICE}, or give save() the option partitionOverwriteMode=static"
 )
 
 
@@ -56,6 +56,7 @@ class BackfillGuard:
     is_dynamic: bool | None  # None if only the tasks can see the session's mode
     is_explicit: bool  # the write itself asks for dynamic mode, and not only its session
     time_zone: str | None
+    has_static_option: bool = False
 
     def commit(
         self,
@@ -76,8 +77,17 @@ class BackfillGuard:
             except InvalidArgument as refusal:
                 return plan.refuse_unless_repeated(store, topic, files, batch, refusal)
         commit = plan.commit(store, files, batch, summaries)
-        if warning is not None and not commit.duplicate:
+        if commit.duplicate:
+            return commit
+        if warning is not None:
             log.warning("%s", warning)
+        if self.has_static_option and is_dynamic_write and isinstance(plan, Overwrite) and plan.columns:
+            log.warning(
+                "this overwrite has kept the other partitions of table %r, because Spark ignores its option "
+                "partitionOverwriteMode=static. To replace all rows, %s",
+                self.topic_name,
+                _FULL_OVERWRITE_ADVICE,
+            )
         return commit
 
     def _check_full_replacement(self, store: Store, topic: Topic) -> str | None:

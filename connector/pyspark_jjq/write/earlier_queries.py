@@ -81,11 +81,11 @@ class FirstStart:
             for version in topic.versions(1):
                 restore_step = f"run `jjq topic restore {shlex.quote(topic.name)} --version {version.version}`"
         restart_step = "continue from the earlier checkpoint"
-        if query.can_resume:
+        if query.can_resume and self.record.is_sink:
             restart_step = f"set resumeWriter and writerId to {query.writer!r}, with another new checkpoint"
         return (
             f"writer {self.writer!r} is new and starts at its starting options, but writer {query.writer!r} has already "
             f"filled topic {topic.name!r} from the same source. If they are different jobs, nothing is wrong. If they are "
             f"one job, it is writing its rows again: stop it, {restore_step}, which also undoes later writes by others, "
-            f"run `jjq writer reset {self.writer}`, and {restart_step}"
+            f"run `jjq writer reset {shlex.quote(self.writer)}`, and {restart_step}"
         )

@@ -167,8 +167,14 @@ def _is_dynamic(options: SinkOptions, statement: Statement) -> bool | None:
 
 
 def _guard(options: SinkOptions, statement: Statement) -> BackfillGuard:
-    is_explicit = is_dynamic(options.partition_overwrite_mode) or statement.overwrites_partitions
-    return BackfillGuard(str(options.topic), _is_dynamic(options, statement), is_explicit, statement.time_zone)
+    mode = options.partition_overwrite_mode
+    return BackfillGuard(
+        str(options.topic),
+        is_dynamic=_is_dynamic(options, statement),
+        is_explicit=is_dynamic(mode) or statement.overwrites_partitions,
+        time_zone=statement.time_zone,
+        has_static_option=bool(mode) and not is_dynamic(mode),
+    )
 
 
 def _plan_overwrite(options: SinkOptions, schema: StructType, statement: Statement) -> Destination:

@@ -321,8 +321,11 @@ class BatchWriter(DataSourceArrowWriter):
         schema: StructType,
         overwrite: bool,
         statement: Statement | None = None,
+        *,
+        running_query_ids: Sequence[str] = (),
     ) -> None:
         """Validate and plan the write, and create a missing topic unless the write is an overwrite."""
+        self.running_query_ids = running_query_ids
         # `write_batches` names the run, which the tasks of Spark Connect do not know.
         self.run: QueryRun | None = None
         if RUN_OPTION in raw_options:
@@ -360,11 +363,27 @@ class BatchWriter(DataSourceArrowWriter):
         has_rows = any(message.rows or message.files for message in messages if isinstance(message, TaskOutput))
         if not has_rows:
             self.target.add_columns(store)
+        warning = None
+        if batch is not None and record is not None:
+            warning = self._find_repeat_warning(store, messages, batch, record)
         written_topics = commit_messages(self.target, store, messages, batch, record)
+        if warning is not None:
+            log.warning("%s", warning)
         if progress is not None:
             output = _first_output(messages)
             targets = targets_among(written_topics, self.options)
             record_progress(store, str(output.query_id), output.micro_batch or 0, progress, self.options.topic, targets)
+
+    def _find_repeat_warning(
+        self, store: Store, messages: Sequence[WriterCommitMessage | None], batch: WriterBatch, record: QueryRecord
+    ) -> str | None:
+        """Check the first append of `write_batches`. Other functions may leave out the rows that their target has."""
+        if self.run is None or batch.batch_id or self.target.is_new or not isinstance(self.target.plan, Append):
+            return None
+        query_id = self.run.query_id
+        logged_batch = _logged_batch(self.logged_batch, self.options, messages, query_id, batch.batch_id)
+        first_start = FirstStart(batch.writer_id, query_id, record, logged_batch, self.running_query_ids)
+        return first_start.find_warning(store, is_keyed=bool(self.target.key))
 
     def _describe_progress(self, messages: Sequence[WriterCommitMessage | None]) -> QueryRecord | None:
         """Describe the query in whose foreachBatch this write runs, if any. Raises InvalidArgument for resumeWriter."""

@@ -190,6 +190,18 @@ def test_udf_of_a_stream_runs_once_although_its_merge_skips_an_error(spark, stor
     assert stored(store) == [ANN, BOB, CY, (4, "Cy")]
 
 
+def test_function_of_an_rdd_runs_once_although_its_merge_fails(spark, store, tmp_path):
+    def claim(row):
+        (tmp_path / f"claimed-{row[0]}").mkdir()  # fails the second time
+        return row
+
+    spark.createDataFrame(spark.sparkContext.parallelize([(4,)]).map(claim), "id long").createOrReplaceTempView("ids")
+    source = "SELECT id, IF(id = 4, raise_error('bad row'), 'new') AS name FROM ids"
+    with pytest.raises(PySparkException) as raised:
+        spark.sql(f"MERGE INTO jjq.users t USING ({source}) s ON t.id = s.id {UPSERT}")
+    assert raised.value.getCondition() == "USER_RAISED_EXCEPTION"
+
+
 def test_large_union_that_is_only_inserted_runs_its_shared_step_once(spark, store, trace):
     step = "SELECT /*+ REPARTITION(2) */ id, string(traced(id)) AS name FROM range(2000000) WHERE id = 4"
     source = f"WITH step AS ({step}) SELECT * FROM step UNION ALL SELECT id + 1, name FROM step"

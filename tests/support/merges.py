@@ -53,6 +53,7 @@ SOURCES = [
 ]
 _REFUSALS = re.compile("CARDINALITY|NOT_NULL|InvalidArgument|SchemaMismatch|cannot change the key")
 _SHARED_STEP = "WITH step AS (SELECT /*+ REPARTITION(2) */ id, region, day, traced(total) AS total FROM {0})"
+_FAILING_SUMS = "SELECT id, max(region) AS region, max(day) AS day, 100 DIV sum(id + 1) AS total FROM {0}"
 # Each of these calls the UDF of `Trace`, so that a test sees how often its steps run.
 TRACED_SOURCES = {
     "udf_filter": "SELECT * FROM {0} WHERE traced(id) % 5 > 0",
@@ -62,11 +63,16 @@ TRACED_SOURCES = {
     "union": f"{_SHARED_STEP} SELECT * FROM step UNION ALL SELECT id + 30, region, day, total FROM step",
     "self_join": "WITH sums AS (SELECT id, max(region) AS region, max(day) AS day, sum(traced(total)) AS total "
     "FROM {0} GROUP BY id) SELECT a.id, b.region, a.day, a.total + b.total AS total FROM sums a JOIN sums b USING (id)",
-    # The table has the row with this ID, so a MERGE by the ID that only inserts never needs its region.
+    # The table has the row with this ID, so a MERGE by the ID that only inserts never needs its failing value.
     "skipped_error": "SELECT id, IF(id = -1, raise_error('known'), region) AS region, day, traced(total) AS total FROM {0}",
     "skipped_error_in_union": "SELECT id + 30 AS id, upper(region) AS region, day, id * total AS total FROM {0} UNION ALL "
     "SELECT id, IF(id = -1, raise_error('known'), region), day, traced(total) + 1 FROM {0} UNION ALL "
     "SELECT id + 60, 'west', day + 1, total FROM {0}",
+    "skipped_error_in_aggregate": f"{_FAILING_SUMS} WHERE traced(id) < 99 GROUP BY id",
+    "skipped_error_in_union_of_sums": f"{_FAILING_SUMS} WHERE traced(total) >= 0 GROUP BY id UNION ALL "
+    "SELECT id + 40, region, day, total FROM {0}",
+    "skipped_error_with_subquery": "SELECT id, region, day, (SELECT max(total) FROM {0}) DIV (id + 1) AS total "
+    "FROM {0} WHERE traced(id) < 99",
 }
 
 

@@ -40,6 +40,19 @@ final class CopiedFilters {
     return ownSide.equals(targetSide) ? targetSide : ownSide;
   }
 
+  /** Whether the target's side has a subquery, or a UDF that takes no column. */
+  static boolean hasComputedConstant(LogicalPlan targetSide) {
+    for (Object node : Plans.nodes(targetSide)) {
+      for (Object expression : PlanNodes.expressionsOf(node)) {
+        boolean isConstantUdf = expression instanceof UserDefinedExpression && ((Expression) expression).references().isEmpty();
+        if (isConstantUdf || expression instanceof SubqueryExpression) {
+          return true;
+        }
+      }
+    }
+    return PlanNodes.has(targetSide, "Join");
+  }
+
   /** Whether a node only filters the rows of its first child, or adds columns to them. */
   static boolean isFilterStep(LogicalPlan plan) {
     boolean addsColumns = plan instanceof Project || plan instanceof BaseEvalPython;

@@ -15,7 +15,6 @@ import org.apache.spark.sql.catalyst.expressions.If;
 import org.apache.spark.sql.catalyst.expressions.Literal;
 import org.apache.spark.sql.catalyst.expressions.NamedExpression;
 import org.apache.spark.sql.catalyst.expressions.SubqueryExpression;
-import org.apache.spark.sql.catalyst.expressions.UserDefinedExpression;
 import org.apache.spark.sql.catalyst.plans.logical.LogicalPlan;
 import org.apache.spark.sql.catalyst.plans.logical.Project;
 import org.apache.spark.sql.catalyst.plans.logical.Union;
@@ -58,12 +57,13 @@ final class DeferredColumns {
       return false;
     }
     Expression value = ((Alias) column).child();
-    for (Object node : Plans.nodes(value)) {
-      if (node instanceof UserDefinedExpression) {
+    List<Object> operands = Plans.nodes(value);
+    for (Object operand : operands) {
+      if (operand instanceof SubqueryExpression && MergeSource.hasUdf((LogicalPlan) ((SubqueryExpression) operand).plan())) {
         return false;
       }
     }
-    boolean isRepeatable = value.deterministic() && !SubqueryExpression.hasSubquery(value);
+    boolean isRepeatable = value.deterministic() && !PlanNodes.includesUdf(operands);
     return isRepeatable && !(value instanceof Attribute || value instanceof Literal);
   }
 

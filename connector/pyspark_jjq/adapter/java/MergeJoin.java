@@ -186,6 +186,11 @@ final class MergeJoin {
     return CopiedFilters.remove(target(), relation, true) != target();
   }
 
+  /** Pushing a join down can move a source's constant from ON to the target, where it would pass for a copy. */
+  boolean hasDoubtfulCopies() {
+    return hasCopiedFilters() && CopiedFilters.hasComputedConstant(target());
+  }
+
   /** Whether the rest of the statement may share a step with the source, which saving it would run a second time. */
   boolean sharesSource(LogicalPlan statement) {
     LogicalPlan placeholder = LocalRelation$.MODULE$.apply(new StructType());

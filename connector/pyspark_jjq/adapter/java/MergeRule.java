@@ -66,43 +66,68 @@ final class MergeRule extends Rule {
     }
     MergeJoin firstJoin = (MergeJoin) joins.get(0);
     boolean onlyInserts = PlanNodes.isJoin(firstJoin.join, "LeftAnti");
-    boolean splitsSharedStep = onlyInserts && splitsSharedStep(plan, joins);
     if (!Plans.isWriting()) { // as for EXPLAIN
-      String reason = reasonToScan(plan, firstJoin, splitsSharedStep);
+      String reason = reasonToScan(plan, firstJoin, onlyInserts && splitsSharedStep(plan, joins));
       return withNotes(plan, joins, reason == null ? firstJoin.describeMethods() : FULL_SCAN + reason);
     }
-    LogicalPlan wholePlan = plan;
-    List<Object> wholeJoins = joins;
-    // Pushing a join down can move a source's expression from ON to the target, where it would pass for a copy.
-    boolean hasDoubtfulCopies = onlyInserts && hasCopiedFilters(joins);
-    if (onlyInserts && !hasDoubtfulCopies && MergeSource.isPrunedBy(plan, table)) {
+    return onlyInserts ? rewriteInsert(plan, command, table, joins, write) : limitEach(plan, joins, write);
+  }
+
+  /** Spark pushes the join of a MERGE that only inserts into its source. This chooses whether to undo that. */
+  private static LogicalPlan rewriteInsert(
+      LogicalPlan plan, LogicalPlan command, LogicalPlan table, List<Object> joins, TopicWrite write) {
+    boolean hasCopies = false;
+    boolean hasDoubtfulCopies = false;
+    for (Object join : joins) {
+      hasCopies |= ((MergeJoin) join).hasCopiedFilters();
+      hasDoubtfulCopies |= ((MergeJoin) join).hasDoubtfulCopies();
+    }
+    boolean prunesSource = MergeSource.isPrunedBy(plan, table);
+    if (prunesSource && !hasCopies) {
       return plan; // the join's result prunes another input of the source, which any change of its plan would prevent
     }
-    if (hasDoubtfulCopies || (onlyInserts && (joins.size() > 1 || firstJoin.needsRestOfSource(plan)))) {
-      wholePlan = WholeSource.replan(command);
-      wholeJoins = MergeJoin.findAll(wholePlan, table);
+    boolean needsWholePlan = prunesSource || hasDoubtfulCopies;
+    if (!needsWholePlan && joins.size() == 1 && !((MergeJoin) joins.get(0)).needsRestOfSource(plan)) {
+      return limitEach(plan, joins, write);
     }
+    LogicalPlan wholePlan = WholeSource.replan(command);
+    List<Object> wholeJoins = MergeJoin.findAll(wholePlan, table);
     try {
-      return limit(wholePlan, wholeJoins, write, splitsSharedStep);
+      if (wholeJoins.size() != 1) {
+        throw new FullScan(INSEPARABLE);
+      }
+      MergeJoin wholeJoin = (MergeJoin) wholeJoins.get(0);
+      // The whole source could fail on a row that Spark's plan drops early, and then could not run again.
+      boolean risksError = wholeJoin.source.mustRunOnce() && WholeSource.hasStepAboveJoin(command, joins, table);
+      if (risksError && !needsWholePlan && !wholeJoin.source.repeatsUdfStep()) {
+        return limitEach(plan, joins, write);
+      }
+      return PlanNodes.substitute(wholePlan, wholeJoin.join, limit(wholePlan, wholeJoin, write, splitsSharedStep(plan, joins)));
     } catch (FullScan scan) {
       String note = FULL_SCAN + scan.getMessage();
-      return hasDoubtfulCopies ? withNotes(wholePlan, wholeJoins, note) : withNotes(plan, joins, note);
+      return needsWholePlan ? withNotes(wholePlan, wholeJoins, note) : withNotes(plan, joins, note);
     }
+  }
+
+  private static LogicalPlan limitEach(LogicalPlan plan, List<Object> joins, TopicWrite write) {
+    LogicalPlan newPlan = plan;
+    for (Object element : joins) {
+      MergeJoin join = (MergeJoin) element;
+      LogicalPlan newJoin;
+      try {
+        newJoin = limit(plan, join, write, false);
+      } catch (FullScan scan) {
+        newJoin = join.withNote(FULL_SCAN + scan.getMessage());
+      }
+      newPlan = PlanNodes.substitute(newPlan, join.join, newJoin);
+    }
+    return newPlan;
   }
 
   /** Whether Spark has pushed the join into a step that the source uses twice, and may therefore run twice. */
   private static boolean splitsSharedStep(LogicalPlan plan, List<Object> joins) {
     for (Object join : joins) {
       if (((MergeJoin) join).sharesSource(plan)) {
-        return true;
-      }
-    }
-    return false;
-  }
-
-  private static boolean hasCopiedFilters(List<Object> joins) {
-    for (Object join : joins) {
-      if (((MergeJoin) join).hasCopiedFilters()) {
         return true;
       }
     }
@@ -166,18 +191,18 @@ final class MergeRule extends Rule {
     return !splitsSharedStep && join.gainsFromBroadcast() ? "the table is small enough to broadcast" : null;
   }
 
-  private static LogicalPlan limit(LogicalPlan plan, List<Object> joins, TopicWrite write, boolean splitsSharedStep)
+  /** Saves the source of one of the statement's joins, and returns the plan that replaces that join. */
+  private static LogicalPlan limit(LogicalPlan plan, MergeJoin join, TopicWrite write, boolean splitsSharedStep)
       throws FullScan {
-    if (joins.size() != 1 || ((MergeJoin) joins.get(0)).sharesSource(plan)) {
+    if (join.sharesSource(plan) || join.needsRestOfSource(plan)) {
       throw new FullScan(INSEPARABLE);
     }
-    MergeJoin join = (MergeJoin) joins.get(0);
     String reason = reasonToScan(plan, join, splitsSharedStep);
     if (reason != null) {
       throw new FullScan(reason);
     }
     write.begin(); // the source may read the table too, so the read point must come first
-    return PlanNodes.substitute(plan, join.join, withSavedSource(join));
+    return withSavedSource(join);
   }
 
   private static LogicalPlan withSavedSource(MergeJoin join) throws FullScan {
@@ -195,7 +220,7 @@ final class MergeRule extends Rule {
 
   /**
    * Gives up after an error in a value, such as a division by zero, because Spark's own plan may never need that value.
-   * A source with a UDF fails instead, because a second run could silently give other rows.
+   * A source with users' functions fails instead, because a second run could silently give other rows.
    */
   private static SavedSource save(SparkPlan source, MergeJoin join, StatementResources resources) throws FullScan {
     try {

@@ -6,7 +6,6 @@ import org.apache.spark.sql.catalyst.expressions.AttributeSet;
 import org.apache.spark.sql.catalyst.expressions.DynamicPruningSubquery;
 import org.apache.spark.sql.catalyst.expressions.Expression;
 import org.apache.spark.sql.catalyst.expressions.SubqueryExpression;
-import org.apache.spark.sql.catalyst.expressions.UserDefinedExpression;
 import org.apache.spark.sql.catalyst.optimizer.CollapseProject;
 import org.apache.spark.sql.catalyst.plans.logical.Filter;
 import org.apache.spark.sql.catalyst.plans.logical.LogicalPlan;
@@ -28,17 +27,31 @@ final class MergeSource {
     savedPlan = mustRunOnce() ? deferredColumns.deferFrom(CollapseProject.apply(plan)) : plan;
   }
 
-  /** Whether the source calls a UDF, which may have state. In foreachBatch, the stream's own steps are part of it. */
+  /** Whether the source may call users' functions, which can have state. An RDD hides them, unless it is a micro-batch. */
   boolean mustRunOnce() {
-    boolean readsMicroBatch = PlanNodes.has(plan, "LogicalRDD") && RunningQuery.current() != null;
-    return hasUdf(plan) || (readsMicroBatch && hasUdf(RunningQuery.plan()));
+    if (hasUdf(plan)) {
+      return true;
+    }
+    return PlanNodes.has(plan, "LogicalRDD") && (RunningQuery.current() == null || hasUdf(RunningQuery.plan()));
   }
 
-  private static boolean hasUdf(LogicalPlan plan) {
-    for (Object expression : allExpressions(plan)) {
-      if (expression instanceof UserDefinedExpression) {
-        return true;
+  static boolean hasUdf(LogicalPlan plan) {
+    return PlanNodes.includesUdf(allExpressions(plan));
+  }
+
+  /** Whether a step with a UDF occurs twice, so that Spark can reuse its result. */
+  boolean repeatsUdfStep() {
+    List<Object> steps = new ArrayList<Object>();
+    for (Object node : Plans.nodes(plan)) {
+      if (!PlanNodes.includesUdf(PlanNodes.expressionsOf(node))) {
+        continue;
       }
+      for (Object step : steps) {
+        if (((LogicalPlan) step).sameResult((LogicalPlan) node)) {
+          return true;
+        }
+      }
+      steps.add(node);
     }
     return false;
   }

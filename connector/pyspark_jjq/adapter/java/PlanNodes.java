@@ -12,6 +12,7 @@ import org.apache.spark.sql.catalyst.expressions.ExprId;
 import org.apache.spark.sql.catalyst.expressions.Expression;
 import org.apache.spark.sql.catalyst.expressions.Literal;
 import org.apache.spark.sql.catalyst.expressions.NamedExpression;
+import org.apache.spark.sql.catalyst.expressions.UserDefinedExpression;
 import org.apache.spark.sql.catalyst.plans.logical.Join;
 import org.apache.spark.sql.catalyst.plans.logical.LogicalPlan;
 import org.apache.spark.sql.catalyst.plans.logical.Statistics;
@@ -60,6 +61,15 @@ final class PlanNodes {
       expressions.addAll(Plans.nodes(expression));
     }
     return expressions;
+  }
+
+  static boolean includesUdf(List<Object> expressions) {
+    for (Object expression : expressions) {
+      if (expression instanceof UserDefinedExpression) {
+        return true;
+      }
+    }
+    return false;
   }
 
   /** Whether a plan has a leaf with this reference's columns. Another read of the same table has columns of its own. */

@@ -1,8 +1,11 @@
 package jjq.spark;
 
+import java.util.List;
 import org.apache.spark.sql.catalyst.optimizer.PushDownLeftSemiAntiJoin;
 import org.apache.spark.sql.catalyst.optimizer.PushLeftSemiLeftAntiThroughJoin;
 import org.apache.spark.sql.catalyst.plans.logical.LogicalPlan;
+import org.apache.spark.sql.catalyst.plans.logical.Project;
+import org.apache.spark.sql.catalyst.plans.logical.Union;
 import org.apache.spark.sql.catalyst.plans.logical.V2WriteCommand;
 import org.apache.spark.sql.classic.SparkSession;
 import org.apache.spark.sql.internal.SQLConf;
@@ -11,13 +14,31 @@ import scala.runtime.AbstractFunction0;
 /**
  * Optimises a MERGE that only inserts again, so that its join stays above the whole source.
  *
- * <p>Spark otherwise pushes that join into each branch of a union, into one side of a join, and below the source's columns.
+ * <p>Spark otherwise pushes that join into each branch of a union, into one side of a join, and below an aggregate.
  */
 @SuppressWarnings("cast")
 final class WholeSource {
   private static final String EXCLUDED_RULES = "spark.sql.optimizer.excludedRules";
 
   private WholeSource() {}
+
+  /** Whether Spark has pushed a join below more than unions and projections, as below an aggregate. */
+  static boolean hasStepAboveJoin(LogicalPlan plan, List<Object> joins, LogicalPlan table) {
+    for (Object join : joins) {
+      if (plan == ((MergeJoin) join).join) {
+        return false;
+      }
+    }
+    if (!(plan instanceof V2WriteCommand || plan instanceof Union || plan instanceof Project)) {
+      return PlanNodes.reads(plan, table);
+    }
+    for (Object child : Plans.list(plan.children())) {
+      if (hasStepAboveJoin((LogicalPlan) child, joins, table)) {
+        return true;
+      }
+    }
+    return false;
+  }
 
   /** Returns the running statement's optimised command with the new query. */
   static LogicalPlan replan(LogicalPlan command) {

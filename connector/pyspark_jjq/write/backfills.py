@@ -33,7 +33,7 @@ _STREAM_ADVICE = (
     'The table has no partition columns, but the partitionBy of the format("jjq") stream that fills it has not reached '
     "it. To settle that, let the stream commit after pyspark_jjq.register(spark). To replace only the written values, "
     f'name their columns with .option("partitionedBy", "day") in this write, or declare them with {DECLARATION_SQL}. '
-    f"To replace all rows, {_FULL_OVERWRITE_ADVICE}, or give save() the option partitionOverwriteMode=static"
+    f"To replace all rows, give save() the option partitionOverwriteMode=static, or {_FULL_OVERWRITE_ADVICE}"
 )
 
 

@@ -123,6 +123,7 @@ class Generator(random.Random):
         return Shape(kind, example)
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("first", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(25, 500, 25))])
 def test_record_becomes_the_pushed_object(tmp_path, first):
     with jjq.open(tmp_path, maintenance=False) as store, store.producer() as producer:

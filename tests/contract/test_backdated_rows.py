@@ -160,7 +160,7 @@ def test_only_a_draft_takes_backdated_offsets(store):
 
 @pytest.mark.embedded
 @pytest.mark.slow
-@pytest.mark.sampled(6)
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("seed", range(60))
 def test_ranges_of_time_equal_a_filter_after_random_corrections(store, monkeypatch, seed):
     monkeypatch.setattr(backdated, "_MAX_RANGES", 2)

@@ -102,6 +102,7 @@ def test_moved_rows_do_not_count_as_appended_bytes(store):
     assert (days(store), len(contents(store))) == ([0, 1, 2, 3], 4 * ROWS - 100)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 6))])
 def test_a_corrected_topic_keeps_every_row_that_an_uncorrected_one_keeps(store, seed):
     draw, limit = random.Random(seed), {"retention_bytes": 25_000} if seed % 2 else {"retention_segments": 3}

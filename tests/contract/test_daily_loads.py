@@ -73,6 +73,7 @@ def test_a_load_conflicts_with_a_correction_that_changed_its_day(store, days, lo
 
 
 @pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("has_consumer", [False, True])
 def test_parallel_loads_of_different_days_all_succeed(store, days, has_consumer):
     days.push_many([{"id": day, "day": day} for day in range(2, 7)])
@@ -108,6 +109,7 @@ def test_a_load_cannot_be_reverted_after_the_topic_was_emptied(store, days):
         store.revert_topic("t")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("has_consumer", [True, False])
 @pytest.mark.slow
 def test_a_repeated_batch_is_skipped_although_its_day_now_exists(store, days, has_consumer):

@@ -173,6 +173,7 @@ def test_rows_of_a_replacement_have_its_time(store):
     assert (version, time > before) == (topic.versions()[0].version, True)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("timestamps", ["broker", "producer"])
 @pytest.mark.parametrize("key", ["id", None])
 @pytest.mark.slow

@@ -195,6 +195,7 @@ def outcome(store, seed):
     return found
 
 
+@pytest.mark.sampled(10)
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 30))])
 def test_kept_segments_give_the_same_records_as_a_plain_copy(store, monkeypatch, seed):
     monkeypatch.setattr(segment_reuse, "_REQUEST_FILES", 7)

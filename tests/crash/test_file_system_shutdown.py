@@ -76,6 +76,7 @@ def assert_resends_are_recognised(store, acknowledged):
         assert commit_batch(store, commits[-1]).duplicate
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", ["ext4", "xfs"])
 def test_acknowledged_writes_survive_with_their_times_and_sequences(kind, tmp_path, monkeypatch):
     acknowledged, chance = [], random.Random(kind)

@@ -34,6 +34,7 @@ def test_lookups_keep_the_rules_after_each_change(sites, steps):
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("backend", ["directory", "postgres-broker"])
 def test_lookups_keep_the_rules_beside_writers_in_other_processes(processes, sites, backend):
     site = sites(backend, shape=KEYED, partitions=3)

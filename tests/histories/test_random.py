@@ -39,7 +39,7 @@ def test_a_short_history_keeps_the_rules(processes, sites, backend, shape):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(6)
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_a_history_keeps_the_rules(processes, sites, pytestconfig, backend, shape):

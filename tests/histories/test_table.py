@@ -83,7 +83,7 @@ def test_only_cells_with_a_dash_have_no_script():
         assert has_script == (TABLE[reader.guarantee][kind] != NOT_APPLICABLE), (name, kind)
 
 
-@pytest.mark.sampled(9, fast=2)
+@pytest.mark.sampled(5, fast=2)
 @pytest.mark.parametrize(
     ("backend", "kind"),
     [
@@ -99,7 +99,7 @@ def test_readers_notice_what_the_table_says(sites, backend, group, kind):
     assert noticed(sites, backend, group, kind) == expected
 
 
-@pytest.mark.sampled(3, fast=1)
+@pytest.mark.sampled(2, fast=1)
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("backend", ["directory", pytest.param("directory-broker", marks=pytest.mark.slow)])
 def test_no_reader_notices_any_other_operation(sites, backend, shape):

@@ -28,7 +28,7 @@ for module in MODULES:
         BENCHMARKS |= importlib.import_module(f"tests.bench.{module}").BENCHMARKS
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", BENCHMARKS)
 def test_runs_and_leaves_nothing_behind(name: str, tmp_path: Path) -> None:

@@ -45,7 +45,7 @@ def test_twins_agree_on_a_time_before_an_emptying(tmp_path, kind):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("kind", KINDS)
 def test_twins_agree_after_a_random_history(tmp_path, kind, seed):

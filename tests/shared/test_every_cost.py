@@ -344,7 +344,7 @@ def test_a_pruned_stream_downloads_no_more_than_one_with_the_option_columns(size
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(8)
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_cost_grows_as_declared(sizes, name):
     (operation, growth, tables), (small, large) = OPERATIONS[name], sizes

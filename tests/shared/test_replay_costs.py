@@ -61,6 +61,7 @@ def subscribing(store, topic):
     assert count == PARTITIONS * COUNT
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("consumer", [fetching, subscribing])
 def test_a_replay_of_twenty_topics_downloads_each_byte_about_once(store, consumer):
     topics = store.topics()

@@ -78,6 +78,7 @@ def read_within_budget(path, reader, hot_bytes=HOT_BYTES, steps=10_000):
 
 
 @pytest.mark.slow
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("reader", SEQUENTIAL_READERS)
 def test_sequential_reader_decodes_each_batch_once_within_the_budget(wide_path, decoded, reader):
     assert read_within_budget(wide_path, SEQUENTIAL_READERS[reader]) == PARTITIONS * ROWS

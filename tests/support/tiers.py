@@ -44,7 +44,8 @@ EXCLUDED_MARKERS = {
     "extended": {"exhaustive", "soak"},
     "all": set(),
 }
-SHARED_SAMPLE = 0.2
+SHARED_SAMPLE = 0.1
+REMOTE_SAMPLE = 0.5
 ALWAYS_RUN = (RELEASES[0], LATEST)
 FAILED_RUN = "tiers/failed_run"  # a key in pytest's cache
 # A test belongs to the first part that has a prefix of its path below `tests/`.
@@ -95,8 +96,14 @@ def is_drawn(metafunc: pytest.Metafunc, share: float) -> bool:
 
 
 def broker_case(metafunc: pytest.Metafunc) -> Any:
-    """Return the parameter "broker" for a test that runs on every backend. The quick tiers run a fixed third of these."""
-    return pytest.param("broker", marks=pytest.mark.slow if zlib.crc32(metafunc.function.__name__.encode()) % 3 else ())
+    """Return the parameter "broker" for a test that runs on every backend.
+
+    The quick tiers run a fixed third of these. Without `--all`, only a sample of the others run.
+    """
+    if zlib.crc32(metafunc.function.__name__.encode()) % 3 == 0:
+        return "broker"
+    is_sampled = is_drawn(metafunc, REMOTE_SAMPLE)
+    return pytest.param("broker", marks=pytest.mark.slow if is_sampled else pytest.mark.exhaustive)
 
 
 def shared_store_case(metafunc: pytest.Metafunc) -> Any:

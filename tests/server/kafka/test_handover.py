@@ -40,6 +40,7 @@ def hold(job, member):
 
 
 @pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
 def test_state_includes_a_commit_after_its_member_has_left(each_broker, checks, protocol):
     each_broker.store.create_topic("t").push(b"input")

@@ -284,6 +284,7 @@ def test_concurrent_connections_keep_each_partition_in_order(each_broker, monkey
 
 
 @pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_large_transaction_stays_out_of_memory_and_the_catalog(each_broker):
     topic = each_broker.store.create_topic("t")
     job, held = Transactor.started(each_broker.wire()), transactions_of(each_broker.store)

@@ -130,6 +130,7 @@ def subscription_reader(store):
             yield [int(message["data"]) for _ in range(2) if (message := subscription.get_message())]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2, 3))])
 def test_no_reader_skips_a_record_in_random_corrections(cluster, request, seed):
     request.addfinalizer(readers.close_stores)

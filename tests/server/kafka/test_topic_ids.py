@@ -106,6 +106,7 @@ def librdkafka(clients, refresh_ms):
     return round_trip
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("refresh_ms", [300, 300_000])
 @pytest.mark.parametrize(
     "client", [pytest.param(librdkafka, marks=pytest.mark.slow), pytest.param(java, marks=pytest.mark.exhaustive)]

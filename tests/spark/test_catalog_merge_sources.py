@@ -122,8 +122,9 @@ def test_udf_that_on_applies_to_a_constant_of_the_source_still_decides_the_match
 
 
 @pytest.mark.parametrize("limit", ["(SELECT max(id) FROM range(3))", "traced(2)"])
-def test_constant_column_of_the_source_still_filters_the_target(spark, store, trace, limit):
-    source = f"SELECT id, 'new' AS name, {limit} AS last_id FROM range(2, 4)"
+@pytest.mark.parametrize("grouping", ["", "GROUP BY id"])
+def test_constant_column_of_the_source_still_filters_the_target(spark, store, trace, limit, grouping):
+    source = f"SELECT id, 'new' AS name, {limit} AS last_id FROM range(2, 4) {grouping}"
     spark.sql(f"MERGE INTO jjq.log t USING ({source}) s ON t.id = s.id AND t.id <= s.last_id {INSERT_ONLY}")
     assert stored(store, "log") == [ANN, BOB, CY, (3, "new")]
 
@@ -200,6 +201,16 @@ def test_function_of_an_rdd_runs_once_although_its_merge_fails(spark, store, tmp
     with pytest.raises(PySparkException) as raised:
         spark.sql(f"MERGE INTO jjq.users t USING ({source}) s ON t.id = s.id {UPSERT}")
     assert raised.value.getCondition() == "USER_RAISED_EXCEPTION"
+
+
+def test_shuffled_rdd_that_a_union_uses_twice_runs_once(spark, store):
+    rows = spark.sparkContext.parallelize([4]).map(lambda number: (number, str(uuid.uuid4())))
+    step = spark.createDataFrame(rows, "id long, name string").repartition(2)
+    step.union(step.selectExpr("id + 1", "name")).createOrReplaceTempView("changes")
+    with with_setting(spark, ADAPTIVE, False):
+        spark.sql(f"MERGE INTO jjq.users t USING changes s ON t.id = s.id {INSERT_ONLY}")
+    [(_, first_name), (_, second_name)] = stored(store)[3:]
+    assert first_name == second_name
 
 
 def test_large_union_that_is_only_inserted_runs_its_shared_step_once(spark, store, trace):

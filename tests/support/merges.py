@@ -71,6 +71,7 @@ TRACED_SOURCES = {
     "skipped_error_in_aggregate": f"{_FAILING_SUMS} WHERE traced(id) < 99 GROUP BY id",
     "skipped_error_in_union_of_sums": f"{_FAILING_SUMS} WHERE traced(total) >= 0 GROUP BY id UNION ALL "
     "SELECT id + 40, region, day, total FROM {0}",
+    "skipped_error_after_subquery": f"{_FAILING_SUMS} WHERE id IN (SELECT id FROM {{0}}) AND traced(id) < 99 GROUP BY id",
     "skipped_error_with_subquery": "SELECT id, region, day, (SELECT max(total) FROM {0}) DIV (id + 1) AS total "
     "FROM {0} WHERE traced(id) < 99",
 }

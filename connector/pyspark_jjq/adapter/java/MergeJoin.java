@@ -152,6 +152,10 @@ final class MergeJoin {
     return keySchema.getFieldIndex(name).isDefined();
   }
 
+  int conditionCount() {
+    return conditions.size();
+  }
+
   boolean hasKeys() {
     return !keyExpressions.isEmpty();
   }

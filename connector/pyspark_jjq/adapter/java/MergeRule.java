@@ -86,12 +86,13 @@ final class MergeRule extends Rule {
     if (prunesSource && !hasCopies) {
       return plan; // the join's result prunes another input of the source, which any change of its plan would prevent
     }
-    boolean needsWholePlan = prunesSource || hasDoubtfulCopies;
-    if (!needsWholePlan && joins.size() == 1 && !((MergeJoin) joins.get(0)).needsRestOfSource(plan)) {
+    boolean isSplit = joins.size() > 1 || ((MergeJoin) joins.get(0)).needsRestOfSource(plan);
+    if (!prunesSource && !hasDoubtfulCopies && !isSplit) {
       return limitEach(plan, joins, write);
     }
     LogicalPlan wholePlan = WholeSource.replan(command);
     List<Object> wholeJoins = MergeJoin.findAll(wholePlan, table);
+    boolean needsWholePlan = prunesSource || (hasDoubtfulCopies && !WholeSource.keepsConditions(joins, wholeJoins));
     try {
       if (wholeJoins.size() != 1) {
         throw new FullScan(INSEPARABLE);
@@ -99,7 +100,7 @@ final class MergeRule extends Rule {
       MergeJoin wholeJoin = (MergeJoin) wholeJoins.get(0);
       // The whole source could fail on a row that Spark's plan drops early, and then could not run again.
       boolean risksError = wholeJoin.source.mustRunOnce() && WholeSource.hasStepAboveJoin(command, joins, table);
-      if (risksError && !needsWholePlan && !wholeJoin.source.repeatsUdfStep()) {
+      if (risksError && !needsWholePlan && !wholeJoin.source.repeatsStep()) {
         return limitEach(plan, joins, write);
       }
       return PlanNodes.substitute(wholePlan, wholeJoin.join, limit(wholePlan, wholeJoin, write, splitsSharedStep(plan, joins)));

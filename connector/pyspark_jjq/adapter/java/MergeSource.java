@@ -39,11 +39,13 @@ final class MergeSource {
     return PlanNodes.includesUdf(allExpressions(plan));
   }
 
-  /** Whether a step with a UDF occurs twice, so that Spark can reuse its result. */
-  boolean repeatsUdfStep() {
+  /** Whether a step with a UDF, or one that may shuffle an RDD, occurs twice. Spark can then reuse its result. */
+  boolean repeatsStep() {
     List<Object> steps = new ArrayList<Object>();
     for (Object node : Plans.nodes(plan)) {
-      if (!PlanNodes.includesUdf(PlanNodes.expressionsOf(node))) {
+      boolean mayShuffle = ((LogicalPlan) node).children().nonEmpty() && !CopiedFilters.isFilterStep((LogicalPlan) node);
+      boolean mayShuffleRdd = mayShuffle && PlanNodes.has(node, "LogicalRDD");
+      if (!mayShuffleRdd && !PlanNodes.includesUdf(PlanNodes.expressionsOf(node))) {
         continue;
       }
       for (Object step : steps) {

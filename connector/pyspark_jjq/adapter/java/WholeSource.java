@@ -40,6 +40,16 @@ final class WholeSource {
     return false;
   }
 
+  /** Whether the pushed joins still have all the conditions of ON, so that none has moved to the target's side. */
+  static boolean keepsConditions(List<Object> pushedJoins, List<Object> wholeJoins) {
+    for (Object join : pushedJoins) {
+      if (wholeJoins.size() != 1 || ((MergeJoin) join).conditionCount() != ((MergeJoin) wholeJoins.get(0)).conditionCount()) {
+        return false;
+      }
+    }
+    return true;
+  }
+
   /** Returns the running statement's optimised command with the new query. */
   static LogicalPlan replan(LogicalPlan command) {
     final LogicalPlan query = (LogicalPlan) ((V2WriteCommand) Plans.running().withCachedData()).query().clone();

@@ -203,9 +203,11 @@ def test_function_of_an_rdd_runs_once_although_its_merge_fails(spark, store, tmp
     assert raised.value.getCondition() == "USER_RAISED_EXCEPTION"
 
 
-def test_shuffled_rdd_that_a_union_uses_twice_runs_once(spark, store):
+@pytest.mark.parametrize("aggregates", [False, True])
+def test_shuffled_rdd_that_a_union_uses_twice_runs_once(spark, store, aggregates):
     rows = spark.sparkContext.parallelize([4]).map(lambda number: (number, str(uuid.uuid4())))
-    step = spark.createDataFrame(rows, "id long, name string").repartition(2)
+    frame = spark.createDataFrame(rows, "id long, name string")
+    step = frame.groupBy("id").agg(f.max("name").alias("name")) if aggregates else frame.repartition(2)
     step.union(step.selectExpr("id + 1", "name")).createOrReplaceTempView("changes")
     with with_setting(spark, ADAPTIVE, False):
         spark.sql(f"MERGE INTO jjq.users t USING changes s ON t.id = s.id {INSERT_ONLY}")

@@ -9,6 +9,7 @@ import org.apache.spark.sql.catalyst.expressions.SubqueryExpression;
 import org.apache.spark.sql.catalyst.optimizer.CollapseProject;
 import org.apache.spark.sql.catalyst.plans.logical.Filter;
 import org.apache.spark.sql.catalyst.plans.logical.LogicalPlan;
+import org.apache.spark.sql.catalyst.plans.logical.Union;
 import org.apache.spark.sql.execution.columnar.CachedRDDBuilder;
 import org.apache.spark.sql.execution.columnar.InMemoryRelation;
 
@@ -39,23 +40,34 @@ final class MergeSource {
     return PlanNodes.includesUdf(allExpressions(plan));
   }
 
-  /** Whether a step with a UDF, or one that may shuffle an RDD, occurs twice. Spark can then reuse its result. */
+  /** Whether a step with a UDF occurs twice, or an RDD may be shuffled twice alike. Spark can then reuse the result. */
   boolean repeatsStep() {
     List<Object> steps = new ArrayList<Object>();
     for (Object node : Plans.nodes(plan)) {
-      boolean mayShuffle = ((LogicalPlan) node).children().nonEmpty() && !CopiedFilters.isFilterStep((LogicalPlan) node);
-      boolean mayShuffleRdd = mayShuffle && PlanNodes.has(node, "LogicalRDD");
-      if (!mayShuffleRdd && !PlanNodes.includesUdf(PlanNodes.expressionsOf(node))) {
-        continue;
+      if (PlanNodes.includesUdf(PlanNodes.expressionsOf(node))) {
+        steps.add(node);
+      } else if (!(node instanceof Union) && !CopiedFilters.isFilterStep((LogicalPlan) node)) {
+        steps.addAll(inputsWithRdd((LogicalPlan) node));
       }
-      for (Object step : steps) {
-        if (((LogicalPlan) step).sameResult((LogicalPlan) node)) {
+    }
+    for (int i = 0; i < steps.size(); i++) {
+      for (Object earlierStep : steps.subList(0, i)) {
+        if (((LogicalPlan) earlierStep).sameResult((LogicalPlan) steps.get(i))) {
           return true;
         }
       }
-      steps.add(node);
     }
     return false;
+  }
+
+  private static List<Object> inputsWithRdd(LogicalPlan node) {
+    List<Object> inputs = new ArrayList<Object>();
+    for (Object input : Plans.list(node.children())) {
+      if (PlanNodes.has(input, "LogicalRDD")) {
+        inputs.add(input);
+      }
+    }
+    return inputs;
   }
 
   private static List<Object> allExpressions(LogicalPlan plan) {

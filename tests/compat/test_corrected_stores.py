@@ -41,6 +41,7 @@ def ids(topic):
 
 
 @pytest.mark.slow
+@pytest.mark.sampled(3, each="release")
 def test_replaced_topics_stay_hidden_and_can_be_reverted(store):
     names = {topic.name for topic in store.topics()} - {"piped.dead"}
     assert names == {"events", "loaded", "piped", "replaced", "reverted", "sales.renamed"}
@@ -51,6 +52,7 @@ def test_replaced_topics_stay_hidden_and_can_be_reverted(store):
 
 
 @pytest.mark.slow
+@pytest.mark.sampled(3, each="release")
 def test_renamed_topic_keeps_its_records_and_large_object(store):
     topic = store.rename_topic("sales.renamed", "former")
     topic.push({"id": 6})

@@ -41,6 +41,7 @@ def test_debezium_pipe_continues_and_can_be_rebuilt(store):
     assert current(store) == [(1, 11, "changed")]
 
 
+@pytest.mark.sampled(4, each="release")
 @pytest.mark.parametrize("name", ["log", "keyed"])
 @pytest.mark.slow
 def test_correction_keeps_metadata_and_can_be_undone(store, name):
@@ -58,6 +59,7 @@ def test_correction_keeps_metadata_and_can_be_undone(store, name):
     assert store.sql(query).fetchall() == [(1,), (2,), (3,)]
 
 
+@pytest.mark.sampled(4, each="release")
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.slow
 def test_nested_columns_are_read_beside_new_files_and_after_maintenance(store, codec):

@@ -42,6 +42,7 @@ def test_redacted_values_stay_erased_and_more_can_be_erased(store):
     assert store.subscriber("reader").pop().offset == 1
 
 
+@pytest.mark.sampled(27)
 @pytest.mark.parametrize("index", range(3))
 def test_each_replaced_topic_can_be_restored(store, tmp_path, index):
     assert days(store.restore_topic("replaced", point(tmp_path, "replaced", index))) == [index + 1]

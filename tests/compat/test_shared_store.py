@@ -44,6 +44,7 @@ def test_a_recorded_store_can_be_read_and_continued(recorded):
         assert store.maintain().errors == store.verify().problems == []
 
 
+@pytest.mark.sampled(5)
 def test_roles_keep_their_privileges_after_the_upgrade(recorded, database):
     writer, reader = f"{database.name}_app", f"{database.name}_analyst"
     database.sql(

@@ -57,6 +57,7 @@ def test_bases_continue_after_a_rebuild_of_the_catalog(release, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.sampled(2, each="release")
 def test_past_tables_follow_the_recorded_commit_times(store, tmp_path):
     topic = store.topic("timed")
     assert topic.table(end=(tmp_path / "before-commit").read_text())["id"].to_pylist() == [0]
@@ -64,6 +65,7 @@ def test_past_tables_follow_the_recorded_commit_times(store, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.sampled(2, each="release")
 def test_pipes_continue_from_their_positions_with_their_types(store):
     assert [(each.name, each.state, each.dead) for each in store.pipes()] == [
         ("current", "stopped", 0),

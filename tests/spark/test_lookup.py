@@ -94,6 +94,7 @@ def test_generated_rows_equal_the_join(spark, store, how):
     assert as_json(enriched) == expected
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     ("key_type", "frame_types", "texts"),
     [

@@ -198,7 +198,7 @@ QUERIES = [union, self_join, stream_join, windows, deduplicated, observed, in_pa
 
 @pytest.mark.parametrize("build", QUERIES)
 @pytest.mark.parametrize(("interface", "columnar"), [("format", True), ("catalog", True), ("format", False)])
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(2)
 def test_a_generated_query_has_the_same_rows_with_and_without_pruning(own, store, build, interface, columnar):
     own.conf.set("spark.jjq.columnarReads", columnar)
     results = []

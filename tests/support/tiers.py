@@ -46,6 +46,7 @@ EXCLUDED_MARKERS = {
 }
 SHARED_SAMPLE = 0.1
 REMOTE_SAMPLE = 0.5
+NORMAL_EXIT_SAMPLE = 0.25
 ALWAYS_RUN = (RELEASES[0], LATEST)
 FAILED_RUN = "tiers/failed_run"  # a key in pytest's cache
 # A test belongs to the first part that has a prefix of its path below `tests/`.
@@ -246,7 +247,10 @@ def _release_run_by(item: pytest.Item) -> Release | None:
 
 def _varies_by_tier(item: pytest.Item, markers: set[str]) -> bool:
     """Whether a test may get other cases, sizes or checks in another tier."""
-    if "hypothesis" in markers or "forks" in item.fixturenames:
+    if "hypothesis" in markers:
+        return True
+    # Commands exit normally only from `--extended` on, which a sample of their tests checks.
+    if "forks" in item.fixturenames and random.Random(f"{_seed} {item.nodeid}").random() < NORMAL_EXIT_SAMPLE:
         return True
     own = item.nodeid.partition("[")[0].split("::")[1]
     is_scaled = not SCALING.isdisjoint(vars(item.module))

@@ -1,5 +1,6 @@
 """`jjq check`: fault detection on synthetic reports, and a short run with real kills."""
 
+import os
 import subprocess
 import sys
 import threading
@@ -10,8 +11,18 @@ import pytest
 import jjq
 from jjq.cli import crash_check
 from jjq.cli.crash_check import CheckReport, OffsetTracker, check, describe_mismatches, record_value
+from jjq.format.codec import ENTRY_SIZE
 from jjq.model import Record
-from tests.support.stores import assert_intact, roll_log
+from tests.support.stores import assert_intact, paths, roll_log
+
+KILLED_PRODUCER = """
+import os, sys, jjq
+from jjq.cli.crash_check import record_value
+topic = jjq.open(sys.argv[1], maintenance=False).topic(sys.argv[2])
+for number in range(2):
+    topic.push(record_value(number))
+os._exit(0)
+"""
 
 
 def record(offset: int, data: bytes) -> Record:
@@ -125,3 +136,22 @@ def _is_alive(pid: int) -> bool:
     except (FileNotFoundError, ProcessLookupError):
         return False
     return stat.rpartition(")")[2].split()[0] != "Z"
+
+
+def test_write_of_a_producer_that_the_check_has_killed_is_discarded_without_a_warning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def discard_a_write(location: str, store: jjq.Store, topic: jjq.Topic, *_: object) -> None:
+        subprocess.run([sys.executable, "-c", KILLED_PRODUCER, location, topic.name], check=True)
+        [index] = paths(Path(location), "*.index")
+        os.truncate(index, index.stat().st_size - ENTRY_SIZE)
+        topic.push(record_value(1))
+
+    monkeypatch.setattr(crash_check, "_run", discard_a_write)
+    report = check(tmp_path / "store", producers=1)
+    assert (report.records, report.problems) == (2, [])
+    assert caplog.records == []
+
+    with jjq.open(tmp_path / "other") as store:
+        discard_a_write(store.location, store, store.create_topic("t"))
+    assert len(caplog.records) == 1

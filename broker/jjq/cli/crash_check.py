@@ -11,6 +11,7 @@ from __future__ import annotations
 import abc
 import contextlib
 import json
+import logging
 import os
 import random
 import subprocess
@@ -114,13 +115,31 @@ def check(
     with open_store(path) as store:
         name = f"jjq-check-{os.getpid()}-{time.time_ns()}"
         topic = store.create_topic(name, partitions=producers, segment_bytes=_SEGMENT_BYTES, compression="lz4")
+        rng = random.Random(seed) if kills else None  # noqa: S311
         try:
-            _run(os.fspath(path), store, topic, report, seconds, random.Random(seed) if kills else None)  # noqa: S311
-            _verify_log(store, topic, report)
+            with _expecting_torn_writes(topic):
+                _run(os.fspath(path), store, topic, report, seconds, rng)
+                _verify_log(store, topic, report)
         finally:
             store.delete_topic(topic.name)
     report.seconds = time.monotonic() - started_at
     return report
+
+
+@contextlib.contextmanager
+def _expecting_torn_writes(topic: Topic) -> Iterator[None]:
+    """Hide the warning that a killed producer's write was discarded. The check itself finds any acknowledged loss."""
+    topic_id = topic.id
+
+    def is_unexpected(record: logging.LogRecord) -> bool:
+        return topic_id not in getattr(record, "torn_file", "")
+
+    logger = logging.getLogger("jjq.topic")
+    logger.addFilter(is_unexpected)
+    try:
+        yield
+    finally:
+        logger.removeFilter(is_unexpected)
 
 
 def _run(

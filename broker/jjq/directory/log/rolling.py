@@ -444,7 +444,11 @@ class Partition:
                 raise truncated_index_error(active.index_path, active.end)
             discarded_write = unindexed_write(active.path, active.length)
             if discarded_write is not None:
-                _log.warning("discarding a write, whose offsets will be used again: %s", discarded_write)
+                _log.warning(
+                    "discarding a write, whose offsets will be used again: %s",
+                    discarded_write,
+                    extra={"torn_file": str(active.path)},
+                )
         yield from active.close_steps(reason)
 
     def _listed_file_locked(self, row: PartitionRow) -> ActiveFile:

@@ -287,6 +287,7 @@ class StoreError(JjqError):
 
     code = "store_error"
     retryable = True
+    _is_cut_short = False  # its retries ended early, at the deadline of the call that had waited longest
 
     def __init__(self, message: str, **details: Any) -> None:
         super().__init__(message, **details)

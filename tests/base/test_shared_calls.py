@@ -28,7 +28,7 @@ class Server:
         self.kind = CallKind(lambda argument: self._answer([argument])[0], self._send_together, 100, is_read)
 
     def _answer(self, arguments):
-        self.deadlines.append(retry_limit.unsent_deadline)
+        self.deadlines.append(retry_limit.unsent_deadline())
         self.requests.append(arguments)
         assert self.permits.acquire(timeout=WAIT_S)
         if self.error:
@@ -40,8 +40,8 @@ class Server:
         for call in calls:
             call.outcome = call.argument
 
-    async def begin(self, calls, argument):
-        task = asyncio.create_task(calls.acall(self.kind, "key", argument))
+    async def begin(self, calls, argument, key="key"):
+        task = asyncio.create_task(calls.acall(self.kind, key, argument))
         await asyncio.sleep(0)
         await eventually(lambda: self.requests)
         return task
@@ -106,6 +106,27 @@ def test_each_call_waits_for_its_own_retry_time_in_an_outage(monkeypatch):
     assert server.deadlines == [math.inf, 14, 18]
 
 
+def test_calls_that_wait_for_a_sender_have_the_same_deadline_as_the_others(monkeypatch):
+    clock = SimpleNamespace(now=0, monotonic=lambda: clock.now, sleep=lambda _: None)
+    monkeypatch.setattr(shared_calls, "time", clock)
+    monkeypatch.setattr(shared_calls, "MAX_SENDERS", 1)
+    calls = SharedCalls(SimpleNamespace(retry_s=10, is_outage=lambda _: False))
+    server = Server()
+    server.error = jjq.BrokerUnavailable("down")
+
+    async def main():
+        tasks = []
+        for clock.now in (0, 0.25, 0.5, 4):
+            tasks.append(await server.begin(calls, clock.now, key=clock.now))
+        clock.now = 10
+        server.permits.release(4)
+        return await asyncio.gather(*tasks, return_exceptions=True)
+
+    assert list(map(type, asyncio.run(main()))) == [jjq.BrokerUnavailable] * 4
+    assert server.requests == [[0], [4]]
+    assert server.deadlines == [math.inf, 14]
+
+
 def test_forked_child_leaves_the_waiting_calls_to_its_parent():
     calls = SharedCalls()
     server = Server()
@@ -163,3 +184,34 @@ asyncio.run(main())
 def test_busy_daemon_threads_do_not_prevent_the_exit():
     result = subprocess.run([sys.executable, "-c", EXITING], capture_output=True, text=True, timeout=WAIT_S)
     assert (result.returncode, result.stdout, result.stderr) == (0, "None\n", "")
+
+
+CANCELLED_AT_EXIT = """
+import asyncio, threading, time
+from jjq.base import shared_calls
+
+def send(argument):
+    is_sending.set()
+    while not shared_calls._is_exiting():
+        time.sleep(0.001)
+    time.sleep(0.1)  # enough for an exit that does not wait
+    print(argument, flush=True)
+
+is_sending = threading.Event()
+shared_calls.MAX_DIRECT_CALLS = 0
+calls = shared_calls.SharedCalls()
+kind = shared_calls.CallKind(send, lambda batch: None)
+threading.Thread(target=calls.call, args=(kind, "key", "daemon"), daemon=True).start()
+is_sending.wait()
+
+async def main():
+    asyncio.create_task(calls.acall(kind, "key", "cancelled"))
+    await asyncio.sleep(0)
+
+asyncio.run(main())
+"""
+
+
+def test_cancelled_write_is_sent_at_exit_although_its_sender_is_a_daemon():
+    result = subprocess.run([sys.executable, "-c", CANCELLED_AT_EXIT], capture_output=True, text=True, timeout=WAIT_S)
+    assert (result.returncode, result.stdout, result.stderr) == (0, "daemon\ncancelled\n", "")

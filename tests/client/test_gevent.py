@@ -47,6 +47,18 @@ offsets = [request.get() for request in requests[10:]]
 assert table.read().read_all()["id"].take(offsets).to_pylist() == list(range(10, 300))
 assert gevent.get_hub().jjq_threads.size < 30
 """,
+    "callers in the thread pool": """
+from jjq.base import shared_calls
+shared_calls.MAX_DIRECT_CALLS = 0
+table = store.create_topic("table", schema={"id": "int64"}, key="id")
+table.push({"id": -1})
+table.get(-1)
+def serve(number):
+    gevent.get_hub().threadpool.apply(table.push, ({"id": number},))
+    return gevent.get_hub().threadpool.apply(table.get, (number,))["id"]
+requests = [gevent.spawn(serve, number) for number in range(100)]
+assert [request.get(timeout=60) for request in requests] == list(range(100))
+""",
     "waiting consumers": """
 subscribers = [store.create_subscriber("jobs") for _ in range(30)]
 polls = [gevent.spawn(subscriber.poll, 1, None) for subscriber in subscribers]

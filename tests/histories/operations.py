@@ -432,6 +432,27 @@ def rename_into_place(w: Writer) -> None:
 
 
 @operation(OWNER, 0.5, may_die=False)
+def rename_beside_callers(w: Writer) -> None:
+    """Runs `rename_into_place`. Concurrent callers then push through a handle of the renamed topic."""
+    with w.write(Kind.PUSH) as opening:
+        topic = w.topic()
+    if opening.error:
+        return
+    rename_into_place(w)
+    rows = w.new_rows(3, w.days[0]) + w.new_rows(3, w.days[0])
+    barrier = threading.Barrier(len(rows))
+
+    def push_row(row: Row) -> None:
+        barrier.wait()
+        with w.write(Kind.PUSH, w.adding([row]), since=opening.began) as call:
+            position = topic.push(w.value(row), **w.metadata(row))
+            call.records.append(Record(row, position.partition, position.offset, position.timestamp // 1000))
+
+    with ThreadPoolExecutor(len(rows)) as threads:
+        list(threads.map(push_row, rows))
+
+
+@operation(OWNER, 0.5, may_die=False)
 def recreate(w: Writer) -> None:
     w.bookmark = None
     with w.write(Kind.RECREATE, Effect(clears=True)):

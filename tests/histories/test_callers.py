@@ -15,6 +15,12 @@ def test_concurrent_callers_keep_the_rules(sites, shape):
 
 
 @pytest.mark.parametrize("shape", SHAPES)
+def test_concurrent_callers_do_not_reach_a_renamed_topic(sites, shape):
+    site = sites("directory", shape=shape, partitions=3)
+    check(run_script(site, [READERS["Table"](0)], "push rename_beside_callers read " * 3))
+
+
+@pytest.mark.parametrize("shape", SHAPES)
 def test_posted_values_reach_a_corrected_or_replaced_topic(sites, shape):
     site = sites("directory", shape=shape, partitions=2)
     script = "post_to_http read delete_day post_to_http read overwrite post_to_http read recreate post_to_http read"
@@ -30,4 +36,5 @@ def test_posted_values_reach_a_corrected_or_replaced_topic(sites, shape):
 def test_concurrent_callers_keep_the_rules_beside_corrections(processes, sites, backend, shape):
     site = sites(backend, shape=shape, partitions=3)
     operations = ["serve_requests", "post_to_http", "delete_day", "overwrite", "recreate", "maintain", "repair"]
+    operations.append("rename_beside_callers")
     check(run_mix(processes, site, Mix(0, operations, ["Table"], steps=8)))

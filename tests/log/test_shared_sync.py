@@ -46,6 +46,22 @@ def test_waiters_share_one_message_and_one_sync(
     assert not any(each.asks() for each in several)
 
 
+def test_process_with_an_outdated_name_does_not_ask_the_lock_holder(
+    path: Path, pushers: Callable[[int], list[Pusher]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    outdated, current = pushers(2)
+    current.topic = current.store.rename_topic("t", "archive")
+    current.topic.push(b"first")
+    with monkeypatch.context() as patch:
+        patch.setattr(files, "try_fair_lock", lambda _: False)  # as if another process always had the lock first
+        patch.setattr(outdated.log._peer_sync, "ask", lambda *_: pytest.fail("it asked"))
+        for _ in range(2):
+            with pytest.raises(jjq.TopicDeleted):
+                outdated.topic.push(b"late")
+    current.store.rename_topic("archive", "t")
+    assert values(path) == [b"first"]
+
+
 def test_answer_applies_to_one_request(path: Path, pushers: Callable[[int], list[Pusher]]) -> None:
     several, offsets = pushers(3), []
     for turn in range(5):

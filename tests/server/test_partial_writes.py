@@ -1,6 +1,5 @@
 """Partial and uncertain writes over HTTP, Flight and the command line."""
 
-import asyncio
 import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -11,13 +10,15 @@ from pyarrow import flight
 
 import jjq
 from jjq import wire
+from jjq.base.shared_calls import SharedCalls
 from jjq.cli import main
 from jjq.server.auth.guard import Guard
 from jjq.server.flight import streams
 from jjq.server.flight.actions import FlightState
 from jjq.server.flight.server import FlightServer
-from jjq.server.http.batching import Batcher, PendingRecord
+from jjq.server.http.batching import PendingRecord, RecordPushes
 from jjq.server.settings import ServerSettings
+from tests.support.callers import together
 from tests.support.http import http_serving
 from tests.support.write_faults import VALUES, fail_partition, indexes_in, stored
 
@@ -85,15 +86,10 @@ def test_http_push_interrupted_by_shutdown_is_not_retryable(front, topic, monkey
 @pytest.mark.parametrize("uncertain", [False, True])
 def test_batched_requests_each_get_their_own_result(topic, monkeypatch, uncertain):
     fail_partition(monkeypatch, 1, after_writing=uncertain)
-    batcher = Batcher(lambda _, items: topic.push_many([i.value for i in items], keys=[i.key for i in items]))
-
-    async def push_all():
-        return await asyncio.gather(
-            *(batcher.push("t", PendingRecord(v, v, None, 1)) for v in VALUES), return_exceptions=True
-        )
-
-    results = asyncio.run(push_all())
-    batcher.close()
+    pushes = RecordPushes(
+        lambda _, items: topic.push_many([i.value for i in items], keys=[i.key for i in items]), SharedCalls
+    )
+    results = together(*(pushes.push("t", PendingRecord(v, v, None, 1)) for v in VALUES))
     rows = {(row["_partition"], row["_offset"]): row["value"] for row in topic.read().read_all().to_pylist()}
     succeeded = [VALUES[i] for i in indexes_in(0, 2)]
     assert [rows[results[i].partition, results[i].offset] for i in indexes_in(0, 2)] == succeeded

@@ -38,6 +38,12 @@ def queued_count(calls):
         return sum(len(queue.calls) for queue in calls._queues.values())
 
 
+def pending_count(calls):
+    """Counts the writes that are waiting or in flight."""
+    with calls._mutex:
+        return len(calls._list_writes_locked(None))
+
+
 async def eventually(condition):
     async with asyncio.timeout(WAIT_S):
         while not condition():

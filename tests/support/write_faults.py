@@ -45,8 +45,8 @@ def fail_partition(monkeypatch: pytest.MonkeyPatch, partition: int, *, after_wri
             write(log.partition, requests[0], partial(run, steps))
         yield from steps
 
-    def local_value(log, version, value, partition_count, key, push_id=NO_PRODUCER):
-        local(log, request := build_value_request(version, value, partition_count, key, push_id))
+    def local_value(log, version, value, partition_count, key, push_id=NO_PRODUCER, topic_name=None):
+        local(log, request := build_value_request(version, value, partition_count, key, push_id, topic_name))
         return request.offset, request.timestamp
 
     def shared(appender, topic_id, requests, partition_count):

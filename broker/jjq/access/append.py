@@ -34,6 +34,7 @@ __all__ = [
     "array_request",
     "build_request",
     "checked_request",
+    "fill_timestamps",
     "first_key_of",
     "prepare_table",
     "push_many",
@@ -163,6 +164,15 @@ def push_many(
             raise
         if ranges is not None:
             return Positions(ranges, routing)
+
+
+def fill_timestamps(timestamps: Sequence[Timestamp] | None, values: object, now_us: int) -> Sequence[Timestamp] | None:
+    """Returns the `timestamps` of `push_many`, with `now_us` for each value that has none."""
+    if timestamps is None and isinstance(values, (list, tuple)):
+        return [now_us] * len(values)
+    if isinstance(timestamps, (list, tuple)):
+        return [now_us if timestamp is None else timestamp for timestamp in timestamps]
+    return timestamps
 
 
 def _value_list(values: Sequence[Any]) -> list[Any]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from types import NoneType
 from typing import Any
 
@@ -16,9 +17,9 @@ from jjq.columns.json_bulk import parse_objects
 from jjq.columns.json_rows import JsonRow, rows_from_json
 from jjq.columns.row_format import CheckedRow, RowFormat
 from jjq.columns.rows import rows_to_columns
-from jjq.columns.schema import RAW_PUSHED_SCHEMA
+from jjq.columns.schema import RAW_PUSHED_SCHEMA, physical_schema_of
 from jjq.errors import SchemaMismatch
-from jjq.format.requests import OVERHEAD_BYTES, TEMPLATE_ROWS, Append, keys_of
+from jjq.format.requests import OVERHEAD_BYTES, TEMPLATE_ROWS, Append, batch_for, keys_of
 from jjq.format.row_codec import FEW_ROWS
 
 _MAX_MESSAGE_BYTES = (1 << 31) - (1 << 20)  # per message, since Arrow offsets have 32 bits
@@ -80,27 +81,56 @@ def single_request(
 
     `headers` is None, or a list whose only entry is the record's list of header pairs.
     """
-    row_format = None
-    checked_value = value
-    size = None
-    if topic._row_format is not None:
-        row_format, checked_value, size = topic._check_row(value)
+    try:
+        request = small_request(topic, value, key, headers, timestamp)
+        return request or general_request(topic, value, key, headers, timestamp)
+    except SchemaMismatch:
+        if topic._row_format is None:
+            raise
+    topic._check_row(value)  # raises unless a newer schema accepts the row
+    request = small_request(topic, value, key, headers, timestamp)
+    return request or general_request(topic, value, key, headers, timestamp)
+
+
+def small_request(
+    topic: TopicState, value: Any, key: bytes | None, headers: list[Any] | None, timestamp: Timestamp
+) -> Append | None:
+    """`single_request` for bytes or a row that is clearly within the size limit. Returns None for any other record.
+
+    It copies the row, and never asks the store for a newer schema.
+    """
+    row_format = topic._row_format
+    if row_format is not None:
+        value, size = row_format.check(value)
         if row_format.key_format is not None:
-            key = row_format.key_format.key_of_row(checked_value, key)
+            key = row_format.key_format.key_of_row(value, key)
     elif type(value) is bytes:
         size = len(value)
-    if size is not None:
-        size += len(key or b"")
-        if headers:
-            size += headers_size(headers[0])
-    timestamps = None if timestamp is None else [timestamp]
-    # A row's size is only an upper bound, so let the general path check the exact size.
-    if size is None or size > topic._record_bytes:
-        topic.refresh_before_rounding()
-        return build_request(topic, [value], [key], headers, timestamps)
+    else:
+        return None
+    size += len(key or b"")
+    if headers:
+        size += headers_size(headers[0])
+    if size > topic._record_bytes:  # a row's size is only an upper bound
+        return None
     version = topic.schema_version if row_format is None else row_format.version
-    stamps = topic.stamps(timestamps, 1)
-    return Append(version, [key], [checked_value], headers, None, stamps, size + OVERHEAD_BYTES, row_format=row_format)
+    stamps = topic.stamps(None if timestamp is None else [timestamp], 1)
+    return Append(version, [key], [value], headers, None, stamps, size + OVERHEAD_BYTES, row_format=row_format)
+
+
+def general_request(
+    topic: TopicState, value: Any, key: bytes | None, headers: list[Any] | None, timestamp: Timestamp
+) -> Append:
+    """`single_request` for any record. It checks the exact size."""
+    topic.refresh_before_rounding()
+    return build_request(topic, [value], [key], headers, None if timestamp is None else [timestamp])
+
+
+def with_newer_schema(request: Append, row_format: RowFormat) -> Append:
+    """Converts a `small_request` for a row to a later version of its topic's schema."""
+    batch = batch_for(request, physical_schema_of(row_format.schema), row_format.version)
+    row, size = row_format.from_columns([batch[name] for name in row_format.schema.names])
+    return replace(request, version=row_format.version, values=[row], size=request.size + size, row_format=row_format)
 
 
 def first_key_of(request: Append) -> bytes | None:

@@ -1,18 +1,25 @@
-"""Appends the concurrent single pushes to a topic with one request. See `jjq.base.shared_calls`."""
+"""Appends the concurrent single pushes to a topic with one request. See `jjq.base.shared_calls`.
+
+A push takes its record, its time and the end of its delay when it is made, without asking the store. If the handle's
+definition refuses the record, the push keeps a copy. One refresh then decides for all such pushes that wait together.
+"""
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Sequence
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
-from jjq.access.append_requests import first_key_of, single_request
+from jjq.access.append import try_append
+from jjq.access.append_requests import first_key_of, general_request, small_request, with_newer_schema
 from jjq.access.topic_log import TopicLog
 from jjq.access.topic_state import Headers, Timestamp, TopicState
-from jjq.base.shared_calls import Call, CallKind, Resend, fail_or_halve
+from jjq.base.shared_calls import Call, CallKind, Resend, copy_error, fail_or_halve
 from jjq.columns.buffers import Key, key_to_bytes
+from jjq.columns.copying import copy_row
 from jjq.columns.deferral import Delay, defer_all, due_time_us
 from jjq.columns.headers import check_headers
-from jjq.errors import JjqError
+from jjq.errors import InvalidArgument, JjqError
 from jjq.format.requests import OVERHEAD_BYTES, Append, TopicAppend
 from jjq.model import Position, make_position
 
@@ -21,16 +28,53 @@ _MAX_BYTES = 4 << 20
 _LARGE_VALUE_BYTES = 64 << 10  # joining larger values would only add a copy
 
 
-class Push(NamedTuple):
-    """A `Topic` and the arguments of its `push`."""
+class PushTarget(TopicState):
+    """A topic handle as single pushes use it. `Topic` implements the abstract member."""
 
-    topic: Any
+    _log: TopicLog
+
+    @abstractmethod
+    def _push_alone(
+        self, value: Any, key: Key, headers: Headers, timestamp: Timestamp, partition: int | None, delay: Delay
+    ) -> Position:
+        """`Topic.push` with a request of its own."""
+
+
+class Push(NamedTuple):
+    """A push that shares no mutable value with its caller. It has a `value` unless its row is in `request`."""
+
+    topic: PushTarget
+    request: Append | None
     value: Any
-    key: Key = None
-    headers: Headers = None
-    timestamp: Timestamp = None
-    partition: int | None = None
-    delay: Delay = None
+    key: bytes | None
+    header_lists: list[Any] | None
+    timestamp: Timestamp
+    partition: int | None
+
+    def needs_refresh(self) -> bool:
+        """Whether the handle's definition refuses the push, although a newer one might not."""
+        has_unchecked_row = self.request is None and self.topic.schema is not None
+        return has_unchecked_row or (self.partition is not None and self.topic._may_be_new_partition(self.partition))
+
+
+def take_push(
+    topic: PushTarget, value: Any, key: Key, headers: Headers, timestamp: Timestamp, partition: int | None, delay: Delay
+) -> Push:
+    """Checks and copies the arguments of `Topic.push`, without waiting for the store."""
+    key_bytes = None if key is None else key_to_bytes(key)
+    pairs = header_lists(topic._log, headers, delay)
+    if timestamp is None and topic.config.timestamps == "producer":
+        timestamp = topic._log.now_us()
+    if topic._row_format is None:
+        if value is not None and type(value) is not bytes:
+            value = topic.plain(value)
+        return Push(topic, None, value, key_bytes, pairs, timestamp, partition)
+    try:
+        request = small_request(topic, value, key_bytes, pairs, timestamp)
+    except InvalidArgument:
+        request = None
+    row = copy_row(value) if request is None else None
+    return Push(topic, request, row, key_bytes, pairs, timestamp, partition)
 
 
 def send(push: Push) -> Position:
@@ -56,41 +100,80 @@ def header_lists(log: TopicLog, headers: Headers, delay: Delay) -> list[Any] | N
     return pairs
 
 
+def append_single(topic: PushTarget, request: Append, partition: int | None) -> Position:
+    """Routes and appends a request for one record. It routes again if the topic has gained partitions."""
+    key = first_key_of(request)
+    while True:
+        request.error = None
+        destination, partition_count = topic.choose(partition, key)
+        if try_append(topic, topic._log, destination, partition_count, request):
+            return make_position((destination, request.offset, request.timestamp))
+
+
 def _can_share(push: Push) -> bool:
     if push.topic.config.ephemeral:  # a full topic refuses or drops each record separately
         return False
-    return type(push.value) not in (bytes, str) or len(push.value) < _LARGE_VALUE_BYTES
+    return type(push.value) is not bytes or len(push.value) < _LARGE_VALUE_BYTES
 
 
 def _push_alone(push: Push) -> Position:
-    position: Position = push.topic._push_alone(*push[1:])
-    return position
+    if push.request is not None:
+        return append_single(push.topic, push.request, push.partition)
+    headers = None if push.header_lists is None else push.header_lists[0]
+    return push.topic._push_alone(push.value, push.key, headers, push.timestamp, push.partition, None)
+
+
+def _refresh_handles(calls: Sequence[Call[Push]]) -> None:
+    """Refreshes the handles of some pushes, with one request for each topic. If that is refused, its pushes fail."""
+    handles_by_topic: dict[tuple[str, str], dict[PushTarget, list[Call[Push]]]] = {}
+    for call in calls:
+        topic = call.argument.topic
+        handles_by_topic.setdefault((topic.id, topic._switches), {}).setdefault(topic, []).append(call)
+    for calls_by_handle in handles_by_topic.values():
+        first_handle, *other_handles = calls_by_handle
+        try:
+            first_handle.refresh_for_write()
+            for handle in other_handles:
+                if handle.id == first_handle.id:
+                    handle._set_row(first_handle.row)
+                else:  # the first has switched to a corrected topic
+                    handle.refresh_for_write()
+        except JjqError as error:
+            if error.retryable:  # the store is unavailable, which concerns all pushes
+                raise
+            for handle_calls in calls_by_handle.values():
+                for call in handle_calls:
+                    call.outcome = copy_error(error)
 
 
 def _route(push: Push) -> tuple[int, Append]:
-    """Checks a push, and returns its partition and the request that would append it alone."""
-    topic, value, key, headers, timestamp, partition, delay = push
-    key_bytes = None if key is None else key_to_bytes(key)
+    """Checks a push against its handle's definition. Returns its partition, and the request that would append it alone."""
+    topic, request, value, key, pairs, timestamp, partition = push
     if partition is not None:
-        topic.check_partition(partition, for_write=True)
-    request = single_request(topic, value, key_bytes, header_lists(topic._log, headers, delay), timestamp)
-    routing_key = first_key_of(request) if topic.config.key else key_bytes
-    destination, request.partition_count = topic.choose(partition, routing_key)
+        topic._check_known_partition(partition)
+    row_format = topic._row_format
+    if request is None:
+        request = small_request(topic, value, key, pairs, timestamp)
+        request = request or general_request(topic, value, key, pairs, timestamp)
+    elif request.row_format is not None and row_format is not None and request.version < row_format.version:
+        request = with_newer_schema(request, row_format)  # otherwise it could pass the handle's earlier pushes
+    request.error = None
+    destination, request.partition_count = topic.choose(partition, first_key_of(request))
     return destination, request
 
 
 class _SharedAppend:
     """Pushes that were checked against the same definition of one topic, perhaps through different handles."""
 
-    def __init__(self, topic: TopicState, version: int) -> None:
-        self._log = cast(TopicLog, topic._source)
+    def __init__(self, topic: PushTarget, version: int) -> None:
+        self._log = topic._log
         self._row = topic.row
         self._version = version
         self._partition_count = 0
-        self._pushes_by_partition: dict[int, list[tuple[Call, Append]]] = {}
+        self._pushes_by_partition: dict[int, list[tuple[Call[Push], Append]]] = {}
         self.free_bytes = min(_MAX_BYTES, topic.config.max_batch_bytes, self._log.append_bytes // 2)
 
-    def add_if_fitting(self, call: Call, partition: int, request: Append) -> None:
+    def add_if_fitting(self, call: Call[Push], partition: int, request: Append) -> None:
         """Adds a push, unless it needs another request. The first always fits."""
         is_arrow = request.batch is not None  # a row near the size limit, which goes alone
         is_first = not self._pushes_by_partition
@@ -136,7 +219,7 @@ def _join(requests: list[Append]) -> Append:
     )
 
 
-def _set_outcomes(calls: Sequence[Call], partition: int, request: Append) -> None:
+def _set_outcomes(calls: Sequence[Call[Push]], partition: int, request: Append) -> None:
     """Gives the pushes to one partition their positions or errors."""
     if request.offset >= 0:
         for index, call in enumerate(calls):
@@ -152,9 +235,12 @@ def _set_outcomes(calls: Sequence[Call], partition: int, request: Append) -> Non
             call.outcome = Resend.IN_HALVES
 
 
-def _push_together(calls: Sequence[Call]) -> None:
+def _push_together(calls: Sequence[Call[Push]]) -> None:
+    _refresh_handles([call for call in calls if call.argument.needs_refresh()])
     shared_append = None
     for call in calls:
+        if call.outcome is not Resend.LATER:
+            continue
         try:
             partition, request = call.context.run(_route, call.argument)
         except Exception as error:

@@ -45,7 +45,14 @@ class KeyRead(NamedTuple):
 
 class ValueAppender(Protocol):
     def append_value(
-        self, version: int, value: bytes, partition_count: int, key: bytes | None, push_id: tuple[bytes, int] = ..., /
+        self,
+        version: int,
+        value: bytes,
+        partition_count: int,
+        key: bytes | None,
+        push_id: tuple[bytes, int],
+        topic_name: str,
+        /,
     ) -> tuple[int, int]:
         """The fast path of `TopicLog.append` for one plain value. Returns its offset and timestamp.
 

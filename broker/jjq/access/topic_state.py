@@ -197,14 +197,22 @@ class TopicState:
 
     def check_partition(self, partition: object, *, for_write: bool = False) -> int:
         """Returns a valid partition number, after looking for new partitions if needed. Raises InvalidArgument."""
-        if isinstance(partition, int) and not isinstance(partition, bool) and partition >= 0:
-            if partition >= self.partitions:
-                if for_write:
-                    self.refresh_for_write(if_stale=True)
-                else:
-                    self.catch_up()
-            if partition < self.partitions:
-                return partition
+        if type(partition) is int and 0 <= partition < self._row.partitions:
+            return partition
+        if self._may_be_new_partition(partition):
+            if for_write:
+                self.refresh_for_write(if_stale=True)
+            else:
+                self.catch_up()
+        return self._check_known_partition(partition)
+
+    def _may_be_new_partition(self, partition: object) -> bool:
+        return isinstance(partition, int) and not isinstance(partition, bool) and partition >= self._row.partitions
+
+    def _check_known_partition(self, partition: object) -> int:
+        """`check_partition` without asking the store."""
+        if isinstance(partition, int) and not isinstance(partition, bool) and 0 <= partition < self._row.partitions:
+            return partition
         raise InvalidArgument(
             f"topic {self.name!r} has partitions 0 to {self.partitions - 1}, not {short_repr(partition)}"
         )

@@ -23,7 +23,7 @@ from jjq.access.data_loss import (
 )
 from jjq.access.objects import ObjectRecord, ObjectSource, record_of
 from jjq.access.read_point import ReadPoint
-from jjq.access.shared_pushes import Push
+from jjq.access.shared_pushes import PushTarget, take_push
 from jjq.access.topic_log import TopicLog, TopicReader
 from jjq.access.topic_state import Headers, Timestamp
 from jjq.api import first_rows, notebook, polars_scan
@@ -32,15 +32,16 @@ from jjq.api.options import PushManyOptions, ReadOptions, TableOptions
 from jjq.base.checks import check_bool, check_int, check_version
 from jjq.base.clock import check_seek_time_us, format_iso
 from jjq.base.suggestions import check_keywords, suggest_keywords
-from jjq.columns import compute as pc
 from jjq.columns.buffers import Key, key_to_bytes
+from jjq.columns.copying import copy_rows, copy_value
 from jjq.columns.declared_key import DELETED
-from jjq.columns.deferral import Delay
+from jjq.columns.deferral import Delay, pin_delay
 from jjq.columns.records import METADATA, to_frame, to_records
 from jjq.columns.schema import RAW_SCHEMA
 from jjq.errors import InvalidArgument, TopicDeleted
 from jjq.filters.escapes import warn_of_unknown_escape
 from jjq.filters.parameters import Params, bind
+from jjq.format.codec import NO_PRODUCER
 from jjq.format.projection import output_schema
 from jjq.format.requests import MorePartitions
 from jjq.format.sealed import BATCH_BYTES
@@ -64,7 +65,7 @@ from jjq.scans import shared_lookups
 from jjq.scans.backdated import OffsetInterval, offset_ranges_by_time, plan_offset_ranges, warn_of_untrimmed
 from jjq.scans.change_feed import open_feed
 from jjq.scans.listing import list_versions, warn_of_newer_records
-from jjq.scans.lookups import current_rows
+from jjq.scans.lookups import ordered_rows
 from jjq.scans.planning import plan, warn_of_omitted_base
 from jjq.scans.reading import open_scan, resolve_and_check
 from jjq.scans.scan import Scan, check_selection
@@ -85,7 +86,7 @@ class _ReadPlan(NamedTuple):
 
 
 @suggest_keywords("change_feed", "get", "get_many", "push_file", "push_many", "push_table", "read")
-class Topic(HidesInternals, TableSource):
+class Topic(HidesInternals, TableSource, PushTarget):
     """A thread-safe handle for one topic. It is bound to the topic's `id`, not to a name that may be reused.
 
     After a correction of some rows, its next push or read of the whole topic moves it to the corrected topic.
@@ -153,7 +154,7 @@ class Topic(HidesInternals, TableSource):
         the error's `outcome` says otherwise.
         """
         if self._log.is_remote:  # the threads of an embedded store share their writes by group commit
-            return shared_pushes.send(Push(self, value, key, headers, timestamp, partition, delay))
+            return shared_pushes.send(take_push(self, value, key, headers, timestamp, partition, delay))
         return self._push_alone(value, key, headers, timestamp, partition, delay)
 
     def _push_alone(
@@ -182,7 +183,7 @@ class Topic(HidesInternals, TableSource):
                 destination, partition_count = self.choose(partition, key_bytes)
             try:
                 offset, timestamp_us = self._log.appender(destination).append_value(
-                    row.schema_version, value, partition_count, key_bytes
+                    row.schema_version, value, partition_count, key_bytes, NO_PRODUCER, row.name
                 )
             except MorePartitions:
                 self.refresh_for_write()
@@ -194,12 +195,8 @@ class Topic(HidesInternals, TableSource):
         if partition is not None:
             self.check_partition(partition, for_write=True)
         pairs = shared_pushes.header_lists(self._log, headers, delay)
-        while True:
-            request = append.single_request(self, value, key_bytes, pairs, timestamp)
-            routing_key = append.first_key_of(request) if self.config.key else key_bytes
-            destination, partition_count = self.choose(partition, routing_key)
-            if append.try_append(self, self._log, destination, partition_count, request):
-                return make_position((destination, request.offset, request.timestamp))
+        request = append.single_request(self, value, key_bytes, pairs, timestamp)
+        return shared_pushes.append_single(self, request, partition)
 
     def delete(self, key: Any, *, headers: Headers = None, timestamp: Timestamp = None) -> Position:
         """Appends a record that removes a key from latest-by-key reads. Earlier records of the key remain.
@@ -305,10 +302,16 @@ class Topic(HidesInternals, TableSource):
         delay: Delay = None,
     ) -> Position:
         """The awaitable form of `push`. Concurrent calls share a write. Cancelling it does not undo the push."""
-        return await shared_pushes.asend(Push(self, value, key, headers, timestamp, partition, delay))
+        return await shared_pushes.asend(take_push(self, value, key, headers, timestamp, partition, delay))
 
     async def apush_many(self, values: Sequence[Any], **options: Unpack[PushManyOptions]) -> Positions:
         """The awaitable form of `push_many`. Cancelling it does not undo the push."""
+        values = copy_value(values) if self.schema is None else copy_rows(values)
+        options = copy_value(options)
+        if options.get("delay"):
+            options["delay"] = pin_delay(options["delay"], self._log.now_us())
+        if self.config.timestamps == "producer":
+            options["timestamps"] = append.fill_timestamps(options.get("timestamps"), values, self._log.now_us())
         return await self._log.shared_calls.acall_unshared(self.name, lambda: self.push_many(values, **options))
 
     def push_table(
@@ -602,15 +605,7 @@ class Topic(HidesInternals, TableSource):
         `keys` is a list or Arrow array of keys as in `get`, or a table or frame with the key columns. The other
         arguments are as in `read`.
         """
-        metadata_names = self._metadata_of(metadata)
-        with_key = tuple(dict.fromkeys((*metadata_names, "_key")))
-        skip = skips_loss(on_data_loss)
-        record_keys = row_keys.distinct_keys(self, keys)
-        lookup = current_rows(self, record_keys, columns, with_key, skip=skip)
-        rows = lookup.table()
-        row_of_each_key = pc.index_in(record_keys, rows["_key"])
-        rows = rows.take(row_of_each_key.drop_null())
-        return rows.select([*lookup.user_schema.names, *metadata_names])
+        return ordered_rows(self, keys, columns, metadata, on_data_loss)
 
     async def aget_many(
         self,

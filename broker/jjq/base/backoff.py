@@ -9,14 +9,20 @@ import threading
 from collections.abc import Callable, Iterator
 
 
+def no_deadline() -> float:
+    return math.inf
+
+
 class _RetryLimit(threading.local):
     def __init__(self) -> None:
-        self.deadline: Callable[[], float] = lambda: math.inf
-        self.unsent_deadline = math.inf  # applies only while the request cannot have taken effect
+        self.deadline: Callable[[], float] = no_deadline
+        self.unsent_deadline: Callable[[], float] = (
+            no_deadline  # applies only while the request cannot have taken effect
+        )
 
     def deadline_for(self, *, may_have_run: bool) -> float:
         """Returns the monotonic time after which this thread's request is not retried."""
-        return self.deadline() if may_have_run else min(self.deadline(), self.unsent_deadline)
+        return self.deadline() if may_have_run else min(self.deadline(), self.unsent_deadline())
 
 
 retry_limit = _RetryLimit()

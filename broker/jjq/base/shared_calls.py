@@ -9,7 +9,7 @@ and the next takes the calls that have arrived meanwhile:
 - A call never joins a request that has begun, so a read sees every write that was acknowledged before the call.
 - Only sender threads make shared requests, so a caller that is cancelled or interrupted cannot affect another.
 - A refused request is halved until the call at fault is alone. That call then takes the plain path, and gets its error.
-- In an outage, each call waits for about `retry_s`, however many are ahead of it.
+- Once a request has given up in an outage, each call that was waiting has one deadline: `retry_s` after its own start.
 """
 
 from __future__ import annotations
@@ -18,23 +18,27 @@ import contextlib
 import contextvars
 import copy
 import enum
+import itertools
 import math
 import threading
 import time
 import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar, cast
 
 from jjq.base.awaiting import get_executor
-from jjq.base.backoff import retry_limit
+from jjq.base.backoff import no_deadline, retry_limit
+from jjq.base.checks import live_members
 from jjq.base.forks import register_at_fork
+from jjq.base.greenlets import in_greenlet_pool
 from jjq.base.interrupts import in_main_thread
 from jjq.errors import BrokerUnavailable, Forbidden, JjqError, StoreClosed, Unauthorized
 
 if TYPE_CHECKING:
     import asyncio
 
+Argument = TypeVar("Argument")
 Result = TypeVar("Result")
 
 MAX_SENDERS = 64  # threads for all queues of a store
@@ -58,12 +62,12 @@ class Resend(enum.Enum):
     IN_HALVES = enum.auto()  # the request was refused, perhaps because of another call
 
 
-class Call:
+class Call(Generic[Argument]):
     """One caller's operation. Its `outcome` is a result, an exception or a `Resend`."""
 
     __slots__ = ("argument", "context", "is_withdrawn", "max_calls", "outcome", "queued_at", "waiter")
 
-    def __init__(self, argument: Any, max_calls: int, waiter: asyncio.Future[None] | threading.Event) -> None:
+    def __init__(self, argument: Argument, max_calls: int, waiter: asyncio.Future[None] | threading.Event) -> None:
         self.argument = argument
         self.max_calls = max_calls  # of a request that begins with this call
         self.waiter = waiter
@@ -84,25 +88,25 @@ class Call:
             self.outcome = None  # an error's traceback refers to this call
 
 
-class CallKind(NamedTuple):
+class CallKind(NamedTuple, Generic[Argument]):
     """How calls of one kind are made.
 
     `send_alone` takes a call's argument. `send_together` sets the outcome of at least one call, and leaves those that do
     not fit. If it raises, all calls without an outcome get that error.
     """
 
-    send_alone: Callable[[Any], Any]
-    send_together: Callable[[Sequence[Call]], None] | None = None
+    send_alone: Callable[[Argument], Any]
+    send_together: Callable[[Sequence[Call[Argument]]], None] | None = None
     max_calls: int = 1
     is_read: bool = False
 
 
-_UNSHARED_WRITE = CallKind(lambda function: function())
+_UNSHARED_WRITE: CallKind[Callable[[], Any]] = CallKind(lambda function: function())
 _UNSHARED_READ = _UNSHARED_WRITE._replace(is_read=True)
 
 
 class RetryPolicy(Protocol):
-    """How long a connection to a broker retries, and after which errors besides BrokerUnavailable."""
+    """How long a store or a connection retries, and after which errors besides BrokerUnavailable."""
 
     retry_s: float
 
@@ -110,20 +114,23 @@ class RetryPolicy(Protocol):
 
 
 class _CallQueue:
-    def __init__(self, kind: CallKind, key: Hashable) -> None:
+    def __init__(self, kind: CallKind[Any], key: Hashable) -> None:
         self.kind = kind
         self.key = key
-        self.calls: OrderedDict[Call, None] = OrderedDict()
-        self.sent_calls: dict[object, list[Call]] = {}  # of the requests in flight, by sender
+        self.calls: OrderedDict[Call[Any], None] = OrderedDict()
+        self.sent_calls: dict[object, list[Call[Any]]] = {}  # of the requests in flight, by sender
         self.free_slots = MAX_UNSHARED_REQUESTS if kind.send_together is None else 1
         self.max_slots = self.free_slots
-        self.is_in_outage = False  # the last request used up its retries
 
-    def take_calls(self) -> list[Call]:
+    def take_calls(self) -> list[Call[Any]]:
         count = min(next(iter(self.calls)).max_calls, len(self.calls))
         return [self.calls.popitem(last=False)[0] for _ in range(count)]
 
-    def put_back(self, calls: Sequence[Call], request_size: int) -> None:
+    def calls_until(self, moment: float) -> list[Call[Any]]:
+        """Returns the waiting calls that were made up to a monotonic time."""
+        return list(itertools.takewhile(lambda call: call.queued_at <= moment, self.calls))
+
+    def put_back(self, calls: Sequence[Call[Any]], request_size: int) -> None:
         for call in reversed(calls):
             if call.outcome is Resend.IN_HALVES:
                 call.max_calls = request_size // 2
@@ -146,12 +153,13 @@ class SharedCalls:
 
     def _reset(self) -> None:
         self._mutex = threading.Lock()
-        self._queues: dict[tuple[CallKind, Hashable], _CallQueue] = {}  # only those in use
+        self._queues: dict[tuple[CallKind[Any], Hashable], _CallQueue] = {}  # only those in use
         self._ready_queues: dict[_CallQueue, None] = {}  # with calls and a free slot, in order of arrival
         self._senders: set[object] = set()
-        self._direct_counts: dict[tuple[CallKind, Hashable], int] = {}
+        self._gave_up_at = -math.inf  # when a request last used up its retries
+        self._direct_counts: dict[tuple[CallKind[Any], Hashable], int] = {}
 
-    async def acall(self, kind: CallKind, key: Hashable, argument: Any) -> Any:
+    async def acall(self, kind: CallKind[Argument], key: Hashable, argument: Argument) -> Any:
         """Makes a call for a coroutine. If that is cancelled, a write is still sent, unless its queue is very long."""
         import asyncio
 
@@ -173,10 +181,10 @@ class SharedCalls:
         kind = _UNSHARED_READ if is_read else _UNSHARED_WRITE
         return cast(Result, await self.acall(kind, key, function))
 
-    def call(self, kind: CallKind, key: Hashable, argument: Any) -> Any:
+    def call(self, kind: CallKind[Argument], key: Hashable, argument: Argument) -> Any:
         """Makes a call for a thread, which sends it itself unless several others are already under way."""
         # A signal handler can interrupt the main thread anywhere, and a sender's callbacks must not wait for the sender.
-        if in_main_thread() or threading.get_ident() in _sender_ids or _is_exiting():
+        if in_main_thread() or threading.get_ident() in _sender_ids or _is_exiting() or in_greenlet_pool():
             return kind.send_alone(argument)
         queue_id = kind, key
         direct_counts = self._direct_counts
@@ -211,8 +219,14 @@ class SharedCalls:
                 return
             earlier_writes = pending_writes
 
-    def _list_writes_locked(self, key: Hashable) -> list[Call]:
-        writes: list[Call] = []
+    def finish_awaited_writes(self) -> None:
+        """Waits until the writes of coroutines have been sent or have failed, even if they were cancelled."""
+        with self._mutex:
+            writes = self._list_writes_locked(None)
+        _wait_for_calls([call for call in writes if not isinstance(call.waiter, threading.Event)], math.inf)
+
+    def _list_writes_locked(self, key: Hashable) -> list[Call[Any]]:
+        writes: list[Call[Any]] = []
         for queue in self._queues.values():
             if not queue.kind.is_read and key in (None, queue.key):
                 writes += queue.calls
@@ -220,7 +234,7 @@ class SharedCalls:
                     writes += calls
         return writes
 
-    def _wait_in_queue(self, kind: CallKind, key: Hashable, argument: Any) -> Any:
+    def _wait_in_queue(self, kind: CallKind[Any], key: Hashable, argument: Any) -> Any:
         answered = threading.Event()
         call = Call(argument, kind.max_calls, answered)
         queue = self._enqueue(kind, key, call, _start_daemon)
@@ -232,7 +246,7 @@ class SharedCalls:
         return call.take_result()
 
     def _enqueue(
-        self, kind: CallKind, key: Hashable, call: Call, start_thread: Callable[[Callable[[], None]], object]
+        self, kind: CallKind[Any], key: Hashable, call: Call[Any], start_thread: Callable[[Callable[[], None]], object]
     ) -> _CallQueue:
         """Adds a call to its queue, and starts a sender if the queue has a slot for which none has been started."""
         with self._mutex:
@@ -257,7 +271,7 @@ class SharedCalls:
             raise
         return queue
 
-    def _withdraw(self, queue: _CallQueue, call: Call) -> None:
+    def _withdraw(self, queue: _CallQueue, call: Call[Any]) -> None:
         with self._mutex:
             call.is_withdrawn = True
             queue.calls.pop(call, None)
@@ -293,21 +307,17 @@ class SharedCalls:
         finally:
             _sender_ids.discard(threading.get_ident())
 
-    def _serve(self, queue: _CallQueue, calls: list[Call]) -> None:
+    def _serve(self, queue: _CallQueue, calls: list[Call[Any]]) -> None:
         """Makes one request, answers the calls that it has settled, and frees its slot."""
         started_at = time.monotonic()
-        deadline = math.inf
-        if queue.is_in_outage and self._retry_policy is not None:
-            deadline = calls[0].queued_at + self._retry_policy.retry_s
-        _send(queue.kind, calls, deadline)
+        _send(queue.kind, calls, lambda: self._deadline_of(calls[0]))
         if len(calls) == 1 and not isinstance(calls[0].outcome, JjqError):
-            queue.is_in_outage = False
             self._free_slot(queue)  # first, so that a lone thread's next call finds no queue
             _wake(calls)
             return
         duration_s = time.monotonic() - started_at
         with self._mutex:
-            settled_calls = self._expire_locked(queue, calls, deadline)
+            settled_calls = self._expire_locked(queue, calls)
             settled_calls += [call for call in calls if type(call.outcome) is not Resend]
             queue.put_back([call for call in calls if type(call.outcome) is Resend], len(calls))
         _wake(settled_calls)
@@ -321,33 +331,45 @@ class SharedCalls:
             queue.free_slots += 1
             self._update_locked(queue)
 
-    def _expire_locked(self, queue: _CallQueue, sent_calls: list[Call], deadline: float) -> list[Call]:
+    def _deadline_of(self, call: Call[Any]) -> float:
+        """Returns when a call's retries end. Unless it has waited through an outage, they last as long as a lone call's."""
+        if self._retry_policy is None or self._gave_up_at < call.queued_at:
+            return math.inf
+        return call.queued_at + self._retry_policy.retry_s
+
+    def _expire_locked(self, queue: _CallQueue, sent_calls: list[Call[Any]]) -> list[Call[Any]]:
         """If a request has failed in an outage, fails the waiting calls whose time is up, and returns them.
 
-        If it stopped retrying at the `deadline` of its oldest call, its younger calls are marked to be sent again.
+        They include those of other queues that lack a sender. If the request stopped retrying at the deadline of its
+        oldest call, its younger calls are marked to be sent again.
         """
         policy = self._retry_policy
         if policy is None:
             return []
-        error = sent_calls[0].outcome
-        queue.is_in_outage = _is_outage(policy, error)
-        if not queue.is_in_outage or error.outcome is not None:
+        error = next((call.outcome for call in sent_calls if _is_outage(policy, call.outcome)), None)
+        if error is None:
             return []
-        expiry_time = time.monotonic() - policy.retry_s * (1 - _EARLY_EXPIRY_SHARE)
-        if deadline < math.inf:
+        had_deadline = self._deadline_of(sent_calls[0]) < math.inf
+        self._gave_up_at = time.monotonic()
+        if error.outcome is not None:  # it does not describe the calls that were never sent
+            return []
+        expiry_time = self._gave_up_at - policy.retry_s * (1 - _EARLY_EXPIRY_SHARE)
+        if had_deadline:
             expiry_time = max(expiry_time, sent_calls[0].queued_at + policy.retry_s * _EARLY_EXPIRY_SHARE)
             for call in sent_calls:
                 if call.queued_at > expiry_time and _is_outage(policy, call.outcome) and call.outcome.retryable:
                     call.outcome = Resend.LATER
-        expired_calls = [call for call in queue.calls if call.queued_at <= expiry_time]
-        for call in expired_calls:
-            del queue.calls[call]
-            call.outcome = _copy_error(error)
-        self._update_locked(queue)
+        expired_calls = []
+        for waiting_queue in {queue, *self._ready_queues}:
+            for call in waiting_queue.calls_until(expiry_time):
+                del waiting_queue.calls[call]
+                call.outcome = copy_error(error)
+                expired_calls.append(call)
+            self._update_locked(waiting_queue)
         return expired_calls
 
 
-def _wait_for_calls(calls: Sequence[Call], seconds: float) -> list[Call]:
+def _wait_for_calls(calls: Sequence[Call[Any]], seconds: float) -> list[Call[Any]]:
     """Waits up to `seconds` for all calls to end, and returns those that are still pending."""
     deadline = time.monotonic() + seconds
     for call in calls:
@@ -360,7 +382,7 @@ def _is_outage(policy: RetryPolicy, outcome: object) -> bool:
     return isinstance(outcome, JjqError) and (isinstance(outcome, BrokerUnavailable) or policy.is_outage(outcome))
 
 
-def _send(kind: CallKind, calls: list[Call], deadline: float) -> None:
+def _send(kind: CallKind[Any], calls: list[Call[Any]], deadline: Callable[[], float]) -> None:
     """Makes one request, and sets the outcomes of its calls."""
     retry_limit.unsent_deadline = deadline
     try:
@@ -372,12 +394,12 @@ def _send(kind: CallKind, calls: list[Call], deadline: float) -> None:
     except BaseException as error:  # noqa: BLE001 - the callers raise it
         for call in calls:
             if call.outcome is Resend.LATER:
-                call.outcome = error if len(calls) == 1 else _copy_error(error)
+                call.outcome = error if len(calls) == 1 else copy_error(error)
     finally:
-        retry_limit.unsent_deadline = math.inf
+        retry_limit.unsent_deadline = no_deadline
 
 
-def _copy_error(error: BaseException) -> BaseException:
+def copy_error(error: BaseException) -> BaseException:
     """Returns a shared request's error for one caller, who needs a traceback and details of their own."""
     if not isinstance(error, JjqError):
         return error
@@ -393,15 +415,15 @@ def _concerns_all(error: BaseException) -> bool:
     return error.retryable or error.outcome is not None or isinstance(error, (Unauthorized, Forbidden, StoreClosed))
 
 
-def fail_or_halve(calls: Sequence[Call], error: BaseException) -> None:
+def fail_or_halve(calls: Sequence[Call[Any]], error: BaseException) -> None:
     """Sets the outcomes of calls whose request has failed."""
     is_final = _concerns_all(error)
     for call in calls:
-        call.outcome = _copy_error(error) if is_final else Resend.IN_HALVES
+        call.outcome = copy_error(error) if is_final else Resend.IN_HALVES
 
 
 @contextlib.contextmanager
-def halving_on_error(calls: Sequence[Call]) -> Iterator[None]:
+def halving_on_error(calls: Sequence[Call[Any]]) -> Iterator[None]:
     """Applies `fail_or_halve` to the unsettled calls if the block raises. The block must be safe to repeat."""
     try:
         yield
@@ -409,7 +431,7 @@ def halving_on_error(calls: Sequence[Call]) -> Iterator[None]:
         fail_or_halve([call for call in calls if call.outcome is Resend.LATER], error)
 
 
-def _wake(calls: Sequence[Call]) -> None:
+def _wake(calls: Sequence[Call[Any]]) -> None:
     """Wakes each waiting thread, and each event loop once."""
     futures_by_loop: dict[asyncio.AbstractEventLoop, list[asyncio.Future[None]]] = {}
     for call in calls:
@@ -448,4 +470,13 @@ def _after_fork_in_child() -> None:
         shared_calls._reset()
 
 
+def _finish_at_exit() -> None:
+    """Keeps the process alive for cancelled writes. Their sender may be a daemon, which a waiting thread has started."""
+    for shared_calls in live_members(_instances):
+        shared_calls.finish_awaited_writes()
+
+
 register_at_fork(after_in_child=_after_fork_in_child)
+# Unlike `atexit`, this runs before any handler closes a store, and also in the children of multiprocessing.
+with contextlib.suppress(RuntimeError):  # jjq was imported during the exit
+    threading._register_atexit(_finish_at_exit)  # type: ignore[attr-defined]

@@ -22,6 +22,7 @@ from jjq.access import outcomes
 from jjq.base.backoff import Backoff, retry_limit
 from jjq.base.checks import check_number
 from jjq.base.forks import register_at_fork
+from jjq.base.greenlets import has_greenlets
 from jjq.client.address import (
     UNREACHABLE_ADVICE,
     Address,
@@ -35,7 +36,7 @@ from jjq.client.address import (
 from jjq.client.alignment import READ_OPTIONS
 from jjq.client.brokers import BrokerLink, KnownBrokers, leak
 from jjq.client.consumer_streams import ConsumerStreams
-from jjq.client.greenlets import call_blocking, has_greenlets
+from jjq.client.greenlets import call_blocking
 from jjq.errors import BrokerUnavailable, InvalidArgument, JjqError, StoreClosed, StoreError, TooManyRequests
 
 StateCallback = Callable[[str], object]

@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import importlib
-import sys
 from collections.abc import Callable
 from typing import Any, TypeVar
+
+from jjq.base.greenlets import has_greenlets
 
 Result = TypeVar("Result")
 
 _MAX_THREADS = 10_000  # they start on demand; no call may queue behind those that wait for records
-
-
-def has_greenlets() -> bool:
-    monkey = sys.modules.get("gevent.monkey")
-    return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
 def call_blocking(call: Callable[..., Result], *arguments: Any, cleanup: Callable[[], object] = lambda: None) -> Result:

@@ -258,7 +258,7 @@ class RemoteAppender(NamedTuple):
     partition: int
 
     def append_value(
-        self, version: int, value: bytes, partition_count: int, key: bytes | None, _: object = None
+        self, version: int, value: bytes, partition_count: int, key: bytes | None, *_: object
     ) -> tuple[int, int]:
         request = Append(version, [key], [value], partition_count=partition_count)
         self.streams.append_value((self.topic_id, version, self.name), self.partition, request)

@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 import pyarrow as pa
 
 from jjq.base.checks import short_repr, to_seconds
-from jjq.base.clock import to_us
+from jjq.base.clock import from_us, to_us
 from jjq.columns import compute as pc
 from jjq.columns.buffers import binary_array
 from jjq.errors import InvalidArgument
@@ -45,6 +45,11 @@ def due_time_us(delay: object, now_us: int) -> int:
     if due_us - now_us > _MAX_DELAY_S * 1_000_000:
         raise InvalidArgument(f"delay must end within a hundred years, not at {delay.isoformat()}")
     return due_us
+
+
+def pin_delay(delay: object, now_us: int) -> datetime:
+    """Return when a `Delay` that starts at `now_us` ends, for a call that may wait before it is sent."""
+    return from_us(due_time_us(delay, now_us))
 
 
 def defer(headers: HeaderPairs | None, not_before: int) -> HeaderPairs:

@@ -126,6 +126,12 @@ class RowFormat:
     def to_columns(self, rows: Sequence[Any]) -> list[Any]:
         return list(pa.array(rows, pa.struct(self.schema)).flatten())
 
+    @staticmethod
+    def from_columns(columns: Sequence[Any]) -> tuple[CheckedRow, int]:
+        """Returns the only row of valid columns, as `check` would."""
+        values = tuple(_to_row_value(column[0]) for column in columns)
+        return values, _SYSTEM_BYTES + sum(column.nbytes + 1 for column in columns)
+
 
 @functools.lru_cache(256)
 def _compile(fields: tuple[pa.Field, ...], keyed: bool) -> Callable[[Any], tuple[CheckedRow, int]]:

@@ -50,6 +50,7 @@ class DirectoryStorage:
     """
 
     cluster = None
+    retry_policy = None
 
     def __init__(
         self,

@@ -103,17 +103,10 @@ class EngineTopicLog(TopicLog):
         return self._context.reader(self._id, self._name)
 
     def appender(self, partition: int) -> PartitionAppender:
-        if self._metadata.written_as != self._name:
-            self._write_as_own_name()
         return self._context.logs[self._id, partition]
 
-    def _write_as_own_name(self) -> None:
-        """Raises TopicDeleted if this handle's name is out of date. See `TopicMetadata.check_writable`."""
-        if self._metadata.written_as is not None:
-            self._context.catalog.check_current(self._id, self._name)
-        self._metadata.written_as = self._name
-
     def append(self, partition: int, request: Append) -> None:
+        request.topic_name = self._name
         if self._record_limit is None:
             self.appender(partition).append(request)
         elif self._record_limit.admits(partition, request.rows, request.partition_count):
@@ -124,8 +117,7 @@ class EngineTopicLog(TopicLog):
                 _log.warning("could not trim topic %r to max_records: %s", self._name, error)
 
     def append_all(self, requests: Sequence[tuple[int, Append]], partition_count: int) -> None:
-        if self._metadata.written_as != self._name:
-            self._write_as_own_name()
+        self._name_requests(requests)
         if self._record_limit is None:
             self._context.storage.appender.append(self._id, requests, partition_count)
         else:
@@ -135,12 +127,16 @@ class EngineTopicLog(TopicLog):
         direct_writes = {
             log: write
             for log, write in writes.items()
-            if isinstance(log, EngineTopicLog)
-            and (log._id, log._record_limit) == (write.topic_id, None)
-            and log._metadata.written_as == log._name
+            if isinstance(log, EngineTopicLog) and (log._id, log._record_limit) == (write.topic_id, None)
         }
+        for log, write in direct_writes.items():
+            log._name_requests(write.requests)
         self._context.storage.appender.append_topics(list(direct_writes.values()))
         super().append_topics({log: write for log, write in writes.items() if log not in direct_writes})
+
+    def _name_requests(self, requests: Sequence[tuple[int, Append]]) -> None:
+        for _, request in requests:
+            request.topic_name = self._name
 
     def now_us(self) -> int:
         return self._context.now_us()

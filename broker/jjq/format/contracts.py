@@ -16,6 +16,7 @@ from jjq.format.template import RowsTemplate
 class LogSettings:
     """Topic settings for appending. They are reloaded whenever the active file changes."""
 
+    topic_name: str
     schema_version: int
     partitions: int
     sync: str

@@ -44,6 +44,8 @@ class Append:
 
     A `sequenced` request is checked against its producer's last batches. If it repeats one, it gets that result. If it
     is out of order, it gets a `refusal`, which does not fail the other requests of a call.
+
+    `topic_name` is the name by which the writer knows the topic. If that has changed, the request fails with TopicDeleted.
     """
 
     version: int
@@ -62,6 +64,7 @@ class Append:
     row_format: RowFormat | None = None
     sequenced: ProducerSequence | None = None
     refusal: OutOfSequence | None = None
+    topic_name: str | None = None
     rows: int = field(init=False)
 
     def __post_init__(self) -> None:
@@ -134,13 +137,16 @@ class TopicAppend:
 class OneValue:
     """A lightweight `Append` for the most common push: one value with an optional key, at broker time."""
 
-    __slots__ = ("error", "key", "offset", "partition_count", "size", "timestamp", "value")
+    __slots__ = ("error", "key", "offset", "partition_count", "size", "timestamp", "topic_name", "value")
     rows = 1
     stamps = None
     sequenced = None
     group_key = "one value"
 
-    def __init__(self, value: bytes, partition_count: int, key: bytes | None = None) -> None:
+    def __init__(
+        self, value: bytes, partition_count: int, key: bytes | None = None, topic_name: str | None = None
+    ) -> None:
+        self.topic_name = topic_name
         self.value = value
         self.key = key
         self.size = len(value) + len(key or b"") + OVERHEAD_BYTES
@@ -151,15 +157,27 @@ class OneValue:
 
 
 def build_value_request(
-    version: int, value: bytes, partition_count: int, key: bytes | None, push_id: tuple[bytes, int]
+    version: int,
+    value: bytes,
+    partition_count: int,
+    key: bytes | None,
+    push_id: tuple[bytes, int],
+    topic_name: str | None,
 ) -> Request:
     """Build the request for one value. `push_id` is its producer ID and sequence number."""
     if push_id is fmt.NO_PRODUCER:
-        return OneValue(value, partition_count, key)
+        return OneValue(value, partition_count, key, topic_name)
     producer, sequence = push_id
     size = len(value) + len(key or b"") + OVERHEAD_BYTES
     return Append(
-        version, (key,), (value,), size=size, partition_count=partition_count, producer=producer, sequence=sequence
+        version,
+        (key,),
+        (value,),
+        size=size,
+        partition_count=partition_count,
+        producer=producer,
+        sequence=sequence,
+        topic_name=topic_name,
     )
 
 

@@ -18,13 +18,14 @@ from dataclasses import asdict, dataclass
 import pyarrow as pa
 
 from jjq.base.background import map_concurrently
+from jjq.base.backoff import retry_limit
 from jjq.columns.buffers import integer_array
 from jjq.columns.schema import TIMESTAMP
-from jjq.errors import JjqError
+from jjq.errors import JjqError, StoreError, TopicDeleted
 from jjq.format.codec import NO_PRODUCER, EncodedMessage, crc32c
 from jjq.format.requests import Append, MorePartitions, Request, TopicAppend, batch_for, build_value_request, encode_all
 from jjq.format.sequences import OutOfSequence, StaleEpoch, UnknownProducer
-from jjq.model import StagedFile, TopicRow, is_replaced
+from jjq.model import StagedFile, TopicRow, check_name_is_current, is_replaced
 from jjq.postgres.definitions import Backlog, DefinitionCache, TopicDefinition
 from jjq.postgres.driver import PostgresDriver
 from jjq.postgres.notifications import Notifications
@@ -56,6 +57,11 @@ class _InlinePush:
     size: int
     offset: int = -1
     error: BaseException | None = None
+
+    @property
+    def topic_name(self) -> str | None:
+        """The name by which the caller knows the topic."""
+        return self.requests[0][1].topic_name
 
 
 @dataclass(slots=True)
@@ -187,7 +193,16 @@ class PostgresAppender:
         if (mutex_and_group := self._groups.get(topic_id)) is None:
             mutex = threading.Lock()
             mutex_and_group = self._groups.setdefault(topic_id, (mutex, GroupCommit(mutex)))
-        mutex_and_group[1].submit(push, lambda pushes: self._write(topic_id, pushes))
+        deadline = time.monotonic() + self._driver.database.retry_s
+        while True:
+            try:
+                mutex_and_group[1].submit(push, lambda pushes: self._write(topic_id, pushes))
+                return
+            except StoreError as error:
+                # The push may have shared its statement with an older call, whose deadline is not its own.
+                if not error._is_cut_short or time.monotonic() >= min(deadline, retry_limit.unsent_deadline()):
+                    raise
+            push.error = None
 
     def _write(self, topic_id: str, pushes: list[_InlinePush]) -> None:
         """Appends the pushes' records to the database, and stores the offsets or the error in each push.
@@ -197,10 +212,11 @@ class PostgresAppender:
         may_roll = False
         try:
             while pending_pushes := [push for push in pushes if push.offset < 0 and push.error is None]:
-                definition = self._writable_definition(topic_id)
-                if not (may_roll or definition.is_ephemeral):
+                definition = self._writable_definition(topic_id, pending_pushes)
+                named_pushes = [push for push in pending_pushes if _check_name(push, definition.row)]
+                if named_pushes and not (may_roll or definition.is_ephemeral):
                     self._backlog.make_room()
-                routed_pushes = [push for push in pending_pushes if self._check_routing(push, definition.row)]
+                routed_pushes = [push for push in named_pushes if self._check_routing(push, definition.row)]
                 self._send(definition, routed_pushes, may_roll)
                 for push in routed_pushes:
                     # An offset of 0 marks a push as complete, and -1 as still pending.
@@ -213,14 +229,13 @@ class PostgresAppender:
             for push in pushes:
                 push.error = push.error or error
 
-    def _writable_definition(self, topic_id: str) -> TopicDefinition:
-        """Returns a topic's definition. Raises TopicDeleted if the topic was replaced or renamed."""
+    def _writable_definition(self, topic_id: str, pushes: Sequence[_InlinePush]) -> TopicDefinition:
+        """Returns a topic's definition, which is read again if its cached name would fail a push."""
         definition = self._definitions.of(topic_id)
-        metadata = self._metadata.of(topic_id)
-        if definition.row.name != metadata.written_as or is_replaced(definition.row.name):
-            self._definitions.forget(topic_id)  # the cached name may be the outdated one
-            definition = self._definitions.of(topic_id)
-            metadata.check_writable(definition.row)
+        name = definition.row.name
+        if is_replaced(name) or any(push.topic_name not in (name, None) for push in pushes):
+            self._definitions.forget(topic_id)
+            return self._definitions.of(topic_id)
         return definition
 
     def _check_routing(self, push: _InlinePush, topic: TopicRow) -> bool:
@@ -325,7 +340,7 @@ class PostgresAppender:
         requests = sorted(requests, key=lambda routed_request: routed_request[0])
         topic = self._metadata.of(topic_id).row()
         staged_files = list[StagedFile]()
-        self._metadata.of(topic_id).check_writable(topic)
+        check_name_is_current(topic_id, topic.name, requests[0][1].topic_name)
         partition_ends = self._tails.partition_ends(topic_id, [partition for partition, _ in requests])
         descriptions = []
         file_counts = list[int]()
@@ -377,6 +392,15 @@ class PostgresAppender:
         return batch_for(request, schema, topic.schema_version).add_column(
             0, schema.field(0), timestamps.view(TIMESTAMP)
         )
+
+
+def _check_name(push: _InlinePush, topic: TopicRow) -> bool:
+    """Returns whether a push may be written. If the topic was replaced or renamed, the push gets TopicDeleted."""
+    try:
+        check_name_is_current(topic.id, topic.name, push.topic_name)
+    except TopicDeleted as error:
+        push.error = error
+    return push.error is None
 
 
 def _describe_batch(batch: _InlineBatch, bodies: bytearray) -> dict[str, object]:
@@ -435,9 +459,12 @@ class _PartitionAppender:
         partition_count: int = 0,
         key: bytes | None = None,
         push_id: tuple[bytes, int] = NO_PRODUCER,
+        topic_name: str | None = None,
     ) -> tuple[int, int]:
-        request = build_value_request(version, value, partition_count, key, push_id)
+        request = build_value_request(version, value, partition_count, key, push_id, topic_name)
         if request.size > INLINE_BYTES and not isinstance(request, Append):
-            request = Append(version, (key,), (value,), size=request.size, partition_count=partition_count)
+            request = Append(
+                version, (key,), (value,), size=request.size, partition_count=partition_count, topic_name=topic_name
+            )
         self.append(request)
         return request.offset, request.timestamp

@@ -19,7 +19,7 @@ import psycopg
 from psycopg.types.numeric import IntLoader
 from psycopg_pool import ConnectionPool, PoolClosed, PoolTimeout
 
-from jjq.base.backoff import Backoff
+from jjq.base.backoff import Backoff, retry_limit
 from jjq.base.clock import now_us
 from jjq.errors import InvalidArgument, JjqError, StoreClosed, StoreError, StoreFormat, StoreReadOnly, TopicDeleted
 from jjq.postgres.connection import Connection, NoReply, Unconfirmed
@@ -140,6 +140,7 @@ class Database:
 
     def __init__(self, url: DatabaseUrl) -> None:
         self.url = url
+        self.retry_s: float = url.retry_s
         self.connector = _Connector(url)
         self.retries = False  # off while opening and closing, so that a wrong URL fails at once
         self.closed = False
@@ -283,6 +284,8 @@ class Database:
                 should_wait = (self.retries and _is_transient(error)) or _NO_SLOT.search(str(error))
                 if not (retry and should_wait) or time.monotonic() >= deadline:
                     raise self.translate(error, unknown=may_be_written) from None
+                if not may_be_written and time.monotonic() >= retry_limit.unsent_deadline():
+                    raise _cut_short(self.translate(error)) from None
             finally:
                 try:
                     if connection is not None and not caller_releases:
@@ -291,6 +294,10 @@ class Database:
                     if not caller_releases:
                         loan.write_off()
             time.sleep(backoff.next())
+
+    def is_outage(self, error: JjqError) -> bool:
+        """Whether an error reports a temporary failure of the database or the bucket."""
+        return isinstance(error, StoreError) and (error.retryable or error.outcome == "unknown")
 
     def translate(self, error: psycopg.Error, *, unknown: bool = False) -> JjqError:
         """Converts a psycopg error to jjq's. `unknown` means that a write may have taken effect."""
@@ -343,6 +350,12 @@ class Database:
             finalizer.detach()
             _inherited_pools.append(pool)
         self._pools = {}
+
+
+def _cut_short(error: JjqError) -> JjqError:
+    if isinstance(error, StoreError):
+        error._is_cut_short = True
+    return error
 
 
 def _is_transient(error: psycopg.Error) -> bool:

@@ -61,6 +61,7 @@ class PostgresStorage:
 
     def __init__(self, url: str, data: str | os.PathLike[str] | None, *, create: bool, read_only: bool) -> None:
         self.database = Database(DatabaseUrl.parse(url))
+        self.retry_policy = self.database
         self.driver = driver = PostgresDriver(self.database, read_only=read_only)
         self.lifecycle = Lifecycle(self.database.url.location, read_only)
         try:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 
 from jjq.access import row_keys
+from jjq.access.data_loss import skips_loss
 from jjq.access.topic_log import KeyRead
 from jjq.columns import compute as pc
 from jjq.columns.row_bytes import row_bytes
@@ -102,6 +103,21 @@ def current_rows(
     if topic.key and topic._log.reads_tables(skip=False):
         return _read_parts(topic, keys, columns, metadata, skip)
     return _scan_table(topic, keys, columns, metadata, skip)
+
+
+def ordered_rows(
+    topic: TableSource, keys: Any, columns: Sequence[str] | None, metadata: Sequence[str] | None, on_data_loss: str
+) -> pa.Table:
+    """Returns the current rows of keys in their order. `Topic.get_many` describes the arguments."""
+    metadata_names = topic._metadata_of(metadata)
+    with_key = tuple(dict.fromkeys((*metadata_names, "_key")))
+    skip = skips_loss(on_data_loss)
+    record_keys = row_keys.distinct_keys(topic, keys)
+    lookup = current_rows(topic, record_keys, columns, with_key, skip=skip)
+    rows = lookup.table()
+    row_of_each_key = pc.index_in(record_keys, rows["_key"])
+    rows = rows.take(row_of_each_key.drop_null())
+    return rows.select([*lookup.user_schema.names, *metadata_names])
 
 
 def _read_without_refresh(

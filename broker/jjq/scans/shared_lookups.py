@@ -12,9 +12,11 @@ from jjq.access import row_keys
 from jjq.access.data_loss import skips_loss
 from jjq.base.shared_calls import Call, CallKind, halving_on_error
 from jjq.columns.buffers import binary_array, integer_array
+from jjq.columns.copying import copy_value
 from jjq.columns.records import to_values
 from jjq.errors import InvalidArgument
-from jjq.scans.lookups import current_rows
+from jjq.scans.lookups import current_rows, ordered_rows
+from jjq.scans.source import TableSource
 
 _MAX_CALLS = 512  # of one request
 _MAX_SHARED_KEYS = 100  # of one `aget_many`; more would delay the other callers
@@ -23,7 +25,7 @@ _MAX_SHARED_KEYS = 100  # of one `aget_many`; more would delay the other callers
 class Lookup(NamedTuple):
     """A `Topic` and the arguments of its `get_many`. A `get` has a list of one key, and no metadata."""
 
-    topic: Any
+    topic: TableSource
     keys: Any
     columns: Sequence[str] | None
     metadata: Sequence[str] | None
@@ -37,14 +39,20 @@ def get(lookup: Lookup) -> Any:
 
 async def aget(lookup: Lookup) -> Any:
     """Reads one key for a coroutine."""
-    return await lookup.topic._log.shared_calls.acall(_GETS, _queue_key(lookup), lookup)
+    return await lookup.topic._log.shared_calls.acall(_GETS, _queue_key(lookup), _copy_arguments(lookup))
 
 
 async def aget_many(lookup: Lookup) -> pa.Table:
     """Reads several keys for a coroutine."""
     is_small = isinstance(lookup.keys, (list, set, range)) and len(lookup.keys) <= _MAX_SHARED_KEYS
     kind = _SMALL_LOOKUPS if is_small else _LARGE_LOOKUPS
-    return await lookup.topic._log.shared_calls.acall(kind, _queue_key(lookup), lookup)
+    return await lookup.topic._log.shared_calls.acall(kind, _queue_key(lookup), _copy_arguments(lookup))
+
+
+def _copy_arguments(lookup: Lookup) -> Lookup:
+    """Returns a lookup that other coroutines cannot change while it waits."""
+    topic, keys, columns, metadata, on_data_loss = lookup
+    return Lookup(topic, copy_value(keys), copy_value(columns), copy_value(metadata), on_data_loss)
 
 
 def _queue_key(lookup: Lookup) -> Hashable:
@@ -72,12 +80,10 @@ def _get_alone(lookup: Lookup) -> Any:
 
 
 def _get_many_alone(lookup: Lookup) -> pa.Table:
-    return lookup.topic.get_many(
-        lookup.keys, columns=lookup.columns, metadata=lookup.metadata, on_data_loss=lookup.on_data_loss
-    )
+    return ordered_rows(*lookup)
 
 
-def _encode_keys(calls: Sequence[Call]) -> dict[Call, list[bytes]]:
+def _encode_keys(calls: Sequence[Call[Lookup]]) -> dict[Call[Lookup], list[bytes]]:
     """Returns the record keys of each call. A call with an invalid key gets its error instead."""
     with contextlib.suppress(InvalidArgument):
         all_keys = [key for call in calls for key in call.argument.keys]
@@ -92,7 +98,7 @@ def _encode_keys(calls: Sequence[Call]) -> dict[Call, list[bytes]]:
     return keys_by_call
 
 
-def _look_up(calls: Sequence[Call]) -> tuple[pa.Table, dict[Call, list[int]]]:
+def _look_up(calls: Sequence[Call[Lookup]]) -> tuple[pa.Table, dict[Call[Lookup], list[int]]]:
     """Reads the keys of all calls. Returns the rows, and the numbers of each valid call's rows, in its order."""
     lookup = calls[0].argument
     metadata = lookup.topic._metadata_of(lookup.metadata)
@@ -117,7 +123,7 @@ def _take_rows(rows: pa.Table, numbers: list[int]) -> pa.Table:
     return rows.take(indexes)
 
 
-def _get_together(calls: Sequence[Call]) -> None:
+def _get_together(calls: Sequence[Call[Lookup]]) -> None:
     with halving_on_error(calls):
         rows, numbers_by_call = _look_up(calls)
         # A row is repeated for each of its callers, since they may change their results.
@@ -127,7 +133,7 @@ def _get_together(calls: Sequence[Call]) -> None:
             call.outcome = next(values) if numbers else None
 
 
-def _get_many_together(calls: Sequence[Call]) -> None:
+def _get_many_together(calls: Sequence[Call[Lookup]]) -> None:
     with halving_on_error(calls):
         rows, numbers_by_call = _look_up(calls)
         rows = rows.combine_chunks()

@@ -54,7 +54,7 @@ class Context:
         self.metadata = storage.metadata.of
         self.now_us = storage.now_us
         self.tail_caches = storage.tail_caches
-        self.shared_calls = SharedCalls()
+        self.shared_calls = SharedCalls(storage.retry_policy)
         self.handles: weakref.WeakSet[ConsumerHandle] = weakref.WeakSet()
         self.scheduler: Scheduler | None = None
         self.is_live = False  # known to be served, written to, or not a backup

@@ -15,6 +15,7 @@ from typing import IO, NamedTuple, Protocol
 
 import pyarrow as pa
 
+from jjq.base.shared_calls import RetryPolicy
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import Positions, Statements
 from jjq.errors import DamagedSegment
@@ -46,7 +47,14 @@ class PartitionAppender(Protocol):
     def append(self, request: Append) -> None: ...
 
     def append_value(
-        self, version: int, value: bytes, partition_count: int, key: bytes | None, push_id: tuple[bytes, int] = ..., /
+        self,
+        version: int,
+        value: bytes,
+        partition_count: int,
+        key: bytes | None,
+        push_id: tuple[bytes, int],
+        topic_name: str,
+        /,
     ) -> tuple[int, int]:
         """Appends one value without headers, at the store's time. Returns its offset and timestamp."""
 
@@ -434,6 +442,10 @@ class Storage(Protocol):
     @property
     def cluster(self) -> Cluster | None:
         """The brokers, if the store can have several."""
+
+    @property
+    def retry_policy(self) -> RetryPolicy | None:
+        """How long calls wait in an outage, if they do."""
 
     @property
     def topics(self) -> TopicAdmin: ...

@@ -41,7 +41,6 @@ class TopicMetadata:
     def __init__(self, catalog: Catalog, topic_id: str) -> None:
         self._catalog = catalog
         self._topic_id = topic_id
-        self.written_as: str | None = None  # the name under which this process appends
         self.drafted_version = 0  # of the schema, when this process last began to replace the topic
         self.has_stable_offsets = False  # whether corrections are known to preserve the table's offsets
         self._physical_schemas: dict[int, pa.Schema] = {}
@@ -72,20 +71,14 @@ class TopicMetadata:
         partitions = self._catalog.check_current(self._topic_id, row.name)
         return partitions != row.partitions or row.schema_version < self.drafted_version
 
-    def check_writable(self, row: TopicRow) -> TopicRow:
-        """Raises TopicDeleted if a definition that an append has just read shows a replacement or a new name.
-
-        After a rename, only this append fails. Later ones compare their handle's name with `written_as` first.
-        """
-        expected_name = self.written_as or row.name
-        self.written_as = row.name
-        check_name_is_current(row.id, row.name, expected_name)
-        return row
-
     def settings(self, *, appending: bool = False) -> LogSettings:
-        row = self.check_writable(self.row()) if appending else self.row()
+        """Reads the topic's settings. With `appending`, raises TopicDeleted if the topic was replaced."""
+        row = self.row()
+        if appending:
+            check_name_is_current(row.id, row.name)
         config = TopicConfig.from_dict(row.config)
         return LogSettings(
+            row.name,
             row.schema_version,
             row.partitions,
             config.sync,

@@ -41,6 +41,7 @@ from jjq.base.clock import now_us
 from jjq.base.imports import late_import
 from jjq.base.patterns import check_pattern
 from jjq.base.suggestions import suggest_keywords
+from jjq.columns.copying import copy_value
 from jjq.columns.definitions import to_schema
 from jjq.columns.evolution import reordered_structs
 from jjq.config import HOT_BYTES, Duration, check_partitions, retention_warning
@@ -602,6 +603,7 @@ class Store(AsyncClosing, HidesInternals):
     async def apublish(self, name: Name, data: bytes | str | float) -> int:
         """The awaitable form of `publish`."""
         shared_calls = self._open(write=True).state.shared_calls
+        data = copy_value(data)
         return await shared_calls.acall_unshared(check_name(as_text(name), "topic"), lambda: self.publish(name, data))
 
     def pubsub_channels(self, pattern: Name = "*") -> list[str]:

@@ -15,6 +15,8 @@ import pytest
 
 from jjq.server.http.event_ids import event_id
 from jjq.system import files
+from tests.support.callers import pending_count
+from tests.support.flight import until
 from tests.support.http import HttpServerFactory, RunningServer
 from tests.support.stores import roll
 
@@ -126,13 +128,11 @@ def test_many_posts_at_once_share_a_sync(front: RunningServer, monkeypatch: pyte
         datasync(fd)
 
     monkeypatch.setattr(files, "datasync", slow)
-    batcher = front.http._state.batcher
+    shared_calls = front.http._state.batcher._small_calls
     with ThreadPoolExecutor(50) as posters:
         posted = [posters.submit(front.event, "t", b"%d" % i) for i in range(50)]
         assert first.wait(60)
-        waiting = threading.Event()
-        while batcher.pending_count < 50:
-            waiting.wait(0.005)
+        until(lambda: pending_count(shared_calls) == 50)
         go_on.set()
         ids = [each.result() for each in posted]
     assert len(set(ids)) == 50

@@ -24,7 +24,7 @@ def test_waiting_reads_share_a_lookup_and_see_earlier_writes(front, monkeypatch,
         until(lambda: replies.count)
         topic.push_many([{"id": number, "text": f"row {number}"} for number in range(4)])
         late_reads = threads.map(read, keys)
-        until(lambda: queued_count(key_reads._shared_calls) == len(keys))
+        until(lambda: queued_count(front.http._state.key_reads) == len(keys))
         replies.release()
     responses = list(late_reads)
     if odd_key in ("99", "text"):

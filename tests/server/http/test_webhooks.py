@@ -1,13 +1,14 @@
 """The route that takes a request's whole body as a value."""
 
-import asyncio
 import json
 import re
 
+from jjq.base.shared_calls import SharedCalls
 from jjq.columns.deferral import deferred_until
 from jjq.columns.json_rows import JsonRow
 from jjq.model import Position
-from jjq.server.http.batching import Batcher, PendingRecord
+from jjq.server.http.batching import PendingRecord, RecordPushes
+from tests.support.callers import together
 from tests.support.http import RunningServer
 from tests.support.pushed import all_records
 
@@ -52,11 +53,7 @@ def test_concurrent_bodies_share_a_write_that_raw_values_do_not_join():
         batch_sizes.append(len(records))
         return [Position(0, 0, 0)] * len(records)
 
-    async def post_all():
-        batcher = Batcher(push)
-        values = [JsonRow(b"{}")] * 5 + [b"{}"]
-        await asyncio.gather(*(batcher.push("t", PendingRecord(value, None, None, 2)) for value in values))
-        batcher.close()
-
-    asyncio.run(post_all())
+    pushes = RecordPushes(push, SharedCalls)
+    values = [JsonRow(b"{}")] * 5 + [b"{}"]
+    together(*(pushes.push("t", PendingRecord(value, None, None, 2)) for value in values))
     assert batch_sizes == [5, 1]

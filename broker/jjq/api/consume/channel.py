@@ -22,7 +22,8 @@ from jjq.api.consume.worker import Flag, WorkerSettings, lock_deliveries
 from jjq.api.handle import Handle, HidesInternals, embedded_only
 from jjq.api.topic import Topic
 from jjq.base.checks import Timeout, check_byte_limit, check_int, check_list, check_timeout, short_repr
-from jjq.columns.deferral import check_delay_us, due_time_us
+from jjq.columns.copying import copy_value
+from jjq.columns.deferral import check_delay_us, due_time_us, pin_delay
 from jjq.columns.records import count_fitting
 from jjq.errors import DeliveryExpired, InvalidArgument, JjqError
 from jjq.model import EPHEMERAL, TAKE_BYTES, ChannelCounts, ChannelRow, ConsumerInfo, Record, check_name
@@ -114,7 +115,7 @@ class Delivery:
 
     async def arequeue(self, delay: float | timedelta | datetime = 0.0, reason: str | None = None) -> None:
         """The awaitable form of `requeue`."""
-        await self._channel._asettle(lambda: self.requeue(delay, reason))
+        await self._channel.arequeue_many((self,), delay, reason)
 
     async def atouch(self) -> None:
         """The awaitable form of `touch`."""
@@ -361,24 +362,31 @@ class Channel(HidesInternals, Handle):
 
     async def aack_many(self, deliveries: Iterable[Delivery]) -> None:
         """The awaitable form of `ack_many`."""
+        deliveries = copy_value(deliveries)
         await self._asettle(lambda: self.ack_many(deliveries))
 
     async def arequeue_many(
         self, deliveries: Iterable[Delivery], delay: float | timedelta | datetime = 0.0, reason: str | None = None
     ) -> None:
         """The awaitable form of `requeue_many`."""
+        deliveries = copy_value(deliveries)
+        if delay:
+            delay = pin_delay(delay, self._topic._log.now_us())
         await self._asettle(lambda: self.requeue_many(deliveries, delay, reason))
 
     async def arelease_many(self, deliveries: Iterable[Delivery]) -> None:
         """The awaitable form of `release_many`."""
+        deliveries = copy_value(deliveries)
         await self._asettle(lambda: self.release_many(deliveries))
 
     async def areject_many(self, deliveries: Iterable[Delivery], reason: str | None = None) -> None:
         """The awaitable form of `reject_many`."""
+        deliveries = copy_value(deliveries)
         await self._asettle(lambda: self.reject_many(deliveries, reason))
 
     async def atouch_many(self, deliveries: Iterable[Delivery]) -> None:
         """The awaitable form of `touch_many`."""
+        deliveries = copy_value(deliveries)
         await self._asettle(lambda: self.touch_many(deliveries))
 
     async def _asettle(self, settle: Callable[[], None]) -> None:

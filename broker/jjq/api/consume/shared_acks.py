@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 from jjq.base.shared_calls import Call, CallKind, halving_on_error
 
 _MAX_ACKS = 1000  # of one request
 
 
-def _ack_together(calls: Sequence[Call]) -> None:
+def _ack_together(calls: Sequence[Call[Any]]) -> None:
     """Acknowledges one consumer's deliveries. Each remembers its result, so halving them repeats no request."""
     deliveries = list(dict.fromkeys(call.argument for call in calls))
     with halving_on_error(calls):

@@ -126,7 +126,7 @@ def append_value(
     """Appends one value without headers to a topic without a schema. Returns its offset and timestamp."""
     if len(value) + len(key or b"") <= min(topic._plain_bytes, max_record_bytes):
         appender = topic._log.appender(topic.check_partition(partition))
-        return appender.append_value(topic.schema_version, value, partition_count, key, push_id)
+        return appender.append_value(topic.schema_version, value, partition_count, key, push_id, topic.name)
     request = rows_request(
         topic, topic._row_format, partition, max_record_bytes, [value], [key], headers=None, stamps=None
     )

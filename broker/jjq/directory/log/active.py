@@ -256,6 +256,12 @@ class ActiveFile:
         """Whether the index has this entry at a byte position. Needs no lock."""
         return files.pread(self._index_fd, len(entry), position) == entry
 
+    def may_be_closed(self) -> bool:
+        """Whether any process has closed the file, or its index cannot tell. Needs no lock."""
+        entry_count = files.size(self._index_fd) // ENTRY_SIZE
+        last_kind = files.peek(self._index_fd, 1, max(entry_count - 1, 0) * ENTRY_SIZE)
+        return not last_kind or last_kind[0] == CLOSE
+
     def catch_up_locked(self) -> bool:
         """Read the index entries that other processes have added, and return whether the file accepts records.
 

@@ -14,13 +14,14 @@ from typing import Any, NamedTuple, TypeVar
 
 from jjq.base.blocking import WouldBlock, before_blocking, without_blocking
 from jjq.base.clock import now_us
+from jjq.base.names import check_name_is_current
 from jjq.catalog.base import Catalog
 from jjq.directory.log.active import ActiveFile, EntriesCallback
 from jjq.directory.log.peer_sync import END_ROUND, PeerAnswer, PeerRequest, PeerSync
 from jjq.directory.log.rolling import Partition
 from jjq.directory.log.rounds import Steps, run
 from jjq.directory.space import Disk
-from jjq.errors import StoreError
+from jjq.errors import StoreError, TopicDeleted
 from jjq.format.codec import ENTRY_SIZE, NO_PRODUCER, EncodedMessage
 from jjq.format.contracts import LogSettings, TopicMetadataSource
 from jjq.format.requests import Append, MorePartitions, Request, build_value_request, encode_all
@@ -171,7 +172,7 @@ class PartitionLog(Partition):
     def _write_row(self, request: Append, template: SingleRowTemplate) -> bool:
         """Write a one-row request directly, without batching it with other threads' requests.
 
-        Returns False, without writing, if the topic's schema, sync mode or partition count no longer allows that.
+        Returns False, without writing, if the topic's name, schema, sync mode or partition count no longer allows that.
         """
         self._lock()
         now = now_us()
@@ -180,6 +181,7 @@ class PartitionLog(Partition):
         assert settings is not None
         if (
             settings.schema_version != request.version
+            or request.topic_name not in (settings.topic_name, None)
             or _writes_for_peers(settings)
             or 0 < request.partition_count < settings.partitions
         ):
@@ -202,6 +204,7 @@ class PartitionLog(Partition):
         partition_count: int = 0,
         key: bytes | None = None,
         push_id: tuple[bytes, int] = NO_PRODUCER,
+        topic_name: str | None = None,
     ) -> tuple[int, int]:
         """Append one value, without headers and at broker time, to a topic without a schema.
 
@@ -210,8 +213,8 @@ class PartitionLog(Partition):
         self.disk.admit(self.directory, len(value))
         if self._groups.is_idle():
             with self._mutex:
-                return self._run_write(self._write_value, value, partition_count, key, push_id)
-        request = build_value_request(version, value, partition_count, key, push_id)
+                return self._run_write(self._write_value, value, partition_count, key, push_id, topic_name)
+        request = build_value_request(version, value, partition_count, key, push_id, topic_name)
         self._groups.submit(request, self._write)
         return request.offset, request.timestamp
 
@@ -245,7 +248,7 @@ class PartitionLog(Partition):
             self._request_sync(self, settings.sync_interval_ms / 1000)
 
     def _write_value(
-        self, value: bytes, partition_count: int, key: bytes | None, push_id: tuple[bytes, int]
+        self, value: bytes, partition_count: int, key: bytes | None, push_id: tuple[bytes, int], topic_name: str | None
     ) -> tuple[int, int]:
         """Write one value, and return its offset and timestamp.
 
@@ -254,18 +257,20 @@ class PartitionLog(Partition):
         """
         if self._settings is None or self._settings.sync != "always":
             self._lock()
-        elif (answer := self._lock_or_ask(value, partition_count, key, push_id)) is not None:
+        elif (answer := self._lock_or_ask(value, partition_count, key, push_id, topic_name)) is not None:
             return answer.offset, answer.ts
         now = now_us()
         active = self._writable_file_locked(now)
         settings = self._settings
         assert settings is not None
+        if topic_name != settings.topic_name:
+            self._check_name(topic_name)
         if 0 < partition_count < settings.partitions:
             raise MorePartitions
         version = settings.schema_version
         sync = settings.sync == "always"
         if sync and (peers := self._peer_requests_locked(settings)):
-            request = build_value_request(version, value, partition_count, key, push_id)
+            request = build_value_request(version, value, partition_count, key, push_id, topic_name)
             groups, messages = encode_all([request, *peers], self._metadata, version)
             return run(self._append_encoded_steps(active, [request], groups, messages, peers, now, sync))[1:]
         assert settings.template is not None
@@ -309,6 +314,11 @@ class PartitionLog(Partition):
             before_blocking()
         for request in requests:
             request.error = MorePartitions() if 0 < request.partition_count < settings.partitions else None
+            if request.topic_name != settings.topic_name:
+                try:
+                    self._check_name(request.topic_name)
+                except TopicDeleted as error:
+                    request.error = error
         valid_requests = [request for request in requests if request.error is None]
         screening = None
         if any(request.sequenced for request in valid_requests):
@@ -329,8 +339,21 @@ class PartitionLog(Partition):
             self._producers.settle(screening, acknowledgement[0])
         _acknowledge(*acknowledgement)
 
+    def _check_name(self, topic_name: str | None) -> None:
+        """Raise TopicDeleted if a writer's name for the topic is out of date. None accepts any name."""
+        if topic_name is not None:
+            check_name_is_current(self.topic_id, self._metadata.settings().topic_name, topic_name)
+
+    def _may_have_other_name(self, topic_name: str | None) -> bool:
+        """Whether only the lock holder could tell that a writer's name is current. A rename closes the active file."""
+        active = self._active
+        settings = self._settings
+        if topic_name is None:
+            return False
+        return active is None or settings is None or settings.topic_name != topic_name or active.may_be_closed()
+
     def _lock_or_ask(
-        self, value: bytes, partition_count: int, key: bytes | None, push_id: tuple[bytes, int]
+        self, value: bytes, partition_count: int, key: bytes | None, push_id: tuple[bytes, int], topic_name: str | None
     ) -> PeerAnswer | None:
         """Take the partition lock, or ask the process that holds it to write the value.
 
@@ -340,7 +363,9 @@ class PartitionLog(Partition):
         fd = self._lock_fd
         peer_sync = self._peer_sync
         if not files.try_fair_lock(fd):
-            if peer_sync is None or push_id is not NO_PRODUCER or not peer_sync.ask(value, partition_count, key):
+            # The `waiting` file has no room for a producer or a name.
+            needs_lock = push_id is not NO_PRODUCER or self._may_have_other_name(topic_name)
+            if peer_sync is None or needs_lock or not peer_sync.ask(value, partition_count, key):
                 files.lock_fairly(fd)
                 self._open_peer_sync()
                 if self._peer_sync is not None:

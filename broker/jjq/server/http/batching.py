@@ -1,31 +1,22 @@
-"""Batching of concurrent single-record pushes.
+"""Writes the concurrent single-record HTTP pushes to a topic as one batch. See `jjq.base.shared_calls`.
 
-Records that arrive during a write go into the topic's next batch and share one sync. Only the write occupies a thread.
+Each request is authorized before it waits here, and the write does not depend on its token.
 """
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import copy
 import itertools
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from jjq.base.shared_calls import Call, CallKind, SharedCalls, copy_error, fail_or_halve
 from jjq.errors import JjqError
 from jjq.model import Position
-from jjq.server.workers import LARGE_WRITE_BYTES, Workers, WorkKind, work_kind
+from jjq.server.workers import LARGE_WRITE_BYTES
 
 _MAX_ROWS = 10_000  # per batch
 _MAX_BYTES = 8 << 20
-_THREADS = 16  # concurrent topics
-_MAX_IDLE_TOPICS = 1000  # idle topics whose last batch size is remembered
-# With this many concurrent clients, a batch lingers for those that were just answered and will push again. Otherwise
-# they split into two alternating groups, which doubles the number of syncs.
-_LINGER_MIN_CLIENTS = 8
-_LINGER_S = 0.001
-_LINGER_PERIODS = 5  # linger periods per batch, at most
 
 
 class PendingRecord(NamedTuple):
@@ -37,164 +28,99 @@ class PendingRecord(NamedTuple):
     size: int
 
 
+class _RecordPush(NamedTuple):
+    topic: str
+    record: PendingRecord
+
+
 PushBatch = Callable[[str, Sequence[PendingRecord]], Sequence[Position]]
-_PendingPush = tuple[PendingRecord, "asyncio.Future[Position]"]
 
 
-@dataclass(slots=True)
-class _TopicQueue:
-    """The pending records of one topic. `is_busy` means that a write is scheduled or running."""
+class RecordPushes:
+    """The single-record pushes of one server. The `push_batch` callback runs in a thread and fails like `push_many`."""
 
-    pushes: list[_PendingPush] = field(default_factory=list)
-    is_busy: bool = False
-    expected_count: int = 0  # batch size if all recent clients push again
-    timer: asyncio.TimerHandle | None = None  # set while lingering
-
-
-class Batcher:
-    """Used from one event loop. The `push` callback writes a batch in a thread and fails like `push_many`."""
-
-    def __init__(self, push: PushBatch) -> None:
-        self._push = push
-        self._queues: dict[str, _TopicQueue] = {}
-        self._threads = Workers(_THREADS, "jjq-http-push")
-        self.pending_count = 0  # unwritten records
+    def __init__(self, push_batch: PushBatch, new_shared_calls: Callable[[], SharedCalls]) -> None:
+        self._push_batch = push_batch
+        self._kind = CallKind(self._push_alone, self._push_together, _MAX_ROWS)
+        self._small_calls = new_shared_calls()
+        self._large_calls = new_shared_calls()  # they may wait for object storage, and must not occupy every sender
 
     async def push(self, topic: str, record: PendingRecord) -> Position:
         """Return the record's position once it is as durable as the topic requires."""
-        loop = asyncio.get_running_loop()
-        future: asyncio.Future[Position] = loop.create_future()
-        queue = self._queues.get(topic)
-        if queue is None:
-            self._forget_idle()
-            queue = self._queues[topic] = _TopicQueue()
-        queue.pushes.append((record, future))
-        self.pending_count += 1
-        if not queue.is_busy:
-            self._schedule_write(topic, queue, loop)
-        elif queue.timer is not None and len(queue.pushes) >= queue.expected_count:
-            queue.timer.cancel()
-            self._submit(topic, queue, loop)
-        return await future
+        shared_calls = self._large_calls if record.size > LARGE_WRITE_BYTES else self._small_calls
+        position: Position = await shared_calls.acall(self._kind, topic, _RecordPush(topic, record))
+        return position
 
     def close(self) -> None:
-        """Wait for running writes."""
-        self._threads.shutdown()
+        """Wait for the pushes that have begun."""
+        self._small_calls.finish_awaited_writes()
+        self._large_calls.finish_awaited_writes()
 
-    def _forget_idle(self) -> None:
-        if len(self._queues) >= _MAX_IDLE_TOPICS:
-            for topic in [topic for topic, queue in self._queues.items() if not queue.is_busy]:
-                del self._queues[topic]
-
-    def _schedule_write(self, topic: str, queue: _TopicQueue, loop: asyncio.AbstractEventLoop) -> None:
-        """Schedule a write, after the loop has handled the requests that have already arrived."""
-        queue.is_busy = True
-        if queue.expected_count >= _LINGER_MIN_CLIENTS and len(queue.pushes) < queue.expected_count:
-            self._linger(topic, queue, loop, _LINGER_PERIODS)
-        else:
-            loop.call_soon(self._submit, topic, queue, loop)
-
-    def _linger(self, topic: str, queue: _TopicQueue, loop: asyncio.AbstractEventLoop, periods: int) -> None:
-        """Delay the write for up to `periods` short waits. Submit it after the first wait in which no push arrives."""
-        count = len(queue.pushes)
-
-        def poll() -> None:
-            if periods > 1 and len(queue.pushes) > count:
-                self._linger(topic, queue, loop, periods - 1)
-            else:
-                self._submit(topic, queue, loop)
-
-        queue.timer = loop.call_later(_LINGER_S, poll)
-
-    def _submit(self, topic: str, queue: _TopicQueue, loop: asyncio.AbstractEventLoop) -> None:
-        queue.timer = None
-        count = _batch_length(queue.pushes)
-        batch = queue.pushes[:count]
-        del queue.pushes[:count]
-        work_kind.set(
-            WorkKind.LARGE_WRITE if sum(record.size for record, _ in batch) > LARGE_WRITE_BYTES else WorkKind.WRITE
-        )
-        self._threads.submit(self._write, topic, queue, batch, loop)
-
-    def _write(
-        self, topic: str, queue: _TopicQueue, batch: Sequence[_PendingPush], loop: asyncio.AbstractEventLoop
-    ) -> None:
-        outcomes = self._push_batch(topic, batch)
-        with contextlib.suppress(RuntimeError):  # the loop is closed
-            loop.call_soon_threadsafe(self._complete, topic, queue, outcomes, loop)
-
-    def _push_batch(self, topic: str, batch: Sequence[_PendingPush]) -> list[tuple[asyncio.Future[Position], Any]]:
-        """Write a batch, and return each request's future with its outcome: a position or an exception."""
+    def _push_alone(self, push: _RecordPush) -> Position:
         try:
-            outcomes: Sequence[Any] = self._push(topic, [record for record, _ in batch])
+            (position,) = self._push_batch(push.topic, [push.record])
         except JjqError as error:
-            if error.outcome is not None:
-                return self._after_partial_write(topic, batch, error)
-            if len(batch) > 1 and not error.retryable:
-                # Retry one by one, so that an invalid record fails only its own request.
-                return [outcome for request in batch for outcome in self._push_batch(topic, [request])]
-            outcomes = [error] * len(batch)
-        except Exception as error:  # noqa: BLE001 - reported to every request
-            outcomes = [error] * len(batch)
-        return [(future, outcome) for (_, future), outcome in zip(batch, outcomes, strict=True)]
+            if error.outcome is None:
+                raise
+            for extent in error.written:
+                return Position(extent.partition, extent.start, extent.timestamp)
+            raise _unknown_outcome_error(error) from None
+        return position
 
-    def _after_partial_write(
-        self, topic: str, batch: Sequence[_PendingPush], error: JjqError
-    ) -> list[tuple[asyncio.Future[Position], Any]]:
-        """Return each request's future with its outcome, after a failed push that may have written some records.
-
-        A written record gets its position, and a record that is known to be unwritten is pushed again. Any other record
-        gets an error that says that its outcome is unknown.
-        """
-        ranges = {extent.partition: (itertools.count(extent.start), extent.timestamp) for extent in error.written}
-        partitions = error.details.get("record_partitions", [None] * len(batch))
-        unwritten_indexes = set(error.unwritten or ())
-        # Copy the error without its details, because a request must not see other requests' counts and offsets.
-        underlying_error = error.__cause__ if ranges and isinstance(error.__cause__, JjqError) else error
-        unknown_outcome = copy.copy(underlying_error)
-        unknown_outcome.details = {"outcome": "unknown"}
-        outcomes: list[tuple[asyncio.Future[Position], Any]] = []
-        retries: dict[int, list[_PendingPush]] = {}
-        for i, (request, partition) in enumerate(zip(batch, partitions, strict=True)):
-            if partition in ranges:
-                offsets, timestamp = ranges[partition]
-                outcomes.append((request[1], Position(partition, next(offsets), timestamp)))
-            elif i in unwritten_indexes:
-                retries.setdefault(partition, []).append(request)
-            else:
-                outcomes.append((request[1], unknown_outcome))
-        return outcomes + [outcome for group in retries.values() for outcome in self._push_batch(topic, group)]
-
-    def _complete(
-        self,
-        topic: str,
-        queue: _TopicQueue,
-        outcomes: Sequence[tuple[asyncio.Future[Position], Any]],
-        loop: asyncio.AbstractEventLoop,
-    ) -> None:
-        """Answer the requests of a finished write, and schedule the next write if pushes are waiting."""
-        self.pending_count -= len(outcomes)
-        queue.expected_count = len(outcomes) + len(queue.pushes)
-        queue.is_busy = False
-        for future, outcome in outcomes:
-            if future.done():  # cancelled
-                continue
-            if isinstance(outcome, Exception):
-                future.set_exception(outcome)
-            else:
-                future.set_result(outcome)
-        if queue.pushes:
-            self._schedule_write(topic, queue, loop)
+    def _push_together(self, calls: Sequence[Call[_RecordPush]]) -> None:
+        records = _first_batch([call.argument.record for call in calls])
+        calls = calls[: len(records)]
+        try:
+            positions = self._push_batch(calls[0].argument.topic, records)
+        except JjqError as error:
+            if error.outcome is None:
+                fail_or_halve(calls, error)
+                return
+            unwritten_groups = _settle_partial_write(calls, error)
+        else:
+            for call, position in zip(calls, positions, strict=True):
+                call.outcome = position
+            return
+        for group in unwritten_groups:  # separately, so that a failed partition fails only its own records
+            self._push_together(group)
 
 
-def _batch_length(requests: Sequence[_PendingPush]) -> int:
-    """Return how many of the leading requests fit one batch. The first always fits."""
-    first_record, _ = requests[0]
+def _first_batch(records: Sequence[PendingRecord]) -> Sequence[PendingRecord]:
+    """Return the leading records that fit one batch. The first always fits."""
+    value_type = type(records[0].value)  # a push converts all values like its first
     size = 0
-    for count, (record, _) in enumerate(requests):
+    for count, record in enumerate(records):
         size += record.size
-        if type(record.value) is not type(first_record.value):  # a push converts all values like its first
-            return count
-        if count and (size > _MAX_BYTES or count >= _MAX_ROWS):
-            return count
-    return len(requests)
+        if count and (size > _MAX_BYTES or type(record.value) is not value_type):
+            return records[:count]
+    return records
+
+
+def _settle_partial_write(calls: Sequence[Call[_RecordPush]], error: JjqError) -> list[list[Call[_RecordPush]]]:
+    """Set the outcomes after a failed push that may have written some records.
+
+    A written record gets its position. The calls whose records are known to be unwritten are returned, by partition. Any
+    other record gets an error that says that its outcome is unknown.
+    """
+    ranges = {extent.partition: (itertools.count(extent.start), extent.timestamp) for extent in error.written}
+    partitions = error.details.get("record_partitions", [None] * len(calls))
+    unwritten_indexes = set(error.unwritten or ())
+    unknown_outcome = _unknown_outcome_error(error)
+    unwritten_calls: dict[int, list[Call[_RecordPush]]] = {}
+    for index, (call, partition) in enumerate(zip(calls, partitions, strict=True)):
+        if partition in ranges:
+            offsets, timestamp = ranges[partition]
+            call.outcome = Position(partition, next(offsets), timestamp)
+        elif index in unwritten_indexes:
+            unwritten_calls.setdefault(partition, []).append(call)
+        else:
+            call.outcome = copy_error(unknown_outcome)
+    return list(unwritten_calls.values())
+
+
+def _unknown_outcome_error(error: JjqError) -> JjqError:
+    """Copy a batch's error without its details, because a request must not see other requests' counts and offsets."""
+    underlying_error = error.__cause__ if error.written and isinstance(error.__cause__, JjqError) else error
+    own_error = copy.copy(underlying_error)
+    own_error.details = {"outcome": "unknown"}
+    return own_error

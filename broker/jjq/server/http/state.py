@@ -17,13 +17,13 @@ from jjq.model import Position
 from jjq.server.auth.guard import Guard
 from jjq.server.auth.tokens import hash_secret
 from jjq.server.counters import HttpCounters
-from jjq.server.http.batching import Batcher, PendingRecord
+from jjq.server.http.batching import PendingRecord, RecordPushes
 from jjq.server.http.broadcasters import StreamHub
 from jjq.server.http.consumers import HttpConsumers
 from jjq.server.http.health import HealthChecker
 from jjq.server.http.routing import Operation
 from jjq.server.http.shared_call import SharedCall
-from jjq.server.operations.internals import cluster_of, reaches_bucket, store_id
+from jjq.server.operations.internals import cluster_of, new_shared_calls, reaches_bucket, store_id
 from jjq.server.operations.messages import value_of
 from jjq.server.operations.topics import TopicHandles
 from jjq.server.protocols import PROTOCOLS, ProtocolServer
@@ -53,7 +53,8 @@ class HttpState:
         self.operations = tuple(operations)
         self.counters = counters
         self.peers = peers
-        self.batcher = Batcher(self._push_batch)
+        self.batcher = RecordPushes(self._push_batch, lambda: new_shared_calls(store))
+        self.key_reads = new_shared_calls(store)
         self.hub = StreamHub(store)
         self.consumers = HttpConsumers(store)
         self.health = HealthChecker(store)

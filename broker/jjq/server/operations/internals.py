@@ -18,6 +18,7 @@ from jjq.api.jobs import Jobs
 from jjq.api.topic import Topic
 from jjq.api.views import Views
 from jjq.api.writer_positions import WriterPositions
+from jjq.base.shared_calls import SharedCalls
 from jjq.catalog.continuations import successor
 from jjq.catalog.groups import GroupCatalog, GroupState, Membership, SavedMember
 from jjq.catalog.meta_keys import Meta
@@ -236,6 +237,11 @@ def store_id(store: Store) -> str:
 def cluster_of(store: Store) -> Cluster | None:
     """The brokers of a shared store, or None for a directory."""
     return store.context.cluster
+
+
+def new_shared_calls(store: Store) -> SharedCalls:
+    """Queues with senders of their own, in which each call waits out an outage of the store only once."""
+    return SharedCalls(store.context.storage.retry_policy)
 
 
 def reaches_bucket(store: Store) -> bool:

@@ -36,9 +36,9 @@ class _KeyRead(NamedTuple):
     key_text: str
 
 
-async def read_declared_key(selection: Selection, key_text: str) -> Json | None:
+async def read_declared_key(shared_calls: SharedCalls, selection: Selection, key_text: str) -> Json | None:
     """Return the page with a key's current row, or None if the topic has no declared key."""
-    page: Json | None = await _shared_calls.acall(_KEY_READS, selection, _KeyRead(selection, key_text))
+    page: Json | None = await shared_calls.acall(_KEY_READS, selection, _KeyRead(selection, key_text))
     return page
 
 
@@ -66,7 +66,7 @@ def _read_alone(read: _KeyRead) -> Json | None:
     return read_key(topic, read.selection, read.key_text) if topic.key else None
 
 
-def _read_together(calls: Sequence[Call]) -> None:
+def _read_together(calls: Sequence[Call[_KeyRead]]) -> None:
     selection = calls[0].argument.selection
     topic = selection.store.topic(selection.topic)
     if not topic.key:
@@ -86,4 +86,3 @@ def _read_together(calls: Sequence[Call]) -> None:
 
 
 _KEY_READS = CallKind(_read_alone, _read_together, _MAX_READS, is_read=True)
-_shared_calls = SharedCalls()

@@ -103,7 +103,7 @@ async def _get_row(request: Request) -> Any:
             "key looks up the current row, so it takes no start, end, version, partition, where or all_records"
         )
     selection = Selection(request.store, arguments["topic"], arguments["columns"], arguments["on_data_loss"] or "error")
-    page = await read_declared_key(selection, arguments["key"])
+    page = await read_declared_key(request.state.key_reads, selection, arguments["key"])
     if page is not None:
         return page
     async with request.state.slow_request_slots:  # reads every key

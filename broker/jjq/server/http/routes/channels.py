@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import codecs
 import contextlib
 import functools
-import re
 import time
 from typing import Any
 
@@ -16,10 +14,12 @@ from jjq.api.consume.channel import Channel, Delivery
 from jjq.errors import ChannelNotFound, JjqError, TopicDeleted
 from jjq.server.http.bodies import TOPIC_NAME, Body, ChannelSettings, DeliveryIds, Reject, Requeue
 from jjq.server.http.cursors import convert_start
+from jjq.server.http.errors import RequestError
 from jjq.server.http.parameters import MAX_BYTES, TIMEOUT, TOPIC, TOPIC_FILTER, max_records
 from jjq.server.http.records import format_instant, record_json
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import CHANNEL, DAMAGE, DELIVERY, shape
+from jjq.server.http.revival_bodies import is_choice
 from jjq.server.http.routing import RouteTable, path, query
 from jjq.server.operations.jobs import visible_channel
 from jjq.server.operations.limits import response_bytes
@@ -30,6 +30,7 @@ table = RouteTable("Channels")
 _AUTHORIZE_S = 1.0  # how often a waiting request checks that its token has not been revoked
 _PATH = "/api/topics/{topic}/channels/{channel}"
 _NAMES = [TOPIC, path("channel", "Channel name.", pattern=TOPIC_NAME)]
+_REVIVAL_ADVICE = 'to choose dead letters, send JSON such as {"offsets": [1, 5]}; to revive all, send no body'
 
 
 def _channel_json(request: Request, channel: Channel) -> dict[str, Any]:
@@ -122,21 +123,24 @@ class Revival(Body):
     returns=shape("Revived", "The number of dead letters requeued.", revived=int),
 )
 async def revive_channel(request: Request) -> dict[str, int]:
-    data = await request.read_document()
-    offsets = None
-    if _looks_like_choice(data):  # released programs may send any other body, which has always been ignored
-        request.check_json_media_type()
-        body = await request.parse_document(data)
-        offsets = body.get("offsets")
+    offsets = await _read_chosen_offsets(request)
     return {"revived": await request.run(lambda: _open_channel(request).revive(offsets))}
 
 
-def _looks_like_choice(data: bytes) -> bool:
-    """Whether a body has a field `offset` or `offsets`, or is JSON with a list of numbers. It may be malformed."""
-    if re.search(rb"(^|&)offsets?(=|\[|%5B)", data, re.IGNORECASE):  # a form
-        return True
-    is_json = data.removeprefix(codecs.BOM_UTF8).lstrip().startswith((b"{", b"["))
-    return is_json and re.search(rb"offsets?['\"]?\s*:|\[\s*\d", data, re.IGNORECASE) is not None
+async def _read_chosen_offsets(request: Request) -> list[int] | None:
+    """Return the offsets in the body, or None if it does not try to choose any."""
+    data = await request.read_document()
+    if not await request.run(is_choice, data):
+        return None
+    try:
+        request.check_json_media_type()
+        body = await request.parse_document(data)
+    except RequestError as error:
+        separator = " " if error.message.endswith("?") else "; "
+        error.message += separator + _REVIVAL_ADVICE
+        raise
+    offsets: list[int] = body["offsets"]
+    return offsets
 
 
 @table.operation(
